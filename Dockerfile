@@ -1,4 +1,4 @@
-# The container image of the agent. See docs/deploying.md.
+# The container image of the agent. See docs/how-to/kubernetes.md.
 FROM python:3.13-slim AS build
 WORKDIR /source
 COPY . .

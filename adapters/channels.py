@@ -43,7 +43,7 @@ from channels.layers import BaseChannelLayer
 from coterie.adapters.long_messages import Reassembler, split_message
 from coterie.adapters.shared_node import shared_node
 from coterie.gossip import UserEvent, UserEventsLost
-from coterie.node.threaded.base import broadcast_at_once, listen, say
+from coterie.node.threaded.base import broadcast_from_listener, listen, try_broadcast
 
 log = logging.getLogger("coterie")
 
@@ -234,13 +234,13 @@ class Router:
         for each in split_message(fields):
             payload = [self.name, to, *each]
             # Capacity returns over time, and there is no event to wait for.
-            while not broadcast_at_once(self._node, self._topic, payload):  # noqa: ASYNC110
+            while not try_broadcast(self._node, self._topic, payload):  # noqa: ASYNC110
                 await asyncio.sleep(BROADCAST_RETRY_SECONDS)
 
     def _broadcast_from_node(self, to: str, *fields: Any) -> None:
         """Broadcast to router `to`, or to all if it is empty, from the node's thread."""
         for each in split_message(fields):
-            say(self._node, self._topic, [self.name, to, *each])
+            broadcast_from_listener(self._node, self._topic, [self.name, to, *each])
 
     # Channels.
 
@@ -275,7 +275,7 @@ class Router:
                     await self._wait_on_queue(channel)
             except asyncio.CancelledError:
                 if self._boxes.forward_wakeup(channel) and "!" not in channel:
-                    broadcast_at_once(self._node, self._topic, [self.name, "", "offer", channel])
+                    try_broadcast(self._node, self._topic, [self.name, "", "offer", channel])
                 raise
 
     async def _wait_on_queue(self, channel: str) -> None:

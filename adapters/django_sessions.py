@@ -15,9 +15,9 @@ from typing import Any
 
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 
-from coterie.adapters.shared_node import pass_on, shared_node
+from coterie.adapters.shared_node import shared_node, wait_for_replication
 from coterie.crdt import LWWMap
-from coterie.crdt.expiry import TTL_MAX
+from coterie.crdt.expiry import MAX_TTL_SECONDS
 
 SESSIONS = "django sessions"
 """Name of the map of session data, signed and compressed as in Django's database backend."""
@@ -73,12 +73,12 @@ class SessionStore(SessionBase):
         data = self.encode(self._get_session(no_load=must_create))
         if self.exists(self.session_key) is must_create:
             raise CreateError if must_create else UpdateError
-        ttl = min(self.get_expiry_age(), TTL_MAX)
+        ttl = min(self.get_expiry_age(), MAX_TTL_SECONDS)
         if ttl > 0:
             _sessions().put(self.session_key, data, ttl=ttl)
         else:
             self.delete()
-        pass_on()
+        wait_for_replication()
 
     def delete(self, session_key: str | None = None) -> None:
         """Delete the session with `session_key`, which defaults to the current session."""
@@ -86,7 +86,7 @@ class SessionStore(SessionBase):
         if key and key in _sessions():
             _deleted().put(key, None, ttl=DELETED_SECONDS)
             _sessions().delete(key)
-            pass_on()
+            wait_for_replication()
 
     @classmethod
     def clear_expired(cls) -> None:

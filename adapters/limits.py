@@ -23,7 +23,11 @@ from limits.storage import SlidingWindowCounterSupport, Storage
 from coterie.adapters.shared_node import SharedNode, given_node, shared_node
 from coterie.crdt import PNCounter
 from coterie.node import BlockingNode, Limiter, NodeError
-from coterie.node.coordination.rate_limiters import KEY_MAX, PER_MAX, RATE_MAX
+from coterie.node.coordination.rate_limiters import (
+    MAX_LIMITER_KEY_BYTES,
+    MAX_RATE,
+    MAX_WINDOW_SECONDS,
+)
 from coterie.node.threaded.blocking import BlockingExactLimiter
 
 STORAGE = "coterie://"
@@ -124,7 +128,7 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
         """Count `amount` hits if they fit within `limit`, and return whether they were admitted."""
         before, left, count, _ = self.get_sliding_window(key, expiry)
         per, hits = _window(expiry), _hit_count(amount)
-        capacity = min(RATE_MAX, limit - floor(before * left / per))
+        capacity = min(MAX_RATE, limit - floor(before * left / per))
         if not hits:
             return count <= capacity
         if capacity < hits:
@@ -216,7 +220,7 @@ def _hit_count(cost: float) -> int:
 
 def _window(expiry: int) -> int:
     """Clamp a window length to the maximum that a limiter supports. Longer windows reset early."""
-    return min(expiry, PER_MAX)
+    return min(expiry, MAX_WINDOW_SECONDS)
 
 
 def _limiter(kind: str, expiry: int) -> Limiter:
@@ -235,7 +239,7 @@ def _limiter_key(key: str) -> str:
 
 def _shorten(key: str) -> str:
     """Return `key`, or its hash if it may be too long for the node. Clients control the keys."""
-    if len(key) <= KEY_MAX // 8:
+    if len(key) <= MAX_LIMITER_KEY_BYTES // 8:
         return key
     return blake2b(key.encode(errors="surrogatepass"), digest_size=32).hexdigest()
 
@@ -256,7 +260,7 @@ def _require_limit(key: str) -> tuple[int, int]:
 def _exact_limiter(key: str) -> BlockingExactLimiter:
     """Return the exact limiter that enforces the limit encoded in `key`."""
     rate, expiry = _require_limit(key)
-    rate = min(max(1, rate), RATE_MAX)
+    rate = min(max(1, rate), MAX_RATE)
     return _blocking(shared_node()).exact_limiter("limits", rate=rate, per=_window(expiry))
 
 

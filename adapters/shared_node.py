@@ -21,7 +21,7 @@ worker would not find existing sessions.
 
 READY_POLL_SECONDS = 0.002
 
-ACKNOWLEDGED_SECONDS_MAX = 3.0
+REPLICATION_TIMEOUT_SECONDS = 3.0
 """Maximum time that a write waits for acks. A crashed member delays the write until the member is
 suspected, and a busy member until it acks.
 """
@@ -76,17 +76,17 @@ def shared_node() -> SharedNode:
     return _Shared.ready
 
 
-def pass_on() -> None:
+def wait_for_replication() -> None:
     """Wait until all live members have this node's writes.
 
-    A client's next request may go to any member. The wait is limited to `ACKNOWLEDGED_SECONDS_MAX`.
-    With an `AsyncioNode`, this returns immediately.
+    A client's next request may go to any member. The wait is limited to
+    `REPLICATION_TIMEOUT_SECONDS`. With an `AsyncioNode`, this returns immediately.
     """
     from coterie.node import BlockingNode
     from coterie.node.real_clock import monotonic
 
     node = shared_node()
-    deadline = monotonic() + ACKNOWLEDGED_SECONDS_MAX
+    deadline = monotonic() + REPLICATION_TIMEOUT_SECONDS
     while isinstance(node, BlockingNode) and monotonic() < deadline:
         running = sum(member.state == "alive" for member in node.members())
         with suppress(SyncTimeout):

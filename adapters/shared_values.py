@@ -16,7 +16,7 @@ import msgpack
 
 from coterie.adapters.serialization import ABSENT, Pickles, Serializer
 from coterie.adapters.sharded_values import ShardedValues
-from coterie.adapters.shared_node import pass_on, shared_node
+from coterie.adapters.shared_node import shared_node, wait_for_replication
 from coterie.agent.client import Client
 
 DEFAULT_MAX_VALUES = 10_000
@@ -147,7 +147,11 @@ class _LocalStorage:
         shared_node()
 
     def __call__(self, method: str, *arguments: Any) -> Any:
-        return pass_on() if method == "pass_on" else getattr(self._values, method)(*arguments)
+        return (
+            wait_for_replication()
+            if method == "pass_on"
+            else getattr(self._values, method)(*arguments)
+        )
 
 
 class _Client(Client):

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, BinaryIO, Self
 from urllib.parse import quote, urlencode, urlsplit
 
-from coterie.node.errors import SPEAKS_HTTPS, NodeError
+from coterie.node.errors import HTTPS_REQUIRED_MESSAGE, NodeError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -307,7 +307,7 @@ class Client:
             raise AgentUnreachableError(
                 f"{self.agent} is not a coterie agent", why="the response is not a JSON object"
             )
-        if content.get("detail") == SPEAKS_HTTPS:
+        if content.get("detail") == HTTPS_REQUIRED_MESSAGE:
             what = f"cannot reach {self.agent}"
             # `coterie doctor` recognizes this case by the exact value of `remedy`.
             raise AgentUnreachableError(what, why="the agent requires HTTPS", remedy="https://")

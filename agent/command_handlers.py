@@ -20,9 +20,9 @@ from typing import Any
 import trio
 
 from coterie.gossip import UserEvent
-from coterie.node.commands.command_runs import Run
+from coterie.node.commands.command_runs import CommandRun
 from coterie.node.config import Config
-from coterie.node.json_values import plain, printable
+from coterie.node.json_values import printable, to_json_value
 from coterie.node.log_events import LogMessage, log_event
 from coterie.node.messaging import Question
 from coterie.node.node import Node
@@ -44,7 +44,7 @@ MAX_CONCURRENT_COMMANDS = 4
 """Maximum number of commands that run concurrently for the queries of one topic."""
 
 
-def missing(config: Config) -> list[LogMessage]:
+def missing_command_warnings(config: Config) -> list[LogMessage]:
     """Return a warning for each configured command that is missing or not executable."""
     warnings = []
     for setting, commands in (("on_query", config.on_query), ("on_event", config.on_event)):
@@ -75,7 +75,7 @@ class CommandHandlers:
         """Topics that have declined a query since they were last idle. Each overload is logged
         once.
         """
-        self._runs: set[Run] = set()
+        self._runs: set[CommandRun] = set()
         self._is_stopping = False
 
     async def run(self) -> None:
@@ -129,7 +129,7 @@ class CommandHandlers:
         """
         self._is_stopping = True
         for run in self._runs:
-            run.give_up("was terminated because the agent is shutting down")
+            run.abort("was terminated because the agent is shutting down")
 
     async def _handle_query(self, question: Question) -> str | dict[str, str]:
         """Respond to a query with its command's output, or decline if too many are pending."""
@@ -149,7 +149,7 @@ class CommandHandlers:
         self._pending_queries[topic] += 1
         try:
             async with self._limiters[topic]:
-                run = Run(line, answers=True)
+                run = CommandRun(line, answers=True)
                 await self._run_command(run, question.asker, topic, question.payload)
                 return run.answer
         finally:
@@ -172,17 +172,17 @@ class CommandHandlers:
                     event.topic,
                     extra=log_event("broadcast.dropped", "count", "topic"),
                 )
-            run = Run(line, answers=False)
+            run = CommandRun(line, answers=False)
             await self._run_command(run, event.origin, event.topic, event.payload)
 
-    async def _run_command(self, run: Run, origin: str, topic: str, payload: Any) -> None:
+    async def _run_command(self, run: CommandRun, origin: str, topic: str, payload: Any) -> None:
         """Run the command for a query or event, and log a warning if it fails."""
         if self._is_stopping:
-            run.give_up("was not started because the agent is shutting down")
+            run.abort("was not started because the agent is shutting down")
             return
         text = "" if payload is None else payload
         if not isinstance(text, str):
-            text = json.dumps(plain(payload), ensure_ascii=False, allow_nan=False)
+            text = json.dumps(to_json_value(payload), ensure_ascii=False, allow_nan=False)
         environment = {
             "COTERIE_TOPIC": topic,
             "COTERIE_PAYLOAD": text,
@@ -192,10 +192,10 @@ class CommandHandlers:
         }
         self._runs.add(run)
         try:
-            await run.carry_out(environment, text.encode(), self._node.config.command_timeout)
+            await run.execute(environment, text.encode(), self._node.config.command_timeout)
         finally:
             self._runs.discard(run)
-            if run.fault:
+            if run.failure:
                 stderr_tail = printable(run.errors.last.decode(errors="replace").strip())
                 log.warning(
                     "the command `%s` for the %s %r from %s %s%s",
@@ -203,7 +203,7 @@ class CommandHandlers:
                     "query" if run.answers else "event",
                     topic,
                     printable(origin),
-                    run.fault,
+                    run.failure,
                     stderr_tail and f": {stderr_tail}",
                     extra=log_event(
                         "command.failed", "command", "kind", "topic", "member", "reason", "output"

@@ -27,21 +27,21 @@ import trio
 from coterie.agent import discovery_listeners as interfaces
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import TokenFile
-from coterie.agent.command_handlers import CommandHandlers, missing
-from coterie.agent.discovery_listeners import Interfaces
-from coterie.agent.process.listeners import Listeners, opened
-from coterie.agent.process.log_format import FORMATTERS, RECENT, JsonFormatter
+from coterie.agent.command_handlers import CommandHandlers, missing_command_warnings
+from coterie.agent.discovery_listeners import DiscoveryListeners
+from coterie.agent.process.listeners import Listeners, open_listeners
+from coterie.agent.process.log_format import FORMATTERS, RECENT_EVENTS, JsonFormatter
 from coterie.agent.process.log_stream import JsonStderr, LogStream
 from coterie.agent.process.memory import release_import_memory, use_single_malloc_arena
 from coterie.agent.process.reloading import ConfigReloader
 from coterie.agent.process.signals import Signals, Terminal
-from coterie.agent.process.systemd import Supervisor
+from coterie.agent.process.systemd import SystemdNotifier
 from coterie.gossip import Address, MemberEvent, NameConflict
 from coterie.node import internal_api as inner
 from coterie.node.config import Config, HostName
-from coterie.node.errors import NodeClosed, NodeError, StartError, leaves
+from coterie.node.errors import NodeClosed, NodeError, StartError, leaf_exceptions
 from coterie.node.log_events import log_event
-from coterie.node.log_prefix import NAMES
+from coterie.node.log_prefix import PREFIX_FILTER
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, Lagged
@@ -77,7 +77,7 @@ AUTO_NAME_TIMEOUT_SECONDS = 2.0
 This is about ten times the usual response time.
 """
 
-SERVER_RETRY = 10.0
+SERVER_RETRY_SECONDS = 10.0
 """Delay in seconds before the HTTP server is restarted after an import error or a crash."""
 
 
@@ -102,15 +102,15 @@ def run(config: Config, read_config: Callable[[], Config] | None = None) -> None
     signals.install()
     try:
         with (
-            opened(config) as listeners,
-            interfaces.opened(config) as discovery,
+            open_listeners(config) as listeners,
+            interfaces.open_discovery_listeners(config) as discovery,
             trace_export(config),
         ):
             reloader = ConfigReloader(config, read_config or (lambda: config))
             trio.run(serve_until_signal, config, listeners, signals, reloader, discovery)
         exited_cleanly = True
     except BaseExceptionGroup as group:
-        errors = [*leaves(group)]
+        errors = [*leaf_exceptions(group)]
         if not all(isinstance(error, NodeError) for error in errors):
             raise
         raise errors[0] from None
@@ -148,8 +148,8 @@ def log_to_stderr(log_format: str = "text") -> None:
             sys.stderr, sys.excepthook = JsonStderr(queue, formatter), log_crash
     handler = logging.StreamHandler(stream)
     handler.setFormatter(formatter)
-    log.removeFilter(NAMES)
-    logging.basicConfig(level=logging.INFO, handlers=[handler, RECENT])
+    log.removeFilter(PREFIX_FILTER)
+    logging.basicConfig(level=logging.INFO, handlers=[handler, RECENT_EVENTS])
 
 
 def log_crash(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -173,7 +173,7 @@ async def serve_until_signal(
     listeners: Listeners,
     signals: Signals,
     reloader: ConfigReloader,
-    discovery: Interfaces | None = None,
+    discovery: DiscoveryListeners | None = None,
 ) -> None:
     """Run `serve`, and shut down when a signal arrives.
 
@@ -202,7 +202,7 @@ async def serve(
     stop: trio.Event | None = None,
     started: trio.Event | None = None,
     reloader: ConfigReloader | None = None,
-    discovery: Interfaces | None = None,
+    discovery: DiscoveryListeners | None = None,
 ) -> None:
     """Run a node and serve HTTP until `stop` is set or a client sends ``POST /v1/leave``.
 
@@ -220,7 +220,7 @@ async def serve(
     tokens = None if config.http_tokens is None else TokenFile(config.http_tokens)
     scheme = "http" if certificates is None else "https"
     url = listeners.url(scheme)
-    for message in missing(config):
+    for message in missing_command_warnings(config):
         log.warning("%s", message.text, extra=message.extra)
     exposed = listeners.http is not None and not is_loopback(listeners.http.getsockname()[0])
     if certificates is None and exposed:
@@ -229,12 +229,12 @@ async def serve(
             extra=log_event("http.unencrypted"),
         )
     stop, left = trio.Event() if stop is None else stop, trio.Event()
-    notifier = Supervisor()
+    notifier = SystemdNotifier()
     node, handlers_class = Node(config), CommandHandlers
     if config.audit is not None:
-        from coterie.agent.auditing.log import audit_at
+        from coterie.agent.auditing.log import get_audit_log
 
-        inner.on_erase(node, audit_at(config.audit).forget)
+        inner.on_erase(node, get_audit_log(config.audit).forget)
     if config.traces:
         from coterie.agent.diagnosis.agent_traces import TracedCommandHandlers
 
@@ -278,10 +278,10 @@ async def serve(
                     except Exception:
                         log.exception(
                             "the HTTP server failed; retrying in %g s",
-                            SERVER_RETRY,
+                            SERVER_RETRY_SECONDS,
                             extra=log_event("http.failed", "seconds"),
                         )
-                        with trio.move_on_after(SERVER_RETRY):
+                        with trio.move_on_after(SERVER_RETRY_SECONDS):
                             await left.wait()
 
         if listeners.http is not None and listeners.local is not None:
@@ -332,7 +332,7 @@ async def run_until_left(work: Callable[..., Awaitable[None]], *args: object) ->
         pass
 
 
-async def announce_ready_once_named(node: Node, url: str, notifier: Supervisor) -> None:
+async def announce_ready_once_named(node: Node, url: str, notifier: SystemdNotifier) -> None:
     """Call `announce_ready` once the cluster has admitted this agent, or after a timeout.
 
     An agent without a configured name uses its host name, and renames itself if another member
@@ -340,12 +340,12 @@ async def announce_ready_once_named(node: Node, url: str, notifier: Supervisor) 
     """
     with trio.move_on_after(AUTO_NAME_TIMEOUT_SECONDS):
         while not node.readiness.ready:
-            await inner.news(node, READINESS_POLL_SECONDS)
+            await inner.wait_for_datagrams(node, READINESS_POLL_SECONDS)
     if node.phase == "running":
         announce_ready(node, url, notifier)
 
 
-def announce_ready(node: Node, url: str, notifier: Supervisor) -> None:
+def announce_ready(node: Node, url: str, notifier: SystemdNotifier) -> None:
     """Log the agent's name and addresses, and notify systemd that startup is complete."""
     log.info(
         "ready: name=%s gossip=%s http=%s",
@@ -397,14 +397,14 @@ async def watch_signals(
         nursery.cancel_scope.cancel()
 
 
-async def log_readiness(node: Node, notifier: Supervisor) -> None:
+async def log_readiness(node: Node, notifier: SystemdNotifier) -> None:
     """Log a line when `/readyz` first returns 200.
 
     After that line, the agent no longer needs the files of its package.
     """
     while not node.readiness.ready:
         notifier.status(readiness_text(node))
-        await inner.news(node, READINESS_POLL_SECONDS)
+        await inner.wait_for_datagrams(node, READINESS_POLL_SECONDS)
     # If the import fails, the first request retries it and logs the error.
     with suppress(Exception):
         await trio.to_thread.run_sync(import_server, limiter=IMPORT_LIMITER)
@@ -418,7 +418,9 @@ def readiness_text(node: Node) -> str:
     return f"/readyz is {200 if ready else 503}{f': {reason}' if reason else ''}"
 
 
-async def log_events(events: EventReader[MemberEvent], node: Node, notifier: Supervisor) -> None:
+async def log_events(
+    events: EventReader[MemberEvent], node: Node, notifier: SystemdNotifier
+) -> None:
     """Log each membership event, and refresh the systemd status, which depends on the members."""
     async for event in events:
         if node.readiness.ready:

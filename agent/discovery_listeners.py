@@ -54,7 +54,7 @@ class DnsSockets(NamedTuple):
     listener: socket.socket
 
 
-class Interfaces(NamedTuple):
+class DiscoveryListeners(NamedTuple):
     """The service discovery sockets of an agent."""
 
     config: Config
@@ -100,8 +100,8 @@ class Interfaces(NamedTuple):
                         )
                 load = partial(self._import_consul, certificates)
                 nursery.start_soon(_supervise, "Consul's clients", load, node, ready)
-            while inner.unheard(node):
-                await inner.news(node, READINESS_POLL_SECONDS)
+            while inner.incomplete_view_reason(node):
+                await inner.wait_for_datagrams(node, READINESS_POLL_SECONDS)
             ready.set()
 
     def _import_dns(self) -> Serve:
@@ -139,11 +139,11 @@ async def _supervise(what: str, load: Callable[[], Serve], node: Node, ready: tr
 
 
 @contextmanager
-def opened(config: Config) -> Iterator[Interfaces]:
+def open_discovery_listeners(config: Config) -> Iterator[DiscoveryListeners]:
     """Open the configured discovery sockets. Raises `StartError` if any cannot be opened."""
     dns, consul = config.dns_address, config.consul_address
     with ExitStack() as stack:
-        yield Interfaces(
+        yield DiscoveryListeners(
             config,
             None if dns is None else stack.enter_context(_open_dns(dns)),
             None if consul is None else stack.enter_context(listen(consul, "consul")),

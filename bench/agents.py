@@ -25,7 +25,7 @@ from socket import AF_INET, SOCK_DGRAM, SocketKind, socket
 from typing import NamedTuple
 
 from coterie.agent.client import Client
-from coterie.cli.demo.cluster import started
+from coterie.cli.demo.cluster import spawn_agent
 from coterie.gossip import Address
 
 WAIT_TIMEOUT_SECONDS = 60.0
@@ -57,7 +57,7 @@ class Agent:
         self.secret = secret.encode("ascii")
         self.pid = process.pid
         self.log = log
-        self.journal = Journal(log)
+        self.journal = AgentLog(log)
         self._process = process
 
     def is_ready(self) -> bool:
@@ -169,7 +169,7 @@ class Agents(ExitStack):
             if self._command:
                 process = subprocess.Popen([*self._command, *argv], stderr=log)
             else:
-                process = started(log, *argv)
+                process = spawn_agent(log, *argv)
         agent = Agent(name, process, path, self.secret)
         self.callback(agent.kill)
         self.running.append(agent)
@@ -272,7 +272,7 @@ class StateChange(NamedTuple):
     state: str
 
 
-class Journal:
+class AgentLog:
     """Parses an agent's log incrementally. Call `read` to process new lines."""
 
     def __init__(self, path: Path) -> None:
@@ -283,7 +283,7 @@ class Journal:
         self.gossip: Address | None = None
         self.http = ""
         """The agent's HTTP address. Empty until the agent is ready."""
-        self.noticed: list[StateChange] = []
+        self.state_changes: list[StateChange] = []
         self.others: dict[str, str] = {}
         """The last logged state of each other member."""
 
@@ -300,7 +300,7 @@ class Journal:
     def _on_log_line(self, at: float, item: str, text: str) -> None:
         if item in STATES:
             name = text.partition(" ")[0]
-            self.noticed.append(StateChange(at, name, STATES[item]))
+            self.state_changes.append(StateChange(at, name, STATES[item]))
             self.others[name] = STATES[item]
         elif item == "listening":
             self.listening = at
@@ -315,8 +315,8 @@ class Journal:
     @property
     def latest(self) -> float:
         """The time of the most recent membership event."""
-        return self.noticed[-1].at if self.noticed else 0.0
+        return self.state_changes[-1].at if self.state_changes else 0.0
 
     def first(self, name: str, state: str) -> float | None:
         """Return the time at which member `name` was first logged in `state`, or None."""
-        return next((n.at for n in self.noticed if (n.name, n.state) == (name, state)), None)
+        return next((n.at for n in self.state_changes if (n.name, n.state) == (name, state)), None)

@@ -21,7 +21,7 @@ from coterie.bench.cluster import SIZE, broadcast_events, kill_one
 from coterie.bench.idle import observe_idle
 from coterie.bench.measure import Measurement, Progress
 from coterie.gossip import Address
-from coterie.gossip.wire.envelope import CALL
+from coterie.gossip.wire.envelope import JOIN_FORM
 
 PROGRAM = Path(__file__).with_name("channel_program.py")
 
@@ -80,7 +80,7 @@ def garbage(agent: Agent) -> float:
         before, cpu = received(), agent.cpu_seconds()
         for sent in range(BURST_DATAGRAMS, GARBAGE + 1, BURST_DATAGRAMS):
             for _ in range(BURST_DATAGRAMS):
-                sender.sendto(CALL + os.urandom(200), agent.address)
+                sender.sendto(JOIN_FORM + os.urandom(200), agent.address)
             if not sent % 1000:
                 arrived = partial(_at_least, received, before + sent * 9 // 10)
                 wait_for(arrived, "for garbage to arrive")

@@ -62,23 +62,23 @@ def sealing(size: int) -> tuple[float, int]:
 def members() -> tuple[Callable[[bytes], bytes], Callable[[bytes], object]]:
     """Return one member's encrypt function and the other member's matching decrypt function."""
     try:
-        from coterie.gossip.encryption.secure_channel import Channel
+        from coterie.gossip.encryption.secure_channel import SecureChannel
     # Release 0.2.0 encrypts everything directly with the cluster secret.
     except ImportError:
         from coterie.gossip.wire.envelope import Sealer
 
         sealer = Sealer(b"bench", os.urandom)
         return sealer.seal, sealer.open
-    one, other = (Channel(b"bench", os.urandom, time_ns) for _ in range(2))
-    pair = one.pairs.to(other.pairs.public)
-    other.pairs.open_to(other.pairs.to(one.pairs.public))
-    pair.answered = True
+    one, other = (SecureChannel(b"bench", os.urandom, time_ns) for _ in range(2))
+    pair = one.sessions.session_for(other.sessions.public)
+    other.sessions.authorize(other.sessions.session_for(one.sessions.public))
+    pair.is_established = True
 
     def open_(datagram: bytes) -> None:
-        _, known, number = other.pairs.open(datagram, other.call_keys)
-        other.pairs.take(known, number)
+        _, known, number = other.sessions.open(datagram, other.join_keys)
+        other.sessions.accept(known, number)
 
-    return lambda plain: one.pairs.seal(pair, plain, b""), open_
+    return lambda plain: one.sessions.seal(pair, plain, b""), open_
 
 
 def started() -> float:

@@ -136,7 +136,7 @@ class DiscoveryAgent:
         log = self.agent.log
         wait_for(lambda: self.agent.is_ready() and "Consul's" in log.read_text(), "for the agent")
         found = re.search(
-            r"DNS is answered at (\S+)\n(?s:.*) answered at http://(\S+)", log.read_text("utf-8")
+            r"serving DNS at (\S+)\n(?s:.*) API at http://(\S+)", log.read_text("utf-8")
         )
         assert found is not None
         self.dns, self.consul = Address.parse(found[1]), found[2]

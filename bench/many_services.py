@@ -18,10 +18,10 @@ from unittest.mock import patch
 from coterie.bench.measure import Measurement, Progress
 from coterie.bench.sim import unwatched
 from coterie.crdt import store_format
-from coterie.gossip.coordination.services import Record
+from coterie.gossip.coordination.services import ServiceRecord
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.checks import MAX_FIRST_RUN_DELAY_SECONDS
-from coterie.node.discovery.registry import kept, states
+from coterie.node.discovery.registry import merge_check_states, persisted_options
 from coterie.sim import Simulation
 
 MEMBERS = 50
@@ -54,7 +54,7 @@ def spread(profile: Profile | None = None) -> float:
     simulation.run(SETTLE_SECONDS)
     registries = [peer.services for peer in unwatched(simulation)]
     # Disable the decode cache, which simulated members in one process would otherwise share.
-    with patch.object(store_format, "DECODED_BYTES", 0), profile or nullcontext():
+    with patch.object(store_format, "MAX_CACHED_MESSAGE_BYTES", 0), profile or nullcontext():
         began = process_time()
         for services in registries:
             for number in range(EACH):
@@ -66,13 +66,13 @@ def spread(profile: Profile | None = None) -> float:
         simulation.run_until(Simulation.converged, CONVERGENCE_TIMEOUT_SECONDS)
         taken = process_time() - began
     for services in registries:
-        found = [each for name in services.names() for each in services.found(name)]
+        found = [each for name in services.names() for each in services.find_instances(name)]
         passing = [each for each in found if each.record.checks[0][3] == "passing"]
         assert len(passing) == MEMBERS * EACH, "a member does not know all instances"
     return taken
 
 
-def record(number: int, status: str) -> Record:
+def record(number: int, status: str) -> ServiceRecord:
     """Build the record that a node would replicate for an instance."""
     port = 8000 + number
     check = {"http": f"http://127.0.0.1:{port}/health", "interval": "10s", "status": status}
@@ -80,7 +80,9 @@ def record(number: int, status: str) -> Record:
         f"web-{number}", port=port, tags=["v1", "http"], meta={"version": "1.2.3"}, check=check
     )
     checks = service.checks
-    return service.record._replace(checks=states(checks, None), rest={"checks": kept(checks)})
+    return service.record._replace(
+        checks=merge_check_states(checks, None), rest={"checks": persisted_options(checks)}
+    )
 
 
 def ignoring(action: Callable[[], object]) -> Callable[[Simulation], object]:

@@ -2,8 +2,8 @@
 
     python member_program.py PRODUCT --name N --bind HOST:PORT --secret-file FILE [--join HOST:PORT]
 
-The log is in the format that `agents.Journal` parses. Memory and startup time are measured, so this
-module imports only what an application with an embedded node would import.
+The log is in the format that `agents.AgentLog` parses. Memory and startup time are measured, so
+this module imports only what an application with an embedded node would import.
 """
 
 import asyncio

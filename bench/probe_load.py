@@ -12,7 +12,7 @@ from random import Random
 
 from coterie.gossip import Address, Peer, Timing, Transmit
 from coterie.gossip.wire.messages import Probe
-from coterie.sim.environment.wiretap import Wiretap, said
+from coterie.sim.environment.wiretap import Wiretap, build_datagram
 
 SECOND = 1_000_000_000
 
@@ -45,7 +45,7 @@ class ProbeGenerator:
         """Build `count` encrypted probes for the most recently probed member."""
         assert self._probe is not None, "the generator is not ready yet"
         probes = [self._probe._replace(sequence=number) for number in range(count)]
-        return [said(self.peer, self._probe.target, probe) for probe in probes]
+        return [build_datagram(self.peer, self._probe.target, probe) for probe in probes]
 
 
 def member(name: str, secret: bytes, address: Address) -> Peer:

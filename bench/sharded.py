@@ -73,7 +73,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
             stack.callback(member.process.kill)
         members[0].call(put_some, 0, 1, 1)
         for member in members:
-            member.call(wait_until_whole, PROCESSES)
+            member.call(wait_until_replicated, PROCESSES)
         before = sum(member.memory for member in members)
         progress(f"{number:,} entries")
         for each, member in enumerate(members):
@@ -102,7 +102,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         sent = sum(member.call(bytes_sent) for member in members)
         members.append(Member(PROCESSES, members[0].address))
         stack.callback(members[-1].process.kill)
-        members[-1].call(wait_until_whole, PROCESSES + 1)
+        members[-1].call(wait_until_replicated, PROCESSES + 1)
         sent = sum(member.call(bytes_sent) for member in members) - sent
         what = "sent when one joins, against what it has to hold"
         yield Measurement.of(
@@ -112,7 +112,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         members.pop(3).process.kill()
         began = time.monotonic()
         for member in members:
-            member.call(wait_until_whole, PROCESSES)
+            member.call(wait_until_replicated, PROCESSES)
         what = "one is killed, until no copy is lacking"
         yield Measurement.of("sharded", what, [time.monotonic() - began], "s", [], "≤ 10")
 
@@ -142,7 +142,7 @@ def fill_map(node: BlockingNode, number: int) -> None:
         entries.put(f"key {each}", value(each))
 
 
-def wait_until_whole(node: BlockingNode, members: int) -> None:
+def wait_until_replicated(node: BlockingNode, members: int) -> None:
     while (
         sum(member.state == "alive" for member in node.members()) != members
         or node.shards().lacking

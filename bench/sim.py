@@ -13,12 +13,12 @@ from time import perf_counter
 
 from coterie.bench.measure import RUNS, Measurement, Progress
 from coterie.gossip import Peer
-from coterie.gossip.encryption.sessions import HINT_BYTES, Pair, Pairs
-from coterie.gossip.wire.envelope import HEAD_BYTES, NONCE_BYTES, PAIR, TAG_BYTES
+from coterie.gossip.encryption.sessions import HINT_BYTES, Session, SessionTable
+from coterie.gossip.wire.envelope import HEAD_BYTES, NONCE_BYTES, SESSION_FORM, TAG_BYTES
 from coterie.sim import Simulation
 from coterie.sim.invariants import Checkers
-from coterie.sim.invariants.encryption import SealingChecker as Wire
-from coterie.sim.plans.runner import play
+from coterie.sim.invariants.encryption import EncryptionChecker
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.swarm import draw
 
 PLANS = 50
@@ -68,41 +68,41 @@ def swarm() -> Iterator[float]:
     drawn = (draw(seed) for seed in count())
     plans = list(islice((plan for plan in drawn if plan.nodes == 5), PLANS))
     for _ in range(RUNS):
-        outcomes = [play(plan) for plan in plans]
+        outcomes = [run_plan(plan) for plan in plans]
         virtual = sum(outcome.simulation.now for outcome in outcomes)
         yield virtual / sum(outcome.wall_seconds for outcome in outcomes)
 
 
 def strip(simulation: Simulation) -> None:
     """Disable encryption and the checkers, leaving the members, the codec and the trace hash."""
-    simulation._world.watch = NullCheckers()
-    for host in simulation._world.hosts:
-        host.process._channel.pairs.__class__ = PlaintextSessions
+    simulation._driver.checkers = NullCheckers()
+    for host in simulation._driver.hosts:
+        host.process._channel.sessions.__class__ = PlaintextSessions
 
 
 def unwatched(simulation: Simulation) -> list[Peer]:
     """Disable the checkers, disable persistence as in a default agent, and return the peers."""
-    simulation._world.watch = NullCheckers()
-    peers = [host.process for host in simulation._world.hosts]
+    simulation._driver.checkers = NullCheckers()
+    peers = [host.process for host in simulation._driver.hosts]
     for peer in peers:
         peer._persistence._durable = False
     return peers
 
 
-class PlaintextSessions(Pairs):
+class PlaintextSessions(SessionTable):
     """Sessions that skip encryption after the handshake but keep the datagram size."""
 
-    def seal(self, pair: Pair, plain: bytes, call_key: bytes) -> bytes:
+    def seal(self, pair: Session, plain: bytes, join_key: bytes) -> bytes:
         """Frame the plaintext, using the session hint padded with zeros as the nonce."""
-        if not pair.answered:
-            return super().seal(pair, plain, call_key)
-        return PAIR + pair.hint + REST_OF_NONCE + plain + TAG
+        if not pair.is_established:
+            return super().seal(pair, plain, join_key)
+        return SESSION_FORM + pair.hint + REST_OF_NONCE + plain + TAG
 
     def open(
-        self, datagram: bytes, call_keys: Callable[[], Iterable[bytes]]
-    ) -> tuple[bytes, Pair, int]:
-        if datagram[:1] != PAIR:
-            return super().open(datagram, call_keys)
+        self, datagram: bytes, join_keys: Callable[[], Iterable[bytes]]
+    ) -> tuple[bytes, Session, int]:
+        if datagram[:1] != SESSION_FORM:
+            return super().open(datagram, join_keys)
         return datagram[HEAD_BYTES:-TAG_BYTES], self._hints[datagram[1 : 1 + HINT_BYTES]], 0
 
 
@@ -120,7 +120,7 @@ class NullCheckers(Checkers):
         """Do nothing."""
 
 
-class NullWireChecker(Wire):
+class NullWireChecker(EncryptionChecker):
     """A checker that ignores all datagrams."""
 
     def on_send(self, *_: object, **__: object) -> None:

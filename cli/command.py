@@ -33,7 +33,7 @@ from coterie.cli.subcommands.parser import (
     did_you_mean,
     skip_global_options,
 )
-from coterie.node.errors import ConfigError, DiskError, NodeError, NotYetError
+from coterie.node.errors import ConfigError, DiskError, NodeError, TransientConfigError
 
 EXIT_OK, EXIT_FAILURE, EXIT_UNREACHABLE = 0, 1, 3
 
@@ -106,7 +106,7 @@ def exit_code(error: NodeError) -> int:
     if isinstance(error, AgentUnreachableError):
         return EXIT_UNREACHABLE
     # This error is temporary, and systemd does not restart an agent that exits with code 2.
-    if isinstance(error, NotYetError):
+    if isinstance(error, TransientConfigError):
         return EXIT_FAILURE
     if isinstance(error, UsageError | ConfigError):
         return EXIT_USAGE

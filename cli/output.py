@@ -158,7 +158,7 @@ def format_value(value: Any) -> str:
     return format_json(value)
 
 
-def rows_of(name: str, value: Any, depth: int = 2) -> Iterator[tuple[str, str]]:
+def flatten_rows(name: str, value: Any, depth: int = 2) -> Iterator[tuple[str, str]]:
     """Flatten `value` into (dotted name, formatted value) rows, up to `depth` levels deep.
 
     A list of objects is numbered from 1. Nested objects and lists that are empty are omitted.
@@ -168,7 +168,7 @@ def rows_of(name: str, value: Any, depth: int = 2) -> Iterator[tuple[str, str]]:
     if isinstance(value, Mapping) and value and depth:
         for key, part in value.items():
             if not isinstance(part, Mapping | list) or part:
-                yield from rows_of(f"{name}.{key}", part, depth - 1)
+                yield from flatten_rows(f"{name}.{key}", part, depth - 1)
     else:
         yield name, format_value(value)
 

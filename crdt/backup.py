@@ -24,7 +24,7 @@ from .context import CausalContext
 from .counter import PNCounter
 from .errors import CrdtError
 from .expiry import is_expired
-from .fragment import NOTHING, Entry, Fragment, Mark, NewWrite, is_seen
+from .fragment import EMPTY_CONTEXT, Entry, Fragment, KeyContext, NewWrite, is_seen
 from .paths import require_type, walk
 from .range_sync import Range
 from .schema import TYPES
@@ -32,10 +32,10 @@ from .store import Store
 from .store_format import INTERNAL, STORE, decode_fragment, parse_key
 from .values import REMOVED
 
-TAKEN_AT_ONCE = 1000
+SNAPSHOT_SLICE_KEYS = 1000
 """Number of keys copied per slice. Takes about a millisecond."""
 
-PIECE_KEYS = 256
+BACKUP_CHUNK_KEYS = 256
 """Number of keys per serialized chunk."""
 
 
@@ -58,7 +58,7 @@ class Backup:
         self._changed: dict[bytes, None] = {}
         self._sorted: list[list[bytes]] = [[]]
         """All copied keys, as sorted runs."""
-        self._context = NOTHING
+        self._context = EMPTY_CONTEXT
 
     def notice(self, key: bytes) -> None:
         """Record that `key` has changed and must be copied again."""
@@ -71,7 +71,7 @@ class Backup:
         if store.order.advance() or store.hashes.advance():
             return True
         if self._next is not None:
-            keys = list(islice(store.order.range(self._next, None), TAKEN_AT_ONCE))
+            keys = list(islice(store.order.range(self._next, None), SNAPSHOT_SLICE_KEYS))
             if keys:
                 self._copy(keys)
                 self._sorted[0] += keys
@@ -80,11 +80,11 @@ class Backup:
                 store.hashes.hash_leaves(len(store.hashes.changed))
                 self._next, self._pending = None, [*store.hashes.hidden]
             return True
-        if not self._pending and len(self._changed) > TAKEN_AT_ONCE:
+        if not self._pending and len(self._changed) > SNAPSHOT_SLICE_KEYS:
             self._pending, self._changed = [*self._changed], {}
         if self._pending:
-            self._copy_late(self._pending[-TAKEN_AT_ONCE:])
-            del self._pending[-TAKEN_AT_ONCE:]
+            self._copy_late(self._pending[-SNAPSHOT_SLICE_KEYS:])
+            del self._pending[-SNAPSHOT_SLICE_KEYS:]
             return True
         self._copy_late(self._changed)
         self._context = store.context.copy()
@@ -105,16 +105,16 @@ class Backup:
             else:
                 self._extra.pop(key, None)
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Yield the serialized chunks of the backup."""
         yield encode(STORE, Fragment({}, self._context))
         keys = merge(*self._sorted)
-        while chunk_keys := list(islice(keys, PIECE_KEYS)):
+        while chunk_keys := list(islice(keys, BACKUP_CHUNK_KEYS)):
             entries = {key: entry for key in chunk_keys if (entry := self._entries[key])}
-            key_contexts: dict[bytes, Mark] = {}
+            key_contexts: dict[bytes, KeyContext] = {}
             for key in chunk_keys if self._extra else ():
-                if beyond := self._extra.get(key, NOTHING).ahead_of(self._context):
-                    key_contexts[key] = Mark(beyond=beyond)
+                if beyond := self._extra.get(key, EMPTY_CONTEXT).ahead_of(self._context):
+                    key_contexts[key] = KeyContext(beyond=beyond)
             # Include only the live dots. The first chunk has the full context, which may be large.
             live = sorted(write[1:3] for entry in entries.values() for write in entry)
             seen = CausalContext((replica, counter, counter) for replica, counter in live)
@@ -147,7 +147,7 @@ def ranges(chunks: Iterable[bytes]) -> Iterator[tuple[Range, Fragment]]:
     yield (low, None), Fragment({}, known)
 
 
-def without(
+def exclude_leaves(
     parts: Iterable[tuple[Range, Fragment]],
     is_excluded: Callable[[bytes, Entry], bool],
     dots: CausalContext,
@@ -169,7 +169,7 @@ def without(
         # All ranges of a backup share one context.
         if known is None:
             known = CausalContext(fragment.known.beyond(dots))
-        entries, key_contexts = {**fragment.entries}, {**fragment.marks}
+        entries, key_contexts = {**fragment.entries}, {**fragment.key_contexts}
         for key, entry in fragment.entries.items():
             if is_excluded(key, entry):
                 del entries[key]
@@ -179,7 +179,7 @@ def without(
         yield span, Fragment(entries, known, key_contexts)
 
 
-WRITTEN_AT_ONCE = 100
+UNDELETE_SLICE_COUNTERS = 100
 """Maximum number of counters restored per slice."""
 
 
@@ -224,7 +224,7 @@ class Undelete:
 
     def finish(self) -> bool:
         """Restore the next slice of counters. Return False once all are done."""
-        for _ in range(WRITTEN_AT_ONCE):
+        for _ in range(UNDELETE_SLICE_COUNTERS):
             if not self._is_gone:
                 return False
             section, is_gone = self._is_gone.popitem()

@@ -37,7 +37,7 @@ from .values import pack
 MAX_BATCH_KEYS = 10_000
 """Maximum number of keys in a batch. Merging this many takes a few tenths of a second."""
 
-BYTES_MAX = 1024 * 1024
+MAX_BATCH_BYTES = 1024 * 1024
 """Maximum total size of a batch's keys and payloads, about a thousand datagrams."""
 
 MAX_MESSAGE_BYTES = 8 * 1024 * 1024
@@ -51,10 +51,10 @@ unknown members, this adds a few hundred bytes to each message.
 """
 
 
-MISSING_KEYS = 512
+MAX_PULL_KEYS = 512
 """Maximum number of keys in a pull response, which takes a few rounds of datagrams."""
 
-MISSING_EVENTS = 2**16
+MAX_PULL_DOTS = 2**16
 """Maximum number of dots in a pull response. This bounds the time spent scanning the log, since a
 single counter may have a million updates.
 """
@@ -126,13 +126,13 @@ class OpenBatch:
         size = sum(map(len, removals)) + sum(
             len(key) + len(pack(value)) for key, value, _ in writes
         )
-        if size > BYTES_MAX:
-            raise ValueError(f"a batch must not be larger than {BYTES_MAX} bytes, got {size}")
+        if size > MAX_BATCH_BYTES:
+            raise ValueError(f"a batch must not be larger than {MAX_BATCH_BYTES} bytes, got {size}")
         latest = max((stamp for _, _, stamp in writes), default=0)
         return [(key, value, latest if stamp else 0) for key, value, stamp in writes], removals
 
 
-def needed(listed: Iterable[Span]) -> CausalContext:
+def required_dots(listed: Iterable[Span]) -> CausalContext:
     """Return the dots that a message depends on, given the batches that it lists."""
     return CausalContext(
         (replica, 1 if first == last else first, last) for replica, first, last in listed
@@ -148,7 +148,7 @@ class BatchIndex:
         """Maps key, replica and first counter to the batch's last counter and the key's counter."""
         self._latest: dict[str, int] = {}
         """The last counter of each replica's most recent batch in the log."""
-        self._unclear: dict[str, int] = {}
+        self._global_dependencies: dict[str, int] = {}
         """The last counter of each replica's most recent batch learned through a range sync. A
         range sync does not reveal which keys a batch changed, so every message depends on these
         dots until all replicas have them.
@@ -228,25 +228,27 @@ class BatchIndex:
                     _unite(groups, key, first_key_of.setdefault((replica, first, last), key))
         return [group for key, group in groups.items() if group[0] == key], listed
 
-    def unclear(self) -> list[Span]:
+    def global_dependencies(self) -> list[Span]:
         """Return the dependencies that every message must list, because their keys are unknown."""
-        return [(replica, last, last) for replica, last in sorted(self._unclear.items())]
+        return [
+            (replica, last, last) for replica, last in sorted(self._global_dependencies.items())
+        ]
 
     # What a peer is missing.
 
     def missing(self, mine: CausalContext, theirs: CausalContext) -> Missing:
         """Return the logged updates that a peer with context `theirs` is missing.
 
-        The result is limited to `MISSING_KEYS` keys and `MISSING_EVENTS` dots, plus whatever is
+        The result is limited to `MAX_PULL_KEYS` keys and `MAX_PULL_DOTS` dots, plus whatever is
         needed to complete the batches involved.
         """
         keys: dict[bytes, list[Span]] = {}
-        more, budget = False, MISSING_EVENTS
+        more, budget = False, MAX_PULL_DOTS
         for replica, low, high in mine.beyond(theirs):
             log = self._log[replica]
             for counter in range(low, high + 1):
                 key = log[counter]
-                if not budget or (key not in keys and len(keys) == MISSING_KEYS):
+                if not budget or (key not in keys and len(keys) == MAX_PULL_KEYS):
                     more = True
                     break
                 budget -= 1
@@ -280,7 +282,7 @@ class BatchIndex:
         this process had stopped waiting for, and such a member may return without the batches.
         """
         ends = dict(self._settled)
-        for replica, last in self._unclear.items():
+        for replica, last in self._global_dependencies.items():
             ends[replica] = max(last, ends.get(replica, 0))
         return [(replica, last, last) for replica, last in sorted(ends.items())]
 
@@ -288,9 +290,9 @@ class BatchIndex:
 
     def latest(self) -> list[Span]:
         """Return the last dot of each replica's most recent batch, for a range sync client."""
-        replicas = sorted({**self._latest, **self._unclear})
+        replicas = sorted({**self._latest, **self._global_dependencies})
         ends = [
-            max(table.get(replica, 0) for table in (self._latest, self._unclear))
+            max(table.get(replica, 0) for table in (self._latest, self._global_dependencies))
             for replica in replicas
         ]
         return [(replica, last, last) for replica, last in zip(replicas, ends, strict=True)]
@@ -298,9 +300,11 @@ class BatchIndex:
     def learn(self, latest: Iterable[Span]) -> None:
         """Record a peer's `latest` batches, whose keys are unknown."""
         for replica, _, last in latest:
-            self._unclear[replica] = max(last, self._unclear.get(replica, 0))
+            self._global_dependencies[replica] = max(
+                last, self._global_dependencies.get(replica, 0)
+            )
 
-    def doubt(self) -> None:
+    def relist_truncated(self) -> None:
         """List the truncated batches in every message again, because unknown replicas appeared.
 
         Such replicas may come from a different cluster and be missing those batches.
@@ -310,9 +314,9 @@ class BatchIndex:
 
     def settle(self, stable: CausalContext) -> None:
         """Stop listing the batches in `stable`, which every replica has."""
-        for replica, last in [*self._unclear.items()]:
+        for replica, last in [*self._global_dependencies.items()]:
             if stable.holds(replica, 1, last):
-                self._remember_settled(replica, self._unclear.pop(replica))
+                self._remember_settled(replica, self._global_dependencies.pop(replica))
 
 
 def _unite(groups: dict[bytes, list[bytes]], first_key: bytes, second_key: bytes) -> None:

@@ -42,13 +42,13 @@ import msgpack
 from .context import BASELINE_ID_BYTES, MAX_COUNTER, NO_BASELINE, Baseline, CausalContext, Span
 from .errors import CrdtError
 from .fragment import (
+    EMPTY_CONTEXT,
     NO_KEY_CONTEXT,
-    NOTHING,
     BaseContext,
     Entry,
     Fragment,
+    KeyContext,
     LocalUpdate,
-    Mark,
     Payload,
     Write,
     is_seen,
@@ -91,7 +91,7 @@ def encode(kind: int, fragment: Fragment, *, based: bool = False) -> bytes:
             _flatten_spans(key_context.covered, indexes),
             _flatten_spans(key_context.beyond.spans(), indexes),
         ]
-        for key, key_context in sorted(fragment.marks.items())
+        for key, key_context in sorted(fragment.key_contexts.items())
     ]
     batches = [_flatten_spans(fragment.batches, indexes)] if fragment.batches else []
     return head + pack_small(
@@ -288,17 +288,18 @@ def _group_by_key(keys: Sequence[bytes], writes: Sequence[Write]) -> dict[bytes,
 
 def _decode_key_contexts(
     key_contexts: Any, replicas: Sequence[str], schema: Kind
-) -> dict[bytes, Mark]:
+) -> dict[bytes, KeyContext]:
     require(type(key_contexts) is list)
-    by_key: dict[bytes, Mark] = {}
+    by_key: dict[bytes, KeyContext] = {}
     for key_context in key_contexts:
         require(type(key_context) is list and len(key_context) == 3)
         key, covered, beyond = key_context
         require(type(key) is bytes and key not in by_key)
         schema.check_key(key)
         ahead = _decode_spans(beyond, replicas)
-        by_key[key] = Mark(
-            tuple(_decode_spans(covered, replicas)), CausalContext(ahead) if ahead else NOTHING
+        by_key[key] = KeyContext(
+            tuple(_decode_spans(covered, replicas)),
+            CausalContext(ahead) if ahead else EMPTY_CONTEXT,
         )
     return by_key
 

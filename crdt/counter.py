@@ -41,11 +41,11 @@ from .fragment import Entry, Payload
 from .kernel import check_replica
 from .keys import after_prefix
 from .lanes import SEPARATOR
-from .mutation_lock import REFUSED, changes
+from .mutation_lock import REJECT_IF_REENTRANT, mutator
 from .replicated import Delta, Replicated
 from .schema import Kind
 
-LIMIT = 2**63 - 1
+MAX_COUNTER_TOTAL = 2**63 - 1
 """Maximum total or value. It fits the signed 64-bit integers of other languages and databases. All
 replicas must use the same limit, because they reject payloads that exceed it.
 """
@@ -60,7 +60,7 @@ TakeoverMark = tuple[str, int, int, int, int]
 moved, the owner's decrements before the takeover, decrements moved).
 """
 
-FEW_PARTS = 8
+MAX_UNCACHED_PARTS = 8
 """Maximum number of parts that a read adds up. A counter with more parts caches its sums."""
 
 VALUE, MAGNITUDE = 0, 1
@@ -79,9 +79,9 @@ def check_amount(n: int) -> None:
 
 
 def check_total(*totals: int) -> None:
-    """Raise `OutOfRange` if the absolute value of any total exceeds `LIMIT`."""
+    """Raise `OutOfRange` if the absolute value of any total exceeds `MAX_COUNTER_TOTAL`."""
     for total in totals:
-        if not -LIMIT <= total <= LIMIT:
+        if not -MAX_COUNTER_TOTAL <= total <= MAX_COUNTER_TOTAL:
             raise OutOfRange("counter overflow: totals must fit in 63 bits")
 
 
@@ -152,10 +152,10 @@ class Counter(Replicated):
     def _parts(self) -> Sums | list[bytes]:
         """Return the cached sums, or the keys of the parts if there are only a few."""
         kernel = self._kernel
-        if not self._prefix and len(kernel.entries) <= FEW_PARTS:
+        if not self._prefix and len(kernel.entries) <= MAX_UNCACHED_PARTS:
             return [*kernel.entries]
         make = partial(Sums, type(self), kernel.entries, self._prefix)
-        return kernel.order.aggregate(self._prefix, make, FEW_PARTS)
+        return kernel.order.aggregate(self._prefix, make, MAX_UNCACHED_PARTS)
 
     def _sum(self, which: Hashable) -> int:
         """Return the sum called `which` over all parts."""
@@ -190,7 +190,7 @@ class GCounter(Counter):
     NAME = "gcounter"
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def increment(self, n: int = 1) -> Delta:
         """Add `n`, and return the delta.
 
@@ -206,7 +206,7 @@ class GCounter(Counter):
         entry = self._kernel.entries.get(full_key, ())
         mine = self._total(entry)
         # Test a cheap upper bound first, and compute the exact value only near the limit.
-        if self._magnitude_at_last_merge() + mine + n > LIMIT:
+        if self._magnitude_at_last_merge() + mine + n > MAX_COUNTER_TOTAL:
             check_total(self.value + n)
         return self._write(full_key, mine + n)
 
@@ -228,7 +228,7 @@ class GCounter(Counter):
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted payload, which must be one replica's total."""
-        if type(payload) is not int or not 0 <= payload <= LIMIT:
+        if type(payload) is not int or not 0 <= payload <= MAX_COUNTER_TOTAL:
             raise CrdtError("malformed gcounter")
         return payload
 
@@ -249,7 +249,7 @@ class PNCounter(Counter):
     NAME = "counter"
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def increment(self, n: int = 1) -> Delta:
         """Add `n`, and return the delta.
 
@@ -260,7 +260,7 @@ class PNCounter(Counter):
         """
         return self._add(n, 0)
 
-    @changes()
+    @mutator()
     def decrement(self, n: int = 1) -> Delta:
         """Subtract `n`, and return the delta.
 
@@ -271,7 +271,7 @@ class PNCounter(Counter):
         """
         return self._add(0, n)
 
-    @changes()
+    @mutator()
     def reset(self) -> Delta:
         """Undo exactly the updates that this replica has seen, and return the delta."""
         keys = [self._prefix + key for key in self._keys()]
@@ -337,7 +337,8 @@ class PNCounter(Counter):
             type(payload) is list and len(payload) == 4 and all(type(n) is int for n in payload)
         )
         if not numbers or not (
-            0 <= payload[2] <= payload[0] <= LIMIT and 0 <= payload[3] <= payload[1] <= LIMIT
+            0 <= payload[2] <= payload[0] <= MAX_COUNTER_TOTAL
+            and 0 <= payload[3] <= payload[1] <= MAX_COUNTER_TOTAL
         ):
             raise CrdtError("malformed counter")
         return (*payload, takeovers) if takeovers else tuple(payload)
@@ -373,12 +374,12 @@ class PNCounter(Counter):
         total_up, total_down, up_reset, down_reset = part
         total_up += up
         total_down += down
-        if total_up > LIMIT or total_down > LIMIT:
+        if total_up > MAX_COUNTER_TOTAL or total_down > MAX_COUNTER_TOTAL:
             raise OutOfRange("counter overflow: totals must fit in 63 bits")
         joined, magnitude = self._magnitude
         if joined != kernel.joined:
             magnitude = self._magnitude_at_last_merge()
-        if magnitude + total_up + total_down > LIMIT:
+        if magnitude + total_up + total_down > MAX_COUNTER_TOTAL:
             # Concurrent updates may have pushed the value out of range. Allow moving it back.
             value = self.value
             check_total(max(0, value + up) if up else min(0, value - down))
@@ -406,7 +407,7 @@ def _check_takeover_marks(takeovers: Any) -> tuple[TakeoverMark, ...]:
         ):
             raise CrdtError("malformed counter: invalid takeover mark")
         numbers = takeover[1:]
-        if not all(type(n) is int and 0 <= n <= LIMIT for n in numbers):
+        if not all(type(n) is int and 0 <= n <= MAX_COUNTER_TOTAL for n in numbers):
             raise CrdtError("malformed counter: takeover mark out of range")
     tuples = [tuple(takeover) for takeover in takeovers]
     if tuples != sorted(set(tuples)):
@@ -444,7 +445,7 @@ class BoundedCounter(Counter):
     NAME = "bounded"
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def increment(self, n: int = 1) -> Delta:
         """Add `n` to the value and to this replica's rights, and return the delta.
 
@@ -458,7 +459,7 @@ class BoundedCounter(Counter):
         check_total(mine.added + n, self.value + n)
         return self._write_row(mine._replace(added=mine.added + n))
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def decrement(self, n: int = 1) -> Delta:
         """Subtract `n` from the value and from this replica's rights, and return the delta.
 
@@ -473,7 +474,7 @@ class BoundedCounter(Counter):
         check_total(mine.taken + n)
         return self._write_row(mine._replace(taken=mine.taken + n))
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def transfer(self, n: int, to: str) -> Delta:
         """Transfer rights to a different replica, and return the delta.
 
@@ -498,7 +499,7 @@ class BoundedCounter(Counter):
         check_total(handed[to])
         return self._write_row(mine._replace(handed=tuple(sorted(handed.items()))))
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def inherit(self, replica: str) -> Delta:
         """Claim the rights of `replica`, which must have stopped writing, and return the delta.
 
@@ -554,7 +555,7 @@ class BoundedCounter(Counter):
         numbers = (added, taken, *totals.values())
         if names != sorted(totals) or not all(type(n) is int for n in numbers):
             raise CrdtError("malformed bounded counter")
-        if not 0 <= min(numbers) <= max(numbers) <= LIMIT:
+        if not 0 <= min(numbers) <= max(numbers) <= MAX_COUNTER_TOTAL:
             raise CrdtError("malformed bounded counter: total out of range")
         return tuple(_Row(added, taken, tuple(totals.items())))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .keys import close, encode_key, escape
+from .keys import encode_component, encode_key, escape
 from .ormap import ORMap
 from .orset import EWFlag, ORSet
 from .paths import kinds, section
@@ -13,7 +13,7 @@ from .store import INTERNAL, Store
 from .values import element_to_key
 
 
-def keys_of(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
+def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
     """Return the keys of the visible leaves to erase.
 
     Raises:
@@ -21,7 +21,7 @@ def keys_of(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
     """
     if key is not None and prefix:
         raise ValueError("cannot erase by key and by name prefix at the same time")
-    start = escape(encode_key(name)) if prefix else close(encode_key(name))
+    start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
     if key is None:
         return list(store.keys(start))
     found: list[bytes] = []
@@ -32,7 +32,7 @@ def keys_of(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
         elif kind is LWWMap:
             found += [leaf] if store.shown(leaf := section_prefix + encode_key(key)) else []
         elif kind is ORMap:
-            found += store.keys(section_prefix + close(encode_key(key)))
+            found += store.keys(section_prefix + encode_component(encode_key(key)))
         else:
             raise ValueError(f"{name!r} is a {kind.NAME}, which has no keys")
     return found
@@ -44,12 +44,12 @@ def remove_counter_tombstones(store: Store, name: str, key: Any, *, prefix: bool
     A tombstone contains the name and totals of its counter, and a lane without an owner would
     retain it forever. Call this only after all members have seen the erasure.
     """
-    start = escape(encode_key(name)) if prefix else close(encode_key(name))
+    start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
     if key is not None:
         if type(key) not in (str, bytes):
             # Only set elements have other types, and sets contain no counters.
             return
-        start += bytes([ORMap.KIND]) + close(encode_key(key))
+        start += bytes([ORMap.KIND]) + encode_component(encode_key(key))
     for tombstones in [*store.lanes.tombstones.values()] if store.lanes is not None else ():
         # The tombstone of a later reset stays until it is stable: its owner may not have seen it.
         erased = [
@@ -63,7 +63,7 @@ def remove_counter_tombstones(store: Store, name: str, key: Any, *, prefix: bool
             del tombstones[tombstone]
 
 
-def mark(store: Store) -> list[Any]:
+def write_barrier(store: Store) -> list[Any]:
     """Make a no-op update, and return its dot for use as a barrier.
 
     Once this dot is stable at a replica, the replica has seen everything that `store` had seen,

@@ -27,59 +27,62 @@ from operator import itemgetter
 
 from .clock import HybridClock
 from .fragment import Entry, Payload
-from .values import DELETED, ENDING, Expired, Timed
+from .values import DELETED, EXPIRING_TYPES, Expired, Expiring
 
-TENTH = 100_000_000
+EXPIRY_UNIT_NS = 100_000_000
 """The unit of expiry times, a tenth of a second, in nanoseconds."""
 
-TTL_MAX = 10 * 366 * 24 * 3600
+MAX_TTL_SECONDS = 10 * 366 * 24 * 3600
 """Maximum TTL in seconds: ten years. A larger value almost certainly uses the wrong unit."""
 
-MIN_CLOCK_REWIND_NS = 10 * TENTH
+MIN_CLOCK_REWIND_NS = 10 * EXPIRY_UNIT_NS
 """How far the clock must move backward before hidden writes are checked again."""
 
 NO_LIMIT = 2**62
 """A limit higher than any possible number of keys."""
 
 
-def end_of(ttl: float, clock: HybridClock) -> int:
-    """Return the expiry time for a write that lives `ttl` seconds, rounded up to a `TENTH`.
+def expiry_time(ttl: float, clock: HybridClock) -> int:
+    """Return the expiry time for a write that lives `ttl` seconds, rounded up to a
+    `EXPIRY_UNIT_NS`.
 
     Raises:
         TypeError: `ttl` is not a number.
-        ValueError: `ttl` is not positive or exceeds `TTL_MAX`.
+        ValueError: `ttl` is not positive or exceeds `MAX_TTL_SECONDS`.
     """
     if type(ttl) not in (int, float):
         raise TypeError(f"ttl must be a number of seconds, not {type(ttl).__name__}")
     # This form of the comparison also rejects NaN.
-    if not 0 < ttl <= TTL_MAX:
-        raise ValueError(f"ttl must be more than 0 and at most {TTL_MAX} seconds, got {ttl}")
-    return -((clock.time() + round(ttl * 10 * TENTH)) // -TENTH)
+    if not 0 < ttl <= MAX_TTL_SECONDS:
+        raise ValueError(
+            f"ttl must be more than 0 and at most {MAX_TTL_SECONDS} seconds, got {ttl}"
+        )
+    return -((clock.time() + round(ttl * 10 * EXPIRY_UNIT_NS)) // -EXPIRY_UNIT_NS)
 
 
 def is_expired(payload: Payload, clock: HybridClock) -> bool:
     """Return whether `payload` has expired according to `clock`."""
-    return type(payload) in ENDING and payload.end * TENTH <= clock.present()
+    return type(payload) in EXPIRING_TYPES and payload.end * EXPIRY_UNIT_NS <= clock.present()
 
 
-def latest(entry: Entry, clock: HybridClock) -> Payload:
+def latest_value(entry: Entry, clock: HybridClock) -> Payload:
     """Return the value of the greatest unexpired write, or `DELETED` if there is no such write."""
     for _, _, _, payload in entry:
-        if type(payload) not in ENDING:
+        if type(payload) not in EXPIRING_TYPES:
             return payload
-        if payload.end * TENTH > clock.present():
+        if payload.end * EXPIRY_UNIT_NS > clock.present():
             return payload.value
     return DELETED
 
 
-def lasting(entry: Entry) -> Entry:
+def non_expiring(entry: Entry) -> Entry:
     """Return the writes that have no TTL, or `entry` itself if no write has a TTL.
 
     Digests cover only these writes, because replicas with skewed clocks would otherwise disagree.
     """
     for write in entry:
-        if type(write[3]) in ENDING:
-            return tuple(write for write in entry if type(write[3]) not in ENDING)
+        if type(write[3]) in EXPIRING_TYPES:
+            return tuple(write for write in entry if type(write[3]) not in EXPIRING_TYPES)
     return entry
 
 
@@ -88,7 +91,7 @@ class ExpiryIndex:
 
     An expired write is hidden by the next read that uses the key index, or by a driver that calls
     `hide` at the time given by `next`. Reads of a single leaf check the clock directly (see
-    `latest`).
+    `latest_value`).
     """
 
     __slots__ = ("_clock", "_entries", "_expiry_heap", "_latest", "_on_change", "at", "hidden")
@@ -121,11 +124,11 @@ class ExpiryIndex:
         """Update the schedule after `leaves` were written and `removed_keys` were removed."""
         entries, at, now = self._entries, self.at, 0
         payloads = map(itemgetter(3), chain.from_iterable(leaves.values()))
-        if not at and ENDING.isdisjoint(map(type, payloads)):
+        if not at and EXPIRING_TYPES.isdisjoint(map(type, payloads)):
             return
         for key in chain(leaves, removed_keys):
             for write in entries.get(key, ()):
-                if type(write[3]) in ENDING:
+                if type(write[3]) in EXPIRING_TYPES:
                     now = now or self._clock.present()
                     self._reschedule(key, self._classify(key, now, hide=False))
                     break
@@ -173,9 +176,9 @@ class ExpiryIndex:
         entry = fresh = entries.get(key, ())
         ends: list[int] = []
         for index, (stamp, replica, counter, payload) in enumerate(entry):
-            if type(payload) in ENDING:
-                has_expired = payload.end * TENTH <= now
-                kind = Expired if has_expired and (hide or type(payload) is Expired) else Timed
+            if type(payload) in EXPIRING_TYPES:
+                has_expired = payload.end * EXPIRY_UNIT_NS <= now
+                kind = Expired if has_expired and (hide or type(payload) is Expired) else Expiring
                 if kind is Expired:
                     self.hidden[key] = None
                 else:
@@ -205,4 +208,4 @@ class ExpiryIndex:
         heap, at = self._expiry_heap, self.at
         while heap and at.get(heap[0][1]) != heap[0][0]:
             heappop(heap)
-        return heap[0][0] * TENTH if heap else None
+        return heap[0][0] * EXPIRY_UNIT_NS if heap else None

@@ -32,34 +32,36 @@ NewWrite = tuple[bytes, Payload, int]
 Entry = tuple[Write, ...]
 """The live writes of one key, greatest first. Multiple writes were made concurrently."""
 
-NOTHING = CausalContext()
+EMPTY_CONTEXT = CausalContext()
 """The shared empty context. Must not be mutated."""
 
 
-class Mark(NamedTuple):
+class KeyContext(NamedTuple):
     """The per-key causal context of a leaf in a fragment. See `kernel.py` for the terminology."""
 
     covered: tuple[Span, ...] = ()
     """Dead dots of this key whose full effect is contained in the fragment. The receiver may add
     them to its context.
     """
-    beyond: CausalContext = NOTHING
+    beyond: CausalContext = EMPTY_CONTEXT
     """Dots seen for this key in addition to `Fragment.known`."""
 
 
-NO_KEY_CONTEXT = Mark()
+NO_KEY_CONTEXT = KeyContext()
 
 
 class Fragment(NamedTuple):
-    """A set of leaves with their causal context. Its keys are the keys of `entries` and `marks`."""
+    """A set of leaves with their causal context. Its keys are the keys of `entries` and
+    `key_contexts`.
+    """
 
     entries: Mapping[bytes, Entry]
-    """The live writes by key. A key without live writes appears only in `marks`."""
-    known: CausalContext = NOTHING
+    """The live writes by key. A key without live writes appears only in `key_contexts`."""
+    known: CausalContext = EMPTY_CONTEXT
     """The dots seen for every key in the fragment or, if `complete`, for every possible key. Must
     not be mutated.
     """
-    marks: Mapping[bytes, Mark] = {}  # Never mutated, so the default can be shared.
+    key_contexts: Mapping[bytes, KeyContext] = {}  # Never mutated, so the default can be shared.
     complete: bool = False
     """Whether this is a full state, in which a key absent from `entries` has no live writes."""
     batches: Sequence[Span] = ()
@@ -67,16 +69,16 @@ class Fragment(NamedTuple):
     A span of a single dot stands for all dots of its replica up to that dot.
     """
 
-    def leaves(self) -> Iterator[tuple[bytes, Entry, Mark]]:
+    def leaves(self) -> Iterator[tuple[bytes, Entry, KeyContext]]:
         """Yield each key with its live writes and its per-key context."""
-        key_contexts = self.marks
+        key_contexts = self.key_contexts
         for key, entry in self.entries.items():
             yield key, entry, key_contexts.get(key, NO_KEY_CONTEXT)
         for key, key_context in key_contexts.items():
             if key not in self.entries:
                 yield key, (), key_context
 
-    def events(self) -> Iterator[tuple[bytes, list[Span]]]:
+    def covered_by_key(self) -> Iterator[tuple[bytes, list[Span]]]:
         """Yield each key with the dots that the receiver may add to its context."""
         for key, entry, key_context in self.leaves():
             yield key, covered_dots(entry, key_context)
@@ -114,11 +116,11 @@ baseline.
 """
 
 
-def covered_dots(entry: Entry, key_context: Mark) -> list[Span]:
+def covered_dots(entry: Entry, key_context: KeyContext) -> list[Span]:
     """Return the dots that a receiver may add to its context after joining a leaf.
 
-    These are `Mark.covered` and the dots of the live writes. The latter qualify because a leaf
-    carries everything the sender knows about its key.
+    These are `KeyContext.covered` and the dots of the live writes. The latter qualify because a
+    leaf carries everything the sender knows about its key.
     """
     spans = [(replica, counter, counter) for _, replica, counter, _ in entry]
     spans += key_context.covered
@@ -162,7 +164,7 @@ def add_spans(spans_by_key: dict[bytes, list[Span]], key: bytes, spans: list[Spa
         spans_by_key[key] = [*CausalContext((*existing, *spans)).spans()]
 
 
-def is_seen(entry: Entry, known: CausalContext, ahead: CausalContext = NOTHING) -> bool:
+def is_seen(entry: Entry, known: CausalContext, ahead: CausalContext = EMPTY_CONTEXT) -> bool:
     """Return whether the dot of every write in `entry` is in `known` or in `ahead`."""
     return all(
         (replica, counter) in known or (replica, counter) in ahead
@@ -214,7 +216,9 @@ def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
                 contexts.append(union(fragment.known, key_context.beyond))
             if key in known:
                 mine = contexts[known[key]]
-                entries[key] = join_entries(entries[key], mine, NOTHING, entry, contexts[index])
+                entries[key] = join_entries(
+                    entries[key], mine, EMPTY_CONTEXT, entry, contexts[index]
+                )
                 contexts.append(union(mine, contexts[index]))
                 index = len(contexts) - 1
             else:
@@ -226,17 +230,17 @@ def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
     # The canonical form stores the common context once, and for each key only the dots beyond it.
     all_covered = union(*dots_by_key.values())
     widened = {index: union(contexts[index], all_covered) for index in sorted(set(known.values()))}
-    common = next(iter(widened.values()), NOTHING)
+    common = next(iter(widened.values()), EMPTY_CONTEXT)
     for context in widened.values():
         if context != common:
             common = common.common(context)
     rest = {index: context.ahead_of(common) for index, context in widened.items()}
-    key_contexts: dict[bytes, Mark] = {}
+    key_contexts: dict[bytes, KeyContext] = {}
     for key, entry in entries.items():
         beyond = rest[known[key]]
         covered = tuple(dots_by_key[key].beyond(dots(entry)))
         if covered or beyond or not entry:
-            key_contexts[key] = Mark(covered, beyond)
+            key_contexts[key] = KeyContext(covered, beyond)
     return Fragment({key: entry for key, entry in entries.items() if entry}, common, key_contexts)
 
 
@@ -267,6 +271,7 @@ def with_scoped_replicas(fragment: Fragment, section: bytes) -> Fragment:
         for key, entry in fragment.entries.items()
     }
     key_contexts = {
-        key: Mark(beyond=spans(key_context.beyond)) for key, key_context in fragment.marks.items()
+        key: KeyContext(beyond=spans(key_context.beyond))
+        for key, key_context in fragment.key_contexts.items()
     }
     return Fragment(entries, spans(fragment.known), key_contexts, fragment.complete)

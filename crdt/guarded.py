@@ -46,9 +46,11 @@ SINGLE_LOOKUP_METHODS = frozenset({"get", "__contains__", "__getitem__"})
 class Guarded:
     """Opens and caches a node's values. They share one lock and can move to a new store."""
 
-    def __init__(self, door: Any) -> None:
-        """Use `door` as the lock. It must be a `Door` that also provides `shared` and `read`."""
-        self.door = door
+    def __init__(self, lock: Any) -> None:
+        """Use `lock` as the lock. It must be a `MutationLock` that also provides `shared` and
+        `read`.
+        """
+        self.lock = lock
         self._opened: dict[tuple[str, type[Replicated]], Any] = {}
         self._views: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self._view_count = 0
@@ -66,7 +68,7 @@ class Guarded:
             cached = None
         if cached is not None and cached._kernel is store and cached.stands():
             return cached  # type: ignore[no-any-return]
-        return self.door.read(Guarded._open, self, (store, name, kind, cached))  # type: ignore[no-any-return]
+        return self.lock.read(Guarded._open, self, (store, name, kind, cached))  # type: ignore[no-any-return]
 
     def _open(self, store: Store, name: str, kind: type[T], cached: Any) -> T:
         """Perform `open` on the slow path, which reads several leaves and so needs the lock."""
@@ -75,9 +77,9 @@ class Guarded:
         if type(name) is str and name.startswith(INTERNAL):
             raise CrdtError(f"names that start with {INTERNAL!r} are reserved for internal use")
         opened = store.open(name, kind)
-        opened._door = self.door
+        opened._lock = self.lock
         # Use a subclass only when necessary, because applications may check the exact type.
-        view = self.twin(opened) if self.door.shared else opened
+        view = self.twin(opened) if self.lock.shared else opened
         if len(self._opened) >= MAX_CACHED_VALUES:
             self._opened.clear()
         self._opened[name, kind] = view
@@ -86,7 +88,7 @@ class Guarded:
     def twin(self, value: T) -> T:
         """Return a thread-safe view of `value`, whose methods take the node's lock."""
         view = _locked_subclass(type(value)).over(value._kernel, value._prefix, value._root)
-        view._guarded, view._door = self, self.door
+        view._guarded, view._lock = self, self.lock
         self._view_count += 1
         self._views[self._view_count] = view
         return view  # type: ignore[no-any-return]
@@ -126,7 +128,7 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
     # Only this module calls these methods, and they do not need wrapping.
     for name in ("forget", "stands", "stands_anew"):
         del methods[name]
-    methods |= {"__slots__": ("__weakref__", "_door", "_guarded"), "__module__": kind.__module__}
+    methods |= {"__slots__": ("__weakref__", "_lock", "_guarded"), "__module__": kind.__module__}
     methods |= {"__hash__": None, "__doc__": kind.__doc__, "__qualname__": kind.__qualname__}
     return ABCMeta(kind.__name__, (kind,), methods)
 
@@ -139,7 +141,7 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         # This inlines `SharedNodeLock.read`, because calling it would cost a fifth of a read's
         # time.
-        lock = self._door
+        lock = self._lock
         queued = lock.node_thread_active and lock.wait_for_node_thread()
         try:
             with lock.caller_lock:
@@ -148,11 +150,11 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
                 if is_single_lookup:
                     return method(self, *args, **kwargs)
                 try:
-                    with lock.step:
+                    with lock.critical_section:
                         return method(self, *args, **kwargs)
                 finally:
-                    if lock.waiting and not lock.step._is_owned():
-                        lock.catch_up()
+                    if lock.deferred and not lock.critical_section._is_owned():
+                        lock.run_deferred()
         finally:
             if lock.has_pending_changes:
                 lock.wake_node()
@@ -173,7 +175,7 @@ def _sliced(method: Callable[..., Any]) -> Callable[..., Any]:
     def sliced(self: Any, *args: Any, **kwargs: Any) -> Iterator[Any]:
         items = method(self, *args, **kwargs)
         while True:
-            chunk = self._door.read(_next_slice, items)
+            chunk = self._lock.read(_next_slice, items)
             yield from chunk
             if len(chunk) < ITEMS_PER_SLICE:
                 return

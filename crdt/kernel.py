@@ -18,7 +18,7 @@ reader sees.
 the writes it replaced. For each of its keys, a message therefore carries everything the sender has
 seen of the key. The receiver adds only the dots that belong to the key to its own context. It
 stores the remaining dots for that leaf alone, in `extra`, until its context catches up. Without
-this rule, reordered messages would lose or resurrect data (see `docs/architecture.md`).
+this rule, reordered messages would lose or resurrect data (see `docs/explanation/replication.md`).
 
 **Changes are atomic.** A change touches several tables: the live writes, the causal context and, in
 a store, the log and the unsent and unsaved dots. An exception between two of these steps would
@@ -32,7 +32,7 @@ interrupted too, the next change completes the pending change first.
     entries           the dot store: the live writes by key
     context           the causal context shared by all keys
     extra             the contexts of individual keys that are ahead of `context`; in a
-                      fragment this is `Mark.beyond`, computed by `CausalContext.ahead_of`
+                      fragment this is `KeyContext.beyond`, computed by `CausalContext.ahead_of`
     covered           dead dots that enter the receiver's context together with their key
     covered_dots()    all dots that a leaf *covers*: its dead dots and its live dots
     residue()         the tombstones; `collect()` drops them once they are causally stable
@@ -50,13 +50,13 @@ from .clock import HybridClock
 from .context import NO_BASELINE, CausalContext, Dot, Span
 from .expiry import ExpiryIndex
 from .fragment import (
+    EMPTY_CONTEXT,
     NO_KEY_CONTEXT,
-    NOTHING,
     BaseContext,
     Entry,
     Fragment,
+    KeyContext,
     LocalUpdate,
-    Mark,
     NewWrite,
     Payload,
     covered_dots,
@@ -66,11 +66,11 @@ from .fragment import (
     union,
     with_scoped_replicas,
 )
-from .key_index import KeyOrder
+from .key_index import KeyIndex
 from .keys import after_prefix
 from .lanes import LaneWriter
 from .paths import walk
-from .range_sync import Comparison
+from .range_sync import RangeSyncProgress
 from .schema import Kind
 
 _MAX_FAST_PATH_COUNTER = 2**62
@@ -100,7 +100,7 @@ class Change:
     """Store only: the batches that this change adds."""
     base: BaseContext | None = None
     """The base context that the next local update can reuse. None after a join."""
-    range_sync: Comparison | None = None
+    range_sync: RangeSyncProgress | None = None
     """Store only: the progress of the range sync after this change."""
     floor: CausalContext | None = None
     """Store only: dots that enter the context without log entries."""
@@ -131,7 +131,7 @@ class Kernel:
         self.entries: dict[bytes, Entry] = {}
         self.extra: dict[bytes, CausalContext] = {}
         self.ends = ExpiryIndex(self.entries, clock, self._on_expiry_change)
-        self.order = KeyOrder(self.shown, self.entries.keys, self._path_steps, self.ends.hide)
+        self.order = KeyIndex(self.shown, self.entries.keys, self._path_steps, self.ends.hide)
         self.replica_of: Callable[[str], str] = lambda name: name
         """Resolves a name to a replica. In a cluster, applications refer to members by name."""
         self.lanes: LaneWriter | None = None
@@ -208,18 +208,18 @@ class Kernel:
             known = known.above()
             for key in (*written, *removals):
                 known.merge(dots(self.entries.get(key, ())))
-        removed: dict[bytes, Mark] = {}
+        removed: dict[bytes, KeyContext] = {}
         for counter, key in enumerate(removals, first + len(writes)):
-            removed[key] = Mark(((replica, counter, counter),))
+            removed[key] = KeyContext(((replica, counter, counter),))
         change.removed_keys, change.whole = [*removed], whole
         self._commit(change)
         fragment = Fragment(written, known, removed)
         if self.extra:
             key_contexts = {
-                key: Mark(key_context.covered, self.ahead(key).ahead_of(self.context))
+                key: KeyContext(key_context.covered, self.ahead(key).ahead_of(self.context))
                 for key, _, key_context in fragment.leaves()
             }
-            fragment = join_fragments((fragment._replace(marks=key_contexts),))
+            fragment = join_fragments((fragment._replace(key_contexts=key_contexts),))
         return fragment
 
     def removal(self, keys: Iterable[bytes]) -> tuple[list[NewWrite], list[bytes]]:
@@ -353,8 +353,10 @@ class Kernel:
                 self._record_dots(key, fresh)
                 changed = True
         has_new_dots = not self.context.covers(fragment.known)
-        known = fragment.known if has_new_dots else NOTHING
-        for key, _, key_context in fragment.leaves() if has_new_dots or fragment.marks else ():
+        known = fragment.known if has_new_dots else EMPTY_CONTEXT
+        for key, _, key_context in (
+            fragment.leaves() if has_new_dots or fragment.key_contexts else ()
+        ):
             if self._learn(key, union(known, key_context.beyond) if key_context.beyond else known):
                 self._record_dots(key, [])
                 changed = True
@@ -362,7 +364,7 @@ class Kernel:
 
     def _join_complete(self, fragment: Fragment) -> bool:
         changed = False
-        entries, key_contexts = fragment.entries, fragment.marks
+        entries, key_contexts = fragment.entries, fragment.key_contexts
         for key in [key for key in self.entries if key not in entries]:
             changed |= self._join_leaf(
                 key, (), key_contexts.get(key, NO_KEY_CONTEXT), fragment.known
@@ -380,13 +382,13 @@ class Kernel:
         """Join a full state into an empty kernel by copying it."""
         plan, self.context = self._plan, fragment.known.copy()
         plan.leaves = dict(fragment.entries)
-        for key, (_, ahead) in fragment.marks.items():
+        for key, (_, ahead) in fragment.key_contexts.items():
             if not self.context.covers(ahead):
                 plan.extra[key] = ahead
         return bool(self.context or plan.extra)
 
     def _join_leaf(
-        self, key: bytes, theirs: Entry, key_context: Mark, known: CausalContext
+        self, key: bytes, theirs: Entry, key_context: KeyContext, known: CausalContext
     ) -> bool:
         """Join the live writes of one key, and return whether they changed."""
         mine = self._writes_of(key)
@@ -479,7 +481,7 @@ class Kernel:
 
     def ahead(self, key: bytes) -> CausalContext:
         """Return the dots seen for `key` in addition to the main context."""
-        return self.extra.get(key, NOTHING)
+        return self.extra.get(key, EMPTY_CONTEXT)
 
     def known(self, key: bytes) -> CausalContext:
         """Return a copy of the full causal context of `key`."""
@@ -503,7 +505,7 @@ class Kernel:
         key_contexts = {}
         for key, extra in self.extra.items():
             if key.startswith(prefix) and (ahead := extra.ahead_of(self.context)):
-                key_contexts[key[prefix_length:]] = Mark(beyond=ahead)
+                key_contexts[key[prefix_length:]] = KeyContext(beyond=ahead)
         state = Fragment(entries, self.context, key_contexts, complete=True)
         return with_scoped_replicas(state, prefix) if prefix else state
 

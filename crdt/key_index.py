@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeVar
 
 from sortedcontainers import SortedList
 
-from .keys import after_prefix, between
+from .keys import after_prefix, shortest_separator
 
 V = TypeVar("V")
 
@@ -25,7 +25,7 @@ REBUILD_RATIO = 4
 that this is then cheaper than inserting the keys individually.
 """
 
-SORTED_AT_ONCE = 500
+SORT_SLICE_KEYS = 500
 """Maximum number of keys that `advance` inserts per call or leaves to the next read. Takes a few
 milliseconds.
 """
@@ -80,7 +80,7 @@ class Index:
         self.prefix_lengths: frozenset[int] = frozenset()
 
 
-class KeyOrder:
+class KeyIndex:
     """The visible keys, sorted on demand.
 
     **Concurrent readers.** Another thread or a signal handler may read while a reader is sorting. A
@@ -138,7 +138,7 @@ class KeyOrder:
         self._index_slot = []
 
     def advance(self) -> bool:
-        """Insert `SORTED_AT_ONCE` keys if more than that are pending. Return whether it did."""
+        """Insert `SORT_SLICE_KEYS` keys if more than that are pending. Return whether it did."""
         all_keys = self._all_keys()
         available = self._index_slot[-1:]
         pending = (
@@ -146,13 +146,13 @@ class KeyOrder:
             if available
             else len(all_keys)
         )
-        if pending <= SORTED_AT_ONCE:
+        if pending <= SORT_SLICE_KEYS:
             return False
         index = self._check_out()
         if index.backlog is None:
             index.backlog = list(all_keys)
-        self._update_keys(index, index.backlog[-SORTED_AT_ONCE:])
-        del index.backlog[-SORTED_AT_ONCE:]
+        self._update_keys(index, index.backlog[-SORT_SLICE_KEYS:])
+        del index.backlog[-SORT_SLICE_KEYS:]
         self._index_slot = [index]
         return True
 
@@ -249,7 +249,8 @@ class KeyOrder:
         keys = self._current().keys
         size = max(size, -(-len(keys) // max_ranges))
         return [
-            between(keys[position - 1], keys[position]) for position in range(size, len(keys), size)
+            shortest_separator(keys[position - 1], keys[position])
+            for position in range(size, len(keys), size)
         ]
 
     def _current(self) -> Index:

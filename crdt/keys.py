@@ -62,7 +62,7 @@ def escape(component: bytes) -> bytes:
     return component.replace(_ZERO, _ESCAPED)
 
 
-def close(component: bytes) -> bytes:
+def encode_component(component: bytes) -> bytes:
     """Escape and terminate a path component."""
     return escape(component) + _END
 
@@ -87,13 +87,13 @@ def after_prefix(prefix: bytes) -> bytes | None:
     return trimmed[:-1] + bytes([trimmed[-1] + 1]) if trimmed else None
 
 
-def common_bytes(first: bytes, second: bytes) -> int:
+def common_prefix_length(first: bytes, second: bytes) -> int:
     """Return the length of the common prefix of two keys."""
     size = min(len(first), len(second))
     different = int.from_bytes(first[:size], "big") ^ int.from_bytes(second[:size], "big")
     return size - (different.bit_length() + 7) // 8
 
 
-def between(key: bytes, later: bytes) -> bytes:
+def shortest_separator(key: bytes, later: bytes) -> bytes:
     """Return the shortest byte string `bound` such that `key < bound <= later`."""
-    return later[: common_bytes(key, later) + 1]
+    return later[: common_prefix_length(key, later) + 1]

@@ -16,12 +16,12 @@ from sortedcontainers import SortedSet
 
 from .codec import pack_small
 from .context import MAX_COUNTER, CausalContext, Dot
-from .expiry import is_expired, lasting
+from .expiry import is_expired, non_expiring
 from .fragment import NO_KEY_CONTEXT, Entry, Fragment, Write, dots, is_seen, union
 from .kernel import Kernel
-from .range_sync import Comparison, Range, RangeContext
+from .range_sync import Range, RangeContext, RangeSyncProgress
 from .replicated import stamps
-from .values import ENDING, REMOVED, pack
+from .values import EXPIRING_TYPES, REMOVED, pack
 
 SIZE_BITS = 32
 SIZE_MASK = 2**SIZE_BITS - 1
@@ -31,10 +31,10 @@ HASH_BITS = 128
 """The size of a leaf hash."""
 
 
-FEW_HERE = 1024
+MAX_NEWCOMER_KEYS = 1024
 """A replica with at most this many keys is treated as a newcomer in a range sync."""
 
-HASHED_AT_ONCE = 500
+HASH_SLICE_LEAVES = 500
 """Maximum number of leaves hashed by one `advance` call. Takes a few milliseconds."""
 
 
@@ -55,7 +55,7 @@ class LeafHashes:
         self._hashes: dict[bytes, int] = {}
         self._combined = 0
         self._tag = _tag(0)
-        self._ending: dict[bytes, int] = {}
+        self._expiring_sizes: dict[bytes, int] = {}
         """The sizes of expiring writes by key. These writes count toward `size` but are not
         hashed.
         """
@@ -83,10 +83,10 @@ class LeafHashes:
         return self._tag
 
     def advance(self) -> bool:
-        """Hash `HASHED_AT_ONCE` leaves if more than that are stale. Return whether it did."""
-        if len(self.changed) <= HASHED_AT_ONCE:
+        """Hash `HASH_SLICE_LEAVES` leaves if more than that are stale. Return whether it did."""
+        if len(self.changed) <= HASH_SLICE_LEAVES:
             return False
-        self.hash_leaves(HASHED_AT_ONCE)
+        self.hash_leaves(HASH_SLICE_LEAVES)
         return True
 
     def prepare(self) -> bool:
@@ -96,10 +96,10 @@ class LeafHashes:
 
     def measure(self) -> int:
         """Return `size` after hashing one slice of stale leaves. It may lag after many changes."""
-        self.hash_leaves(HASHED_AT_ONCE)
+        self.hash_leaves(HASH_SLICE_LEAVES)
         return self.size
 
-    def hash_anew(self) -> None:
+    def invalidate_all(self) -> None:
         """Mark all hashes as stale, so that incremental rehashing detects memory corruption."""
         self.changed.update(dict.fromkeys((*self._kernel.entries, *self._hashes)))
 
@@ -111,9 +111,11 @@ class LeafHashes:
         for _ in range(min(count, len(changed))):
             key = next(reversed(changed))
             writes = entries.get(key, ())
-            entry = lasting(writes)
-            if entry is not writes or key in self._ending:
-                self._measure_expiring(key, [write for write in writes if type(write[3]) in ENDING])
+            entry = non_expiring(writes)
+            if entry is not writes or key in self._expiring_sizes:
+                self._measure_expiring(
+                    key, [write for write in writes if type(write[3]) in EXPIRING_TYPES]
+                )
             is_visible = entry and leaf_type(key).visible(entry)
             fresh = _leaf_hash(key, entry) if is_visible else 0
             if not fresh and self._is_hidden(key):
@@ -138,9 +140,9 @@ class LeafHashes:
     def _measure_expiring(self, key: bytes, writes: Sequence[Write]) -> None:
         """Account for the size of `key`'s expiring `writes` until they are dropped."""
         size = len(pack([key, writes])) if writes else 0
-        self.size += size - self._ending.pop(key, 0)
+        self.size += size - self._expiring_sizes.pop(key, 0)
         if size:
-            self._ending[key] = size
+            self._expiring_sizes[key] = size
 
     def _is_hidden(self, key: bytes) -> bool:
         held = key in self._kernel.entries or key in self.removals or key in self._kernel.extra
@@ -159,7 +161,7 @@ class LeafHashes:
         self._on_export()
         for key in self.range_keys(low, high):
             entry = self._kernel.entries.get(key, ())
-            known = self._hashes.get(key) if lasting(entry) is entry else None
+            known = self._hashes.get(key) if non_expiring(entry) is entry else None
             yield key, known >> SIZE_BITS if known else _hash_of(key, entry)
 
     def range_hashes(self, low: bytes, ends: Sequence[bytes], max_leaves: int) -> list[bytes]:
@@ -189,11 +191,11 @@ class LeafHashes:
 
         A member without peers may never hash anything, so `changed` would otherwise grow forever.
         """
-        known = key in self._hashes or key in self._ending or key in self.hidden
+        known = key in self._hashes or key in self._expiring_sizes or key in self.hidden
         if not (known or self._is_hidden(key)):
             self.changed.pop(key, None)
 
-    def is_told_by_hash(self, key: bytes) -> bool:
+    def is_described_by_hash(self, key: bytes) -> bool:
         """Return whether a peer that has the same hash for `key` can skip receiving the leaf."""
         return key not in self.removals and key not in self._kernel.extra
 
@@ -228,13 +230,13 @@ class RangeMerger:
     def __init__(self, kernel: Kernel, hashes: LeafHashes) -> None:
         self._kernel = kernel
         self._hashes = hashes
-        self.progress: Comparison | None = None
+        self.progress: RangeSyncProgress | None = None
         """The progress of the current or required range sync, or None if there is none."""
         self._deferred_keys: dict[bytes, dict[Dot, None]] = {}
         """The keys to revisit when the sync finishes, each with the writes to remove at that
         point.
         """
-        self.here: SortedSet[bytes] | None = None
+        self.newcomer_keys: SortedSet[bytes] | None = None
         """On a newcomer, the few keys that it had state for before the sync delivered them. With
         this set, the sync does not need to hash or sort the store.
         """
@@ -247,32 +249,39 @@ class RangeMerger:
 
     def begin(self, *, repairs: bool = False) -> None:
         """Start a range sync. Set `repairs` if the contexts match but the leaves differ."""
-        self.progress, self._deferred_keys, self.here = Comparison(repairs=repairs), {}, None
+        self.progress, self._deferred_keys, self.newcomer_keys = (
+            RangeSyncProgress(repairs=repairs),
+            {},
+            None,
+        )
         kernel, removals = self._kernel, self._hashes.removals
-        if not repairs and len(kernel.entries) + len(kernel.extra) + len(removals) <= FEW_HERE:
-            self.here = SortedSet((*kernel.entries, *kernel.extra, *removals))
-            # Disable the fast path of `Store.write`, which does not update `here`.
+        if (
+            not repairs
+            and len(kernel.entries) + len(kernel.extra) + len(removals) <= MAX_NEWCOMER_KEYS
+        ):
+            self.newcomer_keys = SortedSet((*kernel.entries, *kernel.extra, *removals))
+            # Disable the fast path of `Store.write`, which does not update `newcomer_keys`.
             kernel._base = None
 
     def leaf_hashes(self, low: bytes, high: bytes | None) -> Iterator[tuple[bytes, int]]:
         """Return the local keys and hashes in `[low, high)`, like `LeafHashes.leaf_hashes`."""
-        if self.here is None:
+        if self.newcomer_keys is None:
             return self._hashes.leaf_hashes(low, high)
         entries = self._kernel.entries
-        keys = self.here.irange(low, high, (True, False))
+        keys = self.newcomer_keys.irange(low, high, (True, False))
         return ((key, _hash_of(key, entries[key]) if key in entries else 0) for key in keys)
 
     def _keys(self, range_: Range) -> Iterable[bytes]:
         """Return the keys in `range_` that this replica has any state for."""
-        if self.here is None:
+        if self.newcomer_keys is None:
             return self._hashes.range_keys(*range_)
-        found: Iterable[bytes] = self.here.irange(*range_, (True, False))
+        found: Iterable[bytes] = self.newcomer_keys.irange(*range_, (True, False))
         return found
 
-    def agree(self, ranges: Sequence[Range], known: CausalContext) -> None:
+    def mark_equal(self, ranges: Sequence[Range], known: CausalContext) -> None:
         """Mark `ranges` as done because the peer, whose context is `known`, has the same leaves."""
         assert self.progress is not None, "no range sync is in progress"
-        progress = self.progress.joined(ranges, known)
+        progress = self.progress.with_ranges(ranges, known)
         assert progress.known is not None
         # Only leaves with an extra context can have writes that the main context does not cover.
         if self._kernel.extra:
@@ -291,7 +300,7 @@ class RangeMerger:
             self._repair_range(range_, fragment)
             return
         draft = self._kernel._draft()
-        progress = self.progress.joined((range_,), fragment.known)
+        progress = self.progress.with_ranges((range_,), fragment.known)
         assert progress.known is not None
         local_keys = [*self._keys(range_)]
         if not local_keys and self._can_adopt(fragment, progress.known):
@@ -304,16 +313,16 @@ class RangeMerger:
             self._kernel._commit_draft(draft)
             self._finish_if_complete()
             return
-        all_keys = dict.fromkeys((*local_keys, *fragment.entries, *fragment.marks))
+        all_keys = dict.fromkeys((*local_keys, *fragment.entries, *fragment.key_contexts))
         for key in all_keys:
             entry, key_context = (
                 fragment.entries.get(key, ()),
-                fragment.marks.get(key, NO_KEY_CONTEXT),
+                fragment.key_contexts.get(key, NO_KEY_CONTEXT),
             )
             same = (
                 entry and entry is self._kernel.entries.get(key) and key_context is NO_KEY_CONTEXT
             )
-            if same and self._hashes.is_told_by_hash(key):
+            if same and self._hashes.is_described_by_hash(key):
                 # Most leaves in a range are identical on both sides.
                 continue
             self._defer_key(key, (*self._kernel._writes_of(key), *entry), progress.known)
@@ -340,7 +349,9 @@ class RangeMerger:
         the writes, and that `known` covers all of them.
         """
         # The keys can already exist if the same range is delivered twice.
-        if fragment.marks or not fragment.entries.keys().isdisjoint(self._kernel.entries.keys()):
+        if fragment.key_contexts or not fragment.entries.keys().isdisjoint(
+            self._kernel.entries.keys()
+        ):
             return False
         first: dict[str, int] = {}
         last: dict[str, int] = {}
@@ -385,7 +396,7 @@ class RangeMerger:
                 draft._set_writes(key, entry)
                 draft._record_dots(key, [])
                 repaired += 1
-        draft._plan.range_sync = progress.joined((range_,), fragment.known)
+        draft._plan.range_sync = progress.with_ranges((range_,), fragment.known)
         self._kernel._commit_draft(draft)
         self.repaired += repaired
         self._finish_if_complete()
@@ -440,5 +451,5 @@ class RangeMerger:
             if fresh or len(remaining) < len(held):
                 draft._record_dots(key, fresh)
         self._kernel._commit_draft(draft)
-        self.progress, self._deferred_keys, self.here = None, {}, None
+        self.progress, self._deferred_keys, self.newcomer_keys = None, {}, None
         self.compared += 1

@@ -26,13 +26,13 @@ from .errors import CrdtError
 P = ParamSpec("P")
 T = TypeVar("T")
 
-Call = tuple[Callable[..., Any], Any, tuple[Any, ...], Mapping[str, Any]]
+DeferredCall = tuple[Callable[..., Any], Any, tuple[Any, ...], Mapping[str, Any]]
 """A deferred call: the method, the object to call it on, and its args and kwargs."""
 
 EMPTY_DELTA = "empty delta"
 """Makes a deferred mutation return an empty delta. This is the default."""
 
-REFUSED = "reject"
+REJECT_IF_REENTRANT = "reject"
 """Rejects a re-entrant mutation instead of deferring it, because the caller needs its result."""
 
 
@@ -42,13 +42,13 @@ the node itself calls, and that signal handlers never call.
 """
 
 
-class Door:
+class MutationLock:
     """Allows one mutation at a time across all values that share this lock."""
 
     def __init__(self) -> None:
-        self.step = RLock()
+        self.critical_section = RLock()
         """Held for the duration of each critical section."""
-        self.waiting: deque[Call] = deque()
+        self.deferred: deque[DeferredCall] = deque()
         """Deferred calls, in the order they were made."""
 
     def change(
@@ -59,11 +59,11 @@ class Door:
         kwargs: Mapping[str, Any] = {},  # Never mutated.
     ) -> Any:
         """Call `method` on `value` under the lock, or defer the call if it is re-entrant."""
-        step = self.step
+        step = self.critical_section
         if step._is_owned():  # type: ignore[attr-defined]
-            return self.put_off((method, value, args, kwargs))
-        if self.waiting:
-            self.catch_up()
+            return self.defer((method, value, args, kwargs))
+        if self.deferred:
+            self.run_deferred()
         # Special-case the common argument counts: a call with `*args` is three times slower.
         try:
             arg_count = -1 if kwargs else len(args)
@@ -75,36 +75,36 @@ class Door:
                 with step: return method(value, args[0], args[1])
             with step: return method(value, *args, **kwargs)
         finally:
-            if self.waiting:
-                self.catch_up()
+            if self.deferred:
+                self.run_deferred()
 
-    def put_off(self, call: Call) -> Any:
+    def defer(self, call: DeferredCall) -> Any:
         """Defer `call` until the interrupted mutation finishes, and return a placeholder result.
 
         Raises:
-            CrdtError: The method is marked `REFUSED`. Nothing is changed.
+            CrdtError: The method is marked `REJECT_IF_REENTRANT`. Nothing is changed.
         """
         method, value, args, kwargs = call
         answer = getattr(method, "answer", None)
         if answer is RUN_INLINE:
             return method(value, *args, **kwargs)
-        if answer is REFUSED:
+        if answer is REJECT_IF_REENTRANT:
             raise CrdtError(
                 "cannot make this change from a signal handler or finalizer that interrupted"
                 " another change; nothing was changed, so retry after the handler returns"
             )
-        self.waiting.append(call)
+        self.deferred.append(call)
         return value._change([]) if answer is EMPTY_DELTA else answer
 
-    def catch_up(self) -> None:
+    def run_deferred(self) -> None:
         """Run the deferred calls in order."""
-        while self.waiting:
-            with self.step: self._run_next_deferred()
+        while self.deferred:
+            with self.critical_section: self._run_next_deferred()
 
     def _run_next_deferred(self) -> None:
         # Another thread may have drained the queue while this thread waited for the lock.
-        if self.waiting:
-            method, value, args, kwargs = self.waiting.popleft()
+        if self.deferred:
+            method, value, args, kwargs = self.deferred.popleft()
             try:
                 method(value, *args, **kwargs)
             except Exception as error:  # noqa: BLE001  # The caller has already returned.
@@ -121,24 +121,24 @@ class _Unraisable:
         raise self._error
 
 
-def changes(*, answer: object = EMPTY_DELTA) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Decorate a mutating method so that it runs under the object's `_door`.
+def mutator(*, if_reentrant: object = EMPTY_DELTA) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Decorate a mutating method so that it runs under the object's `_lock`.
 
-    If `_door` is None, the method is called directly, because the caller is node code that is
+    If `_lock` is None, the method is called directly, because the caller is node code that is
     already in a critical section. A decorated method must not call another decorated method.
 
     Args:
         answer: The value to return when the call is deferred, or one of the sentinels
-            `EMPTY_DELTA`, `REFUSED` and `RUN_INLINE`.
+            `EMPTY_DELTA`, `REJECT_IF_REENTRANT` and `RUN_INLINE`.
     """
 
     def decorate(original: Callable[P, T]) -> Callable[P, T]:
         method: Callable[..., Any] = original
-        vars(method)["answer"] = answer
+        vars(method)["answer"] = if_reentrant
 
         @wraps(method)
         def change(value: Any, /, *args: Any, **kwargs: Any) -> Any:
-            lock: Door | None = value._door
+            lock: MutationLock | None = value._lock
             if lock is not None:
                 return lock.change(method, value, args, kwargs)
             if kwargs or len(args) > 1:

@@ -17,8 +17,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any, ClassVar, TypeVar
 
 from .counter import PNCounter
-from .keys import close, decode_key, encode_key
-from .mutation_lock import changes
+from .keys import decode_key, encode_component, encode_key
+from .mutation_lock import mutator
 from .orset import EWFlag, ORSet
 from .paths import check, leaf_type, require_type, section, sections
 from .registers import LWWRegister, MVRegister
@@ -76,14 +76,14 @@ class ORMap(Replicated):
         """Return a live view of the flag at `key`."""
         return self._open(key, EWFlag)
 
-    @changes()
+    @mutator()
     def delete(self, key: Key) -> Delta:
         """Recursively delete everything this replica has seen under `key`, and return the delta.
 
         Raises:
             KeyError: The map has no such key.
         """
-        leaf_keys = list(self._kernel.keys(self._prefix + close(encode_key(key))))
+        leaf_keys = list(self._kernel.keys(self._prefix + encode_component(encode_key(key))))
         if not leaf_keys:
             raise KeyError(key)
         return self._change(*self._kernel.removal(leaf_keys))
@@ -93,7 +93,7 @@ class ORMap(Replicated):
 
     def __contains__(self, key: object) -> bool:
         try:
-            path = self._prefix + close(encode_key(key))  # type: ignore[arg-type]
+            path = self._prefix + encode_component(encode_key(key))  # type: ignore[arg-type]
         except (TypeError, ValueError):
             # An invalid key cannot be in the map.
             return False
@@ -144,7 +144,7 @@ class ORMap(Replicated):
         path = section(self._prefix, key, kind)
         require_type(self._kernel.order, path, self._kernel.schema.INSIDE)
         value = kind.over(self._kernel, path, self._root)
-        value._door = self._door
+        value._lock = self._lock
         return value
 
 

@@ -15,13 +15,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from .errors import CrdtError
-from .expiry import latest
+from .expiry import latest_value
 from .fragment import Payload
 from .keys import after_prefix
-from .mutation_lock import changes
+from .mutation_lock import mutator
 from .replicated import Delta, Replicated
 from .schema import Kind
-from .values import DELETED, END_BYTES, Timed, Value, check_element, element_to_key, key_to_element
+from .values import (
+    DELETED,
+    EXPIRY_BYTES,
+    Expiring,
+    Value,
+    check_element,
+    element_to_key,
+    key_to_element,
+)
 
 
 class ORSet(Replicated):
@@ -43,7 +51,7 @@ class ORSet(Replicated):
     NAME = "set"
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def add(self, element: Value, ttl: float | None = None) -> Delta:
         """Add `element`, and return the delta.
 
@@ -58,7 +66,7 @@ class ORSet(Replicated):
         key = self._prefix + element_to_key(element)
         return self._write(key, None if ttl is None else self._expiring_payload(key, b"", ttl))
 
-    @changes()
+    @mutator()
     def remove(self, element: Value) -> Delta:
         """Remove `element`, and return the delta.
 
@@ -70,13 +78,13 @@ class ORSet(Replicated):
             raise KeyError(element)
         return self._change([], [self._prefix + key])
 
-    @changes()
+    @mutator()
     def discard(self, element: Value) -> Delta:
         """Remove `element` if it is present, and return the delta."""
         key = element_to_key(element)
         return self._change([], [self._prefix + key] if self._has(key) else [])
 
-    @changes()
+    @mutator()
     def clear(self) -> Delta:
         """Remove every element that this replica has seen, and return the delta."""
         return self._change([], [self._prefix + key for key in self._keys()])
@@ -89,7 +97,7 @@ class ORSet(Replicated):
             return False
 
     def _has(self, key: bytes) -> bool:
-        return latest(self._entry(key), self.clock) is not DELETED
+        return latest_value(self._entry(key), self.clock) is not DELETED
 
     def __len__(self) -> int:
         return self._kernel.count(self._prefix)
@@ -121,7 +129,9 @@ class ORSet(Replicated):
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted payload, which must be None or a bare expiry time."""
-        if payload is not None and not (type(payload) is Timed and len(payload.data) == END_BYTES):
+        if payload is not None and not (
+            type(payload) is Expiring and len(payload.data) == EXPIRY_BYTES
+        ):
             raise CrdtError("malformed set")
         return payload
 
@@ -142,12 +152,12 @@ class EWFlag(Replicated):
     NAME = "flag"
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def enable(self) -> Delta:
         """Enable the flag, and return the delta."""
         return self._write(self._prefix, None)
 
-    @changes()
+    @mutator()
     def disable(self) -> Delta:
         """Undo every enable that this replica has seen, and return the delta."""
         return self._change([], [self._prefix] if self.value else [])

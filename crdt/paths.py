@@ -17,8 +17,8 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from .errors import CrdtError
-from .key_index import KeyOrder
-from .keys import after_prefix, close, decode_key, encode_key, split
+from .key_index import KeyIndex
+from .keys import after_prefix, decode_key, encode_component, encode_key, split
 from .schema import TYPES, Kind
 
 MAX_PATH_BYTES = 16 * 1024
@@ -40,7 +40,7 @@ def section(prefix: bytes, name: str | bytes, kind: Kind) -> bytes:
 
     Raises `TypeError` or `ValueError` if `name` is invalid or the path would be too long.
     """
-    path = prefix + close(encode_key(name)) + bytes([kind.KIND])
+    path = prefix + encode_component(encode_key(name)) + bytes([kind.KIND])
     if len(path) > MAX_PATH_BYTES:
         raise ValueError(f"a path must not be longer than {MAX_PATH_BYTES} bytes, got {len(path)}")
     return path
@@ -90,7 +90,7 @@ def check(path: bytes, types: Mapping[int, Kind]) -> Kind:
     return step.kind.check_key(path[step.end :])
 
 
-def require_type(order: KeyOrder, path: bytes, types: Mapping[int, Kind]) -> None:
+def require_type(order: KeyIndex, path: bytes, types: Mapping[int, Kind]) -> None:
     """Raise `CrdtError` if a name in `path` exists, but not with the type that `path` specifies."""
     for name, kind, end in walk(path, types):
         name_path = path[: end - 1]
@@ -99,14 +99,14 @@ def require_type(order: KeyOrder, path: bytes, types: Mapping[int, Kind]) -> Non
             raise CrdtError(f"{decode_key(name)!r} is a {found}, not a {kind.NAME}")
 
 
-def kinds(order: KeyOrder, name_path: bytes) -> Iterator[Kind]:
+def kinds(order: KeyIndex, name_path: bytes) -> Iterator[Kind]:
     """Yield the types under which a name exists. `name_path` is its path without the type byte."""
     for number in sorted(TYPES):
         if order.count(name_path + bytes([number])):
             yield TYPES[number]
 
 
-def sections(order: KeyOrder, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+def sections(order: KeyIndex, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
     """Yield `(name, section)` for each name directly under `prefix` that starts with `start`.
 
     The names are sorted. A name with several types is yielded once per type.

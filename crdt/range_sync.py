@@ -37,7 +37,7 @@ class RangeContext(CausalContext):
         super().__init__(known.beyond_baseline(), known.baseline)
 
 
-class Comparison(NamedTuple):
+class RangeSyncProgress(NamedTuple):
     """The progress of a range sync."""
 
     known: CausalContext | None = None
@@ -55,7 +55,7 @@ class Comparison(NamedTuple):
         high = self.done[index][1]
         return high is None or key < high
 
-    def joined(self, ranges: Iterable[Range], known: CausalContext) -> Comparison:
+    def with_ranges(self, ranges: Iterable[Range], known: CausalContext) -> RangeSyncProgress:
         """Return the progress after completing `ranges`, for which the peer had seen `known`."""
         done: list[Range] = []
         for low, high in sorted((*self.done, *ranges), key=itemgetter(0)):

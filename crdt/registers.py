@@ -21,18 +21,18 @@ from operator import length_hint
 
 from .clock import MAX_TIMESTAMP
 from .errors import CrdtError
-from .expiry import end_of, is_expired, latest
+from .expiry import expiry_time, is_expired, latest_value
 from .fragment import Payload
 from .keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key
-from .mutation_lock import changes
+from .mutation_lock import mutator
 from .replicated import Delta, Replicated
 from .schema import Kind
 from .values import (
     DELETED,
-    ENDING,
+    EXPIRING_TYPES,
     MAX_UNCHECKED_STR_LENGTH,
     SCALARS,
-    Timed,
+    Expiring,
     Value,
     check_expiring,
     check_value,
@@ -58,7 +58,7 @@ class LWWRegister(Replicated):
     STAMPED = True
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def set(self, value: Value, ttl: float | None = None) -> Delta:
         """Replace the value, and return the delta.
 
@@ -79,13 +79,13 @@ class LWWRegister(Replicated):
     @property
     def value(self) -> Value:
         """The value of the latest unexpired write, or None if there is no such write."""
-        value = latest(self._entry(b""), self.clock)
+        value = latest_value(self._entry(b""), self.clock)
         return None if value is DELETED else detached(value)
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted payload, which is a value with an optional expiry time."""
-        return check_expiring(payload) if type(payload) is Timed else check_value(payload)
+        return check_expiring(payload) if type(payload) is Expiring else check_value(payload)
 
 
 class MVRegister(Replicated):
@@ -106,7 +106,7 @@ class MVRegister(Replicated):
     NAME = "mvregister"
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def set(self, value: Value) -> Delta:
         """Replace all values that this replica has seen, and return the delta.
 
@@ -143,7 +143,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
     STAMPED = True
     __slots__ = ()
 
-    @changes()
+    @mutator()
     def put(self, key: Key, value: Value, ttl: float | None = None) -> Delta:
         """Set one entry, and return the delta.
 
@@ -163,7 +163,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         entry = kernel.entries.get(full_key)
         return self._write(full_key, payload, kernel.clock.tick(entry[0][0] if entry else 0))
 
-    @changes()
+    @mutator()
     def update(self, mapping: Mapping[Key, Value], ttl: float | None = None) -> Delta:
         """Set all entries in `mapping`, and return a single delta.
 
@@ -182,15 +182,15 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         prefix, entries = self._prefix, self._kernel.entries
         values = {prefix + encode_key(key): normalise(value) for key, value in mapping.items()}
         if ttl is not None:
-            end = end_of(ttl, self.clock)
-            values = {key: Timed.of(end, pack(value)) for key, value in values.items()}
+            end = expiry_time(ttl, self.clock)
+            values = {key: Expiring.of(end, pack(value)) for key, value in values.items()}
             for key in values:
                 self._kernel.will_end(key, end)
         current = [entries.get(key) for key in values]
         stamps = self.clock.ticks([entry[0][0] if entry else 0 for entry in current])
         return self._change(list(zip(values, values.values(), stamps, strict=True)))
 
-    @changes()
+    @mutator()
     def delete(self, key: Key) -> Delta:
         """Delete the entry at `key`, and return the delta.
 
@@ -199,7 +199,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         """
         full_key = self._prefix + encode_key(key)
         entry = self._kernel.entries.get(full_key)
-        if entry is None or latest(entry, self.clock) is DELETED:
+        if entry is None or latest_value(entry, self.clock) is DELETED:
             raise KeyError(key)
         return self._write(full_key, DELETED, self.clock.tick(entry[0][0]))
 
@@ -218,7 +218,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         value = entry[0][3]
         if type(value) in SCALARS:
             return value
-        value = latest(entry, self.clock)
+        value = latest_value(entry, self.clock)
         if value is DELETED:
             raise KeyError(key)
         return detached(value)
@@ -228,7 +228,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
             entry = self._entry(encode_key(key))  # type: ignore[arg-type]  # `in` accepts any object
         except (TypeError, ValueError):
             return False
-        return latest(entry, self.clock) is not DELETED
+        return latest_value(entry, self.clock) is not DELETED
 
     def __iter__(self) -> Iterator[Key]:
         return map(decode_key, self._keys())
@@ -281,7 +281,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
             if not is_expired(payload, self.clock):
                 if payload is DELETED:
                     break
-                return payload.end / 10 if type(payload) in ENDING else None
+                return payload.end / 10 if type(payload) in EXPIRING_TYPES else None
         raise KeyError(key)
 
     def oldest(self, number: int) -> list[Key]:
@@ -304,7 +304,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted payload: a value with an optional expiry time, or `DELETED`."""
-        if type(payload) is Timed:
+        if type(payload) is Expiring:
             return check_expiring(payload)
         return payload if payload is DELETED else check_value(payload)
 
@@ -328,7 +328,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         """Yield the entries at `keys`, skipping any that have been deleted or have expired."""
         prefix_length, entries, clock = len(self._prefix), self._kernel.entries, self.clock
         for key in keys:
-            value = latest(entries.get(key, ()), clock)
+            value = latest_value(entries.get(key, ()), clock)
             if value is not DELETED:
                 yield decode_key(key[prefix_length:]), detached(value)
 

@@ -16,14 +16,23 @@ from .clock import HybridClock
 from .codec import decode, encode, encode_write
 from .context import CausalContext
 from .errors import CrdtError
-from .expiry import end_of
-from .fragment import Entry, Fragment, LocalUpdate, Mark, NewWrite, Payload, dots, join_fragments
+from .expiry import expiry_time
+from .fragment import (
+    Entry,
+    Fragment,
+    KeyContext,
+    LocalUpdate,
+    NewWrite,
+    Payload,
+    dots,
+    join_fragments,
+)
 from .kernel import Kernel
 from .keys import after_prefix
-from .mutation_lock import Door, changes
+from .mutation_lock import MutationLock, mutator
 from .paths import require_type
 from .schema import TYPES, Schema
-from .values import Timed
+from .values import Expiring
 
 NO_ENTRY: Entry = ()
 """Placeholder for a view that has not seen any of its leaves yet."""
@@ -43,8 +52,8 @@ class Replicated(Schema, ABC):
         clock: The source of timestamps. Defaults to a new `HybridClock`.
     """
 
-    __slots__ = ("_door", "_kernel", "_known_entry", "_known_key", "_prefix", "_root")
-    _door: Door | None
+    __slots__ = ("_kernel", "_known_entry", "_known_key", "_lock", "_prefix", "_root")
+    _lock: MutationLock | None
     """None if the caller already serializes mutations."""
 
     def __init_subclass__(cls) -> None:
@@ -71,7 +80,7 @@ class Replicated(Schema, ABC):
         self._kernel = Kernel(replica, clock or HybridClock(), type(self))
         self._prefix = b""
         self._root = self.KIND, 0
-        self._door = Door()
+        self._lock = MutationLock()
         self.forget()
 
     @classmethod
@@ -90,7 +99,7 @@ class Replicated(Schema, ABC):
         view._kernel = kernel
         view._prefix = prefix
         view._root = root
-        view._door = None
+        view._lock = None
         view.forget()
         return view
 
@@ -140,7 +149,7 @@ class Replicated(Schema, ABC):
         """A copy of the causal context: the dots of all updates this replica has seen."""
         return self._kernel.context.copy()
 
-    @changes(answer=False)
+    @mutator(if_reentrant=False)
     def merge(self, other: Self | Delta) -> bool:
         """Merge the state of another replica, or a delta, into this value.
 
@@ -228,7 +237,7 @@ class Replicated(Schema, ABC):
         """
         return len(self._kernel.residue(self._prefix))
 
-    @changes(answer=0)
+    @mutator(if_reentrant=0)
     def collect(self, stable: CausalContext) -> int:
         """Garbage-collect the tombstones of the updates in `stable`.
 
@@ -265,14 +274,14 @@ class Replicated(Schema, ABC):
 
     # Helpers for subclasses.
 
-    def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float) -> Timed:
+    def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float) -> Expiring:
         """Return a payload that expires in `ttl` seconds, for the next write to `full_key`.
 
         Raises `TypeError` or `ValueError` if `ttl` is invalid.
         """
-        end = end_of(ttl, self.clock)
+        end = expiry_time(ttl, self.clock)
         self._kernel.will_end(full_key, end)
-        return Timed.of(end, data)
+        return Expiring.of(end, data)
 
     def _write(self, full_key: bytes, payload: Payload, stamp: int = 0) -> Delta:
         """Write `payload` to `full_key`, which includes the prefix, and return the delta."""
@@ -314,7 +323,8 @@ class Replicated(Schema, ABC):
         if prefix_length:
             entries = {key[prefix_length:]: entry for key, entry in fragment.entries.items()}
             key_contexts = {
-                key[prefix_length:]: key_context for key, key_context in fragment.marks.items()
+                key[prefix_length:]: key_context
+                for key, key_context in fragment.key_contexts.items()
             }
             fragment = Fragment(entries, fragment.known, key_contexts)
         return Delta(kind, (fragment,))
@@ -378,7 +388,7 @@ class Delta:
             known = base.context.copy()
             known.add_span(base.replica, min(known.last(base.replica) + 1, counter), counter)
             known.merge(dots(replaced))
-            key_contexts = {} if entry else {key: Mark(((base.replica, counter, counter),))}
+            key_contexts = {} if entry else {key: KeyContext(((base.replica, counter, counter),))}
             self._parts = (Fragment({key: entry} if entry else {}, known, key_contexts),)
             self._event = None
         return self._parts
@@ -400,7 +410,7 @@ class Delta:
                 f"a {self.type_name} delta can only be joined with another {self.type_name} delta"
             )
         parts = self.parts + other.parts
-        leaves = (len(part.entries) + len(part.marks) for part in parts)
+        leaves = (len(part.entries) + len(part.key_contexts) for part in parts)
         if len(parts) > MAX_UNJOINED_FRAGMENTS and len(parts) > max(leaves):
             parts = (join_fragments(parts),)
         return Delta(self.kind, parts)

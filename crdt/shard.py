@@ -19,17 +19,17 @@ from .clock import HybridClock
 from .codec import decode, encode
 from .context import CausalContext
 from .errors import CrdtError
-from .expiry import latest
-from .fragment import NOTHING, Entry, Fragment, Payload, dots
+from .expiry import latest_value
+from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, dots
 from .registers import LWWMap
 from .replicated import stamps
-from .values import DELETED, ENDING
+from .values import DELETED, EXPIRING_TYPES
 
-CONTEXT = b""
+CONTEXT_RECORD_KEY = b""
 """The key of the record that holds the causal context. The keys of leaves are never empty."""
 
 
-PART_BYTES = 4 * 1024 * 1024
+MAX_SHARD_TRANSFER_BYTES = 4 * 1024 * 1024
 """Approximate maximum size of the entries sent in one transfer."""
 
 
@@ -41,18 +41,18 @@ class Shard(LWWMap):
     def __init__(self, replica: str, clock: HybridClock) -> None:
         super().__init__(replica, clock=clock)
         # The owner serializes all access, so the shard needs no lock of its own.
-        self._door = None
+        self._lock = None
 
     def __len__(self) -> int:
         return len(self._kernel.entries)
 
-    def held(self, key: bytes) -> tuple[int, Payload]:
+    def lookup(self, key: bytes) -> tuple[int, Payload]:
         """Return the timestamp of the latest write to `key`, and the key's current value.
 
         An unknown key yields `(0, DELETED)`.
         """
         entry = self._kernel.entries.get(key)
-        return (entry[0][0], latest(entry, self.clock)) if entry else (0, DELETED)
+        return (entry[0][0], latest_value(entry, self.clock)) if entry else (0, DELETED)
 
     def payload(self, key: bytes) -> Payload:
         """Return the payload of the latest write to `key`, even if it has expired."""
@@ -62,13 +62,13 @@ class Shard(LWWMap):
     def leaves(self) -> Iterable[tuple[bytes, Payload]]:
         """Yield the visible entries, in no particular order."""
         for key, entry in self._kernel.entries.items():
-            value = latest(entry, self.clock)
+            value = latest_value(entry, self.clock)
             if value is not DELETED:
                 yield key, value
 
     def write(self, key: bytes, payload: Payload, stamp: int) -> bytes:
         """Write `payload` to `key`, and return the encoded delta for the other replicas."""
-        if type(payload) in ENDING:
+        if type(payload) in EXPIRING_TYPES:
             self._kernel.will_end(key, payload.end)
         return self._write(key, payload, stamp).to_bytes()
 
@@ -77,15 +77,15 @@ class Shard(LWWMap):
         entry = self._kernel.entries.get(key, ())
         return encode(self.KIND, Fragment({key: entry}, self._kernel.context))
 
-    def all(self) -> Iterable[bytes]:
+    def all_keys(self) -> Iterable[bytes]:
         """Return all keys, including the keys of deleted and expired entries."""
         return self._kernel.entries.keys()
 
-    def has(self, seen: CausalContext) -> bool:
+    def has_seen(self, seen: CausalContext) -> bool:
         """Return whether this replica has seen all dots in `seen`."""
         return self._kernel.context.covers(seen)
 
-    def has_all(self, wanted: Iterable[tuple[str, int]]) -> bool:
+    def has_seen_dots(self, wanted: Iterable[tuple[str, int]]) -> bool:
         """Return whether this replica has seen every dot in `wanted`."""
         context = self._kernel.context
         return all(dot in context for dot in wanted)
@@ -106,11 +106,11 @@ class Shard(LWWMap):
         context = self._kernel.context
         return encode(self.KIND, Fragment({}, context)) if context else b""
 
-    def lacking(self, seen: CausalContext) -> bytes:
-        """Encode what a replica with context `seen` is missing, for its `take` method.
+    def encode_missing(self, seen: CausalContext) -> bytes:
+        """Encode what a replica with context `seen` is missing, for its `merge_missing` method.
 
-        A large result is cut off at about `PART_BYTES`. Merging it advances the peer's context, so
-        the next call returns less.
+        A large result is cut off at about `MAX_SHARD_TRANSFER_BYTES`. Merging it advances the
+        peer's context, so the next call returns less.
         """
         state = self._kernel.state()
         fresh = {
@@ -120,7 +120,7 @@ class Shard(LWWMap):
         }
         part, size = dict[bytes, Entry](), 0
         for key, entry in fresh.items():
-            if size > PART_BYTES:
+            if size > MAX_SHARD_TRANSFER_BYTES:
                 return _pack_fragments(Fragment(part, state.known))
             part[key] = entry
             size += len(encode(self.KIND, Fragment({key: entry})))
@@ -131,11 +131,11 @@ class Shard(LWWMap):
             for entry in state.entries.values()
             for _, replica, counter, _ in entry
         )
-        fragment = Fragment(fresh, state.known, state.marks)
+        fragment = Fragment(fresh, state.known, state.key_contexts)
         return _pack_fragments(fragment, Fragment({}, live))
 
-    def take(self, data: bytes) -> list[bytes]:
-        """Merge the output of a peer's `lacking`, and return the keys that changed.
+    def merge_missing(self, data: bytes) -> list[bytes]:
+        """Merge the output of a peer's `encode_missing`, and return the keys that changed.
 
         Raises `CrdtError` if `data` is malformed.
         """
@@ -156,11 +156,11 @@ class Shard(LWWMap):
                     if same:
                         entries[key] = same
         self.clock.observe(stamps(fragment))
-        kernel.join(Fragment(entries, fragment.known, fragment.marks, complete=True))
+        kernel.join(Fragment(entries, fragment.known, fragment.key_contexts, complete=True))
         after = kernel.entries
         return [key for key in {**before, **after} if before.get(key) is not after.get(key)]
 
-    def take_write(self, data: bytes) -> list[bytes]:
+    def merge_write(self, data: bytes) -> list[bytes]:
         """Merge the output of a peer's `write` or `leaf`, and return the keys that it contains."""
         return self._merge_leaves(_decode_fragment(data))
 
@@ -169,7 +169,7 @@ class Shard(LWWMap):
         self._kernel.join(fragment)
         return [*fragment.entries]
 
-    def tidy(self, before: int) -> list[bytes]:
+    def collect_tombstones(self, before: int) -> list[bytes]:
         """Drop deleted and expired entries last written before `before`, and return their keys.
 
         Every replica must have seen these writes.
@@ -186,8 +186,10 @@ class Shard(LWWMap):
     # Persistence.
 
     def record(self, key: bytes) -> bytes | None:
-        """Encode the disk record for `key`, which may be `CONTEXT`. None deletes the record."""
-        if key == CONTEXT:
+        """Encode the disk record for `key`, which may be `CONTEXT_RECORD_KEY`. None deletes the
+        record.
+        """
+        if key == CONTEXT_RECORD_KEY:
             return self.summary() or None
         entry = self._kernel.entries.get(key)
         return encode(self.KIND, Fragment({key: entry}, dots(entry))) if entry else None
@@ -212,6 +214,6 @@ def _decode_fragment(data: bytes) -> Fragment:
     return decode(data, {Shard.KIND: Shard})[1]
 
 
-def seen_in(data: bytes) -> CausalContext:
+def decode_summary(data: bytes) -> CausalContext:
     """Decode the output of `Shard.summary` into a causal context."""
-    return _decode_fragment(data).known if data else NOTHING
+    return _decode_fragment(data).known if data else EMPTY_CONTEXT

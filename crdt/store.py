@@ -34,22 +34,22 @@ from .batch import (
     BlockToken,
     Missing,
     OpenBatch,
-    needed,
+    required_dots,
 )
 from .clock import MAX_TIMESTAMP, HybridClock
 from .codec import baseline_of, encode
 from .context import NO_BASELINE, Baseline, CausalContext, Span
 from .counter import BoundedCounter, PNCounter
 from .errors import CrdtError
-from .expiry import TENTH, lasting
+from .expiry import EXPIRY_UNIT_NS, non_expiring
 from .fragment import (
+    EMPTY_CONTEXT,
     NO_KEY_CONTEXT,
-    NOTHING,
     BaseContext,
     Entry,
     Fragment,
+    KeyContext,
     LocalUpdate,
-    Mark,
     NewWrite,
     Payload,
     add_spans,
@@ -60,11 +60,11 @@ from .fragment import (
     union,
 )
 from .kernel import Change, Kernel
-from .key_index import KeyOrder
-from .keys import after_prefix, close, decode_key, encode_key, escape
+from .key_index import KeyIndex
+from .keys import after_prefix, decode_key, encode_component, encode_key, escape
 from .lanes import lane_of
 from .leaf_hashes import LeafHashes, RangeMerger
-from .mutation_lock import REFUSED, RUN_INLINE, Door, changes
+from .mutation_lock import REJECT_IF_REENTRANT, RUN_INLINE, MutationLock, mutator
 from .paths import require_type, section, sections, walk
 from .replicated import Replicated, stamps
 from .schema import TYPES
@@ -79,21 +79,21 @@ from .store_format import (
 )
 from .store_records import StoreRecords, has_compact_record, leaf_record
 from .values import REMOVED, Expired
-from .write_limits import Limits
+from .write_limits import WriteLimits
 
 __all__ = ["INTERNAL", "Store", "parse_key"]
 
 T = TypeVar("T", bound=Replicated)
 
-WIDE = 8
+MAX_CONTEXT_WIDTH = 8
 """Maximum number of inactive replicas that a context lists outside its baseline. They add about 150
 bytes to each message.
 """
 
-DROPPED = 1000
+DROP_SLICE_LEAVES = 1000
 """Number of leaves removed per slice when a large value is dropped. Takes about 20 ms."""
 
-CUT_AT_ONCE = 500
+TRUNCATE_SLICE_DOTS = 500
 """Number of dots truncated from the log per slice. Takes a few milliseconds."""
 
 MAX_HISTORY_DOTS = 4096
@@ -101,11 +101,11 @@ MAX_HISTORY_DOTS = 4096
 about half a megabyte.
 """
 
-BASELINES_MAX = 4
+MAX_BASELINES = 4
 """Number of recent baselines retained, because messages in flight may still refer to them."""
 
 
-class LacksBaseline(CrdtError):  # noqa: N818  # internal to coterie
+class UnknownBaseline(CrdtError):  # noqa: N818  # internal to coterie
     """A message is encoded relative to a baseline that this store does not have."""
 
 
@@ -114,7 +114,7 @@ class Store(Kernel):
 
     def __init__(self, replica: str, clock: HybridClock) -> None:
         super().__init__(replica, clock, StoreSchema)
-        self._door: Door | None = Door()
+        self._lock: MutationLock | None = MutationLock()
         self.log: dict[str, dict[int, bytes]] = {}
         self.removals: dict[bytes, Entry] = {}
         self.on_write: Callable[[], None] = lambda: None
@@ -147,12 +147,12 @@ class Store(Kernel):
         self.baselines: dict[bytes, Baseline] = {}
         """The recent baselines by ID. The store can decode messages that refer to them."""
         self._summary = (-1, b"")
-        self._beyond_cache = (-1, NOTHING, NOTHING)
+        self._beyond_cache = (-1, EMPTY_CONTEXT, EMPTY_CONTEXT)
         self.internal: dict[bytes, None] = {}
         """Changed keys under `INTERNAL` names that the node has not processed yet."""
         self.changed_rights: dict[bytes, None] | None = None
         """If not None, collects the prefixes of the bounded counters that merges have changed."""
-        self.limits: Limits | None = None
+        self.limits: WriteLimits | None = None
         """The limits on local writes."""
         self.frozen = False
         self.refusal: Callable[[str], Exception] = CrdtError
@@ -161,20 +161,20 @@ class Store(Kernel):
         """Called before every read that uses the key index. It may raise to reject reads from other
         threads. Mutations are checked by the lock instead.
         """
-        self.order = KeyOrder(self.shown, self._all_keys, self._path_steps, self.ends.hide)
+        self.order = KeyIndex(self.shown, self._all_keys, self._path_steps, self.ends.hide)
 
     @property
-    def door(self) -> Door | None:
+    def door(self) -> MutationLock | None:
         """The lock that serializes mutations of the store and of the values that `open` returns.
 
         None if the caller serializes mutations itself. A signal handler may update values, but must
         not call the store's methods.
         """
-        return self._door
+        return self._lock
 
     @door.setter
-    def door(self, door: Door | None) -> None:
-        self._door = door
+    def door(self, lock: MutationLock | None) -> None:
+        self._lock = lock
 
     # Named values.
 
@@ -190,7 +190,7 @@ class Store(Kernel):
         prefix = section(b"", name, kind)
         require_type(self.order, prefix, TYPES)
         value = kind.over(self, prefix, (kind.KIND, len(prefix)))
-        value._door = self._door
+        value._lock = self._lock
         return value
 
     def types(self, prefix: str = "") -> Iterator[tuple[str, type[Replicated]]]:
@@ -227,15 +227,17 @@ class Store(Kernel):
         Raises:
             KeyError: `name` does not exist.
         """
-        if not self.remove(list(self.keys(close(encode_key(name))))):
+        if not self.remove(list(self.keys(encode_component(encode_key(name))))):
             raise KeyError(name)
 
     def drop_some(self, name: str) -> bool:
-        """Remove `DROPPED` leaves under `name` if it has more than that. Return whether it did."""
-        keys = list(islice(self.keys(close(encode_key(name))), DROPPED + 1))
-        return len(keys) > DROPPED and self.remove(keys[:-1])
+        """Remove `DROP_SLICE_LEAVES` leaves under `name` if it has more than that. Return whether
+        it did.
+        """
+        keys = list(islice(self.keys(encode_component(encode_key(name))), DROP_SLICE_LEAVES + 1))
+        return len(keys) > DROP_SLICE_LEAVES and self.remove(keys[:-1])
 
-    @changes(answer=RUN_INLINE)
+    @mutator(if_reentrant=RUN_INLINE)
     def remove(self, keys: Sequence[bytes]) -> bool:
         """Remove the observed writes of `keys` in one change. Return whether there were any."""
         writes, removals = self.removal(key for key in keys if key in self.entries)
@@ -262,7 +264,7 @@ class Store(Kernel):
 
         Raises:
             CrdtError: The batch was rolled back because its block waited.
-            ValueError: The batch exceeds `MAX_BATCH_KEYS` keys or `BYTES_MAX` bytes.
+            ValueError: The batch exceeds `MAX_BATCH_KEYS` keys or `MAX_BATCH_BYTES` bytes.
         """
         self._check_writable()
         if self._open_batch is not None:
@@ -279,14 +281,14 @@ class Store(Kernel):
             self._end_batch(open_batch, commit=False)
             raise
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _begin_batch(self, open_batch: OpenBatch) -> None:
         self.settle()
         open_batch.context = self.context
         open_batch.last = self.context._vector.get(self.replica, 0)
         self._open_batch = open_batch
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _end_batch(self, open_batch: OpenBatch, *, commit: bool) -> None:
         """Roll back the batch's updates and, if `commit` is true, reapply them as one change."""
         writes: list[NewWrite] = []
@@ -484,8 +486,8 @@ class Store(Kernel):
             self.unlogged.update(dict.fromkeys((*dead, *change.removals)))
         if change.range_sync is not None:
             self.comparer.progress = change.range_sync
-        elif self.comparer.here is not None:
-            self.comparer.here.update(changed)
+        elif self.comparer.newcomer_keys is not None:
+            self.comparer.newcomer_keys.update(changed)
             # Disable the fast path of `write`, which does not update `comparer.here`.
             self._base = None
         if change.floor is not None:
@@ -529,7 +531,7 @@ class Store(Kernel):
             entry = tuple(write for write in entry if write[3] is not REMOVED)
         super()._set_writes(key, entry)
 
-    @changes(answer=RUN_INLINE)
+    @mutator(if_reentrant=RUN_INLINE)
     def join(self, fragment: Fragment) -> bool:
         """Merge a message from a peer, and return whether anything changed.
 
@@ -546,10 +548,10 @@ class Store(Kernel):
 
     def lacks_batches(self, fragment: Fragment) -> bool:
         """Return whether merging `fragment` would leave this replica with only part of a batch."""
-        missing = CausalContext(needed(fragment.batches).beyond(self.context))
+        missing = CausalContext(required_dots(fragment.batches).beyond(self.context))
         if not missing:
             return False
-        covered = CausalContext(span for _, spans in fragment.events() for span in spans)
+        covered = CausalContext(span for _, spans in fragment.covered_by_key() for span in spans)
         return not covered.covers(missing)
 
     def _join_leaves(self, fragment: Fragment) -> bool:
@@ -578,7 +580,8 @@ class Store(Kernel):
     # Log truncation. A replica that is missing truncated updates falls back to range sync.
 
     def cut(self, stable: CausalContext) -> bool:
-        """Truncate up to `CUT_AT_ONCE` dots from the log, and collect the tombstones they leave.
+        """Truncate up to `TRUNCATE_SLICE_DOTS` dots from the log, and collect the tombstones they
+        leave.
 
         Args:
             stable: A causally stable context: every replica has seen these updates, and this
@@ -593,7 +596,7 @@ class Store(Kernel):
             return False
         self.settle()
         self.batches.settle(stable)
-        budget = CUT_AT_ONCE
+        budget = TRUNCATE_SLICE_DOTS
         for replica, low, high in CausalContext(stable.beyond(self._floor)).spans():
             if high > stable.seen(replica):
                 # Only the dots before the first gap can be truncated.
@@ -635,7 +638,7 @@ class Store(Kernel):
         """Remember `baseline`, so that messages encoded relative to it can be decoded."""
         self.baselines.pop(baseline.id, None)
         self.baselines[baseline.id] = baseline
-        for old in list(self.baselines)[:-BASELINES_MAX]:
+        for old in list(self.baselines)[:-MAX_BASELINES]:
             if old != self.context.baseline.id:
                 del self.baselines[old]
 
@@ -657,7 +660,7 @@ class Store(Kernel):
         """
         wanted = baseline_of(data)
         if wanted and wanted not in self.baselines:
-            raise LacksBaseline("cannot decode a message that refers to an unknown baseline")
+            raise UnknownBaseline("cannot decode a message that refers to an unknown baseline")
         return decode_message(data, self.baselines[wanted] if wanted else NO_BASELINE)
 
     # Expiry (TTL): see `expiry.py`.
@@ -680,7 +683,7 @@ class Store(Kernel):
         *,
         at_once: bool,
         certain: int = MAX_TIMESTAMP,
-        doubted: CausalContext = NOTHING,
+        doubted: CausalContext = EMPTY_CONTEXT,
     ) -> bool:
         """Drop the expired writes of `key`. This creates no dot, since every replica does the same.
 
@@ -700,7 +703,7 @@ class Store(Kernel):
             write
             for write in expired
             if (at_once or write[1:3] in self._floor)
-            and write[3].end * TENTH <= certain
+            and write[3].end * EXPIRY_UNIT_NS <= certain
             and write[1:3] not in doubted
         ]
         if dropped:
@@ -738,7 +741,7 @@ class Store(Kernel):
             entry
             and key not in self.extra
             and not self.shown(key)
-            and lasting(entry) is entry  # Expired writes can reappear; see `drop_ended`.
+            and non_expiring(entry) is entry  # Expired writes can reappear; see `drop_ended`.
             and stable.covers(dots(entry))
         ):
             if self.lanes is not None and self.schema.leaf_type(key) is PNCounter:
@@ -783,7 +786,7 @@ class Store(Kernel):
         """
         try:
             seen = self.read(position).known
-        except LacksBaseline:
+        except UnknownBaseline:
             return None
         changed: dict[bytes, None] = {}
         truncated = {(replica, counter): key for replica, counter, key in self.history}
@@ -808,7 +811,7 @@ class Store(Kernel):
         """
         return bool(self._floor.common(CausalContext(self.context.beyond(theirs))))
 
-    def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, Mark]:
+    def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
         """Return the current state of `key`, to be sent as the effect of the dots `spans`."""
         entry = self._writes_of(key)
         if (
@@ -822,7 +825,7 @@ class Store(Kernel):
         if not spans and not ahead:
             return entry, NO_KEY_CONTEXT
         covered = tuple(CausalContext(spans).beyond(dots(entry))) if spans else ()
-        return entry, Mark(covered, self._beyond_context(ahead) if ahead else NOTHING)
+        return entry, KeyContext(covered, self._beyond_context(ahead) if ahead else EMPTY_CONTEXT)
 
     def _beyond_context(self, ahead: CausalContext) -> CausalContext:
         """Return the part of `ahead` that exceeds the main context.
@@ -856,7 +859,7 @@ class Store(Kernel):
                 groups = [[key] for key in keys if key not in touched]
                 batch_groups, listed = self.batches.group_keys(touched)
                 groups += batch_groups
-        always = self.batches.latest() if compared else self.batches.unclear()
+        always = self.batches.latest() if compared else self.batches.global_dependencies()
         start, count = 0, 16
         while start < len(groups):
             selected = groups[start : start + count]
@@ -883,10 +886,10 @@ class Store(Kernel):
 
     def _gather_leaves(
         self, keys: Sequence[bytes], dots_by_key: Mapping[bytes, tuple[Span, ...]]
-    ) -> tuple[dict[bytes, Entry], dict[bytes, Mark]]:
+    ) -> tuple[dict[bytes, Entry], dict[bytes, KeyContext]]:
         """Return the entries and per-key contexts of a message that contains `keys`."""
         entries = dict(zip(keys, map(self.entries.get, keys, repeat(())), strict=True))
-        key_contexts: dict[bytes, Mark] = {}
+        key_contexts: dict[bytes, KeyContext] = {}
         removals, extra = self.removals, self.extra
         for key in keys:
             if dots_by_key[key] or key in removals or key in extra or not entries[key]:
@@ -952,7 +955,7 @@ class Store(Kernel):
         """Drop the pending records without building them. For nodes that have no disk."""
         self._records.discard()
 
-    @changes(answer=RUN_INLINE)
+    @mutator(if_reentrant=RUN_INLINE)
     def load(self, records: Mapping[bytes, bytes], prefix: bytes = b"") -> None:
         """Restore the state that an earlier process saved.
 
@@ -965,5 +968,5 @@ class Store(Kernel):
         """
         self._records.load(records, prefix)
         self.prune()
-        if self.context.width > WIDE:
+        if self.context.width > MAX_CONTEXT_WIDTH:
             self.stand_on(self.context.as_baseline())

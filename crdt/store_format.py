@@ -14,8 +14,8 @@ from .batch import MAX_BATCH_KEYS
 from .codec import FORMAT, decode, encode, require, require_ints, unpack_payloads
 from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
-from .fragment import NOTHING, Entry, Fragment, Payload, is_seen, union
-from .keys import close, decode_key, encode_key, escape, split
+from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, is_seen, union
+from .keys import decode_key, encode_component, encode_key, escape, split
 from .paths import check, leaf_type, walk
 from .range_sync import RangeContext
 from .replicated import Replicated
@@ -31,7 +31,7 @@ INTERNAL = "\0coterie "
 INTERNAL_KEY_PREFIX = escape(encode_key(INTERNAL))
 """The prefix of every key that belongs to an internal name."""
 
-FRAGMENT_EVENTS_MAX = 2**20
+MAX_FRAGMENT_DOTS = 2**20
 """Maximum number of dead dots that one message may cover. Each dot becomes an entry in the
 receiver's log, and a few bytes could otherwise describe more dots than fit in memory.
 """
@@ -121,9 +121,11 @@ def decode_fragment(data: bytes, baseline: Baseline = NO_BASELINE) -> Fragment:
     Raises `CrdtError` if the message is malformed.
     """
     fragment = decode(data, {STORE: StoreSchema}, baseline)[1]
-    covered = (span for key_context in fragment.marks.values() for span in key_context.covered)
-    if sum(high - low + 1 for _, low, high in covered) > FRAGMENT_EVENTS_MAX:
-        raise CrdtError(f"message covers too many dots: the limit is {FRAGMENT_EVENTS_MAX}")
+    covered = (
+        span for key_context in fragment.key_contexts.values() for span in key_context.covered
+    )
+    if sum(high - low + 1 for _, low, high in covered) > MAX_FRAGMENT_DOTS:
+        raise CrdtError(f"message covers too many dots: the limit is {MAX_FRAGMENT_DOTS}")
     return fragment
 
 
@@ -132,7 +134,7 @@ MESSAGE_CACHE_SIZE = 32
 at about the same time, and in a simulation many members receive it.
 """
 
-DECODED_BYTES = 1500
+MAX_CACHED_MESSAGE_BYTES = 1500
 
 # Sharing the results is safe, because fragments are never mutated.
 _decode_cached = lru_cache(MESSAGE_CACHE_SIZE)(decode_fragment)
@@ -140,7 +142,9 @@ _decode_cached = lru_cache(MESSAGE_CACHE_SIZE)(decode_fragment)
 
 def decode_message(data: bytes, baseline: Baseline) -> Fragment:
     """Decode a message like `decode_fragment`, but cache the results for small messages."""
-    return (_decode_cached if len(data) <= DECODED_BYTES else decode_fragment)(data, baseline)
+    return (_decode_cached if len(data) <= MAX_CACHED_MESSAGE_BYTES else decode_fragment)(
+        data, baseline
+    )
 
 
 CONTEXT_RECORD, LEAF_RECORD, LOG_RECORD, FLOOR_RECORD, BATCH_RECORD, RANGE_RECORD = (
@@ -231,7 +235,7 @@ def batch_record_key(replica: str, first: int) -> bytes:
 @lru_cache(1024)
 def _dot_record_prefix(replica: str, kind: bytes) -> bytes:
     """Return the key prefix of all records of type `kind` for the dots of `replica`."""
-    return kind + close(replica.encode())
+    return kind + encode_component(replica.encode())
 
 
 def _parse_dot_record(record: bytes) -> Dot:
@@ -316,7 +320,7 @@ class SavedState:
             if found := _parse_legacy_leaf(key, body):
                 writes[key], shared = found
                 if shared not in self._contexts:
-                    self._contexts[shared] = decode_fragment(plain[key]).marks[key].beyond
+                    self._contexts[shared] = decode_fragment(plain[key]).key_contexts[key].beyond
                 self.extra[key] = self._contexts[shared]
         self._add_writes([*writes], [*writes.values()])
         for data in (data for key, data in records.items() if key not in writes):
@@ -395,7 +399,9 @@ def read_records(
         keys = [*map(itemgetter(slice(prefix_length + len(LEAF_RECORD), None)), chunk)]
         saved.add_leaves(keys, [*map(records.__getitem__, chunk)])
     ahead = saved.unseen
-    if not all(is_seen(entries[key], saved.context, extra.get(key, NOTHING)) for key in ahead):
+    if not all(
+        is_seen(entries[key], saved.context, extra.get(key, EMPTY_CONTEXT)) for key in ahead
+    ):
         raise CrdtError(
             f"malformed records: a write is missing from the context. {CORRUPTION_REMEDY}"
         )
@@ -409,7 +415,7 @@ def read_records(
         saved.context = saved.context.common(logged)
         ahead = [key for key, entry in entries.items() if not is_seen(entry, saved.context)]
         for key in {key: None for replica_log in log.values() for key in replica_log.values()}:
-            extra[key] = union(extra.get(key, NOTHING), lost)
+            extra[key] = union(extra.get(key, EMPTY_CONTEXT), lost)
             saved.repaired.setdefault(key, [])
     saved.batches.sort()
     saved.is_ahead = bool(ahead)

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from operator import methodcaller
-from typing import TYPE_CHECKING
+from typing import Protocol, Self
 
+from .batch import BatchIndex
 from .codec import encode, pack_small
-from .context import NO_BASELINE, CausalContext, Span
-from .fragment import Fragment, Mark, dots
-from .range_sync import Comparison, RangeContext
+from .context import NO_BASELINE, Baseline, CausalContext, Span
+from .fragment import Entry, Fragment, KeyContext, dots
+from .leaf_hashes import LeafHashes, RangeMerger
+from .range_sync import RangeContext, RangeSyncProgress
 from .store_format import (
     BASELINE_HASH_RECORD,
     BASELINE_RECORD,
@@ -34,16 +36,47 @@ from .store_format import (
     read_records,
 )
 
-if TYPE_CHECKING:
-    from .store import Store
-
 _is_internal_key = methodcaller("startswith", INTERNAL_KEY_PREFIX)
+
+
+class StoreState(Protocol):
+    """The parts of a `Store` that are saved and loaded."""
+
+    context: CausalContext
+    entries: dict[bytes, Entry]
+    removals: dict[bytes, Entry]
+    extra: dict[bytes, CausalContext]
+    log: dict[str, dict[int, bytes]]
+    unsaved: dict[bytes, list[Span]]
+    internal: dict[bytes, None]
+    hashes: LeafHashes
+    comparer: RangeMerger
+    batches: BatchIndex
+    _floor: CausalContext
+
+    def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
+        """Return the writes and the causal context of a key."""
+
+    def learn_baseline(self, baseline: Baseline) -> None:
+        """Make a baseline available for decoding."""
+
+    def read(self, data: bytes) -> Fragment:
+        """Decode a fragment."""
+
+    def summary(self) -> bytes:
+        """Return the encoded causal context."""
+
+    def _draft(self) -> Self: ...
+
+    def _commit_draft(self, draft: Self) -> None: ...
+
+    def _leaf_record(self, key: bytes) -> bytes | None: ...
 
 
 class StoreRecords:
     """Tracks how a store differs from its saved state, and produces the records that update it."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: StoreState) -> None:
         self._store = store
         self.floor_changed = False
         """Whether the log's low-water mark has moved since the last save."""
@@ -156,7 +189,7 @@ class StoreRecords:
         store.hashes.changed.update(dict.fromkeys(plan.extra))
         self._ranges = saved.ranges
         if saved.is_ahead:
-            store.comparer.progress = Comparison()
+            store.comparer.progress = RangeSyncProgress()
         store.log.update(saved.log)
         store.unsaved.update(saved.repaired)
         store._commit_draft(draft)
@@ -167,7 +200,7 @@ class StoreRecords:
             store.batches.add(*batch)
 
 
-def has_compact_record(store: Store, key: bytes) -> bool:
+def has_compact_record(store: StoreState, key: bytes) -> bool:
     """Return whether the leaf at `key` can be saved as a single write without a context.
 
     Such a record is about ten times faster to process than an encoded fragment.
@@ -179,12 +212,12 @@ def has_compact_record(store: Store, key: bytes) -> bool:
     return ahead is None or (type(ahead) is RangeContext and counter <= ahead.seen(replica))
 
 
-def leaf_record(store: Store, key: bytes) -> bytes | None:
+def leaf_record(store: StoreState, key: bytes) -> bytes | None:
     """Encode the leaf at `key` as a record, or return None if its record should be deleted."""
     if has_compact_record(store, key):
         return COMPACT_LEAF_TAG + pack_small(store.entries[key][0])
     entry, (_, ahead) = store.leaf(key, ())
     if not entry and not ahead:
         return None
-    key_contexts = {key: Mark(beyond=ahead)} if ahead else {}
+    key_contexts = {key: KeyContext(beyond=ahead)} if ahead else {}
     return encode(STORE, Fragment({key: entry} if entry else {}, dots(entry), key_contexts))

@@ -36,39 +36,39 @@ DELETED = msgpack.ExtType(0, b"")
 REMOVED = msgpack.ExtType(1, b"")
 """Sentinel payload of a removal that a store retains next to the key's live writes."""
 
-EXPIRING_EXT_CODE, END_BYTES = 2, 6
+EXPIRING_EXT_CODE, EXPIRY_BYTES = 2, 6
 """The msgpack extension code of an expiring payload, and the size of its expiry time field."""
 
 
-class Timed(msgpack.ExtType):
+class Expiring(msgpack.ExtType):
     """The payload of a write with a TTL: an expiry time followed by the encoded value."""
 
     __slots__ = ()
 
     @classmethod
-    def of(cls, end: int, content: bytes) -> Timed:
+    def of(cls, end: int, content: bytes) -> Expiring:
         """Build a payload that expires at `end`. `content` is an encoded value, or empty."""
-        return cls(EXPIRING_EXT_CODE, end.to_bytes(END_BYTES, "big") + content)
+        return cls(EXPIRING_EXT_CODE, end.to_bytes(EXPIRY_BYTES, "big") + content)
 
     @property
     def end(self) -> int:
         """The expiry time, in tenths of a second since 1970."""
-        return int.from_bytes(self.data[:END_BYTES], "big")
+        return int.from_bytes(self.data[:EXPIRY_BYTES], "big")
 
     @property
     def value(self) -> Value:
         """A copy of the value, or None if the payload holds only an expiry time."""
-        content = self.data[END_BYTES:]
+        content = self.data[EXPIRY_BYTES:]
         return unpack(content) if content else None
 
 
-class Expired(Timed):
+class Expired(Expiring):
     """A payload that has expired by the local clock. Its encoding is the same as before expiry."""
 
     __slots__ = ()
 
 
-ENDING = frozenset((Timed, Expired))
+EXPIRING_TYPES = frozenset((Expiring, Expired))
 """The types of payloads that have an expiry time."""
 
 SCALARS = frozenset((type(None), bool, int, float, str, bytes))
@@ -224,9 +224,9 @@ def check_value(value: Value) -> Value:
         raise CrdtError(f"malformed value: {error}") from None
 
 
-def check_expiring(payload: Timed) -> Timed:
+def check_expiring(payload: Expiring) -> Expiring:
     """Validate and normalize an untrusted expiring payload. Raises `CrdtError` if malformed."""
-    return Timed.of(payload.end, pack(check_value(payload.value)))
+    return Expiring.of(payload.end, pack(check_value(payload.value)))
 
 
 def detached(value: Value) -> Value:
@@ -273,8 +273,8 @@ def _decode_extension(code: int, data: bytes) -> Value:
     for known in (DELETED, REMOVED):
         if (code, data) == known:
             return known
-    if code == EXPIRING_EXT_CODE and len(data) >= END_BYTES:
-        return Timed(code, data)
+    if code == EXPIRING_EXT_CODE and len(data) >= EXPIRY_BYTES:
+        return Expiring(code, data)
     raise ValueError("unsupported msgpack extension type")
 
 

@@ -15,7 +15,7 @@ from .values import pack
 
 
 @dataclass(kw_only=True)
-class Limits:
+class WriteLimits:
     """The write limits of one store."""
 
     key: int | None = None

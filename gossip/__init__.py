@@ -34,7 +34,7 @@ subpackages:
 * `sharding`: sharded maps.
 * `encryption`: session keys and the keyring.
 
-`docs/protocol.md` describes the protocol and the reasons for its design.
+`docs/explanation/failure-detection.md` describes the protocol and the reasons for its design.
 """
 
 from coterie.crdt import CausalContext

@@ -22,7 +22,7 @@ from itertools import count
 from .member import MAX_NAME_BYTES, Address, Claim, Recipient, State
 from .members.membership import Membership
 from .members.reconnect import Reconnect
-from .peer_context import Shared
+from .peer_context import PeerContext
 from .timing import SECOND
 
 YIELD_DELAY_NS = SECOND // 2
@@ -53,7 +53,7 @@ can report processes that have exited since.
 MIN_CONTACT_INTERVAL_NS = SECOND // 50
 """Minimum interval between join requests to processes other members have reported."""
 
-RIVALS_MAX = 64
+MAX_CONFLICTS = 64
 """Maximum number of tracked conflicts. The table is cleared when it is full."""
 
 
@@ -62,7 +62,7 @@ class AutoNamer:
     `name`.
     """
 
-    def __init__(self, shared: Shared, name: str, reconnect: Reconnect) -> None:
+    def __init__(self, shared: PeerContext, name: str, reconnect: Reconnect) -> None:
         self._shared = shared
         self._membership = shared.membership
         self._timers = shared.timers.scope(AutoNamer)
@@ -97,7 +97,7 @@ class AutoNamer:
         conflict_id = rival.key, rival.name
         first, last = self._conflicts.pop(conflict_id, (now, now))
         first = first if now - last < CONFLICT_TTL_NS else now
-        if len(self._conflicts) >= RIVALS_MAX:
+        if len(self._conflicts) >= MAX_CONFLICTS:
             self._conflicts.clear()
         self._conflicts[conflict_id] = first, now
         due = first + delay + extra_delay
@@ -113,7 +113,7 @@ class AutoNamer:
 
         def contact(_: int) -> None:
             if rival.name == self._membership.me.name:
-                self._reconnect.call(recipient)
+                self._reconnect.send_join(recipient)
 
         self._timers.set(("rival", rival.key), due, contact)
 
@@ -122,8 +122,8 @@ class AutoNamer:
         membership = self._membership
         membership.rename(free_name(self._name, membership, rival), now)
         membership.apply(rival, now)
-        self._shared.listener.we_are_renamed(rival.address, now)
-        self._reconnect.call(recipient)
+        self._shared.hooks.on_renamed(rival.address, now)
+        self._reconnect.send_join(recipient)
 
 
 def yield_delay(rival: Claim, me: Claim, *, ready: bool) -> int | None:
@@ -131,7 +131,7 @@ def yield_delay(rival: Claim, me: Claim, *, ready: bool) -> int | None:
 
     None means it never does.
     """
-    is_later = (me.epoch, me.key, me.more) > (rival.epoch, rival.key, rival.more)
+    is_later = (me.epoch, me.key, me.extensions) > (rival.epoch, rival.key, rival.extensions)
     if ready:
         return READY_YIELD_DELAY_NS if is_later else None
     return 0 if is_later else YIELD_DELAY_NS
@@ -140,10 +140,10 @@ def yield_delay(rival: Claim, me: Claim, *, ready: bool) -> int | None:
 def free_name(base_name: str, membership: Membership, rival: Claim) -> str:
     """Return the first variant of `base_name` that neither `rival` nor a running member uses."""
     taken = {claim.name for claim in membership.others()} | {rival.name}
-    return next(name for n in count(1) if (name := numbered(base_name, n)) not in taken)
+    return next(name for n in count(1) if (name := numbered_name(base_name, n)) not in taken)
 
 
-def numbered(name: str, number: int) -> str:
+def numbered_name(name: str, number: int) -> str:
     """Return variant `number` of `name` (`web`, `web-2`, …), truncated to the maximum length."""
     if number == 1:
         return name

@@ -1,10 +1,10 @@
 """Splits frames that exceed one datagram into chunks, and reassembles them.
 
-Sending one such frame is a *transfer*. The sender transmits the first window of `Piece` messages
-unprompted. When a chunk from the last quarter of a window arrives, the receiver sends a `Want` for
-the next window and for any earlier chunks that are missing. The receiver therefore controls the
-rate, a lost datagram costs one retransmitted chunk, and order does not matter. A transfer is
-dropped when the receiver stops requesting chunks or the chunks stop arriving.
+Sending one such frame is a *transfer*. The sender transmits the first window of `Chunk` messages
+unprompted. When a chunk from the last quarter of a window arrives, the receiver sends a
+`ChunkRequest` for the next window and for any earlier chunks that are missing. The receiver
+therefore controls the rate, a lost datagram costs one retransmitted chunk, and order does not
+matter. A transfer is dropped when the receiver stops requesting chunks or the chunks stop arriving.
 
 A small request triggers a whole window of chunks, and an attacker could replay it from any address.
 To prevent amplification, chunks go only to the transfer's original destination, and the number of
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 from coterie.gossip.member import Address, Destination, Recipient
 from coterie.gossip.timers import Timers
-from coterie.gossip.wire.messages import MAX_CHUNKS, Message, Piece, Want
+from coterie.gossip.wire.messages import MAX_CHUNKS, Chunk, ChunkRequest, Message
 
 WINDOW = 32
 """Maximum number of chunks in flight, chosen to fit a socket's default receive buffer."""
@@ -34,7 +34,7 @@ MAX_INCOMING_BYTES = 128 * 1024 * 1024
 the oldest transfer is dropped and its data has to be requested again.
 """
 
-MAX_KEPT_BYTES = 8 * 1024 * 1024
+MAX_OUTGOING_BYTES = 8 * 1024 * 1024
 """Maximum total size of evictable outgoing transfers; the newest is always retained. A receiver
 whose transfer was evicted has to repeat its original request.
 """
@@ -56,10 +56,12 @@ class OutgoingTransfer:
     parts: list[bytes]
     sends_left: int
     """The remaining budget of chunk transmissions."""
-    lasts: bool
+    pinned: bool
     """Whether the transfer is pinned, so that only `Chunker.forget` removes it."""
     was_requested: bool = True
-    """Whether the receiver has requested chunks since the last `urge` or idle check."""
+    """Whether the receiver has requested chunks since the last `resend_first_chunk` or idle
+    check.
+    """
 
 
 @dataclass(slots=True)
@@ -117,18 +119,18 @@ class Chunker:
         self._send = send
         self.number = first
         """The number of the most recent outgoing transfer."""
-        self._kept: dict[int, OutgoingTransfer] = {}
-        self._passing: dict[int, None] = {}
+        self._outgoing: dict[int, OutgoingTransfer] = {}
+        self._evictable: dict[int, None] = {}
         """The numbers of the outgoing transfers that are not pinned, oldest first."""
-        self._passing_bytes = 0
-        self._arriving: OrderedDict[tuple[Address, int], IncomingTransfer] = OrderedDict()
+        self._evictable_bytes = 0
+        self._incoming: OrderedDict[tuple[Address, int], IncomingTransfer] = OrderedDict()
         self._incoming_bytes = 0
         self._done: OrderedDict[tuple[Address, int], None] = OrderedDict()
 
-    def ship(self, destination: Destination, frame: bytes, *, lasts: bool = False) -> int:
+    def send_chunked(self, destination: Destination, frame: bytes, *, pinned: bool = False) -> int:
         """Send `frame` in chunks and return the transfer number, or 0 if it is too large.
 
-        If `lasts` is true, the transfer is pinned until the caller passes it to `forget`.
+        If `pinned` is true, the transfer is pinned until the caller passes it to `forget`.
         """
         size = self._chunk_bytes
         parts = [frame[at : at + size] for at in range(0, len(frame), size)]
@@ -137,107 +139,109 @@ class Chunker:
             # write replaces them with one value.
             return 0
         self.number += 1
-        transfer = OutgoingTransfer(destination, parts, MAX_SENDS_PER_CHUNK * len(parts), lasts)
-        self._kept[self.number] = transfer
-        if not lasts:
-            self._passing[self.number] = None
-            self._passing_bytes += len(frame)
-        while len(self._passing) > MAX_TRANSFERS or (
-            len(self._passing) > 1 and self._passing_bytes > MAX_KEPT_BYTES
+        transfer = OutgoingTransfer(destination, parts, MAX_SENDS_PER_CHUNK * len(parts), pinned)
+        self._outgoing[self.number] = transfer
+        if not pinned:
+            self._evictable[self.number] = None
+            self._evictable_bytes += len(frame)
+        while len(self._evictable) > MAX_TRANSFERS or (
+            len(self._evictable) > 1 and self._evictable_bytes > MAX_OUTGOING_BYTES
         ):
-            self.forget(next(iter(self._passing)))
+            self.forget(next(iter(self._evictable)))
         for index in range(min(WINDOW, len(parts))):
             self._send_chunk(self.number, transfer, index)
         return self.number
 
-    def forget_soon(self, now: int) -> None:
+    def schedule_eviction(self, now: int) -> None:
         """Schedule the eviction of unpinned transfers whose receivers have stopped requesting.
 
         Otherwise they would use memory until newer transfers displace them.
         """
-        if self._passing and "evict idle" not in self._timers:
+        if self._evictable and "evict idle" not in self._timers:
             self._timers.set(
                 "evict idle", now + MAX_SENDS_PER_CHUNK * self._timeout, self._evict_idle
             )
 
     def _evict_idle(self, now: int) -> None:
-        for number in [*self._passing]:
-            transfer = self._kept[number]
+        for number in [*self._evictable]:
+            transfer = self._outgoing[number]
             if not transfer.was_requested:
                 self.forget(number)
             transfer.was_requested = False
-        self.forget_soon(now)
+        self.schedule_eviction(now)
 
-    def is_wanted(self, number: int) -> bool:
-        """Return whether the receiver has requested chunks since the last call to `urge`."""
-        transfer = self._kept.get(number)
+    def has_requests(self, number: int) -> bool:
+        """Return whether the receiver has requested chunks since the last call to
+        `resend_first_chunk`.
+        """
+        transfer = self._outgoing.get(number)
         return transfer is not None and transfer.was_requested
 
-    def urge(self, number: int) -> None:
+    def resend_first_chunk(self, number: int) -> None:
         """Resend the first chunk, unless the receiver has requested chunks since the last call.
 
         If the whole first window was lost, the receiver does not know the transfer exists.
         """
-        transfer = self._kept.get(number)
+        transfer = self._outgoing.get(number)
         if transfer is not None:
             if not transfer.was_requested and transfer.sends_left:
                 self._send_chunk(number, transfer, 0)
             transfer.was_requested = False
 
-    def on_chunk_request(self, request: Want) -> None:
+    def on_chunk_request(self, request: ChunkRequest) -> None:
         """Send the requested chunks to the transfer's original destination."""
-        transfer = self._kept.get(request.parcel)
+        transfer = self._outgoing.get(request.transfer)
         if transfer is None:
             return
-        for index in request.places[:WINDOW]:
+        for index in request.chunk_indexes[:WINDOW]:
             if index < len(transfer.parts) and transfer.sends_left:
-                self._send_chunk(request.parcel, transfer, index)
+                self._send_chunk(request.transfer, transfer, index)
         transfer.was_requested = True
         if not transfer.sends_left:
-            self.forget(request.parcel)
+            self.forget(request.transfer)
 
     def _send_chunk(self, number: int, transfer: OutgoingTransfer, index: int) -> None:
         transfer.sends_left -= 1
         self._send(
-            transfer.destination, Piece(number, index, len(transfer.parts), transfer.parts[index])
+            transfer.destination, Chunk(number, index, len(transfer.parts), transfer.parts[index])
         )
 
     def forget(self, number: int) -> None:
         """Discard the outgoing transfer `number`."""
-        transfer = self._kept.pop(number, None)
-        if transfer is not None and not transfer.lasts:
-            del self._passing[number]
-            self._passing_bytes -= sum(map(len, transfer.parts))
+        transfer = self._outgoing.pop(number, None)
+        if transfer is not None and not transfer.pinned:
+            del self._evictable[number]
+            self._evictable_bytes -= sum(map(len, transfer.parts))
 
     def is_arriving(self, sender: str) -> bool:
         """Return whether a transfer from the member `sender` is in progress."""
-        return any(transfer.sender == sender for transfer in self._arriving.values())
+        return any(transfer.sender == sender for transfer in self._incoming.values())
 
-    def on_chunk(self, chunk: Piece, sender: str, source: Address, now: int) -> bytes | None:
+    def on_chunk(self, chunk: Chunk, sender: str, source: Address, now: int) -> bytes | None:
         """Store `chunk` and request more if needed. Return the frame once it is complete."""
-        key = (source, chunk.parcel)
-        transfer = self._arriving.get(key)
+        key = (source, chunk.transfer)
+        transfer = self._incoming.get(key)
         if transfer is None:
-            if key in self._done or not 0 <= chunk.place < chunk.total:
+            if key in self._done or not 0 <= chunk.chunk_index < chunk.total:
                 # A late duplicate must not restart a completed transfer.
                 return None
             first = min(WINDOW, chunk.total)
             transfer = IncomingTransfer(sender, chunk.total, [*range(first)], first)
-            self._arriving[key] = transfer
+            self._incoming[key] = transfer
             self._schedule_retry(key, now + self._timeout)
-            if len(self._arriving) > MAX_TRANSFERS:
-                self._drop(next(iter(self._arriving)))
+            if len(self._incoming) > MAX_TRANSFERS:
+                self._drop(next(iter(self._incoming)))
         if (
             chunk.total != transfer.total
-            or chunk.place >= chunk.total
-            or chunk.place in transfer.parts
+            or chunk.chunk_index >= chunk.total
+            or chunk.chunk_index in transfer.parts
         ):
             return None
-        transfer.parts[chunk.place] = chunk.data
+        transfer.parts[chunk.chunk_index] = chunk.data
         transfer.size += len(chunk.data)
         self._incoming_bytes += len(chunk.data)
         while self._incoming_bytes > MAX_INCOMING_BYTES:
-            oldest = next((old for old in self._arriving if old != key), key)
+            oldest = next((old for old in self._incoming if old != key), key)
             self._drop(oldest)
             if oldest == key:
                 return None
@@ -249,7 +253,7 @@ class Chunker:
                 self._done.popitem(last=False)
             return b"".join(transfer.parts[index] for index in range(transfer.total))
         requested = transfer.requested
-        position = requested.index(chunk.place) if chunk.place in requested else 0
+        position = requested.index(chunk.chunk_index) if chunk.chunk_index in requested else 0
         if position >= len(requested) * 3 // 4:
             self._request_chunks(key, transfer, position)
         return None
@@ -258,7 +262,7 @@ class Chunker:
         self._timers.set(("transfer", *key), due, lambda now: self._retry(key, now))
 
     def _retry(self, key: tuple[Address, int], now: int) -> None:
-        transfer = self._arriving[key]
+        transfer = self._incoming[key]
         # Each chunk postpones the deadline without moving the timer, so catch up here.
         if now < transfer.due:
             self._schedule_retry(key, transfer.due)
@@ -274,8 +278,8 @@ class Chunker:
         self, key: tuple[Address, int], transfer: IncomingTransfer, position: int
     ) -> None:
         if wanted := transfer.next_request(position):
-            self._send(Recipient(key[0], transfer.sender), Want(key[1], wanted))
+            self._send(Recipient(key[0], transfer.sender), ChunkRequest(key[1], wanted))
 
     def _drop(self, key: tuple[Address, int]) -> None:
-        self._incoming_bytes -= self._arriving.pop(key).size
+        self._incoming_bytes -= self._incoming.pop(key).size
         self._timers.stop(("transfer", *key))

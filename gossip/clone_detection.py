@@ -17,10 +17,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from .auto_naming import CONFLICT_REPORT_DELAY_NS, RIVALS_MAX, yield_delay
-from .member import ALIVE, REPLICA_BYTES, Claim, is_copied
+from .auto_naming import CONFLICT_REPORT_DELAY_NS, MAX_CONFLICTS, yield_delay
+from .member import ALIVE, REPLICA_BYTES, Claim, is_clone
 from .members.reconnect import Reconnect
-from .peer_context import Shared
+from .peer_context import PeerContext
 
 JOIN_ATTEMPTS = 4
 """Number of join requests sent to a possible clone within one probe interval, to allow for loss."""
@@ -31,34 +31,37 @@ would be lost, so a longer wait is safer.
 """
 
 
-class Copies:
+class CloneDetector:
     """Determines whether another process has this member's key, and which process is the clone."""
 
     def __init__(
-        self, shared: Shared, reconnect: Reconnect, on_clone_detected: Callable[[Claim, int], None]
+        self,
+        shared: PeerContext,
+        reconnect: Reconnect,
+        on_clone_detected: Callable[[Claim, int], None],
     ) -> None:
         """Create a detector that calls `on_clone_detected` if this process is the clone."""
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Copies)
+        self._timers = shared.timers.scope(CloneDetector)
         self._interval = shared.timing.probe_interval
         self._reconnect = reconnect
         self._on_clone_detected = on_clone_detected
-        self._met: dict[bytes, _Candidate] = {}
+        self._candidates: dict[bytes, _Candidate] = {}
         """Other processes seen with this member's key, by replica ID."""
-        self.in_doubt_until = 0
+        self.undecided_until = 0
         """The time by which every candidate will have responded and one process will have
         yielded.
         """
 
-    def hear_of(self, other: Claim, now: int) -> None:
+    def on_clone_reported(self, other: Claim, now: int) -> None:
         """Handle an unconfirmed report that `other` has this member's key, by contacting it."""
-        replica = other.more[:REPLICA_BYTES]
-        if replica not in self._met:
-            if len(self._met) >= RIVALS_MAX:
-                self._met.clear()
-            self._met[replica] = _Candidate(ready=self._shared.readiness.ready)
-            self.in_doubt_until = now + self._interval
+        replica = other.extensions[:REPLICA_BYTES]
+        if replica not in self._candidates:
+            if len(self._candidates) >= MAX_CONFLICTS:
+                self._candidates.clear()
+            self._candidates[replica] = _Candidate(ready=self._shared.readiness.ready)
+            self.undecided_until = now + self._interval
         if ("copy", replica) not in self._timers:
             self._contact(other, JOIN_ATTEMPTS, now)
 
@@ -68,22 +71,24 @@ class Copies:
         """
         me = self._membership.me
         if attempts and me.state is ALIVE and other.key == me.key:
-            self._reconnect.call(other)
+            self._reconnect.send_join(other)
             retry = partial(self._contact, other, attempts - 1)
-            key = "copy", other.more[:REPLICA_BYTES]
+            key = "copy", other.extensions[:REPLICA_BYTES]
             self._timers.set(key, now + self._interval // JOIN_ATTEMPTS, retry)
 
-    def answered(self, other: Claim, now: int) -> None:
+    def on_join_response(self, other: Claim, now: int) -> None:
         """Handle a response to a join request, and resolve the conflict if `other` is a clone."""
         me = self._membership.me
-        if not is_copied(other, me):
+        if not is_clone(other, me):
             return
-        replica = other.more[:REPLICA_BYTES]
-        candidate = self._met.setdefault(replica, _Candidate(ready=self._shared.readiness.ready))
+        replica = other.extensions[:REPLICA_BYTES]
+        candidate = self._candidates.setdefault(
+            replica, _Candidate(ready=self._shared.readiness.ready)
+        )
         delay = yield_delay(other, me, ready=candidate.ready)
         # This member keeps the key. Report a conflict if the other process does not yield.
         if delay is None or me.state is not ALIVE:
-            self._membership.conflicts.add_rival(other.address, now, CONFLICT_REPORT_DELAY_NS)
+            self._membership.conflicts.record_conflict(other.address, now, CONFLICT_REPORT_DELAY_NS)
             return
         if candidate.first_response_at is None:
             candidate.first_response_at = now
@@ -91,7 +96,7 @@ class Copies:
         if now >= due:
             self._on_clone_detected(other, now)
         else:
-            self.in_doubt_until = due + self._interval
+            self.undecided_until = due + self._interval
             self._timers.set(("copy", replica), due, partial(self._contact, other, JOIN_ATTEMPTS))
 
 

@@ -25,18 +25,18 @@ from typing import NamedTuple
 
 from .timing import MILLISECOND, SECOND
 
-STEP = SECOND
+MIN_CLOCK_STEP_NS = SECOND
 """The smallest significant difference between two clocks, and the smallest detectable step."""
 
-EVEN_FOR = 600 * SECOND
+TRUSTED_AFTER_NS = 600 * SECOND
 """How long a clock must be stable to be trusted. A clock that is wrong after boot or suspend is
 usually corrected sooner.
 """
 
-SLEPT = 30 * SECOND
+SUSPEND_THRESHOLD_NS = 30 * SECOND
 """A longer gap between two readings indicates a suspend, because a node reads more often."""
 
-ASK_EVERY = EVEN_FOR
+READING_INTERVAL_NS = TRUSTED_AFTER_NS
 """Interval between clock requests to the same member."""
 
 SUFFICIENT_CLOCKS = 8
@@ -63,13 +63,13 @@ class Clock(NamedTuple):
 class Reading(NamedTuple):
     """A clock reading, sent as a request or as a response."""
 
-    question: int = 0
+    request_id: int = 0
     """In a request, an ID the response must echo. Otherwise 0."""
-    answer: int = 0
+    response_to: int = 0
     """In a response, the ID of the request. Otherwise 0."""
     wall: int = 0
     """The sender's wall-clock time."""
-    even: int = 0
+    stable_for: int = 0
     """How long the sender's clock has been stable."""
 
 
@@ -86,7 +86,7 @@ class ClockStep(NamedTuple):
     """Whether the host may have been suspended."""
 
 
-class CommonClock:
+class ClusterClock:
     """One member's view of cluster time. Call the object to read the time.
 
     Args:
@@ -114,7 +114,7 @@ class CommonClock:
         self._followed_offset: int | None = None
         """The offset of the remote clock being followed, or None if the local clock is used."""
         self._others: dict[str, Clock] = {}
-        self._ask_at: dict[str, int] = {}
+        self._next_request_at: dict[str, int] = {}
         self._agreed = False
         """Whether at least `SUFFICIENT_CLOCKS` other clocks are known and all match the local
         clock.
@@ -135,7 +135,10 @@ class CommonClock:
     def __call__(self) -> int:
         """Return cluster time, in nanoseconds since the Unix epoch."""
         uptime, wall = self._uptime(), self._wall()
-        if abs(wall - uptime - self._own_offset) > STEP or uptime - self._last_read_at > SLEPT:
+        if (
+            abs(wall - uptime - self._own_offset) > MIN_CLOCK_STEP_NS
+            or uptime - self._last_read_at > SUSPEND_THRESHOLD_NS
+        ):
             uptime, wall = self._detect_step()
         self._last_read_at, self._own_offset = uptime, wall - uptime
         return wall if self._followed_offset is None else uptime + self._followed_offset
@@ -144,21 +147,25 @@ class CommonClock:
         """Check for a wall-clock step or a suspend. Return the uptime and the wall-clock time."""
         before, wall, uptime = self._uptime(), self._wall(), self._uptime()
         # Retry if the process was descheduled between the readings, which would look like a step.
-        while uptime - before > STEP // 10:
+        while uptime - before > MIN_CLOCK_STEP_NS // 10:
             before, wall, uptime = self._uptime(), self._wall(), self._uptime()
-        own, offset, slept = self._own_offset, wall - uptime, uptime - self._last_read_at > SLEPT
-        if slept or abs(offset - own) > STEP:
-            previous, was_trusted = self._offset, self.is_sure
+        own, offset, slept = (
+            self._own_offset,
+            wall - uptime,
+            uptime - self._last_read_at > SUSPEND_THRESHOLD_NS,
+        )
+        if slept or abs(offset - own) > MIN_CLOCK_STEP_NS:
+            previous, was_trusted = self._offset, self.is_trusted
             self._own_offset, self._last_read_at, self._stable_since, self._followed_offset = (
                 offset,
                 uptime,
                 uptime,
                 None,
             )
-            self._others, self._ask_at, self._agreed = {}, {}, False
+            self._others, self._next_request_at, self._agreed = {}, {}, False
             self._outvoted = False
             self._confirmed_offset = None if slept else self._confirmed_offset
-            self._slept = was_trusted and offset > own + STEP
+            self._slept = was_trusted and offset > own + MIN_CLOCK_STEP_NS
             self._record_step(previous, slept=slept)
         return uptime, wall
 
@@ -169,9 +176,11 @@ class CommonClock:
 
     def _record_step(self, before: int, *, slept: bool = False) -> None:
         """Record a step if the host was suspended or the offset has moved away from `before`."""
-        if slept or abs(self._offset - before) > STEP:
+        if slept or abs(self._offset - before) > MIN_CLOCK_STEP_NS:
             now = self._last_read_at
-            recent = [c for c in self.changes if now - c.at < EVEN_FOR or c.at > self.corrected_at]
+            recent = [
+                c for c in self.changes if now - c.at < TRUSTED_AFTER_NS or c.at > self.corrected_at
+            ]
             self.changes = (
                 *recent[-MAX_CLOCK_STEPS:],
                 ClockStep(now, self._next_event(), before, slept),
@@ -180,14 +189,14 @@ class CommonClock:
     # Queries for entry expiry.
 
     @property
-    def is_sure(self) -> bool:
+    def is_trusted(self) -> bool:
         """Whether a trusted clock agrees with cluster time."""
         return self._is_trusted_by((self._own_clock, *self._others.values()))
 
     def _is_trusted_by(self, clocks: Iterable[Clock]) -> bool:
         return any(
-            abs(clock.offset - self._offset) <= STEP
-            and self._last_read_at - clock.stable_since >= EVEN_FOR
+            abs(clock.offset - self._offset) <= MIN_CLOCK_STEP_NS
+            and self._last_read_at - clock.stable_since >= TRUSTED_AFTER_NS
             for clock in clocks
         )
 
@@ -208,7 +217,9 @@ class CommonClock:
         now, offset = self(), self._offset
         if not self.changes or self._is_trusted_by(self._others.values()):
             return now
-        recent = [each.before for each in self.changes if self._last_read_at - each.at < EVEN_FOR]
+        recent = [
+            each.before for each in self.changes if self._last_read_at - each.at < TRUSTED_AFTER_NS
+        ]
         return now - max(0, offset - min(recent, default=offset))
 
     def confirmed(self) -> int:
@@ -221,7 +232,7 @@ class CommonClock:
         self._confirm()
         if self._confirmed_offset is None:
             return 0
-        is_same = self._confirmed_offset >= self._offset - STEP
+        is_same = self._confirmed_offset >= self._offset - MIN_CLOCK_STEP_NS
         return certain if is_same else min(certain, self._last_read_at + self._confirmed_offset)
 
     @property
@@ -233,7 +244,7 @@ class CommonClock:
         if expected is None:
             return False
         clocks = [self._own_offset, *(clock.offset for clock in self._others.values())]
-        agreeing = sum(abs(offset - self._offset) <= STEP for offset in clocks)
+        agreeing = sum(abs(offset - self._offset) <= MIN_CLOCK_STEP_NS for offset in clocks)
         return self._agreed or 2 * agreeing > expected or len(clocks) >= expected
 
     def _confirm(self) -> None:
@@ -256,14 +267,14 @@ class CommonClock:
             # The uptime itself may have jumped during the suspend.
             return 0
         slept = self._slept and self._followed_offset is None and offset > 0
-        return 0 if slept or abs(offset) <= STEP else offset
+        return 0 if slept or abs(offset) <= MIN_CLOCK_STEP_NS else offset
 
     # Exchanging readings with other members.
 
-    def ask(self, name: str) -> Reading | None:
+    def request_reading(self, name: str) -> Reading | None:
         """Return a request to piggyback on a probe of `name`, or None if no reading is needed."""
         is_redundant = self._agreed and name not in self._others
-        if is_redundant or self._last_read_at < self._ask_at.get(name, 0):
+        if is_redundant or self._last_read_at < self._next_request_at.get(name, 0):
             return None
         self()
         now = self._last_read_at
@@ -274,41 +285,47 @@ class CommonClock:
             now - self._own_clock.stable_since,
         )
 
-    def answer(self, question: int) -> Reading:
-        """Return the response to the request with the ID `question`."""
+    def respond(self, request_id: int) -> Reading:
+        """Return the response to the request with the ID `request_id`."""
         self()
         return Reading(
             0,
-            question,
+            request_id,
             self._last_read_at + self._own_offset,
             self._last_read_at - self._own_clock.stable_since,
         )
 
-    def hear(self, name: str, reading: Reading) -> None:
+    def on_reading(self, name: str, reading: Reading) -> None:
         """Process a clock request or response from the running member `name`."""
         self()
         now, known = self._last_read_at, self._others.get(name)
         # A request ID encodes the time at which the request was sent.
-        rtt = now - self._started_at + 1 - reading.answer
-        if reading.question:
-            if known is not None and now - reading.even > known.stable_since + STEP:
+        rtt = now - self._started_at + 1 - reading.response_to
+        if reading.request_id:
+            if (
+                known is not None
+                and now - reading.stable_for > known.stable_since + MIN_CLOCK_STEP_NS
+            ):
                 # The member's clock has stepped since its last response, so sample it again.
-                self._ask_at.pop(name, None)
+                self._next_request_at.pop(name, None)
         # Ignore slow responses, which were delayed or replayed.
-        elif reading.answer and 0 <= rtt <= MAX_READING_RTT_NS:
+        elif reading.response_to and 0 <= rtt <= MAX_READING_RTT_NS:
             offset = reading.wall - (now - rtt // 2)
-            self._others[name] = Clock(offset, now - reading.even)
-            self._ask_at[name] = now + ASK_EVERY
+            self._others[name] = Clock(offset, now - reading.stable_for)
+            self._next_request_at[name] = now + READING_INTERVAL_NS
             self._select_clock()
             self._confirm()
-            if known is not None and now - reading.even < known.stable_since - STEP:
+            if (
+                known is not None
+                and now - reading.stable_for < known.stable_since - MIN_CLOCK_STEP_NS
+            ):
                 # The host was paused, and both local clocks with it. Earlier writes therefore have
                 # the correct expiry time and need no correction.
                 self.changes = tuple(each._replace(before=self._offset) for each in self.changes)
 
     def forget(self, name: str) -> None:
         """Discard the clock of the member `name`, which is no longer running."""
-        self._ask_at.pop(name, None)
+        self._next_request_at.pop(name, None)
         self._confirm()
         # A minority keeps its current time, because the remaining clocks may be the wrong ones.
         if self._others.pop(name, None) is not None:
@@ -319,11 +336,13 @@ class CommonClock:
     def _select_clock(self) -> None:
         """Follow the median of the trusted clocks, or of all clocks if none is trusted."""
         before, own = self._offset, self._own_offset
-        differ = any(abs(clock.offset - own) > STEP for clock in self._others.values())
+        differ = any(abs(clock.offset - own) > MIN_CLOCK_STEP_NS for clock in self._others.values())
         self._agreed = len(self._others) >= SUFFICIENT_CLOCKS and not differ
         others = sorted(clock.offset for clock in self._others.values())
         median = others[len(others) // 2] if others else own
-        against = sum(abs(offset - median) <= STEP < abs(offset - own) for offset in others)
+        against = sum(
+            abs(offset - median) <= MIN_CLOCK_STEP_NS < abs(offset - own) for offset in others
+        )
         if 2 * against > len(others) + 1:
             self._outvoted = True
         elif self._outvoted and others and not differ:
@@ -331,11 +350,13 @@ class CommonClock:
         if self._followed_offset is not None or differ:
             clocks = [self._own_clock, *self._others.values()]
             trusted = [
-                clock for clock in clocks if self._last_read_at - clock.stable_since >= EVEN_FOR
+                clock
+                for clock in clocks
+                if self._last_read_at - clock.stable_since >= TRUSTED_AFTER_NS
             ]
             clocks = sorted(trusted or clocks)
             low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
             middle = high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
-            is_ours = abs(middle.offset - own) <= STEP
+            is_ours = abs(middle.offset - own) <= MIN_CLOCK_STEP_NS
             self._followed_offset = None if is_ours else middle.offset
             self._record_step(before)

@@ -63,7 +63,7 @@ MAX_RTT_SECONDS = 10.0
 MAX_DISTANCE_SECONDS = 10.0
 """Maximum height and maximum distance from the origin, equal to the maximum RTT."""
 
-MAX_FILTERED = 8192
+MAX_RTT_FILTERS = 8192
 """Maximum number of members with a median filter, equal to the capacity of the member table."""
 
 _LAYOUT = Struct(f">B{DIMENSIONS}hHhB")
@@ -78,17 +78,17 @@ PACKED_BYTES = _LAYOUT.size
 class Coordinate:
     """A member's network coordinate. All components are in seconds, except the relative `error`."""
 
-    place: tuple[float, ...] = _ORIGIN
+    position: tuple[float, ...] = _ORIGIN
     height: float = MIN_HEIGHT_SECONDS
     adjustment: float = 0.0
     error: float = MAX_ERROR
 
     @property
-    def sound(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether every component is a finite number within its bounds."""
         return (
-            len(self.place) == DIMENSIONS
-            and dist(self.place, _ORIGIN) <= MAX_DISTANCE_SECONDS  # Also false for NaN.
+            len(self.position) == DIMENSIONS
+            and dist(self.position, _ORIGIN) <= MAX_DISTANCE_SECONDS  # Also false for NaN.
             and 0 < self.height <= MAX_DISTANCE_SECONDS
             and -MAX_DISTANCE_SECONDS <= self.adjustment <= MAX_DISTANCE_SECONDS
             and 0 < self.error <= MAX_ERROR
@@ -99,14 +99,14 @@ class Coordinate:
 
         The exponent preserves microseconds on a LAN and still allows the maximum RTT.
         """
-        largest = max(*map(abs, self.place), self.height / 2, abs(self.adjustment))
+        largest = max(*map(abs, self.position), self.height / 2, abs(self.adjustment))
         exponent = 0
         while exponent < _MAX_EXPONENT and largest > _UNIT_SECONDS * 2**exponent * 32767:
             exponent += 1
         unit = _UNIT_SECONDS * 2**exponent
         return _LAYOUT.pack(
             exponent,
-            *(round(part / unit) for part in self.place),
+            *(round(part / unit) for part in self.position),
             max(1, round(self.height / unit)),
             round(self.adjustment / unit),
             max(1, round(self.error / MAX_ERROR * 255)),
@@ -123,14 +123,14 @@ class Coordinate:
         unit = _UNIT_SECONDS * 2**exponent
         parts = tuple([part * unit for part in place])
         coordinate = cls(parts, height * unit, adjustment * unit, error / 255 * MAX_ERROR)
-        if not coordinate.sound:
+        if not coordinate.is_valid:
             raise ValueError
         return coordinate
 
 
 def distance(a: Coordinate, b: Coordinate) -> float:
     """Return the estimated RTT between two coordinates, in seconds."""
-    raw = dist(a.place, b.place) + (a.height + b.height)
+    raw = dist(a.position, b.position) + (a.height + b.height)
     adjusted = raw + (a.adjustment + b.adjustment)
     return adjusted if adjusted > 0 else raw
 
@@ -149,20 +149,20 @@ class Vivaldi:
     others: dict[str, Coordinate] = field(default_factory=dict)
     """The latest coordinate of each running member."""
 
-    _latest: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    _rtt_samples: dict[str, tuple[float, ...]] = field(default_factory=dict)
     _residuals: deque[float] = field(
         default_factory=lambda: deque([0.0] * ADJUSTMENT_WINDOW, ADJUSTMENT_WINDOW)
     )
 
     def update(self, other: Coordinate, rtt_seconds: float, name: str) -> None:
         """Update the coordinate with an RTT measured to the member `name`, located at `other`."""
-        if not (isfinite(rtt_seconds) and 0 <= rtt_seconds <= MAX_RTT_SECONDS and other.sound):
+        if not (isfinite(rtt_seconds) and 0 <= rtt_seconds <= MAX_RTT_SECONDS and other.is_valid):
             self.ignored += 1
             return
         moved = self._next_coordinate(
             other, max(ZERO_THRESHOLD, self._median_rtt(name, rtt_seconds))
         )
-        if not moved.sound:
+        if not moved.is_valid:
             self.ignored += 1
             moved = Coordinate()
         self.coordinate = moved
@@ -175,12 +175,14 @@ class Vivaldi:
     def forget(self, name: str) -> None:
         """Discard the coordinate and the RTT samples of the member `name`."""
         self.others.pop(name, None)
-        self._latest.pop(name, None)
+        self._rtt_samples.pop(name, None)
 
     def _median_rtt(self, name: str, rtt: float) -> float:
-        samples = self._latest[name] = (*self._latest.get(name, ()), rtt)[-LATENCY_SAMPLES:]
-        if len(self._latest) > MAX_FILTERED:
-            del self._latest[next(iter(self._latest))]
+        samples = self._rtt_samples[name] = (*self._rtt_samples.get(name, ()), rtt)[
+            -LATENCY_SAMPLES:
+        ]
+        if len(self._rtt_samples) > MAX_RTT_FILTERS:
+            del self._rtt_samples[next(iter(self._rtt_samples))]
         return sorted(samples)[len(samples) // 2]
 
     def _next_coordinate(self, other: Coordinate, rtt: float) -> Coordinate:
@@ -190,20 +192,20 @@ class Vivaldi:
         weight = me.error / (me.error + other.error)
         error = me.error + CE * weight * (abs(expected - rtt) / rtt - me.error)
         force = CC * weight * (rtt - expected)
-        direction, separation = self._direction(me.place, other.place)
+        direction, separation = self._direction(me.position, other.position)
         height = me.height
         if separation > ZERO_THRESHOLD:
             height = max(MIN_HEIGHT_SECONDS, height + force * (height + other.height) / separation)
         step = force / dist(direction, _ORIGIN)
         place = [
-            part + step * component for part, component in zip(me.place, direction, strict=True)
+            part + step * component for part, component in zip(me.position, direction, strict=True)
         ]
         radius = dist(place, _ORIGIN)
         # Gravity is a force of (radius / ρ)² toward the origin.
         pull = max(0.0, 1 - radius / GRAVITY_RHO**2)
         place = [part * pull for part in place]
         # The residual excludes the previous adjustments. Each of the two members corrects half.
-        self._residuals.append(rtt - dist(place, other.place) - height - other.height)
+        self._residuals.append(rtt - dist(place, other.position) - height - other.height)
         adjustment = sum(self._residuals) / (2 * ADJUSTMENT_WINDOW)
         return Coordinate(
             tuple(place),

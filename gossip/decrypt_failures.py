@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from .member import Address
 
-SOURCES_MAX = 64
+MAX_FAILURE_SOURCES = 64
 """Maximum number of tracked hosts. Source addresses can be spoofed, so the table evicts the least
 recently seen host.
 """
@@ -37,7 +37,7 @@ class DecryptFailures:
         known = self._sources.pop(source.host, None)
         before = 0 if known is None else known.datagrams
         self._sources[source.host] = Source(source, before + 1, now)
-        if len(self._sources) > SOURCES_MAX:
+        if len(self._sources) > MAX_FAILURE_SOURCES:
             self._sources.popitem(last=False)
 
     def sources(self) -> list[Source]:

@@ -10,19 +10,19 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 from .auto_naming import CONFLICT_REPORT_DELAY_NS, AutoNamer
-from .clone_detection import Copies
-from .cluster_clock import CommonClock, Reading
-from .coordination.quota_borrowing import Shares
-from .coordination.quota_grants import Quotas
-from .encryption.keyring_sync import Keys
+from .clone_detection import CloneDetector
+from .cluster_clock import ClusterClock, Reading
+from .coordination.quota_borrowing import ExactRateLimits
+from .coordination.quota_grants import QuotaGrants
+from .encryption.keyring_sync import KeyringSync
 from .leave import Leave
-from .member import ALIVE, LEFT, Address, Claim, Recipient, is_copied
-from .members.address_discovery import Roaming
+from .member import ALIVE, LEFT, Address, Claim, Recipient, is_clone
+from .members.address_discovery import AddressDiscovery
 from .members.anti_entropy import AntiEntropy
 from .members.membership import MAX_MEMBERS
 from .members.reconnect import Reconnect
 from .members.tag_sync import TagSync
-from .peer_context import Shared
+from .peer_context import PeerContext
 from .probing.coordinate_client import CoordinateClient
 from .probing.prober import Prober
 from .rate_limit import RateLimiter
@@ -34,36 +34,36 @@ from .wire.messages import (
     Ack,
     Admission,
     AdmissionRequest,
-    BaselineOf,
-    BaselineWanted,
+    BaselineRequest,
+    BaselineResponse,
     Buckets,
+    Chunk,
+    ChunkRequest,
     Claims,
-    Compare,
-    Compared,
+    DecodedDatagram,
     Delta,
-    Fetch,
     Join,
-    KeyringOf,
+    KeyringUpdate,
     Message,
     Nack,
-    Opened,
-    Piece,
+    ObservedAddress,
     Position,
     Probe,
     ProbeRequest,
     Pull,
-    QuotasOf,
-    QuotasWanted,
-    SecretOf,
-    Section,
-    Seen,
-    ShareOf,
-    ShareWanted,
+    QuotaRequest,
+    QuotaResponse,
+    RangeData,
+    RangeHashRequest,
+    RangeHashResponse,
+    RangeRequest,
+    SecretId,
+    ShareRequest,
+    ShareResponse,
     Table,
-    TagsOf,
-    TagsWanted,
-    Want,
-    decode_parcel,
+    TagsRequest,
+    TagsResponse,
+    decode_reassembled,
     encode_claims,
     new_ack,
 )
@@ -73,11 +73,11 @@ _UNDISPUTED_STATES = (ALIVE, LEFT)
 """A sender in one of these states has nothing to refute."""
 
 _RATE_LIMITED = frozenset(
-    {AdmissionRequest, BaselineWanted, Join, Buckets, ProbeRequest, TagsWanted}
+    {AdmissionRequest, BaselineRequest, Join, Buckets, ProbeRequest, TagsRequest}
 )
 """Requests whose response is larger than the request. They are rate-limited per sender."""
 
-_HAS_CONTEXT = frozenset({Admission, Pull, Compared, Section, Delta})
+_HAS_CONTEXT = frozenset({Admission, Pull, RangeHashResponse, RangeData, Delta})
 """Messages whose last field contains a causal context, which may be relative to a baseline."""
 
 MAX_INTRODUCTIONS = MAX_MEMBERS
@@ -99,26 +99,26 @@ class Dispatcher:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         *,
         replication: Replication,
         anti_entropy: AntiEntropy,
         reconnect: Reconnect,
-        address_discovery: Roaming,
+        address_discovery: AddressDiscovery,
         coordinates: CoordinateClient,
         tags: TagSync,
         prober: Prober,
         leave: Leave,
         readiness_check: ReadinessCheck,
-        quotas: Quotas,
-        shares: Shares,
+        quotas: QuotaGrants,
+        shares: ExactRateLimits,
         auto_namer: AutoNamer | None,
-        clone_detector: Copies,
+        clone_detector: CloneDetector,
         on_user_message: Callable[[UserMessage, str, int, int], None],
         high_water_marks: Callable[[], bytes | None],
         drops: Counter[str],
-        clock: CommonClock,
-        keys: Keys,
+        clock: ClusterClock,
+        keys: KeyringSync,
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
@@ -150,7 +150,7 @@ class Dispatcher:
         self._clock_request = "", 0
         """The sender and the ID of the latest clock request, to be answered with the next ack."""
 
-    def dispatch(self, datagram: Opened, reply_to: Recipient, now: int) -> None:
+    def dispatch(self, datagram: DecodedDatagram, reply_to: Recipient, now: int) -> None:
         """Handle the messages of one datagram. Raise `Dropped` to reject the rest of it."""
         sender, epoch, _, messages, ignored = datagram
         if ignored:
@@ -174,7 +174,7 @@ class Dispatcher:
         if known is None or known.epoch != epoch or known.state not in _UNDISPUTED_STATES:
             self._introduce(known, reply_to, epoch, now)
 
-    def _on_own_name(self, datagram: Opened, reply_to: Recipient, now: int) -> None:
+    def _on_own_name(self, datagram: DecodedDatagram, reply_to: Recipient, now: int) -> None:
         """Handle a datagram whose sender has this member's name.
 
         The sender is a conflicting member, a clone, or this process itself if its own address is
@@ -184,12 +184,12 @@ class Dispatcher:
         source, me = reply_to.address, self._membership.me
         rival = next(sender_claims(datagram), None)
         other_key = rival is not None and rival.key != me.key
-        has_our_key = rival is not None and is_copied(rival, me)
+        has_our_key = rival is not None and is_clone(rival, me)
         if epoch == me.epoch and not (other_key or has_our_key):
             return
         report_delay = 0
-        request_ids = [message.call for message in messages if isinstance(message, Table)]
-        is_response = any(map(self._reconnect.has_called, request_ids))
+        request_ids = [message.request_id for message in messages if isinstance(message, Table)]
+        is_response = any(map(self._reconnect.is_pending_join, request_ids))
         if is_response and reply_to.key:
             # Let the other process detect the conflict too.
             self._reconnect.introduce(reply_to)
@@ -197,9 +197,9 @@ class Dispatcher:
             # Delay the report: by then the clone should have a new key.
             report_delay = CONFLICT_REPORT_DELAY_NS
             if is_response:
-                self._clone_detector.answered(rival, now)
+                self._clone_detector.on_join_response(rival, now)
             else:
-                self._clone_detector.hear_of(rival, now)
+                self._clone_detector.on_clone_reported(rival, now)
         elif rival is not None and other_key:
             if self._auto_namer is not None and self._auto_namer.on_conflict_confirmed(
                 rival, source, now
@@ -207,12 +207,12 @@ class Dispatcher:
                 return
             if rival.epoch < me.epoch:
                 self._readiness_check.on_name_conflict(source, now)
-        self._membership.conflicts.add_rival(source, now, report_delay)
+        self._membership.conflicts.record_conflict(source, now, report_delay)
         for message in messages:
             if isinstance(message, Join):
                 # This may be the sender's only seed. Without a response it would retry forever and
                 # never learn of the conflict.
-                self._outbox.send_table(reply_to, [me], 1, message.call)
+                self._outbox.send_table(reply_to, [me], 1, message.request_id)
 
     def _enforce_rate_limit(self, sender: str, now: int) -> None:
         if not self._rate_limiter.allow(sender, now):
@@ -234,9 +234,9 @@ class Dispatcher:
         self._pending_introductions += 1
         self._timers.set(key, now + interval, self._on_introduction_expired)
         if known is not None and known.epoch == epoch:
-            self._address_discovery.tell(reply_to, known)
+            self._address_discovery.send_member_record(reply_to, known)
         elif known is None or newer:
-            self._reconnect.call(reply_to)
+            self._reconnect.send_join(reply_to)
 
     def on_previous_name(self, sender: Recipient, now: int) -> None:
         """Announce this member's current name to a `sender` that used a previous name."""
@@ -256,14 +256,14 @@ class Dispatcher:
             self._handle(message, reply_to, now)
 
         data: bytes = message[-1]  # type: ignore[assignment]
-        return self._replication.baselines.holds_back(data, known, handle, now)
+        return self._replication.baselines.defer_if_unknown(data, known, handle, now)
 
     def _handle(self, message: Message, reply_to: Recipient, now: int) -> None:
         if type(message) in _HAS_CONTEXT and self._defer_for_baseline(message, reply_to, now):
             return
         source, sender, _ = reply_to
         match message:
-            case Piece():
+            case Chunk():
                 frame = self._chunker.on_chunk(message, sender, source, now)
                 if frame is not None:
                     self._on_reassembled(frame, reply_to, now)
@@ -271,8 +271,8 @@ class Dispatcher:
                 self._coordinates.on_position(message, sender)
                 known = self._membership.get(sender)
                 if known is not None and known.state.running and known.epoch == self._epoch:
-                    self._clock.hear(sender, Reading(*message[1:]))
-                self._clock_request = sender, message.question
+                    self._clock.on_reading(sender, Reading(*message[1:]))
+                self._clock_request = sender, message.request_id
             case ProbeRequest():
                 self._prober.relay(message, reply_to, now)
             case Nack():
@@ -282,14 +282,14 @@ class Dispatcher:
                 for claim in message.claims:
                     self._membership.apply(claim, now)
             case Table():
-                is_response = self._reconnect.has_called(message.call)
-                self._reconnect.answered(message.call, sender, now)
+                is_response = self._reconnect.is_pending_join(message.request_id)
+                self._reconnect.on_join_response(message.request_id, sender, now)
                 self._drops.update(message.ignored)
                 for claim in message.claims:
-                    self._membership.apply(claim, now, hearsay=claim.name != sender)
+                    self._membership.apply(claim, now, second_hand=claim.name != sender)
                 known = self._membership.get(sender)
                 if is_response and known is not None and known.epoch == self._epoch:
-                    self._clone_detector.answered(known, now)
+                    self._clone_detector.on_join_response(known, now)
                 if is_response and reply_to.key:
                     self._reconnect.introduce(reply_to)
             case Join():
@@ -304,20 +304,22 @@ class Dispatcher:
                 # Send only one datagram to an address that is not in the claim, so a replayed
                 # `Join` cannot direct a large response at a third party.
                 whole = message.claim.is_at(source)
-                self._anti_entropy.send_table(reply_to, message.call, whole=whole)
+                self._anti_entropy.send_table(reply_to, message.request_id, full=whole)
             case Buckets():
                 known = self._membership.get(sender)
                 whole = known is not None and known.is_at(source)
-                self._anti_entropy.send_difference(message, reply_to, whole=whole)
-            case Seen():
-                self._address_discovery.seen(Address(message.host, message.port), sender, now)
+                self._anti_entropy.send_difference(message, reply_to, full=whole)
+            case ObservedAddress():
+                self._address_discovery.on_observed_address(
+                    Address(message.host, message.port), sender, now
+                )
             case AdmissionRequest():
                 self._readiness_check.on_request(message, reply_to, self._epoch)
             case Admission():
                 self._readiness_check.on_admission(message, sender, self._epoch, now)
-            case TagsWanted():
-                self._tags.on_tags_wanted(message, sender)
-            case TagsOf():
+            case TagsRequest():
+                self._tags.on_tags_request(message, sender)
+            case TagsResponse():
                 self._membership.learn_tags(message.name, message.tags)
             case Pull():
                 known = self._membership.get(sender)
@@ -327,35 +329,35 @@ class Dispatcher:
                     return
                 if not self._replication.on_pull(message, known, now):
                     self._drops["stale"] += 1
-            case Compare() | Fetch():
+            case RangeHashRequest() | RangeRequest():
                 known = self._membership.get(sender)
                 if known is None or known.epoch != self._epoch:
                     return
-                if not self._replication.on_compare(message, known, now):
+                if not self._replication.on_range_sync_request(message, known, now):
                     self._drops["stale"] += 1
-            case Compared():
-                self._replication.comparisons.on_compared(message, sender, now)
-            case Section():
-                self._replication.comparisons.on_section(message, sender, now)
-            case BaselineWanted():
+            case RangeHashResponse():
+                self._replication.range_sync_client.on_compared(message, sender, now)
+            case RangeData():
+                self._replication.range_sync_client.on_section(message, sender, now)
+            case BaselineRequest():
                 known = self._membership.get(sender)
                 # As for `Pull`, the response goes to the advertised address.
                 if known is not None:
-                    self._replication.baselines.on_wanted(message, known)
-            case BaselineOf():
+                    self._replication.baselines.on_baseline_request(message, known)
+            case BaselineResponse():
                 self._replication.baselines.on_baseline(message, sender, now)
-            case QuotasWanted() | QuotasOf() | ShareWanted() | ShareOf():
+            case QuotaRequest() | QuotaResponse() | ShareRequest() | ShareResponse():
                 self._on_quota_message(message, sender, now)
             case Delta():
                 self._replication.on_delta(message, sender, self._epoch, now)
-            case Want():
+            case ChunkRequest():
                 self._chunker.on_chunk_request(message)
-            case KeyringOf() | SecretOf() if not reply_to.key:
+            case KeyringUpdate() | SecretId() if not reply_to.key:
                 # Outside a session, anyone with the cluster secret could have forged the message.
                 raise Dropped("unpaired")
-            case KeyringOf():
+            case KeyringUpdate():
                 self._keys.on_keyring(message, reply_to, now)
-            case SecretOf():
+            case SecretId():
                 self._keys.on_secret(message, reply_to)
             case Probe() | Ack():
                 # `dispatch` handles probes and acks, so this message arrived in chunks.
@@ -364,26 +366,29 @@ class Dispatcher:
                 self._on_user_message(message, sender, self._epoch, now)
 
     def _on_quota_message(
-        self, message: QuotasWanted | QuotasOf | ShareWanted | ShareOf, sender: str, now: int
+        self,
+        message: QuotaRequest | QuotaResponse | ShareRequest | ShareResponse,
+        sender: str,
+        now: int,
     ) -> None:
         """Handle a request or response of the exact rate limit protocol."""
         known = self._membership.get(sender)
         if known is None or known.epoch != self._epoch:
             return
         match message:
-            case QuotasWanted():
-                self._quotas.on_wanted(message, known)
-            case QuotasOf():
-                self._quotas.on_quotas(message, known, now)
-            case ShareWanted():
-                self._shares.on_wanted(message, known, now)
-            case ShareOf():
-                self._shares.on_share(message, known, now)
+            case QuotaRequest():
+                self._quotas.on_quota_request(message, known)
+            case QuotaResponse():
+                self._quotas.on_quota_response(message, known, now)
+            case ShareRequest():
+                self._shares.on_borrow_request(message, known, now)
+            case ShareResponse():
+                self._shares.on_borrow_response(message, known, now)
 
     def _on_reassembled(self, frame: bytes, reply_to: Recipient, now: int) -> None:
         """Handle a frame that was reassembled from chunks."""
-        message = decode_parcel(frame)
-        if isinstance(message, Piece | Want):
+        message = decode_reassembled(frame)
+        if isinstance(message, Chunk | ChunkRequest):
             raise Dropped("malformed")
         if type(message) in _RATE_LIMITED:
             self._enforce_rate_limit(reply_to.name, now)
@@ -398,12 +403,12 @@ class Dispatcher:
             if reply_to.key:
                 self.on_previous_name(reply_to, now)
             return
-        self._prober.probe_order.catch_up(probe_round)
+        self._prober.probe_order.observe_round(probe_round)
         own_hash = self._replication.hash()
         piggyback: list[bytes] = []
         position = self._coordinates.piggyback(name)
         if self._clock_request[1] and self._clock_request[0] == name:
-            position = self._coordinates.with_clock(self._clock.answer(self._clock_request[1]))
+            position = self._coordinates.with_clock(self._clock.respond(self._clock_request[1]))
             self._clock_request = "", 0
         # The coordinate must precede the ack, which completes the RTT measurement.
         if position is not None:
@@ -450,7 +455,7 @@ def _has_moved(claim: Claim, previous: Claim) -> bool:
     return later and previous.state.running and claim.address != previous.address
 
 
-def sender_claims(datagram: Opened) -> Iterator[Claim]:
+def sender_claims(datagram: DecodedDatagram) -> Iterator[Claim]:
     """Yield the claims in `datagram` that describe its sender."""
     for message in datagram.messages:
         for claim in _claims_in(message):

@@ -21,7 +21,7 @@ import msgpack
 from nacl.exceptions import BadSignatureError
 from nacl.signing import SigningKey, VerifyKey
 
-from .member import HOSTS, Claim, State
+from .member import MEMBER_CACHE_SIZE, Claim, State
 
 SEED_BYTES = KEY_BYTES = 32
 SIGNATURE_BYTES = 64
@@ -33,7 +33,7 @@ about 50 µs.
 """
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def pack_ip(host: str) -> bytes:
     """Return the 4-byte or 16-byte form of an IP address, as it is sent and signed."""
     return ip_address(host).packed
@@ -101,7 +101,7 @@ def _record(claim: Claim) -> bytes:
     host, port = claim.address
     left = claim.state is State.LEFT and not claim.accuser
     fields = (claim.name, claim.key, pack_ip(host), port, claim.epoch, claim.incarnation)
-    rest = (claim.tags, claim.tags_hash, left, claim.oldest, claim.newest, claim.more)
+    rest = (claim.tags, claim.tags_hash, left, claim.oldest, claim.newest, claim.extensions)
     data: bytes = msgpack.packb(("record", *fields, *rest))
     return data
 

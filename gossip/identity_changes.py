@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from .auto_naming import free_name
-from .coordination.services import Services
+from .coordination.services import ServiceCatalog
 from .identity import Identity
 from .inbox import Inbox
 from .member import Address, Claim, State
 from .members.quorum import Quorum
 from .members.reconnect import Reconnect
 from .messaging.broadcasts import Broadcasts
-from .peer_context import Shared
+from .peer_context import PeerContext
 from .persistence import Persistence
 from .readiness import ReadinessCheck
-from .replication.counter_rights import Rights
+from .replication.counter_rights import CounterRights
 from .timing import SECOND
 
 RENAME_WARNING_DELAY_NS = SECOND
@@ -29,7 +29,7 @@ class IdentityChanges:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         *,
         name: str,
         hostname: str,
@@ -41,14 +41,14 @@ class IdentityChanges:
         quorum: Quorum,
         readiness_check: ReadinessCheck,
         broadcasts: Broadcasts,
-        rights: Rights,
-        services: Services,
+        rights: CounterRights,
+        services: ServiceCatalog,
     ) -> None:
         """Store the components. A clone takes `name`, or `hostname` if the original has `name`."""
         self._membership = shared.membership
         self._timers = shared.timers.scope(IdentityChanges)
         self._outbox = shared.outbox
-        self._warnings = shared.troubles
+        self._warnings = shared.warnings
         self._name = name
         self._hostname = hostname
         self._entropy = entropy
@@ -69,14 +69,14 @@ class IdentityChanges:
         """
         self._inbox.renamed()
         self._persistence.rename(self._membership.me.name)
-        self._quorum.renamed()
+        self._quorum.on_renamed()
         # Other members may have received events under the previous identity.
         if self._is_ready() or kind == "copied":
-            self._broadcasts.renamed(now)
+            self._broadcasts.on_renamed(now)
         self._readiness_check.renamed(now)
 
         def warn(now: int) -> None:
-            self._warnings.tell(kind, now, rival, self._membership.me.name)
+            self._warnings.warn(kind, now, rival, self._membership.me.name)
 
         self._timers.set(kind, now + RENAME_WARNING_DELAY_NS, warn)
 
@@ -87,14 +87,14 @@ class IdentityChanges:
         left = membership.identity.signed(previous._replace(state=State.LEFT))
         if self._is_ready():
             self._rights.give_back(original)
-        identity = Identity(self._persistence.begin_anew(self._entropy))
+        identity = Identity(self._persistence.reset_identity(self._entropy))
         base_name = self._name if self._name != original.name else self._hostname
         membership.rename(free_name(base_name, membership, original), now, identity)
         membership.apply(original, now)
-        self._services.begin_anew()
+        self._services.reset_provider_id()
         self.after_rename("copied", original.address, now)
         if previous.name == original.name:
             # The cluster has adopted the clone's higher epoch for this name. Send the original a
             # claim that this epoch has left, so it refutes with a still higher epoch.
             self._outbox.send_claim(original, left)
-        self._reconnect.call(original)
+        self._reconnect.send_join(original)

@@ -13,7 +13,7 @@ from coterie.crdt.context import Dot
 from coterie.crdt.keys import decode_key, encode_key
 from coterie.crdt.paths import section
 from coterie.crdt.store import INTERNAL, parse_key
-from coterie.crdt.values import DELETED, ENDING, Timed, Value, detached
+from coterie.crdt.values import DELETED, EXPIRING_TYPES, Expiring, Value, detached
 
 KeyCallback = Callable[[str | bytes], None]
 """Receives a key that has changed."""
@@ -40,14 +40,17 @@ class InternalMap(LWWMap):
         """Return the value of `key`, even if the entry has expired but is not deleted yet."""
         entry = self._entry(encode_key(key))
         payload = entry[0][3] if entry else None
-        if isinstance(payload, Timed):
+        if isinstance(payload, Expiring):
             return payload.value
         return None if payload is DELETED else detached(payload)
 
     def versions(self, key: str) -> list[tuple[Dot, Value]]:
         """Return all concurrent values of an entry with their dots, including expired ones."""
         return [
-            ((replica, number), payload.value if isinstance(payload, Timed) else detached(payload))
+            (
+                (replica, number),
+                payload.value if isinstance(payload, Expiring) else detached(payload),
+            )
             for _, replica, number, payload in self._entry(encode_key(key))
             if payload is not DELETED
         ]
@@ -68,7 +71,9 @@ class InternalMap(LWWMap):
         entry = self._entry(encode_key(key))
         if entry is None:
             return NONE
-        return frozenset((write[1], write[2]) for write in entry if type(write[3]) in ENDING)
+        return frozenset(
+            (write[1], write[2]) for write in entry if type(write[3]) in EXPIRING_TYPES
+        )
 
 
 class InternalMaps:
@@ -77,13 +82,13 @@ class InternalMaps:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._changed: dict[bytes, KeyCallback] = {}
-        self.leaves = False
+        self.is_leaving = False
         """Whether this member is leaving, which stops background writes."""
 
     @property
     def may_write(self) -> bool:
         """Whether a component may make a background write now."""
-        return not self.leaves and self.is_open
+        return not self.is_leaving and self.is_open
 
     @property
     def is_open(self) -> bool:
@@ -91,12 +96,12 @@ class InternalMaps:
         return not (self._store.frozen or self._store.in_batch)
 
     def open(self, name: str, changed: KeyCallback) -> InternalMap:
-        """Return the map `name`, and register `changed` to be called by `tell`."""
+        """Return the map `name`, and register `changed` to be called by `run_callbacks`."""
         prefix = section(b"", INTERNAL + name, LWWMap)
         self._changed[prefix] = changed
         return InternalMap.over(self._store, prefix, (LWWMap.KIND, len(prefix)))
 
-    def tell(self) -> None:
+    def run_callbacks(self) -> None:
         """Run the callbacks for every key that has changed since the last call."""
         keys = self._store.internal
         while keys:

@@ -18,7 +18,7 @@ from coterie.crdt import Store
 from .member import Claim, State
 from .members.reconnect import Reconnect
 from .messaging.broadcasts import Broadcasts
-from .peer_context import Shared
+from .peer_context import PeerContext
 from .probing.prober import Prober
 from .replication.push_pull import Replication
 from .replication.succession import Succession
@@ -45,7 +45,7 @@ class Leave:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         *,
         store: Store,
         replication: Replication,
@@ -71,8 +71,8 @@ class Leave:
         self._reconnect = reconnect
         self._prober = prober
         self._broadcasts = broadcasts
-        self._warnings = shared.troubles
-        self._done = shared.listener.we_have_left
+        self._warnings = shared.warnings
+        self._done = shared.hooks.on_leave_complete
         self._backoff = RETRY_INTERVAL_NS // 4
         """How long to wait for an acknowledgement of the final writes. It doubles with each
         attempt.
@@ -115,10 +115,10 @@ class Leave:
             self._timers.set("retry", now + RETRY_INTERVAL_NS, self._hand_off)
             return
         alone = not self._membership.others()
-        if not alone and not self._succession.find(now, then=self._hand_off):
+        if not alone and not self._succession.find(now, on_progress=self._hand_off):
             return
         replicated = self._is_replicated()
-        expects_others = self._reconnect.expecting(now) or (
+        expects_others = self._reconnect.expects_responses(now) or (
             not replicated and now < self._handover_until
         )
         if (replicated or alone) and not (alone and expects_others):
@@ -126,7 +126,7 @@ class Leave:
             if alone or self._is_replicated():
                 self._announce(now)
                 return
-        self._replication.solicit(now)
+        self._replication.request_acks(now)
         delay = self._timing.pull_delay
         if self._is_frozen:
             delay, self._backoff = self._backoff, min(delay, 2 * self._backoff)
@@ -138,12 +138,12 @@ class Leave:
             return
         self._is_frozen = True
         if not self._is_replicated():
-            self._warnings.tell("last holder", now)
+            self._warnings.warn("last holder", now)
         self._succession.stop()
         self._store.abandon_batch()
         self._has_handoff_record = self._make_final_writes(now)
         self._store.frozen = True
-        if self._replication.has_to_push:
+        if self._replication.has_unpushed_writes:
             self._replication.flush(now)
 
     def _is_replicated(self) -> bool:

@@ -16,7 +16,7 @@ from .statistics import Histogram
 from .timing import Timing
 
 
-class Health:
+class LocalHealth:
     """This member's local health score, where 0 is healthy."""
 
     def __init__(self, timing: Timing) -> None:
@@ -27,18 +27,18 @@ class Health:
         """The multiplier for timeouts."""
         self.lateness = Histogram()
         """How late timers fired."""
-        self.behind = 0
+        self.lagging_at = 0
         """When a timer last fired late, or 0 if an ack has arrived since. A process that runs its
         timers late also reads datagrams late, so acks may be waiting in its socket buffer.
         """
 
-    def better(self) -> None:
+    def record_success(self) -> None:
         """Lower the score after a timely ack."""
-        self.behind = 0
+        self.lagging_at = 0
         if self.score:
             self._set(self.score - 1)
 
-    def worse(self, by: int = 1) -> None:
+    def penalize(self, by: int = 1) -> None:
         """Raise the score after evidence this member is slow or isolated."""
         self._set(min(self._max_score, self.score + by))
 
@@ -46,13 +46,13 @@ class Health:
         self.score = score
         self.factor = 1 + score
 
-    def woken(self, due: int, now: int) -> None:
+    def record_wakeup(self, due: int, now: int) -> None:
         """Record the lateness of a wake-up whose earliest timer was set for `due`."""
         # The driver may also wake the peer early, for reasons other than a timer.
         if now >= due:
             self.lateness.add(now - due)
         if self._late_threshold and now - due > self._late_threshold:
-            self.behind = now
+            self.lagging_at = now
 
     def late(self, due: int, now: int, waited: int) -> bool:
         """Return whether a timer fired so late that a missing ack proves nothing.
@@ -61,5 +61,5 @@ class Health:
         """
         if not self._late_threshold or now - due <= max(self._late_threshold, waited // 4):
             return False
-        self.worse()
+        self.penalize()
         return True

@@ -33,7 +33,7 @@ increments it. Adjacent versions interoperate, because members ignore unknown me
 OLDEST_PROTOCOL = 2
 """The oldest protocol version this release speaks."""
 
-HOSTS = 16384
+MEMBER_CACHE_SIZE = 16384
 """Size of the caches for parsed names, addresses and claims: about twice the maximum number of
 members.
 """
@@ -91,7 +91,7 @@ class Address(NamedTuple):
 
 
 DURABLE_FLAG = b"d"
-"""Follows the replica ID in `Claim.more` if the member has a data directory."""
+"""Follows the replica ID in `Claim.extensions` if the member has a data directory."""
 
 
 def has_disk(extensions: bytes) -> bool:
@@ -103,14 +103,14 @@ _FAMILIES = {b"4": 4, b"6": 16}
 """The prefix byte and the length of a second address, for IPv4 and IPv6."""
 
 
-def at_also(second: Address) -> bytes:
-    """Encode a second address as a field of `Claim.more`."""
+def encode_second_address(second: Address) -> bytes:
+    """Encode a second address as a field of `Claim.extensions`."""
     host = ip_address(second.host).packed
     family = next(family for family, size in _FAMILIES.items() if size == len(host))
     return family + host + second.port.to_bytes(2, "big")
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def second_address(extensions: bytes) -> Address | None:
     """Return the member's address in the other IP family, if its claim extensions have one."""
     rest = extensions[REPLICA_BYTES:].removeprefix(DURABLE_FLAG)
@@ -122,17 +122,17 @@ def second_address(extensions: bytes) -> Address | None:
 
 
 SESSION_KEY_PREFIX = b"k"
-"""Precedes the X25519 public key in `Claim.more`."""
+"""Precedes the X25519 public key in `Claim.extensions`."""
 
 PUBLIC_KEY_BYTES = 32
 
 
 def encode_session_key(public: bytes) -> bytes:
-    """Encode an X25519 public key as a field of `Claim.more`."""
+    """Encode an X25519 public key as a field of `Claim.extensions`."""
     return SESSION_KEY_PREFIX + public
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def public_key(extensions: bytes) -> bytes:
     """Return the X25519 public key in the claim extensions, or `b""` if there is none.
 
@@ -154,15 +154,15 @@ def has_unsent(extensions: bytes) -> bool:
     return extensions.endswith(encode_session_key(public_key(extensions)) + UNSENT)
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def replica_name(extensions: bytes) -> str:
     """Return the name of the replica the member with these claim extensions writes as."""
     return urlsafe_b64encode(extensions[:REPLICA_BYTES]).decode()
 
 
-def is_copied(claim: Claim, me: Claim) -> bool:
+def is_clone(claim: Claim, me: Claim) -> bool:
     """Return whether `claim` describes a different process with the same identity key as `me`."""
-    return claim.key == me.key and claim.more[:REPLICA_BYTES] != me.more[:REPLICA_BYTES]
+    return claim.key == me.key and claim.extensions[:REPLICA_BYTES] != me.extensions[:REPLICA_BYTES]
 
 
 class Recipient(NamedTuple):
@@ -218,7 +218,7 @@ class Claim(NamedTuple):
     """The oldest protocol version the member speaks."""
     newest: int = PROTOCOL
     """The newest protocol version the member speaks."""
-    more: bytes = b""
+    extensions: bytes = b""
     """The replica ID (`REPLICA_BYTES` long), followed by optional fields in this order:
     `DURABLE_FLAG`, a second address, the X25519 public key and `UNSENT`. Later versions may append
     fields, so members forward these bytes unchanged.
@@ -236,7 +236,7 @@ class Claim(NamedTuple):
 
     def is_at(self, address: Address) -> bool:
         """Return whether `address` is one of the member's advertised addresses."""
-        return address in (self.address, second_address(self.more))
+        return address in (self.address, second_address(self.extensions))
 
     @property
     def order(self) -> tuple[int, int, State]:
@@ -313,7 +313,7 @@ def tags_fit(tags: TagPairs) -> bool:
     return len(tags) <= MAX_TAGS and _tags_size(tags) <= MAX_TAGS_BYTES
 
 
-def tags_ride(tags: TagPairs, max_bytes: int = MAX_INLINE_TAGS_BYTES) -> bool:
+def tags_fit_inline(tags: TagPairs, max_bytes: int = MAX_INLINE_TAGS_BYTES) -> bool:
     """Return whether `tags` is small enough to be carried inline in a claim."""
     return len(tags) <= MAX_INLINE_TAGS and _tags_size(tags) <= max_bytes
 

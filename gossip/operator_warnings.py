@@ -12,7 +12,7 @@ from .timing import SECOND
 REPEAT_INTERVAL_NS = 600 * SECOND
 """Minimum interval between identical warnings."""
 
-TROUBLES_MAX = 64
+MAX_WARNINGS = 64
 """Maximum number of remembered warnings. An evicted warning may be repeated early."""
 
 
@@ -21,16 +21,16 @@ class OperatorWarnings:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._told: OrderedDict[tuple[str, str, str], int] = OrderedDict()
+        self._last_warned_at: OrderedDict[tuple[str, str, str], int] = OrderedDict()
 
-    def tell(self, kind: str, now: int, address: Address | None = None, member: str = "") -> None:
+    def warn(self, kind: str, now: int, address: Address | None = None, member: str = "") -> None:
         """Emit a warning, unless the same warning was emitted recently."""
         # Ignore the port, which can change with every restart of the remote process.
         key = kind, address.host if address else "", member
-        if now - self._told.get(key, now - REPEAT_INTERVAL_NS) < REPEAT_INTERVAL_NS:
+        if now - self._last_warned_at.get(key, now - REPEAT_INTERVAL_NS) < REPEAT_INTERVAL_NS:
             return
-        self._told[key] = now
-        self._told.move_to_end(key)
-        if len(self._told) > TROUBLES_MAX:
-            self._told.popitem(last=False)
+        self._last_warned_at[key] = now
+        self._last_warned_at.move_to_end(key)
+        if len(self._last_warned_at) > MAX_WARNINGS:
+            self._last_warned_at.popitem(last=False)
         self._outbox.effects.append(Trouble(kind, address, member))

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from .chunking import Chunker
 from .effects import Effect, transmit
-from .encryption.secure_channel import Channel
-from .encryption.sessions import INTRODUCED_BYTES, Pair
+from .encryption.secure_channel import SecureChannel
+from .encryption.sessions import INTRODUCTION_OVERHEAD, Session
 from .member import Address, Claim, Destination, Recipient, State, public_key
 from .members.membership import Membership
 from .messaging.transmit_queue import TransmitQueue
@@ -16,17 +16,17 @@ from .timing import Timing
 from .wire.claims import encode_claim
 from .wire.envelope import MAX_PLAIN
 from .wire.messages import (
-    CLAIMS_MAX,
+    MAX_CLAIMS_PER_FRAME,
     RECIPIENT_BYTES,
     Join,
     Message,
     encode,
     encode_claims,
     encode_datagram,
-    encode_mark,
+    encode_fingerprint,
+    encode_observed_address,
     encode_padding,
     encode_plain,
-    encode_seen,
     encode_sender,
     encode_table,
 )
@@ -53,7 +53,12 @@ class Outbox:
     """Turns frames into `Transmit` effects."""
 
     def __init__(
-        self, channel: Channel, membership: Membership, timing: Timing, timers: Timers, first: int
+        self,
+        channel: SecureChannel,
+        membership: Membership,
+        timing: Timing,
+        timers: Timers,
+        first: int,
     ) -> None:
         """Create an outbox. `first` is the random initial transfer number for `Chunker`."""
         self._channel = channel
@@ -70,7 +75,7 @@ class Outbox:
             timers=timers,
             first=first,
             timeout=timing.pull_timeout // 2,
-            chunk_bytes=self.room - INTRODUCED_BYTES,
+            chunk_bytes=self.room - INTRODUCTION_OVERHEAD,
             send=self.send_message,
         )
         """Sends and receives frames that are too large for one datagram."""
@@ -92,8 +97,8 @@ class Outbox:
         sender = self._sender[1]
         room = MAX_PLAIN - ARRAY_BYTES - len(sender) - sum(map(len, frames))
         session = self._session_for(to)
-        if session is not None and not session.answered:
-            room -= INTRODUCED_BYTES
+        if session is not None and not session.is_established:
+            room -= INTRODUCTION_OVERHEAD
             own = self._own_claim_frame()
             # The recipient needs this member's claim to authenticate the session.
             if own not in frames:
@@ -114,28 +119,28 @@ class Outbox:
             )
         return self._transmit(to, self._encrypt(session, frames))
 
-    def _encrypt(self, session: Pair, frames: Sequence[bytes]) -> bytes:
+    def _encrypt(self, session: Session, frames: Sequence[bytes]) -> bytes:
         channel = self._channel
-        plain = encode_plain(self._sender[1], encode_mark(channel.mark), frames)
-        return channel.pairs.seal(
-            session, plain, b"" if session.answered else channel.next_join_key()
+        plain = encode_plain(self._sender[1], encode_fingerprint(channel.fingerprint), frames)
+        return channel.sessions.seal(
+            session, plain, b"" if session.is_established else channel.next_join_key()
         )
 
-    def _session_for(self, to: Destination) -> Pair | None:
+    def _session_for(self, to: Destination) -> Session | None:
         """Return the session for `to`, or None if the member is unknown or has no session key."""
         if type(to) is Claim:
-            key = public_key(to.more)
+            key = public_key(to.extensions)
         elif not (key := to.key):
             known = self._membership.get(to.name)
-            key = b"" if known is None else public_key(known.more)
+            key = b"" if known is None else public_key(known.extensions)
         if not key:
             return None
-        session = self._channel.pairs.to(key)
-        if session.is_shut and self._is_heard(to.name):
-            self._channel.pairs.open_to(session)
+        session = self._channel.sessions.session_for(key)
+        if session.is_closed and self._may_skip_introduction(to.name):
+            self._channel.sessions.authorize(session)
         return session
 
-    def _is_heard(self, name: str) -> bool:
+    def _may_skip_introduction(self, name: str) -> bool:
         """Return whether `name` may reply without a valid secret. An expelled member may not."""
         known = self._membership.get(name)
         return self._channel.allows_version_2 or (
@@ -149,7 +154,7 @@ class Outbox:
         """
         session = self._session_for(to)
         if session is not None:
-            session.answered, session.call_key = False, b""
+            session.is_established, session.join_key = False, b""
 
     def _own_claim_frame(self) -> bytes:
         return encode_claims([encode_claim(self._membership.me)])
@@ -160,7 +165,7 @@ class Outbox:
         self.effects.append(transmit((datagram, to.address)))
         return datagram
 
-    def call(self, to: Destination, join: bytes) -> bytes:
+    def send_join(self, to: Destination, join: bytes) -> bytes:
         """Send a join request, padded to the maximum size so that the response cannot amplify
         it.
         """
@@ -169,8 +174,8 @@ class Outbox:
         plain = encode_datagram(self._header(), to.name, [join, padding])
         return self._transmit(to, self._channel.encrypt_join(plain))
 
-    def answer(self, join: Join, source: Address, call_key: bytes) -> None:
-        """Respond to a join request from `source` that was encrypted with `call_key`.
+    def respond_to_join(self, join: Join, source: Address, join_key: bytes) -> None:
+        """Respond to a join request from `source` that was encrypted with `join_key`.
 
         The response has this member's claim and, if it differs from the advertised address, the
         observed source address. If the requester is considered failed or left, that claim is
@@ -181,22 +186,22 @@ class Outbox:
         """
         header, session = self._header(), self._session_for(join.claim)
         assert session is not None, "the sender of this join request must have a session key"
-        self._channel.pairs.open_to(session)
-        session.call_key, session.speaker = call_key, (join.claim.name, join.claim.epoch)
-        frames = [self._own_claim_frame(), encode_table([], join.call)]
+        self._channel.sessions.authorize(session)
+        session.join_key, session.remote_member = join_key, (join.claim.name, join.claim.epoch)
+        frames = [self._own_claim_frame(), encode_table([], join.request_id)]
         if not join.claim.is_at(source):
-            frames.insert(0, encode_seen(source))
+            frames.insert(0, encode_observed_address(source))
         known = self._membership.get(join.claim.name)
         if known is not None and not known.state.running and known.key == join.claim.key:
             departure = encode_claims([encode_claim(known)])
-            room = MAX_PLAIN - ARRAY_BYTES - len(header) - INTRODUCED_BYTES
+            room = MAX_PLAIN - ARRAY_BYTES - len(header) - INTRODUCTION_OVERHEAD
             if sum(map(len, frames)) + len(departure) <= room:
                 frames.insert(0, departure)
-        answered = session.answered
+        answered = session.is_established
         # Force an introduction, in case the requester has lost the session in a snapshot restore.
-        session.answered = False
+        session.is_established = False
         self._transmit(Recipient(source), self._encrypt(session, frames))
-        session.answered = answered
+        session.is_established = answered
 
     def _piggyback(self, room: int) -> list[bytes]:
         """Return as many pending claims and user events as fit in `room` bytes.
@@ -221,7 +226,7 @@ class Outbox:
     def _send_separately(self, to: Destination, *frames: bytes) -> bytes:
         """Send each frame in its own datagram, or in chunks if it is too large even then."""
         if len(frames) == 1:
-            self.chunks.ship(to, frames[0])
+            self.chunks.send_chunked(to, frames[0])
             return b""
         *others, last = frames
         for frame in others:
@@ -240,25 +245,25 @@ class Outbox:
         self.send(to, encode_claims([encode_claim(about)]), encode(message))
 
     def send_table(
-        self, to: Destination, claims: Sequence[Claim], limit: int, call: int = 0
+        self, to: Destination, claims: Sequence[Claim], limit: int, request_id: int = 0
     ) -> None:
         """Send `claims` as `Table` messages, in at least one and at most `limit` datagrams.
 
-        `call` is the ID of the join request that is being answered, or 0.
+        `request_id` is the ID of the join request that is being answered, or 0.
         """
         full = MAX_PLAIN - ARRAY_BYTES - TABLE_BYTES - len(self._header())
         batch: list[bytes] = []
         room = full
         for claim in claims:
             encoded = encode_claim(claim)
-            if len(encoded) > room or len(batch) == CLAIMS_MAX:
-                self.send(to, encode_table(batch, call))
+            if len(encoded) > room or len(batch) == MAX_CLAIMS_PER_FRAME:
+                self.send(to, encode_table(batch, request_id))
                 batch, room, limit = [], full, limit - 1
                 if limit == 0:
                     return
             batch.append(encoded)
             room -= len(encoded)
-        self.send(to, encode_table(batch, call))
+        self.send(to, encode_table(batch, request_id))
 
     def _header(self) -> bytes:
         me = self._membership.me

@@ -5,10 +5,10 @@ connects them to each other, and exposes the methods a driver calls. The docstri
 `gossip/__init__.py` explains how to drive a peer.
 
 A component receives the components it depends on as constructor arguments. To notify a component
-that is constructed later, it calls a hook (see `hooks.py`), and `_Exchange` forwards the
+that is constructed later, it calls a hook (see `hooks.py`), and `_HookDispatcher` forwards the
 notification. A component can also defer work by adding its name to `Peer._work`. The methods that
-drive the protocol end with `_settle`, which runs the deferred work in a fixed order, pushes local
-writes, and emits the records to persist.
+drive the protocol end with `_run_pending_work`, which runs the deferred work in a fixed order,
+pushes local writes, and emits the records to persist.
 
 The driver supplies all clocks and randomness, so the same inputs always produce the same effects.
 """
@@ -25,17 +25,17 @@ from coterie.crdt import CausalContext, HybridClock, NamedValues, Replicated, St
 from coterie.crdt.store import INTERNAL
 
 from .auto_naming import CONFLICT_REPORT_DELAY_NS, AutoNamer
-from .clone_detection import Copies
-from .cluster_clock import CommonClock
+from .clone_detection import CloneDetector
+from .cluster_clock import ClusterClock
 from .coordinates import Coordinate, Vivaldi
 from .coordination.elections import Elections
 from .coordination.invalidations import Invalidations
 from .coordination.ownership import Ownership
 from .coordination.presence import Presences
-from .coordination.quota_borrowing import Shares
-from .coordination.quota_grants import Quotas
-from .coordination.rate_counters import Counts
-from .coordination.services import Services
+from .coordination.quota_borrowing import ExactRateLimits
+from .coordination.quota_grants import QuotaGrants
+from .coordination.rate_counters import RateCounters
+from .coordination.services import ServiceCatalog
 from .decrypt_failures import Source
 from .dispatch import Dispatcher
 from .effects import (
@@ -52,9 +52,9 @@ from .effects import (
     Readiness,
 )
 from .encryption.key_rotation import KeyRotation
-from .encryption.keyring_sync import Keys
-from .encryption.secure_channel import Channel
-from .hooks import ComponentName, Listener, Work
+from .encryption.keyring_sync import KeyringSync
+from .encryption.secure_channel import SecureChannel
+from .hooks import ComponentName, PeerHooks, PendingWork
 from .identity import Identity, member_id
 from .identity_changes import IdentityChanges
 from .inbox import Inbox
@@ -68,41 +68,41 @@ from .member import (
     Member,
     Recipient,
     State,
-    at_also,
+    encode_second_address,
     encode_session_key,
     has_disk,
     is_name,
     replica_name,
 )
-from .members.address_discovery import AddressFrom, Roaming
+from .members.address_discovery import AddressDiscovery, AddressFrom
 from .members.anti_entropy import AntiEntropy
 from .members.dissemination import Dissemination
 from .members.membership import Membership
-from .members.quorum import Expected, Quorum
-from .members.reconnect import CommonPorts, Reconnect
+from .members.quorum import ExpectedMembers, Quorum
+from .members.reconnect import Reconnect, WellKnownPorts
 from .members.suspicion import Case
-from .members.tag_sync import TagSync, encoded
+from .members.tag_sync import TagSync, encode_tags
 from .messaging.api import Messaging
 from .operator_warnings import OperatorWarnings
 from .outbox import Outbox
-from .peer_context import Shared
+from .peer_context import PeerContext
 from .persistence import Persistence
 from .probing.coordinate_client import CoordinateClient
-from .probing.port_unreachable import Refusals
+from .probing.port_unreachable import PortUnreachableMatcher
 from .probing.prober import Prober
 from .random_streams import RandomStreams
 from .readiness import ReadinessCheck
 from .replication.absences import Absences
-from .replication.counter_rights import Rights
-from .replication.expiry import Endings
+from .replication.counter_rights import CounterRights
+from .replication.expiry import EntryExpiry
 from .replication.lanes import Lanes
 from .replication.push_pull import Replication
-from .replication.restore import WholeState
+from .replication.restore import BackupRestore
 from .replication.rights_recovery import RightsRecovery
 from .replication.succession import Succession
-from .sharding.coordinator import Requests
+from .sharding.coordinator import ShardCoordinator
 from .sharding.placement import Placement
-from .sharding.rebalancing import Shards
+from .sharding.rebalancing import ShardReplicas
 from .statistics import Histogram, Statistics
 from .timers import Timers
 from .timing import SECOND, Timing
@@ -111,7 +111,7 @@ from .wire.version_1 import Version1
 
 T = TypeVar("T", bound=Replicated)
 
-HANDOVER_MIN = 3 * SECOND // 2
+MIN_SHARD_HANDOFF_NS = 3 * SECOND // 2
 """Minimum time a leaving member allows for handing off its shards."""
 
 
@@ -177,13 +177,13 @@ class Peer(NamedValues):
         recovered: Mapping[bytes, bytes] | None = None,
         shares_directory: bool = False,
         key_seed: bytes | None = None,
-        expected: Expected = None,
+        expected: ExpectedMembers = None,
         former_secret: bytes | None = None,
         address_from: AddressFrom = AddressFrom.SOCKET,
         second_address: Address | None = None,
         one_family: bool = False,
         spare_names: bool = False,
-        common_ports: CommonPorts | None = None,
+        common_ports: WellKnownPorts | None = None,
         uptime: Callable[[], int] | None = None,
         machine: str = "",
     ) -> None:
@@ -207,7 +207,7 @@ class Peer(NamedValues):
         """The callbacks of each `Persist` effect the driver has not confirmed yet."""
 
         # Each component receives the earlier components it calls. It reaches later ones
-        # through the hooks in `_Exchange`.
+        # through the hooks in `_HookDispatcher`.
         me, identity = self._create_identity(
             name=name,
             address=address,
@@ -231,24 +231,26 @@ class Peer(NamedValues):
         self._init_failure_detection()
         self._init_join_and_leave(spare_names=spare_names)
         self._auto_namer = AutoNamer(self._shared, name, self._reconnect) if spare_names else None
-        self._copies = Copies(self._shared, self._reconnect, self._on_clone_detected)
+        self._clone_detector = CloneDetector(self._shared, self._reconnect, self._on_clone_detected)
         self._init_inbox()
         self._init_recovery(name, machine, entropy, shares_directory=shares_directory)
         self._steps: tuple[tuple[ComponentName, Callable[[int], None]], ...] = (
-            ("presence", self.presences.settle),
-            ("elections", self.elections.settle),
-            ("counts", self.counts.settle),
-            ("services", self.services.settle),
+            ("presence", self.presences.run_pending),
+            ("elections", self.elections.run_pending),
+            ("counts", self.counts.run_pending),
+            ("services", self.services.run_pending),
             ("news", self._dissemination.schedule),
             ("tags", self._tags.fetch),
-            ("absences", self._absences.settle),
-            ("lanes", self._lanes.settle),
-            ("rights", self._rights.settle),
-            ("admission", self._admissions.settle),
-            ("quorum", self._quorum.look),
-            ("shards", self.shards.settle),
+            ("absences", self._absences.run_pending),
+            ("lanes", self._lanes.run_pending),
+            ("rights", self._rights.run_pending),
+            ("admission", self._readiness_check.settle),
+            ("quorum", self._quorum.update),
+            ("shards", self.shards.run_pending),
         )
-        """The deferred work of each component, in the order in which `_settle` runs it."""
+        """The deferred work of each component, in the order in which `_run_pending_work` runs
+        it.
+        """
 
     # Construction.
 
@@ -273,7 +275,7 @@ class Peer(NamedValues):
         # the same clock tick.
         if spare_names:
             epoch += int.from_bytes(entropy(2), "big")
-        self._channel = Channel(secret, entropy, wall, self._persistence.keyring())
+        self._channel = SecureChannel(secret, entropy, wall, self._persistence.keyring())
         me = Claim(
             state=State.ALIVE,
             name=saved_name or name,
@@ -281,30 +283,30 @@ class Peer(NamedValues):
             address=address,
             epoch=epoch,
             incarnation=0,
-            tags=encoded(tags or {}),
-            more=entropy(REPLICA_BYTES)
+            tags=encode_tags(tags or {}),
+            extensions=entropy(REPLICA_BYTES)
             + (DURABLE_FLAG if self._persistence.durable else b"")
-            + (b"" if second_address is None else at_also(second_address))
-            + encode_session_key(self._channel.pairs.public),
+            + (b"" if second_address is None else encode_second_address(second_address))
+            + encode_session_key(self._channel.sessions.public),
         )
         return me, identity
 
     def _init_store(
         self, me: Claim, wall: Callable[[], int], uptime: Callable[[], int] | None
     ) -> None:
-        self.store = store = Store(replica_name(me.more), HybridClock(wall))
+        self.store = store = Store(replica_name(me.extensions), HybridClock(wall))
         store.on_write = self._on_store_write
         # The driver serializes all access to the peer, so the store needs no lock of its own.
         store.door = None
         self._persistence.begin_replica(store.replica, me.name)
         self._persistence.load_into(store)
-        self._clock = store.clock.common = CommonClock(
+        self._clock = store.clock.common = ClusterClock(
             store.clock.wall,
             uptime,
             lambda: store.context.last(store.replica) + 1,
             self._count_expected,
         )
-        self._endings = Endings(self._timers, store, self._clock)
+        self._entry_expiry = EntryExpiry(self._timers, store, self._clock)
 
     def _init_context(
         self, me: Claim, identity: Identity, random: Random, *, spare_names: bool
@@ -312,8 +314,8 @@ class Peer(NamedValues):
         """Create the member table, the outbox and the other dependencies of all components."""
         timing, timers = self._timing, self._timers
         streams = RandomStreams(random)
-        self._work: Work = set()
-        listener = _Exchange(self)
+        self._work: PendingWork = set()
+        listener = _HookDispatcher(self)
         self._membership = Membership(
             me,
             identity,
@@ -322,45 +324,47 @@ class Peer(NamedValues):
             listener,
             self._work,
             Vivaldi(streams.stream("vivaldi")),
-            patience=CONFLICT_REPORT_DELAY_NS if spare_names else 0,
+            conflict_grace_ns=CONFLICT_REPORT_DELAY_NS if spare_names else 0,
         )
         # Restore what the previous run knew about other members.
         recalled = [failure.claim for failure in self._persistence.failures()]
         recalled += self._persistence.known_claims()
-        self._membership.recalled = {claim.name: claim for claim in recalled}
-        self._membership.recalled.pop(me.name, None)
+        self._membership.restored_claims = {claim.name: claim for claim in recalled}
+        self._membership.restored_claims.pop(me.name, None)
         first_transfer = streams.stream("chunks").getrandbits(32)
         self._outbox = Outbox(self._channel, self._membership, timing, timers, first_transfer)
-        self._chunks = self._outbox.chunks
-        self._troubles = OperatorWarnings(self._outbox)
-        self._shared = Shared(
+        self._chunker = self._outbox.chunks
+        self._warnings = OperatorWarnings(self._outbox)
+        self._shared = PeerContext(
             self._membership,
             timing,
             timers,
             streams,
             self._outbox,
-            self._troubles,
+            self._warnings,
             listener,
             self._work,
         )
 
     def _init_membership(
         self,
-        expected: Expected,
-        common_ports: CommonPorts | None,
+        expected: ExpectedMembers,
+        common_ports: WellKnownPorts | None,
         address_from: AddressFrom,
         *,
         one_family: bool,
     ) -> None:
         shared = self._shared
-        self.keys = Keys(shared, self._channel, self._persistence.keep_keyring)
+        self.keys = KeyringSync(shared, self._channel, self._persistence.keep_keyring)
         self._key_rotation = KeyRotation(shared, self._channel)
         self._reconnect = Reconnect(shared, self._version_1, common_ports)
         self._anti_entropy = AntiEntropy(shared)
         self._dissemination = Dissemination(shared)
         self._messaging = Messaging(shared)
-        self._broadcasts, self._calls = self._messaging.broadcasts, self._messaging.calls
-        self._roaming = Roaming(shared, self._reconnect, address_from, one_family=one_family)
+        self._broadcasts, self._rpc = self._messaging.broadcasts, self._messaging.rpc
+        self._address_discovery = AddressDiscovery(
+            shared, self._reconnect, address_from, one_family=one_family
+        )
         self._tags = TagSync(shared)
         self._coordinates = CoordinateClient(self._membership)
         self._quorum = Quorum(
@@ -368,7 +372,7 @@ class Peer(NamedValues):
             self._reconnect,
             expected=expected,
             remembered=self._persistence.known_names(),
-            gone=self._persistence.forget,
+            on_process_exited=self._persistence.forget,
         )
 
     def _init_replication(self) -> None:
@@ -376,23 +380,28 @@ class Peer(NamedValues):
         self._maps = maps = InternalMaps(store)
         self._absences = Absences(shared, maps, self._clock, self._persistence)
         self._replication = Replication(
-            shared, store, self._reconnect, self._quorum.known_names, self._absences, self._endings
+            shared,
+            store,
+            self._reconnect,
+            self._quorum.known_names,
+            self._absences,
+            self._entry_expiry,
         )
-        self._succession = Succession(
-            shared, self._calls, self._needs_successor, self._is_inheriting
-        )
+        self._succession = Succession(shared, self._rpc, self._needs_successor, self._is_inheriting)
         self._lanes = Lanes(
             shared,
             store,
             maps,
-            self._calls,
+            self._rpc,
             flush=self._replication.flush,
             when_saved=self._after_persist,
         )
-        self._rights = Rights(shared, store, maps)
+        self._rights = CounterRights(shared, store, maps)
         store.replica_of = self._rights.replica_of
 
-    def _init_coordination(self, expected: Expected, uptime: Callable[[], int] | None) -> None:
+    def _init_coordination(
+        self, expected: ExpectedMembers, uptime: Callable[[], int] | None
+    ) -> None:
         shared, store, maps = self._shared, self.store, self._maps
         self.ownership = Ownership(self._membership)
         self.presences = Presences(shared, store, maps)
@@ -404,43 +413,43 @@ class Peer(NamedValues):
             self.ownership,
             self._quorum,
             seen=self._replication.seen_by,
-            solicit=self._replication.solicit,
+            solicit=self._replication.request_acks,
         )
-        self.counts = Counts(shared, store, maps)
-        self.quotas = Quotas(shared, store, expected, uptime)
-        self.shares = Shares(shared, store, self.quotas)
-        self.services = Services(shared, store, maps, keep=self._persistence.keep_failure)
+        self.counts = RateCounters(shared, store, maps)
+        self.quotas = QuotaGrants(shared, store, expected, uptime)
+        self.shares = ExactRateLimits(shared, store, self.quotas)
+        self.services = ServiceCatalog(shared, store, maps, keep=self._persistence.keep_failure)
 
     def _init_sharding(self) -> None:
         shared, store, maps = self._shared, self.store, self._maps
         placement = Placement(shared, maps, lambda: self._quorum.view.missing)
-        self.shards = Shards(
+        self.shards = ShardReplicas(
             shared,
             placement,
-            self._calls,
+            self._rpc,
             store.replica,
             store.clock,
             save=self._persistence.keep_shard,
             drops=self._drops,
         )
         self.shards.load(self._persistence.take_shards())
-        self.sharded = Requests(shared, self.shards, self._calls, store, self._after_persist)
+        self.sharded = ShardCoordinator(shared, self.shards, self._rpc, store, self._after_persist)
 
     def _init_failure_detection(self) -> None:
         shared = self._shared
-        self._refusals = Refusals(self._drops)
+        self._icmp_errors = PortUnreachableMatcher(self._drops)
         self._prober = Prober(
             shared,
-            self._refusals,
-            data=self._replication.hash,
-            measured=self._coordinates.measured,
-            repeat=self._roaming.repeat,
-            ask=self._clock_request_frames,
+            self._icmp_errors,
+            data_hash=self._replication.hash,
+            on_rtt_sample=self._coordinates.on_rtt_sample,
+            send_to_other_address=self._address_discovery.send_to_other_address,
+            extra_frames=self._clock_request_frames,
         )
 
     def _init_join_and_leave(self, *, spare_names: bool) -> None:
         shared, store = self._shared, self.store
-        self._admissions = ReadinessCheck(
+        self._readiness_check = ReadinessCheck(
             shared,
             store=store,
             replication=self._replication,
@@ -466,18 +475,18 @@ class Peer(NamedValues):
             replication=self._replication,
             anti_entropy=self._anti_entropy,
             reconnect=self._reconnect,
-            address_discovery=self._roaming,
+            address_discovery=self._address_discovery,
             coordinates=self._coordinates,
             tags=self._tags,
             prober=self._prober,
             leave=self._leave,
-            readiness_check=self._admissions,
+            readiness_check=self._readiness_check,
             quotas=self.quotas,
             shares=self.shares,
             auto_namer=self._auto_namer,
-            clone_detector=self._copies,
+            clone_detector=self._clone_detector,
             on_user_message=self._messaging.on_message,
-            high_water_marks=self._broadcasts.riding,
+            high_water_marks=self._broadcasts.piggyback,
             drops=self._drops,
             clock=self._clock,
             keys=self.keys,
@@ -488,8 +497,8 @@ class Peer(NamedValues):
             keys=self.keys,
             dispatcher=self._dispatcher,
             reconnect=self._reconnect,
-            address_discovery=self._roaming,
-            readiness_check=self._admissions,
+            address_discovery=self._address_discovery,
+            readiness_check=self._readiness_check,
             version_1=self._version_1,
             drops=self._drops,
         )
@@ -503,7 +512,7 @@ class Peer(NamedValues):
             rights=self._rights,
             stability=self._replication.stability,
             quorum=self._quorum,
-            copies=self._copies,
+            copies=self._clone_detector,
             shares_directory=shares_directory,
         )
         self._identity_changes = IdentityChanges(
@@ -516,7 +525,7 @@ class Peer(NamedValues):
             inbox=self._inbox,
             reconnect=self._reconnect,
             quorum=self._quorum,
-            readiness_check=self._admissions,
+            readiness_check=self._readiness_check,
             broadcasts=self._broadcasts,
             rights=self._rights,
             services=self.services,
@@ -553,26 +562,26 @@ class Peer(NamedValues):
         recipients = [*map(Recipient, join), *self._persistence.known_members()]
         self._reconnect.join(recipients, now)
         if alone:
-            self._reconnect.expect_none_at(self._membership.me.address.host, but=join)
+            self._reconnect.stop_waiting_for_host(self._membership.me.address.host, except_for=join)
         self._absences.start()
         # This also reads the counter lane records, which readiness depends on.
         self.presences.refresh()
-        self._admissions.start(now, is_open=alone is False)
+        self._readiness_check.start(now, is_open=alone is False)
         self._work.add("quorum")
-        if self._membership.recalled:
+        if self._membership.restored_claims:
             until = now + self._timing.reap_after
             self._timers.set("recalled", until, lambda _: self._forget_recalled())
         self.services.start(now, self._persistence.failures())
         self._key_rotation.start(now)
-        if self.keys.are_outdated:
-            self._troubles.tell("outdated", now)
+        if self.keys.is_secret_outdated:
+            self._warnings.warn("outdated", now)
         if self._channel.ring.closed:
-            self._troubles.tell("closed", now)
+            self._warnings.warn("closed", now)
         if self._persistence.keyring() is not None:
             self._persistence.keep_keyring(self._channel.saved())
         self._replication.stability.start(now)
-        self._replication.name_endings.look(now)
-        self._settle(now)
+        self._replication.name_expiry.drop_expired_names(now)
+        self._run_pending_work(now)
 
     def join(
         self,
@@ -591,26 +600,26 @@ class Peer(NamedValues):
             is_open: More seed addresses are still being resolved.
         """
         self._reconnect.join(map(Recipient, addresses), now, gone)
-        self._admissions.on_addresses(now, is_open=is_open)
+        self._readiness_check.on_addresses(now, is_open=is_open)
         self._work.add("quorum")
-        self._settle(now)
+        self._run_pending_work(now)
 
     def silent(self, addresses: Sequence[Address]) -> list[Address]:
         """Return the `addresses` from which no live member has responded."""
-        return self._reconnect.silent(addresses)
+        return self._reconnect.unresponsive_addresses(addresses)
 
     def call_again(self, addresses: Sequence[Address], now: int) -> None:
         """Resend the join request to `addresses` immediately, ahead of the next retry."""
         for address in addresses:
-            self._reconnect.call(Recipient(address, ""))
-        self._settle(now)
+            self._reconnect.send_join(Recipient(address, ""))
+        self._run_pending_work(now)
 
     def hold(self, host: str) -> None:
         """Record that this member holds the application's own well-known port on `host`.
 
         No other member can be listening on that port. See the `common_ports` parameter.
         """
-        self._reconnect.hold(host)
+        self._reconnect.mark_app_port_owned(host)
 
     def receive(
         self,
@@ -635,7 +644,7 @@ class Peer(NamedValues):
         if self.phase in ("new", "left"):
             return
         self._inbox.receive(datagram, source, now, aside, elsewhere)
-        self._settle(now)
+        self._run_pending_work(now)
 
     def refused(self, quoted: bytes, now: int) -> None:
         """Process an ICMP port unreachable error for a datagram this member sent.
@@ -645,10 +654,10 @@ class Peer(NamedValues):
             now: The current time.
         """
         if self.phase not in ("new", "left"):
-            probe = self._refusals.refused(quoted)
+            probe = self._icmp_errors.match_probe(quoted)
             if probe is not None:
-                self._prober.refused(probe, now)
-            self._settle(now)
+                self._prober.on_port_unreachable(probe, now)
+            self._run_pending_work(now)
 
     def ended(self, replica: str, now: int) -> None:
         """Report that the process of another member on this host has exited.
@@ -658,18 +667,18 @@ class Peer(NamedValues):
             now: The current time.
         """
         if self.phase not in ("new", "left"):
-            self._prober.ended(replica, now)
-            self._settle(now)
+            self._prober.on_process_exited(replica, now)
+            self._run_pending_work(now)
 
     def wake(self, now: int) -> None:
         """Run the timers that are due by `now`, and push any local writes."""
         if self.phase in ("new", "left"):
             return
         if self._timers.next is not None:
-            self._membership.health.woken(self._timers.next, now)
+            self._membership.health.record_wakeup(self._timers.next, now)
         for action in self._timers.due(now):
             action(now)
-        self._settle(now)
+        self._run_pending_work(now)
 
     def prepare(self) -> bool:
         """Sort or hash one slice of newly added data, and return whether there was any to do.
@@ -694,8 +703,8 @@ class Peer(NamedValues):
     def effects(self) -> list[Effect]:
         """Remove and return the pending effects. The driver must perform them in order."""
         effects, self._outbox.effects = self._outbox.effects, []
-        if self._roaming.paths or self._membership.has_seconds:
-            return self._roaming.directed(effects)
+        if self._address_discovery.paths or self._membership.has_second_addresses:
+            return self._address_discovery.route_effects(effects)
         return effects
 
     def change_secret(self, secret: bytes) -> None:
@@ -724,19 +733,19 @@ class Peer(NamedValues):
         self.phase = "leaving"
         self.elections.leave()
         self.services.leave()
-        self._maps.leaves = True
+        self._maps.is_leaving = True
         self._succession.is_leaving = True
         self._lanes.stop_acquiring(now)
-        self._endings.correct_writes(now)
-        self._replication.name_endings.correct_writes()
+        self._entry_expiry.correct_writes(now)
+        self._replication.name_expiry.correct_writes()
         # Hand off the shards first. The leave itself gets the time that remains.
         until = now + handover
         self.shards.leave(
             now,
-            max(until, now + HANDOVER_MIN),
+            max(until, now + MIN_SHARD_HANDOFF_NS),
             lambda now: self._leave.begin(now, max(0, until - now)),
         )
-        self._settle(now)
+        self._run_pending_work(now)
 
     def _needs_successor(self) -> bool:
         """Return whether this member needs a successor when it leaves."""
@@ -748,8 +757,8 @@ class Peer(NamedValues):
     def _make_final_writes(self, now: int) -> bool:
         """Transfer the counter lanes and rights. Return whether a handoff record was written."""
         successor = self._succession.successor
-        self._lanes.pass_on(successor, self._absences.recent_directories())
-        if self._rights.pass_on(successor, self._succession.unresponsive()):
+        self._lanes.hand_off_all(successor, self._absences.recent_directories())
+        if self._rights.hand_off(successor, self._succession.unresponsive()):
             self._persistence.forget_own_replica()
         needs_record = self._persistence.durable and not self._replication.is_held_by_all(now)
         if needs_record:
@@ -769,9 +778,9 @@ class Peer(NamedValues):
         """Return the names of the absent members for which tombstones are kept."""
         return self._absences.awaited()
 
-    def whole_state(self) -> WholeState:
+    def whole_state(self) -> BackupRestore:
         """Return a helper that merges a full state from a backup into the store."""
-        return WholeState(self.store, self._replication.comparisons)
+        return BackupRestore(self.store, self._replication.range_sync_client)
 
     def verify(self, name: str, now: int) -> bool:
         """Start a range sync with the member `name`, and merge the data that is missing here.
@@ -782,18 +791,18 @@ class Peer(NamedValues):
         Returns:
             False if a range sync is already in progress or the member is not running.
         """
-        other, comparisons = self._membership.get(name), self._replication.comparisons
-        if comparisons.busy or other is None or not other.state.running:
+        other, comparisons = self._membership.get(name), self._replication.range_sync_client
+        if comparisons.is_syncing or other is None or not other.state.running:
             return False
-        self.store.hashes.hash_anew()
+        self.store.hashes.invalidate_all()
         comparisons.repair(other, now)
-        self._settle(now)
-        return comparisons.busy
+        self._run_pending_work(now)
+        return comparisons.is_syncing
 
     @property
     def is_comparing(self) -> bool:
         """Whether a range sync is in progress."""
-        return self._replication.comparisons.busy
+        return self._replication.range_sync_client.is_syncing
 
     @property
     def takes_rights(self) -> bool:
@@ -809,7 +818,7 @@ class Peer(NamedValues):
         if name.startswith(INTERNAL):
             raise KeyError(name)
         self.store.drop(name)
-        self._replication.name_endings.forget(name)
+        self._replication.name_expiry.forget(name)
 
     def expire(self, name: str, after: int | None, now: int) -> None:
         """Schedule all data under `name` for deletion.
@@ -822,9 +831,9 @@ class Peer(NamedValues):
         Raises:
             KeyError: `name` does not exist.
         """
-        self._replication.name_endings.set(name, after)
-        self._replication.name_endings.look(now)
-        self._settle(now)
+        self._replication.name_expiry.set(name, after)
+        self._replication.name_expiry.drop_expired_names(now)
+        self._run_pending_work(now)
 
     def force_leave(self, name: str, now: int, *, told: bool = False) -> bool:
         """Mark the suspected or failed member `name` as having left, throughout the cluster.
@@ -856,16 +865,16 @@ class Peer(NamedValues):
         departed = gone is None or (gone.state is State.LEFT and name != self.name)
         # While an expected member is missing, rights that look unowned may still be in use.
         if departed and not told and not self._quorum.view.missing:
-            known = known or self._rights.are_left()
+            known = known or self._rights.has_orphaned_rights()
             if known:
                 self._rights.take_unlisted()
-        self._settle(now)
+        self._run_pending_work(now)
         return known
 
     def give_rights(self, now: int) -> None:
         """Transfer this member's bounded-counter rights to another member, ahead of a leave."""
-        self._rights.give()
-        self._settle(now)
+        self._rights.hand_off_to_any()
+        self._run_pending_work(now)
 
     def take_rights(self, now: int) -> None:
         """Take the bounded-counter rights that no listed member owns.
@@ -874,7 +883,7 @@ class Peer(NamedValues):
         elsewhere, the rights can be spent twice.
         """
         self._rights.take_unlisted()
-        self._settle(now)
+        self._run_pending_work(now)
 
     # Read-only accessors.
 
@@ -906,12 +915,12 @@ class Peer(NamedValues):
         """Return the names of members that have left and may still have data in a data
         directory.
         """
-        claims = (*self._membership.claims(), *self._membership.recalled.values())
-        return [c.name for c in claims if c.state is State.LEFT and has_disk(c.more)]
+        claims = (*self._membership.claims(), *self._membership.restored_claims.values())
+        return [c.name for c in claims if c.state is State.LEFT and has_disk(c.extensions)]
 
     def count_others(self) -> tuple[int, int]:
         """Return the number of other known members, and how many of them have not left."""
-        return len(self._membership.claims()) - 1, self._membership.not_left()
+        return len(self._membership.claims()) - 1, self._membership.count_not_left()
 
     def running(self) -> list[str]:
         """Return the names of the other members that are alive or suspect."""
@@ -937,7 +946,7 @@ class Peer(NamedValues):
             for claim in self._membership.absent()
             if claim.name in listed or self._quorum.expects(claim.name)
         ]
-        return tuple(replace(self._membership.seen(claim), state="failed") for claim in absent)
+        return tuple(replace(self._membership.to_member(claim), state="failed") for claim in absent)
 
     def failed(self) -> list[str]:
         """Return the names of the failed members, including absent members."""
@@ -965,7 +974,7 @@ class Peer(NamedValues):
     def readiness(self) -> Readiness:
         """Whether this member has joined and caught up. See `gossip/readiness.py`."""
         readiness = self._shared.readiness
-        if readiness.ready and not self.shards.have_copies():
+        if readiness.ready and not self.shards.is_fully_replicated():
             return Readiness(ready=False, reason="shards lack copies")
         return readiness
 
@@ -999,7 +1008,7 @@ class Peer(NamedValues):
     @property
     def round_trips(self) -> Histogram:
         """A histogram of the round-trip times of all acknowledged probes."""
-        return self._membership.rtt.taken
+        return self._membership.rtt.histogram
 
     @property
     def lateness(self) -> Histogram:
@@ -1035,7 +1044,7 @@ class Peer(NamedValues):
 
     def converged(self) -> bool:
         """Return whether every other member last reported the same member table and data."""
-        return self.joined and self._anti_entropy.agreed(self._replication.hash())
+        return self.joined and self._anti_entropy.is_converged(self._replication.hash())
 
     @property
     def joined(self) -> bool:
@@ -1071,8 +1080,8 @@ class Peer(NamedValues):
 
     def solicit(self, now: int) -> None:
         """Push local writes immediately and request acknowledgements, which update `held_by`."""
-        self._replication.solicit(now)
-        self._settle(now)
+        self._replication.request_acks(now)
+        self._run_pending_work(now)
 
     def statistics(self) -> Statistics:
         """Return a snapshot of the traffic and protocol counters."""
@@ -1083,11 +1092,11 @@ class Peer(NamedValues):
             bytes_received=self._inbox.bytes,
             dropped={reason: self._drops[reason] for reason in sorted(self._drops)},
             probes=dict(self._prober.outcomes),
-            suspicions=self._membership.suspicions.begun,
+            suspicions=self._membership.suspicions.total_opened,
             suspicions_ended=dict(self._membership.suspicions.ended),
             refutations=self._membership.refutations,
             name_conflicts=self._membership.conflicts.count,
-            members_refused=self._membership.refused,
+            members_refused=self._membership.rejected_members,
             accusations_unattributed=self._membership.unattributed,
             users=self.user_counts(),
             measurements_ignored=self._coordinates.ignored,
@@ -1126,12 +1135,12 @@ class Peer(NamedValues):
             TooManyEvents: The send buffer is full. `broadcast_wait` returns the time to wait.
         """
         number = self._messaging.broadcast(topic, payload, now)
-        self._settle(now)
+        self._run_pending_work(now)
         return number
 
     def broadcast_wait(self, now: int) -> int:
         """Return the nanoseconds until another event or query can be sent, which is usually 0."""
-        return self._broadcasts.wait(now)
+        return self._broadcasts.time_until_capacity(now)
 
     def query(
         self,
@@ -1166,7 +1175,7 @@ class Peer(NamedValues):
             TooManyEvents: The send buffer is full. `broadcast_wait` returns the time to wait.
         """
         number = self._messaging.query(topic, payload, timeout, now, where=where, relays=relays)
-        self._settle(now)
+        self._run_pending_work(now)
         return number
 
     def answer(self, query: QueryId, payload: Any, now: int) -> bool:
@@ -1180,13 +1189,13 @@ class Peer(NamedValues):
             TypeError: The payload contains an unsupported type.
         """
         is_sent = self._messaging.answer(query, payload, now)
-        self._settle(now)
+        self._run_pending_work(now)
         return is_sent
 
     def decline(self, query: QueryId, now: int) -> None:
         """Respond that this member has no handler for `query`, so the sender need not wait."""
         self._messaging.queries.answer(query, None, now)
-        self._settle(now)
+        self._run_pending_work(now)
 
     def cancel_query(self, number: int) -> None:
         """Cancel this member's query `number`. Later responses are dropped."""
@@ -1198,7 +1207,7 @@ class Peer(NamedValues):
 
     # Deferred work and persistence.
 
-    def _settle(self, now: int) -> None:
+    def _run_pending_work(self, now: int) -> None:
         """Run deferred component work, push local writes, and emit the records to persist."""
         store, work = self.store, self._work
         if self.phase != "left":
@@ -1218,8 +1227,8 @@ class Peer(NamedValues):
             if self._absences.unpublished and store.context:
                 self._absences.publish()
             if store.unsent:
-                self._replication.gather(now)
-            self._endings.plan(now)
+                self._replication.queue_local_writes(now)
+            self._entry_expiry.reschedule(now)
         records = (
             self._persistence.take(store) if self._persistence.pending or store.is_unsaved else ()
         )
@@ -1241,16 +1250,16 @@ class Peer(NamedValues):
         """Confirm that the oldest outstanding `Persist` effect with `tells` set is durable."""
         for callback in self._saving.popleft():
             callback(now)
-        self._settle(now)
+        self._run_pending_work(now)
 
-    def use_shards(self, do: Callable[[Requests, int], None], now: int) -> None:
+    def use_shards(self, do: Callable[[ShardCoordinator, int], None], now: int) -> None:
         """Call `do` with the coordinator of the sharded maps and `now`, then run deferred work."""
         do(self.sharded, now)
-        self._settle(now)
+        self._run_pending_work(now)
 
     def _clock_request_frames(self, name: str) -> tuple[bytes, ...]:
         """Return the clock request to piggyback on a probe of `name`, if a reading is needed."""
-        request = self._clock.ask(name)
+        request = self._clock.request_reading(name)
         return () if request is None else (self._coordinates.with_clock(request),)
 
     def _on_store_write(self) -> None:
@@ -1269,29 +1278,29 @@ class Peer(NamedValues):
         self._clock.forget(name)
         self._prober.forget(name)
         self.keys.forget(name)
-        self._admissions.forget(name)
+        self._readiness_check.forget(name)
 
     def _forget_recalled(self) -> None:
         """Discard the previous run's claims about members that have not been seen since."""
-        for claim in self._membership.recalled.values():
+        for claim in self._membership.restored_claims.values():
             if claim.state is State.LEFT:
                 self._persistence.forget(claim.name)
-        self._membership.recalled = {}
+        self._membership.restored_claims = {}
 
 
-class _Exchange(Listener):
+class _HookDispatcher(PeerHooks):
     """Forwards each hook call to the components of the peer that depend on it."""
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
 
-    def member_changed(self, event: MemberEvent) -> None:
+    def on_member_event(self, event: MemberEvent) -> None:
         peer, name = self._peer, event.member.name
         peer._outbox.effects.append(event)
         # Tag changes do not bump the table version, so invalidate these caches explicitly.
-        peer.ownership.forget()
+        peer.ownership.clear_cache()
         peer.shards.placement.forget()
-        peer._quorum.member_changed(event.member)
+        peer._quorum.on_member_changed(event.member)
         peer._messaging.on_member_event(event)
         peer._absences.member_changed(name)
         peer._lanes.member_changed()
@@ -1303,46 +1312,48 @@ class _Exchange(Listener):
         if isinstance(event, MemberJoined | MemberFailed | MemberLeft):
             peer._forget_epoch(name)
 
-    def has_left(self, gone: Claim) -> None:
+    def on_member_left(self, gone: Claim) -> None:
         self._peer._persistence.depart(gone)
         self._peer._absences.member_changed(gone.name)
         self._peer._quorum.forget(gone.name)
 
-    def is_forgotten(self, name: str) -> None:
+    def on_member_reaped(self, name: str) -> None:
         self._peer._forget_epoch(name)
         self._peer._persistence.forget(name)
         self._peer._quorum.forget(name)
 
-    def is_suspected(self, now: int) -> None:
+    def on_suspicion_started(self, now: int) -> None:
         self._peer._prober.on_suspicion(now)
 
-    def is_contested(self, known: Claim, claim: Claim, now: int) -> None:
+    def on_name_contested(self, known: Claim, claim: Claim, now: int) -> None:
         self._peer._prober.challenge(known, claim, now)
 
-    def has_rival(self, rival: Claim, now: int) -> bool:
+    def on_own_name_reported(self, rival: Claim, now: int) -> bool:
         auto_namer = self._peer._auto_namer
         return auto_namer is not None and auto_namer.on_conflict_reported(rival, now)
 
-    def has_our_key(self, other: Claim, now: int) -> None:
-        self._peer._copies.hear_of(other, now)
+    def on_own_key_reported(self, other: Claim, now: int) -> None:
+        self._peer._clone_detector.on_clone_reported(other, now)
 
-    def has_called(self, datagram: bytes, missing: Claim) -> None:
-        self._peer._refusals.probed(datagram, self._peer._prober.number_for(missing))
-        self._peer._roaming.repeat(missing)
+    def on_reconnect_sent(self, datagram: bytes, missing: Claim) -> None:
+        self._peer._icmp_errors.record_probe(
+            datagram, self._peer._prober.track_suspect_probe(missing)
+        )
+        self._peer._address_discovery.send_to_other_address(missing)
 
-    def we_are_ready(self) -> None:
+    def on_ready(self) -> None:
         peer = self._peer
         peer._work.update(("quorum", "shards", "absences"))
-        peer.services.take_over()
+        peer.services.adopt_previous_records()
         peer._rights_recovery.start()
 
-    def more_after_failure(self, now: int) -> bytes:
-        return self._peer._key_rotation.renewed(now)
+    def extensions_after_failure(self, now: int) -> bytes:
+        return self._peer._key_rotation.rotated_extensions(now)
 
-    def we_are_renamed(self, rival: Address, now: int) -> None:
+    def on_renamed(self, rival: Address, now: int) -> None:
         self._peer._identity_changes.after_rename("renamed", rival, now)
 
-    def we_have_left(self) -> None:
+    def on_leave_complete(self) -> None:
         self._peer.phase = "left"
         self._peer._timers.clear()
         self._peer.store.frozen = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from .effects import Readiness
-from .hooks import Listener, Work
+from .hooks import PeerHooks, PendingWork
 from .members.membership import Membership
 from .operator_warnings import OperatorWarnings
 from .outbox import Outbox
@@ -17,7 +17,7 @@ NOT_STARTED = Readiness(ready=False, reason="it has not started")
 
 
 @dataclass(slots=True, eq=False)
-class Shared:
+class PeerContext:
     """Common dependencies and state, passed as the first argument to each component."""
 
     membership: Membership
@@ -25,10 +25,10 @@ class Shared:
     timers: Timers
     random: RandomStreams
     outbox: Outbox
-    troubles: OperatorWarnings
-    listener: Listener
-    work: Work
+    warnings: OperatorWarnings
+    hooks: PeerHooks
+    work: PendingWork
     readiness: Readiness = NOT_STARTED
     """Whether this member has joined and caught up. See `readiness.py`."""
-    is_refused: bool = False
+    is_rejected: bool = False
     """Whether another member has rejected this member's admission request."""

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from coterie.crdt import CrdtError, Store
 
-from .coordination.services import Failure
+from .coordination.services import ProviderFailure
 from .identity import SEED_BYTES
 from .member import Address, Claim, Recipient, State, is_name
-from .members.membership import EPOCH_MAX, MAX_MEMBERS
+from .members.membership import MAX_EPOCH, MAX_MEMBERS
 from .wire.claims import decode_claim, encode_claim
 from .wire.envelope import Dropped
 
@@ -65,7 +65,7 @@ class Persistence:
         last = int.from_bytes(self._recovered.get(_EPOCH, b""), "big")
         if last >= 2**63:
             raise CrdtError(f"malformed epoch record: {last} does not fit in 63 bits")
-        usable = last < wall < EPOCH_MAX
+        usable = last < wall < MAX_EPOCH
         epoch = wall if usable else last + 1 + int.from_bytes(entropy(4), "big")
         self.pending.append((_EPOCH, epoch.to_bytes(8, "big")))
         return epoch
@@ -125,7 +125,7 @@ class Persistence:
         self.pending.append((_NAME, name.encode()))
         self.pending.extend((_REPLICA + replica.encode(), name.encode()) for replica in replicas)
 
-    def begin_anew(self, entropy: Callable[[int], bytes]) -> bytes:
+    def reset_identity(self, entropy: Callable[[int], bytes]) -> bytes:
         """Generate, save and return a new identity seed for a cloned data directory.
 
         The replicas of previous runs are forgotten, because they belong to the original.
@@ -173,16 +173,16 @@ class Persistence:
                 found.append(claim)
         return found
 
-    def failures(self) -> Iterator[Failure]:
+    def failures(self) -> Iterator[ProviderFailure]:
         """Yield the members with services that were failed when the previous run ended."""
         for key, value in self._recovered.items():
             if key.startswith(_FAILURE):
                 try:
-                    yield Failure(int.from_bytes(value[:8], "big"), decode_claim(value[8:]))
+                    yield ProviderFailure(int.from_bytes(value[:8], "big"), decode_claim(value[8:]))
                 except (ValueError, Dropped) as error:
                     raise CrdtError(f"malformed service failure record: {error!r}") from None
 
-    def keep_failure(self, provider: str, failure: Failure | None) -> None:
+    def keep_failure(self, provider: str, failure: ProviderFailure | None) -> None:
         """Save the failure of the service owner `provider`, or delete it if `failure` is None."""
         value = None
         if failure is not None:

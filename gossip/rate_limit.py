@@ -12,10 +12,10 @@ REQUEST_BURST = 64
 REQUESTS_PER_SECOND = 16
 """Maximum sustained rate of expensive requests per sender."""
 
-SOURCES_MAX = 8192
+MAX_RATE_LIMITED_SENDERS = 8192
 """Maximum number of tracked senders. The least recently seen sender is evicted."""
 
-REFUTATIONS = 8
+REFUTATION_BURST = 8
 """Maximum burst of refutations. The sustained rate is two per probe interval, far more than a slow
 member needs.
 """
@@ -33,7 +33,7 @@ class RateLimiter:
         tokens = min(REQUEST_BURST, tokens + (now - since) * REQUESTS_PER_SECOND / SECOND)
         allowed = tokens >= 1
         self._tokens[sender] = (tokens - allowed, now)
-        if len(self._tokens) > SOURCES_MAX:
+        if len(self._tokens) > MAX_RATE_LIMITED_SENDERS:
             self._tokens.popitem(last=False)
         return allowed
 
@@ -49,7 +49,7 @@ class RefutationLimit:
         """Return the earliest time for the next refutation. If it is `now`, count the
         refutation.
         """
-        earliest = now - (REFUTATIONS - 1) * self._interval
+        earliest = now - (REFUTATION_BURST - 1) * self._interval
         at = earliest if self._next_at is None else max(self._next_at, earliest)
         if at > now:
             return at

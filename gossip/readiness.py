@@ -8,9 +8,9 @@ has responded.
 
 Members that start together may at first know only each other, and must not mistake this group for
 the cluster. So a new member *waits* until it is admitted by a member that is no longer waiting, or
-until every seed address has responded or been silent for `SILENT_AFTER`. In the latter case it may
-be the first member of the cluster. When a member stops waiting, it releases the members it admitted
-in the meantime.
+until every seed address has responded or been silent for `JOIN_TIMEOUT_NS`. In the latter case it
+may be the first member of the cluster. When a member stops waiting, it releases the members it
+admitted in the meantime.
 
 A seed does not count as silent if it has a different secret, an incompatible version or this
 member's name. A rollout with a wrong setting therefore stops at the first member.
@@ -27,9 +27,9 @@ from hashlib import blake2b
 from coterie.crdt import CausalContext, Store
 
 from .effects import Readiness
-from .member import HOSTS, Address, Claim, Recipient
-from .members.reconnect import SILENT_AFTER, Reconnect
-from .peer_context import Shared
+from .member import MEMBER_CACHE_SIZE, Address, Claim, Recipient
+from .members.reconnect import JOIN_TIMEOUT_NS, Reconnect
+from .peer_context import PeerContext
 from .replication.lanes import Lanes
 from .replication.push_pull import Replication
 from .timing import MILLISECOND, SECOND
@@ -41,7 +41,7 @@ MAX_CLAIMS_PER_RELEASE = 4
 usually fit in one datagram.
 """
 
-UNANSWERED_AFTER = 10 * SECOND
+UNREACHABLE_WARNING_DELAY_NS = 10 * SECOND
 """How long a member may ignore admission requests before a warning is emitted. Most crashed members
 are declared failed sooner.
 """
@@ -51,7 +51,7 @@ RETRY_INTERVAL_NS = 100 * MILLISECOND
 
 MAX_RETRY_INTERVAL_NS = SECOND
 
-ASKED_AT_ONCE = 8
+MAX_ADMISSION_REQUESTS = 8
 """Maximum number of admission requests per round. If fifty members start together, each would
 otherwise contact all the rest before they have received its claim.
 """
@@ -61,7 +61,7 @@ MAX_REQUIRED_ADMISSIONS = 64
 sufficient sample.
 """
 
-CONTEXTS_MAX = MAX_REQUIRED_ADMISSIONS
+MAX_CACHED_CONTEXTS = MAX_REQUIRED_ADMISSIONS
 """Maximum number of causal contexts that are cached by hash."""
 
 
@@ -93,7 +93,7 @@ class ReadinessCheck:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         *,
         store: Store,
         replication: Replication,
@@ -110,15 +110,15 @@ class ReadinessCheck:
         self._store = store
         self._replication = replication
         self._reconnect = reconnect
-        self._warnings = shared.troubles
+        self._warnings = shared.warnings
         self._lanes = lanes
         self._renames_on_conflict = renames_on_conflict
         self._admitted: dict[str, tuple[int, CausalContext]] = {}
         """The epoch and the causal context of each member that has admitted this member."""
-        self._asked: dict[str, int] = {}
+        self._requested: dict[str, int] = {}
         """The epoch of each member that was sent a request, least recently contacted first."""
-        self._refused: dict[str, AdmissionStatus] = {}
-        self._waits = True
+        self._rejections: dict[str, AdmissionStatus] = {}
+        self._is_waiting = True
         """Whether there may be an existing cluster this member has not reached yet."""
         self._admitted_early: dict[str, bytes] = {}
         """The members admitted while waiting, each with the local data hash at that time."""
@@ -138,8 +138,8 @@ class ReadinessCheck:
     def start(self, now: int, *, is_open: bool) -> None:
         """Start requesting admission. `is_open` means that more seeds are still being resolved."""
         self._started_at = now
-        self._wait_until = now + SILENT_AFTER if is_open else now
-        self._has_seeds = is_open or bool(self._reconnect.awaited(now))
+        self._wait_until = now + JOIN_TIMEOUT_NS if is_open else now
+        self._has_seeds = is_open or bool(self._reconnect.awaited_addresses(now))
         self._retry(now)
 
     def on_addresses(self, now: int, *, is_open: bool) -> None:
@@ -160,7 +160,7 @@ class ReadinessCheck:
         self._record_rejection(f"{source} has this member's name", now)
 
     def _record_rejection(self, reason: str, now: int) -> None:
-        self._rejection_reason, self._wait_until = reason, now + SILENT_AFTER
+        self._rejection_reason, self._wait_until = reason, now + JOIN_TIMEOUT_NS
 
     def forget(self, name: str) -> None:
         """Stop waiting for the data of the member `name`, which has failed, left or restarted."""
@@ -170,19 +170,19 @@ class ReadinessCheck:
 
     def _set_rejection(self, name: str, status: AdmissionStatus | None) -> None:
         """Record why the member `name` rejected this member, or clear the rejection with None."""
-        self._refused.pop(name, None)
+        self._rejections.pop(name, None)
         if status is not None:
-            self._refused[name] = status
-        statuses = self._refused.values()
-        self._shared.is_refused = (
+            self._rejections[name] = status
+        statuses = self._rejections.values()
+        self._shared.is_rejected = (
             AdmissionStatus.GONE in statuses or AdmissionStatus.OUTRANKED in statuses
         )
 
     def renamed(self, now: int) -> None:
         """Restart the check after a rename, because earlier admissions were for the old name."""
         if not self._shared.readiness.ready:
-            self._admitted, self._refused, self._asked = {}, {}, {}
-            self._shared.is_refused = False
+            self._admitted, self._rejections, self._requested = {}, {}, {}
+            self._shared.is_rejected = False
             self._retry_interval = RETRY_INTERVAL_NS
             self._retry(now)
 
@@ -194,21 +194,21 @@ class ReadinessCheck:
         known = (
             self._membership.version,
             self._store.version,
-            self._reconnect.latest_answer,
+            self._reconnect.last_join_response,
             self._lanes.is_acquiring,
         )
         if known != self._last_checked:
             self._last_checked = known
             wanted = min(len(self._membership.others()), MAX_REQUIRED_ADMISSIONS)
-            if wanted - len(self._admitted) > ASKED_AT_ONCE:
+            if wanted - len(self._admitted) > MAX_ADMISSION_REQUESTS:
                 self._wait_reason(now)
                 # Too many admissions are pending, so leave the requests to `_retry`.
                 return
             pending = self._pending()
             # If many members are pending, wait, so that gossip delivers this member's claim first.
-            if len(pending) <= ASKED_AT_ONCE:
+            if len(pending) <= MAX_ADMISSION_REQUESTS:
                 self._send_requests(
-                    [other for other in pending if self._asked.get(other.name) != other.epoch]
+                    [other for other in pending if self._requested.get(other.name) != other.epoch]
                 )
             self._evaluate(now)
 
@@ -217,24 +217,24 @@ class ReadinessCheck:
         self._evaluate(now)
         if not self._shared.readiness.ready:
             self._shared.work.add("admission")
-            order = {name: position for position, name in enumerate(self._asked)}
+            order = {name: position for position, name in enumerate(self._requested)}
             pending = sorted(self._pending(), key=lambda other: order.get(other.name, -1))
             # Members that have already responded may have stopped waiting since.
-            early = self._required() if self._waits else []
+            early = self._required() if self._is_waiting else []
             early = sorted(early, key=lambda other: order.get(other.name, -1))
-            self._send_requests((pending or early)[:ASKED_AT_ONCE])
+            self._send_requests((pending or early)[:MAX_ADMISSION_REQUESTS])
             others = self._membership.others()
             # When many members start together, a table sync finds those not yet known here.
-            if len(others) > ASKED_AT_ONCE:
+            if len(others) > MAX_ADMISSION_REQUESTS:
                 buckets = Buckets(self._membership.bucket_hashes())
                 first = now - self._started_at < 2 * RETRY_INTERVAL_NS
-                met = self._membership.get(self._reconnect.latest_answer[0]) if first else None
+                met = self._membership.get(self._reconnect.last_join_response[0]) if first else None
                 self._outbox.send_message(met or self._random.choice(others), buckets)
-            silent = [o.name for o in pending if o.name in order and o.name not in self._refused]
-            if silent and now - self._started_at >= UNANSWERED_AFTER:
+            silent = [o.name for o in pending if o.name in order and o.name not in self._rejections]
+            if silent and now - self._started_at >= UNREACHABLE_WARNING_DELAY_NS:
                 self._warn_unreachable(silent[0], now)
             self._timers.set("admission", now + self._retry_interval, self._retry)
-            if len(pending) <= ASKED_AT_ONCE:
+            if len(pending) <= MAX_ADMISSION_REQUESTS:
                 self._retry_interval = min(2 * self._retry_interval, MAX_RETRY_INTERVAL_NS)
 
     def _warn_unreachable(self, name: str, now: int) -> None:
@@ -243,13 +243,13 @@ class ReadinessCheck:
         Probes can still succeed, because acks go to the source address of the probe, whereas
         admissions go to the advertised address.
         """
-        self._warnings.tell("unreached", now, self._membership.me.address, name)
+        self._warnings.warn("unreached", now, self._membership.me.address, name)
 
     def _send_requests(self, others: list[Claim]) -> None:
         known = next(reversed(self._contexts), NO_CONTEXT_HASH)
         for other in others:
-            self._asked.pop(other.name, None)
-            self._asked[other.name] = other.epoch
+            self._requested.pop(other.name, None)
+            self._requested[other.name] = other.epoch
             self._outbox.send_message(other, AdmissionRequest(known))
 
     def _evaluate(self, now: int) -> None:
@@ -265,16 +265,16 @@ class ReadinessCheck:
         reason = "no other member answered" if alone else ""
         self._shared.readiness = Readiness(ready=True, reason=reason)
         if alone and self._has_seeds:
-            self._warnings.tell("alone", now)
+            self._warnings.warn("alone", now)
         self._timers.stop("admission")
-        self._shared.listener.we_are_ready()
-        self._admitted, self._refused, self._contexts, self._asked = {}, {}, {}, {}
-        self._shared.is_refused = False
+        self._shared.hooks.on_ready()
+        self._admitted, self._rejections, self._contexts, self._requested = {}, {}, {}, {}
+        self._shared.is_rejected = False
 
     def _wait_reason(self, now: int) -> str:
         """Return why this member is still waiting for its seeds, or end the wait and return ""."""
-        if self._waits:
-            addresses = self._reconnect.awaited(now)
+        if self._is_waiting:
+            addresses = self._reconnect.awaited_addresses(now)
             if now < self._wait_until or addresses:
                 if addresses and self._membership.others():
                     return self._rejection_reason or f"{addresses[0]} has not answered yet"
@@ -284,7 +284,7 @@ class ReadinessCheck:
 
     def _end_wait(self) -> None:
         """Stop waiting, and release the members that were admitted during the wait."""
-        self._waits = False
+        self._is_waiting = False
         held = self._replication.hash()
         # The released members must also be admitted by the members that ended this wait, and may
         # not know them yet.
@@ -308,7 +308,7 @@ class ReadinessCheck:
         """Return which admission or data is still missing, or "" if nothing is."""
         pending = self._pending()
         for other in pending:
-            status = self._refused.get(other.name)
+            status = self._rejections.get(other.name)
             if status is not None:
                 return _REASONS[status].format(other.name, self._membership.me.address)
         if pending:
@@ -353,7 +353,7 @@ class ReadinessCheck:
         # Respond to the advertised address, so a replayed request cannot direct a large
         # response at a third party.
         context = b"" if request.known == held else self._store.summary()
-        if self._waits:
+        if self._is_waiting:
             status = AdmissionStatus.ADMITTED_EARLY
             self._admitted_early[reply_to.name] = held
         self._outbox.send_message(known, Admission(int(status), held, context))
@@ -366,9 +366,9 @@ class ReadinessCheck:
         if not known.state.running:
             # The data of a failed member may never arrive, so do not wait for it.
             return
-        if admission.standing not in (AdmissionStatus.ADMITTED, AdmissionStatus.ADMITTED_EARLY):
+        if admission.status not in (AdmissionStatus.ADMITTED, AdmissionStatus.ADMITTED_EARLY):
             try:
-                status = AdmissionStatus(admission.standing)
+                status = AdmissionStatus(admission.status)
             # A later protocol version may define more statuses.
             except ValueError:
                 status = AdmissionStatus.UNKNOWN
@@ -377,25 +377,25 @@ class ReadinessCheck:
             if status is AdmissionStatus.GONE:
                 self._warn_unreachable(sender, now)
             elif status is AdmissionStatus.OUTRANKED and not renames_on_conflict:
-                self._warnings.tell("not admitted", now, known.address, sender)
+                self._warnings.warn("not admitted", now, known.address, sender)
             return
         if admission.context:
-            held = self._replication.learn(sender, epoch, admission.context, now)
+            held = self._replication.receive_context(sender, epoch, admission.context, now)
             self._contexts[admission.held] = held
-            if len(self._contexts) > CONTEXTS_MAX:
+            if len(self._contexts) > MAX_CACHED_CONTEXTS:
                 del self._contexts[next(iter(self._contexts))]
         elif admission.held not in self._contexts:
             # The context was evicted from the cache. The next request fetches it again.
             return
         self._set_rejection(sender, None)
         self._admitted[sender] = epoch, self._contexts[admission.held]
-        if self._waits and admission.standing == AdmissionStatus.ADMITTED:
+        if self._is_waiting and admission.status == AdmissionStatus.ADMITTED:
             self._end_wait()
         # Evaluate in `settle`, because the rest of the datagram may announce more members.
         self._last_checked = ()
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def _rank(me: str, other: str) -> bytes:
     """Return the rank of `other` in the sample for `me`. Each member gets a different sample."""
     return blake2b(f"{me}\0{other}".encode()).digest()

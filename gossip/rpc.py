@@ -5,7 +5,7 @@ passes. The responder caches its response and resends it for duplicate requests.
 without separate acknowledgements, and executes each request at most once.
 
 Requests and responses can be as large as stored values, and are then sent in chunks. Instead of
-retransmitting a large request, the caller polls with a `Called` message. It uses the same message
+retransmitting a large request, the caller polls with a `RpcPoll` message. It uses the same message
 to acknowledge a large response.
 """
 
@@ -18,17 +18,17 @@ from functools import partial
 from typing import Protocol
 
 from coterie.gossip.member import Claim
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.user_messages import (
-    Call,
-    Called,
-    Reply,
+    RpcPoll,
+    RpcRequest,
+    RpcResponse,
     UserMessage,
     encode_user,
 )
 
-MAX_TAKEN = 8192
+MAX_CACHED_RESPONSES = 8192
 """Maximum number of entries in the response cache. The oldest entry is evicted first."""
 
 MAX_CACHED_RESPONSE_BYTES = 128 * 1024 * 1024
@@ -46,7 +46,7 @@ ResponseCallback = Callable[[bytes | None, int], None]
 """Receives the response body, or None after a timeout, and the current time."""
 
 
-class Answer(Protocol):
+class Responder(Protocol):
     """Sends the response to a request. Only the first call has an effect."""
 
     def __call__(self, body: bytes, now: int) -> None: ...
@@ -56,7 +56,7 @@ class Handler(Protocol):
     """Executes requests of one kind. The `caller` waits for `answer` until the time `until`."""
 
     def __call__(
-        self, caller: Claim, body: bytes, until: int, answer: Answer, now: int, /
+        self, caller: Claim, body: bytes, until: int, answer: Responder, now: int, /
     ) -> None: ...
 
 
@@ -87,21 +87,21 @@ class CachedResponse:
     transfer: int = 0
 
 
-class Calls:
+class Rpc:
     """Sends this member's requests, and serves the requests of other members."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: PeerContext) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers.scope(Calls)
+        self._timers = shared.timers.scope(Rpc)
         self._outbox = shared.outbox
         self.handlers: dict[int, Handler] = {}
         """The handler for each request kind."""
         self._number = 0
-        self._sent: dict[int, PendingRpc] = {}
-        self._taken: OrderedDict[tuple[str, int, int], CachedResponse] = OrderedDict()
+        self._pending: dict[int, PendingRpc] = {}
+        self._responses: OrderedDict[tuple[str, int, int], CachedResponse] = OrderedDict()
         """The response cache, keyed by the caller's name, its epoch and the request number."""
-        self._taken_bytes = 0
+        self._response_bytes = 0
 
     def call(
         self,
@@ -126,16 +126,16 @@ class Calls:
                 to this time.
         """
         self._number += 1
-        frame = encode_user(Call(self._number, kind, (until - now) // MILLISECOND, body))
+        frame = encode_user(RpcRequest(self._number, kind, (until - now) // MILLISECOND, body))
         backoff = self._timing.gossip_interval // 4
         pending = PendingRpc(to.name, to.epoch, frame, until, latest, until - now, then, backoff)
-        self._sent[self._number] = pending
+        self._pending[self._number] = pending
         self._send(self._number, pending, now)
         return self._number
 
     def cancel(self, number: int) -> None:
         """Stop retransmitting the request `number`, and ignore its response."""
-        pending = self._sent.pop(number, None)
+        pending = self._pending.pop(number, None)
         if pending is not None:
             self._timers.stop(("call", number))
             self._outbox.chunks.forget(pending.transfer)
@@ -144,8 +144,8 @@ class Calls:
         to = self._membership.get(pending.to)
         if to is not None and to.epoch == pending.epoch:
             if pending.transfer:
-                self._outbox.chunks.urge(pending.transfer)
-                self._outbox.send(to, encode_user(Called(number, 0)))
+                self._outbox.chunks.resend_first_chunk(pending.transfer)
+                self._outbox.send(to, encode_user(RpcPoll(number, 0)))
             else:
                 pending.transfer = self._deliver(to, pending.frame)
         at = min(now + pending.backoff, pending.until)
@@ -157,12 +157,12 @@ class Calls:
     def _deliver(self, to: Claim, frame: bytes) -> int:
         """Send `frame`. Return the transfer number if it is chunked, otherwise 0."""
         if len(frame) > self._outbox.room:
-            return self._outbox.chunks.ship(to, frame, lasts=True)
+            return self._outbox.chunks.send_chunked(to, frame, pinned=True)
         self._outbox.send(to, frame)
         return 0
 
     def _retry(self, number: int, now: int) -> None:
-        pending = self._sent[number]
+        pending = self._pending[number]
         if now < pending.latest and self._is_progressing(pending):
             pending.until = min(now + pending.timeout, pending.latest)
         if now < pending.until:
@@ -174,80 +174,83 @@ class Calls:
     def _is_progressing(self, pending: PendingRpc) -> bool:
         """Return whether a chunked request or response has made progress recently."""
         chunks = self._outbox.chunks
-        return chunks.is_arriving(pending.to) or chunks.is_wanted(pending.transfer)
+        return chunks.is_arriving(pending.to) or chunks.has_requests(pending.transfer)
 
     # Messages.
 
-    def take(self, message: UserMessage, sender: Claim, now: int) -> None:
+    def on_message(self, message: UserMessage, sender: Claim, now: int) -> None:
         """Handle a request, a poll or a response."""
         match message:
-            case Call():
+            case RpcRequest():
                 self._on_request(message, sender, now)
-            case Called():
+            case RpcPoll():
                 self._on_poll(message, sender)
-            case Reply():
-                pending = self._sent.get(message.number)
+            case RpcResponse():
+                pending = self._pending.get(message.number)
                 if len(message.body) > self._outbox.room:
-                    self._outbox.send(sender, encode_user(Called(message.number, 1)))
+                    self._outbox.send(sender, encode_user(RpcPoll(message.number, 1)))
                 if pending is not None and pending.to == sender.name:
                     self.cancel(message.number)
                     pending.then(message.body, now)
 
-    def _on_request(self, request: Call, caller: Claim, now: int) -> None:
+    def _on_request(self, request: RpcRequest, caller: Claim, now: int) -> None:
         key = caller.name, caller.epoch, request.number
-        if key in self._taken:
-            self._resend_response(self._taken[key], caller)
+        if key in self._responses:
+            self._resend_response(self._responses[key], caller)
         elif request.kind in self.handlers:
             until = now + request.timeout * MILLISECOND
-            self._taken[key] = CachedResponse(until)
+            self._responses[key] = CachedResponse(until)
             self._evict(now)
             self.handlers[request.kind](caller, request.body, until, partial(self._reply, key), now)
 
-    def _on_poll(self, poll: Called, caller: Claim) -> None:
+    def _on_poll(self, poll: RpcPoll, caller: Claim) -> None:
         key = caller.name, caller.epoch, poll.number
-        cached = self._taken.get(key)
+        cached = self._responses.get(key)
         if cached is not None and poll.has_reply:
             self._drop_response(cached)
         elif cached is not None:
             self._resend_response(cached, caller)
 
     def _reply(self, key: tuple[str, int, int], body: bytes, now: int) -> None:
-        cached, caller = self._taken.get(key), self._membership.get(key[0])
+        cached, caller = self._responses.get(key), self._membership.get(key[0])
         if cached is None or cached.frame or now >= cached.until:
             return
-        cached.frame = encode_user(Reply(key[2], body))
-        self._taken_bytes += len(cached.frame)
+        cached.frame = encode_user(RpcResponse(key[2], body))
+        self._response_bytes += len(cached.frame)
         if caller is not None and caller.epoch == key[1]:
             cached.transfer = self._deliver(caller, cached.frame)
         if cached.transfer:
             cached.until = max(cached.until, now + LARGE_RESPONSE_TTL_NS)
-            self._taken.move_to_end(key)
+            self._responses.move_to_end(key)
         self._evict(now)
 
     def _resend_response(self, cached: CachedResponse, caller: Claim) -> None:
         if cached.transfer:
-            self._outbox.chunks.urge(cached.transfer)
+            self._outbox.chunks.resend_first_chunk(cached.transfer)
         elif cached.frame:
             cached.transfer = self._deliver(caller, cached.frame)
 
     def _evict(self, now: int) -> None:
         """Evict expired entries, and the oldest entries while the cache is over its limits."""
-        while self._taken:
-            key, oldest = next(iter(self._taken.items()))
-            is_full = len(self._taken) > MAX_TAKEN or self._taken_bytes > MAX_CACHED_RESPONSE_BYTES
+        while self._responses:
+            key, oldest = next(iter(self._responses.items()))
+            is_full = (
+                len(self._responses) > MAX_CACHED_RESPONSES
+                or self._response_bytes > MAX_CACHED_RESPONSE_BYTES
+            )
             if now < oldest.until and not is_full:
                 break
             self._drop_response(oldest)
-            del self._taken[key]
+            del self._responses[key]
 
     def _drop_response(self, cached: CachedResponse) -> None:
         """Free the response but keep its entry, so a duplicate request is not executed."""
         self._outbox.chunks.forget(cached.transfer)
-        self._taken_bytes -= len(cached.frame)
+        self._response_bytes -= len(cached.frame)
         cached.frame, cached.transfer = b"", 0
 
     def check(self) -> None:
-        assert len(self._taken) <= MAX_TAKEN, "the response cache exceeds its limit"
-        assert self._taken_bytes == sum(len(cached.frame) for cached in self._taken.values())
-        for number in self._sent:
+        assert len(self._responses) <= MAX_CACHED_RESPONSES, "the response cache exceeds its limit"
+        assert self._response_bytes == sum(len(cached.frame) for cached in self._responses.values())
+        for number in self._pending:
             assert ("call", number) in self._timers, "a pending request has no timer"

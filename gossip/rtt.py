@@ -13,7 +13,7 @@ from .statistics import Histogram
 from .timing import SECOND, Timing
 
 
-class RoundTrips:
+class RttEstimator:
     """Estimates RTTs from this member's measurements."""
 
     def __init__(self, timing: Timing) -> None:
@@ -21,7 +21,7 @@ class RoundTrips:
         self._links: dict[str, tuple[int, int]] = {}
         """The smoothed RTT and its variation for each member, in nanoseconds."""
         self._aggregate: tuple[int, int] | None = None
-        self.taken = Histogram()
+        self.histogram = Histogram()
         """A histogram of all measurements."""
         self.latest: dict[str, int] = {}
         """For each member, the send time of the latest datagram it responded to. Connectivity in
@@ -31,11 +31,11 @@ class RoundTrips:
     def __len__(self) -> int:
         return len(self._links)
 
-    def note(self, name: str, rtt: int) -> None:
+    def record(self, name: str, rtt: int) -> None:
         """Record a measurement of `rtt` nanoseconds to the member `name`."""
         self._links[name] = _smoothed(self._links.get(name), rtt)
         self._aggregate = _smoothed(self._aggregate, rtt)
-        self.taken.add(rtt)
+        self.histogram.add(rtt)
 
     def seconds(self, name: str) -> float | None:
         """Return the smoothed RTT to `name` in seconds, or None if it was never measured."""

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any
 
 from coterie.crdt import Store
-from coterie.crdt.mutation_lock import REFUSED, changes
+from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.node.node_lock import NodeLock, SharedNodeLock, uninterrupted
 
 
@@ -26,14 +26,14 @@ class Batch(AbstractContextManager[None]):
     """
 
     def __init__(self, lock: NodeLock, batch: AbstractContextManager[None]) -> None:
-        self._door = lock
+        self._lock = lock
         self._batch = batch
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def __enter__(self) -> None:
         self._batch.__enter__()
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def __exit__(
         self,
         kind: type[BaseException] | None,

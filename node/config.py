@@ -22,18 +22,18 @@ from typing import Any, Self
 from coterie.crdt.paths import MAX_PATH_BYTES
 from coterie.crdt.values import MAX_VALUE_BYTES
 from coterie.gossip import Address
-from coterie.gossip.coordination.ownership import WEIGHT_MAX
+from coterie.gossip.coordination.ownership import MAX_WEIGHT
 from coterie.gossip.member import MAX_NAME_BYTES, MAX_TAGS, MAX_TAGS_BYTES, is_name, tags_fit
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.sharding.placement import MAX_COPIES
 from coterie.gossip.wire.user_messages import MAX_TOPIC_BYTES, is_topic
-from coterie.node.config_loading import check_setting_name, read_layers, secret_in
-from coterie.node.durations import NS, seconds
+from coterie.node.config_loading import check_setting_name, normalize_secret, read_layers
+from coterie.node.durations import NS, duration_seconds
 from coterie.node.errors import ConfigError
 from coterie.node.json_values import printable
 from coterie.node.network import addresses
-from coterie.node.network.udp import is_loopback, is_number, is_scoped
-from coterie.node.service_definitions import checked as checked_tables
+from coterie.node.network.udp import is_ip_address, is_link_local, is_loopback
+from coterie.node.service_definitions import validate_service_settings as checked_tables
 from coterie.node.settings import HostName as HostName  # noqa: PLC0414
 from coterie.node.settings import Settings
 
@@ -170,12 +170,12 @@ class Config(Settings):
     @property
     def secret_bytes(self) -> bytes:
         """The normalized cluster secret, or empty bytes if no secret is set."""
-        return b"" if self.secret is None else secret_in(self.secret)
+        return b"" if self.secret is None else normalize_secret(self.secret)
 
     @property
     def disk_secrets(self) -> tuple[bytes, ...]:
         """The keys in ``disk_key``, without blank lines and `#` comments. The first encrypts."""
-        lines = () if self.disk_key is None else secret_in(self.disk_key).splitlines()
+        lines = () if self.disk_key is None else normalize_secret(self.disk_key).splitlines()
         return tuple(line for line in map(bytes.strip, lines) if line and line[:1] != b"#")
 
     @classmethod
@@ -201,12 +201,12 @@ class Config(Settings):
         """
         join = addresses.checked_join(settings.get("join", ()))
         hosts = [addresses.split_join(address)[0] for address in join]
-        remote = [host for host in hosts if not addresses.is_this_machine(host)]
+        remote = [host for host in hosts if not addresses.is_localhost(host)]
         wildcard = "::" if any(":" in host for host in remote) else "0.0.0.0"  # noqa: S104
         bind = settings.pop("bind", wildcard if remote else "127.0.0.1")
         return cls(
             application=application,
-            bind=addresses.text_of(addresses.parse_bind(bind, 0)),
+            bind=addresses.format_addresses(addresses.parse_bind(bind, 0)),
             **{"profile": "lan" if remote else "local"} | settings,
         )
 
@@ -267,8 +267,8 @@ CONSTRAINTS: Mapping[str, tuple[str, Callable[[Any], object]]] = {
         lambda value: type(value) is int and 1 <= value <= MAX_COPIES,
     ),
     "shard_weight": (
-        f"a number from 0 to {WEIGHT_MAX}",
-        lambda value: type(value) in (int, float) and 0 <= value <= WEIGHT_MAX,
+        f"a number from 0 to {MAX_WEIGHT}",
+        lambda value: type(value) in (int, float) and 0 <= value <= MAX_WEIGHT,
     ),
     **dict.fromkeys(
         ("data_dir", "http_tokens", "http_cert", "http_key", "http_client_ca", "audit"),
@@ -341,7 +341,7 @@ def _anchor_path(field: str, path: str | Path | None) -> str | Path | None:
     return relative
 
 
-def place_of(data_dir: str | Path) -> Path:
+def resolve_data_dir(data_dir: str | Path) -> Path:
     """Return the absolute path of a `Config.data_dir` value."""
     return data_dir.absolute if isinstance(data_dir, RelativePath) else Path(data_dir)
 
@@ -360,7 +360,7 @@ def _checked_duration(field: str, value: object) -> float:
     """Convert a number, or a string such as ``30`` or ``10m``, to seconds."""
     minimum, maximum = DURATION_RANGES[field]
     with suppress(TypeError, ValueError):
-        number = seconds(value) if isinstance(value, str) else float(value)  # type: ignore[arg-type]
+        number = duration_seconds(value) if isinstance(value, str) else float(value)  # type: ignore[arg-type]
         if minimum <= number <= maximum and not isinstance(value, bool):
             return number
     what = f"must be a duration from {math.ceil(minimum)} to {maximum} seconds, got {value!r}"
@@ -415,7 +415,11 @@ def _check_link_local_seeds(join: Sequence[str], bound: Sequence[Address]) -> No
     """Reject link-local seeds unless a link-local address is bound. No socket could reach them."""
     for text in join:
         host, _ = addresses.split_join(text)
-        if is_number(host) and is_scoped(host) and not any(is_scoped(at.host) for at in bound):
+        if (
+            is_ip_address(host)
+            and is_link_local(host)
+            and not any(is_link_local(at.host) for at in bound)
+        ):
             why = "it is reachable only from a link-local address"
             remedy = f"bind [fe80::…%{host.partition('%')[2] or 'eth0'}]"
             raise ConfigError("join", f"{text!r} is link-local", why=why, remedy=remedy)
@@ -427,7 +431,7 @@ def _check_secret(secret: object, bound: Sequence[Address]) -> None:
     elif not all(is_loopback(address.host) for address in bound):
         raise ConfigError(
             "secret",
-            f"required because bind {addresses.text_of(bound)} is not loopback",
+            f"required because bind {addresses.format_addresses(bound)} is not loopback",
             why="any process that reaches the port could join and read everything",
             remedy="run coterie keygen > secret, then pass --secret-file secret, or in Python"
             ' secret=Path("secret").read_bytes()',
@@ -435,7 +439,7 @@ def _check_secret(secret: object, bound: Sequence[Address]) -> None:
 
 
 def _check_not_blank(field: str, secret: object) -> None:
-    if not isinstance(secret, str | bytes) or not secret_in(secret):
+    if not isinstance(secret, str | bytes) or not normalize_secret(secret):
         raise ConfigError(field, "must be a non-empty string or bytes")
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from coterie.node.errors import ConfigError, NoSettingError, NotYetError
+from coterie.node.errors import ConfigError, TransientConfigError, UnknownSettingError
 from coterie.node.log_events import LogMessage, log_event
 from coterie.node.log_prefix import log
 from coterie.node.settings import OPTIONS, SECRET_FILES, Option, Syntax
@@ -29,7 +29,7 @@ ENVIRONMENT = {
 }
 """Maps each environment variable to its setting."""
 
-OTHER_VARIABLES = ("AGENT", "TOKEN", "TOPIC", "ORIGIN", "PAYLOAD", "TERM")
+NON_SETTING_VARIABLES = ("AGENT", "TOKEN", "TOPIC", "ORIGIN", "PAYLOAD", "TERM")
 """The ``COTERIE_*`` variables that are not settings: the CLI reads them, or sets them for the
 commands that it runs."""
 
@@ -73,10 +73,12 @@ def setting_sources(
 
 
 def check_setting_name(key: str, source: str) -> None:
-    """Raise `NoSettingError`, with the closest valid name, if `key` is not a setting."""
+    """Raise `UnknownSettingError`, with the closest valid name, if `key` is not a setting."""
     if key not in OPTIONS:
         match = _closest_match(key, OPTIONS if source == "Config" else [*OPTIONS, *SECRET_FILES])
-        raise NoSettingError(key, f"no such setting in {source}", remedy=match and f"use {match}")
+        raise UnknownSettingError(
+            key, f"no such setting in {source}", remedy=match and f"use {match}"
+        )
 
 
 def _closest_match(word: str, candidates: Iterable[str], cutoff: float = 0.6) -> str:
@@ -170,7 +172,7 @@ def _read_environment(environ: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _parse_variable(option: Option, text: str) -> Any:
-    # `secret_in` applies its own rules for whitespace.
+    # `normalize_secret` applies its own rules for whitespace.
     if option.syntax is Syntax.SECRET:
         return text
     if option.syntax is Syntax.LIST:
@@ -178,7 +180,7 @@ def _parse_variable(option: Option, text: str) -> Any:
     return option.convert(text.strip())
 
 
-def misspelt(environ: Mapping[str, str] = os.environ) -> list[LogMessage]:
+def misspelled_variable_warnings(environ: Mapping[str, str] = os.environ) -> list[LogMessage]:
     """Return a warning for each ``COTERIE_*`` variable that looks like a misspelled setting.
 
     Variables that resemble no setting are assumed to belong to other programs.
@@ -187,7 +189,7 @@ def misspelt(environ: Mapping[str, str] = os.environ) -> list[LogMessage]:
     warnings = []
     for variable in sorted(environ):
         name = variable.removeprefix("COTERIE_")
-        is_known = variable in (name, *ENVIRONMENT) or name in OTHER_VARIABLES
+        is_known = variable in (name, *ENVIRONMENT) or name in NON_SETTING_VARIABLES
         if is_known or KUBERNETES_VARIABLE_PATTERN.search(name):
             continue
         match = _closest_match(name, names, MIN_VARIABLE_SIMILARITY)
@@ -223,7 +225,7 @@ def _resolve_secret_files(settings: dict[str, Any]) -> dict[str, Any]:
 def read_secret(path: object, field: str = "secret_file") -> bytes:
     """Read and normalize the secret in the file `path`. Errors name the setting `field`."""
     # The volume with the disk key may be mounted shortly after boot, so a retry can succeed.
-    error_type = NotYetError if field == "disk_key_file" else ConfigError
+    error_type = TransientConfigError if field == "disk_key_file" else ConfigError
     if not isinstance(path, str | Path):
         raise ConfigError(field, f"must be a path, got {path!r}")
     try:
@@ -242,7 +244,7 @@ def read_secret(path: object, field: str = "secret_file") -> bytes:
     if len(content) > MAX_SECRET_FILE_BYTES:
         why = f"the maximum is {MAX_SECRET_FILE_BYTES:,} bytes"
         raise error_type(field, f"{str(path)!r} is too large for a secret", why=why)
-    secret = secret_in(content)
+    secret = normalize_secret(content)
     if not secret:
         raise error_type(field, f"{str(path)!r} is empty", remedy="run coterie keygen > FILE")
     if Path(path).stat().st_mode & stat.S_IROTH:
@@ -253,7 +255,7 @@ def read_secret(path: object, field: str = "secret_file") -> bytes:
     return secret
 
 
-def secret_in(content: str | bytes) -> bytes:
+def normalize_secret(content: str | bytes) -> bytes:
     """Normalize a secret by undoing what editors and shells do to text.
 
     This removes surrounding whitespace and a byte-order mark, and converts UTF-16 to UTF-8.

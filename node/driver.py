@@ -26,11 +26,11 @@ from coterie.gossip.effects import CallAgain
 from coterie.node.durations import NS
 from coterie.node.join_port_rotation import JoinPortRotator
 from coterie.node.log_events import log_event
-from coterie.node.network.error_queue import name_of
+from coterie.node.network.error_queue import errno_name
 from coterie.node.network.udp import is_loopback
 from coterie.node.node_lock import NodeLock, uninterrupted
 from coterie.node.storage.disk import Disk
-from coterie.node.system import Machine, Socket
+from coterie.node.system import Socket, System
 
 log = logging.getLogger("coterie")
 
@@ -88,7 +88,7 @@ class Driver:
     def __init__(
         self,
         peer: Peer,
-        system: Machine,
+        system: System,
         sock: Socket,
         disk: Disk | None,
         blocked: AbstractSet[Address],
@@ -248,7 +248,7 @@ class Driver:
         if source not in self._blocked:
             self.apply(self.peer.receive, datagram, source, clock(), aside=True)
 
-    def receive_call(
+    def on_well_known_port_datagram(
         self, sock: socket, datagram: bytes, source: Address, *, elsewhere: bool = False
     ) -> None:
         """Process a datagram that arrived on `sock`, the socket of a well-known port of this host.
@@ -300,7 +300,7 @@ class Driver:
                 # Save before dequeuing, so that an error cannot lose the records.
                 self._disk.save(effect.records)
                 if effect.tells:
-                    self._awaiting_save.append(self._disk.given)
+                    self._awaiting_save.append(self._disk.save_count)
                     self._save_requested.set()
             effects.popleft()
             if isinstance(effect, Transmit):
@@ -308,7 +308,7 @@ class Driver:
             elif not isinstance(effect, Persist):
                 self._on_effect(effect)
         if self._writes_when_ready is None and self._disk is not None and self.peer.readiness.ready:
-            self._writes_when_ready = self._disk.given
+            self._writes_when_ready = self._disk.save_count
         if self.peer.address != self._advertised:
             text = "announced address: %s, where other members see this node, instead of %s"
             log.info(
@@ -343,7 +343,7 @@ class Driver:
                 # retry once.
                 self._read_error_queue()
                 if not may_retry or isinstance(error, BlockingIOError):
-                    self.undelivered[name_of(error.errno)] += 1
+                    self.undelivered[errno_name(error.errno)] += 1
                     if isinstance(error, gaierror) or error.errno in NO_ROUTE_ERRNOS:
                         self._log_unreachable(effect.destination)
                     return

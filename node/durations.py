@@ -12,7 +12,7 @@ UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "": 1.0, "m": 60.0, "h": 3600.0}
 DURATION_PATTERN = re.compile(r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(ms|s|m|h|)")
 
 
-def seconds(text: str) -> float:
+def duration_seconds(text: str) -> float:
     """Parse a duration and return it in seconds. Raises `ValueError` if it is invalid."""
     match = DURATION_PATTERN.fullmatch(text.strip())
     value = float(match[1]) * UNIT_SECONDS[match[2]] if match else math.nan
@@ -37,4 +37,4 @@ def check_timeout(timeout: float) -> None:
 def parse_go_duration(text: str) -> float:
     """Parse a Go-style duration, which may combine units as in ``1m30s``, and return seconds."""
     parts = re.findall("[0-9.]+[a-z]+", text)
-    return sum(map(seconds, parts if "".join(parts) == text else [text]))
+    return sum(map(duration_seconds, parts if "".join(parts) == text else [text]))

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-SPEAKS_HTTPS = "this agent speaks HTTPS here: https://"
+HTTPS_REQUIRED_MESSAGE = "this agent speaks HTTPS here: https://"
 """The response of a TLS-enabled agent to a client that uses plain HTTP."""
 
 
@@ -50,11 +50,11 @@ class ConfigError(NodeError, ValueError):
         super().__init__(f"{field}: {what}", why=why, remedy=remedy)
 
 
-class NoSettingError(ConfigError, TypeError):
+class UnknownSettingError(ConfigError, TypeError):
     """A setting does not exist. This is also a `TypeError`, as for any unknown keyword argument."""
 
 
-class NotYetError(ConfigError):
+class TransientConfigError(ConfigError):
     """A setting refers to something that the host may have shortly, as during boot. Retry later."""
 
 
@@ -129,7 +129,7 @@ class NodeBusy(NodeError):  # noqa: N818  (names a state)
 
 
 @contextmanager
-def ungrouped() -> Iterator[None]:
+def unwrap_single_exception() -> Iterator[None]:
     """Unwrap an exception group that contains a single error, so that a plain `except` catches it.
 
     trio wraps even a single error from a nursery in a group. A group of several errors propagates
@@ -138,16 +138,16 @@ def ungrouped() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        first, *others = leaves(group)
+        first, *others = leaf_exceptions(group)
         if any(other is not first for other in others):
             raise
         raise first from group
 
 
-def leaves(error: BaseException) -> Iterator[BaseException]:
+def leaf_exceptions(error: BaseException) -> Iterator[BaseException]:
     """Yield the individual exceptions in `error`, flattening nested groups."""
     if isinstance(error, BaseExceptionGroup):
         for part in error.exceptions:
-            yield from leaves(part)
+            yield from leaf_exceptions(part)
     else:
         yield error

@@ -20,7 +20,7 @@ from coterie.node.key_derivation import cluster_key
 from coterie.node.node import Node
 from coterie.node.runtime import AnyReader
 from coterie.node.storage.backup import Restored
-from coterie.node.storage.capacity import limits_of
+from coterie.node.storage.capacity import build_write_limits
 from coterie.node.storage.disk import Disk
 
 
@@ -34,7 +34,7 @@ def active_peer(node: Node) -> Peer:
     return runtime_of(node).active_peer()
 
 
-def looking(node: Node) -> AbstractContextManager[None]:
+def coalesce_wakeups(node: Node) -> AbstractContextManager[None]:
     """Return a context manager that processes the changes made in its block when the block ends.
 
     Use it around synchronous calls in the node's thread. It avoids the cost of the wakeup
@@ -43,12 +43,12 @@ def looking(node: Node) -> AbstractContextManager[None]:
     return runtime_of(node).lock.coalesce_wakeups()
 
 
-async def news(node: Node, timeout: float) -> None:
+async def wait_for_datagrams(node: Node, timeout: float) -> None:
     """Wait until the node has processed incoming datagrams, or for at most `timeout` seconds."""
     await runtime_of(node).driver.wait_for_datagrams(timeout)
 
 
-def until_left(node: Node, reader: AnyReader) -> AnyReader:
+def close_on_leave(node: Node, reader: AnyReader) -> AnyReader:
     """Register `reader` to be closed when the node leaves, and return it."""
     return runtime_of(node).subscribe(reader)
 
@@ -67,12 +67,14 @@ def change_settings(node: Node, settings: Mapping[str, Any]) -> None:
             checked_tags(dict(node.tags.items() - (previous - new)) | dict(new - previous))
         )
     node.config = replace(node.config, **settings)
-    store.limits = limits_of(node.config, store, runtime.disk, lambda: peer(node).shards.size)
+    store.limits = build_write_limits(
+        node.config, store, runtime.disk, lambda: peer(node).shards.size
+    )
     if {"services", "checks"} & settings.keys():
         node.services.follow_settings(node.config.services, node.config.checks)
 
 
-def change_next_secret(node: Node, secret: bytes) -> str:
+def set_configured_secret(node: Node, secret: bytes) -> str:
     """Record that the settings now have `secret`, which the next start will use.
 
     Returns:
@@ -90,7 +92,7 @@ def change_next_secret(node: Node, secret: bytes) -> str:
     )
 
 
-def common_ports(node: Node) -> tuple[int, ...]:
+def well_known_ports(node: Node) -> tuple[int, ...]:
     """Return the well-known ports through which other hosts join this local group, if any."""
     return runtime_of(node).well_known_ports or ()
 
@@ -98,7 +100,7 @@ def common_ports(node: Node) -> tuple[int, ...]:
 # Members.
 
 
-def unheard(node: Node) -> str:
+def incomplete_view_reason(node: Node) -> str:
     """Return why this member's view of the services may be incomplete, or an empty string.
 
     After a restart, the view is incomplete until a previously known member responds. Members that
@@ -111,7 +113,7 @@ def unheard(node: Node) -> str:
     return f"{absent[0].name} has not answered since this member restarted" if absent else ""
 
 
-async def silent(node: Node, addresses: Sequence[str], timeout: float) -> list[str]:
+async def unresponsive_addresses(node: Node, addresses: Sequence[str], timeout: float) -> list[str]:
     """Return the join `addresses` from which no member responds within `timeout` seconds."""
     resolved = {text: (await runtime_of(node).seeds.resolve([text]))[0] for text in addresses}
     targets = [address for found in resolved.values() for address in found]
@@ -142,7 +144,7 @@ def topics(node: Node) -> tuple[set[str], set[str]]:
 # Data.
 
 
-async def sort(node: Node) -> None:
+async def sort_new_keys(node: Node) -> None:
     """Sort new keys into the index before a name lookup, yielding to other tasks between slices.
 
     There may be a million such keys.
@@ -158,7 +160,7 @@ async def digest(node: Node) -> str:
     return node.digest()
 
 
-def drop_some(node: Node, name: str) -> bool:
+def drop_slice(node: Node, name: str) -> bool:
     """Remove one slice of the value `name` if the value is large. Returns whether it was."""
     return runtime_of(node).drop_slice(name)
 
@@ -176,17 +178,17 @@ def usage(node: Node) -> dict[str, int | None]:
     return {
         "memory": peer(node).store.hashes.measure(),
         "memory_limit": config.memory_limit if isinstance(config.memory_limit, int) else None,
-        "disk": None if used is None else used.used,
+        "disk": None if used is None else used.used_bytes,
         "disk_limit": config.disk_limit if isinstance(config.disk_limit, int) else None,
     }
 
 
-def records(node: Node) -> Mapping[bytes, bytes]:
+def recovered_records(node: Node) -> Mapping[bytes, bytes]:
     """Return the records other than replicated data that were on disk when the node started."""
     return peer(node).recall_all()
 
 
-def save(node: Node, key: bytes, record: bytes | None) -> None:
+def save_record(node: Node, key: bytes, record: bytes | None) -> None:
     """Persist `record` under `key`, or delete it if it is None.
 
     The change is committed in the same transaction as the writes of the current critical section.

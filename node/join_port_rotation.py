@@ -17,7 +17,7 @@ import trio
 from coterie.gossip import Address
 from coterie.gossip.effects import CallAgain
 from coterie.node.errors import StartError
-from coterie.node.system import Machine
+from coterie.node.system import System
 
 MAX_QUEUED_REQUESTS = 64
 """Maximum number of join requests waiting to be sent. The oldest are dropped first."""
@@ -30,7 +30,7 @@ class JoinPortRotator:
     """Sends join requests from temporary ports, and passes each response to `on_response`."""
 
     def __init__(
-        self, system: Machine, sock: Any, on_response: Callable[[bytes, Address], None]
+        self, system: System, sock: Any, on_response: Callable[[bytes, Address], None]
     ) -> None:
         self._system = system
         self._sock = sock

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert a replicated value to JSON-compatible data."""
     match value:
         case bytes():
@@ -21,14 +21,14 @@ def plain(value: Any) -> Any:
         case float() if not math.isfinite(value):
             return {"float": str(value)}
         case list() | tuple():
-            return [plain(item) for item in value]
+            return [to_json_value(item) for item in value]
         case Mapping():
-            return {plain_key(key): plain(item) for key, item in value.items()}
+            return {to_json_key(key): to_json_value(item) for key, item in value.items()}
         case _:
             return value
 
 
-def plain_key(key: str | bytes) -> str:
+def to_json_key(key: str | bytes) -> str:
     """Convert a key of a replicated map to a JSON object key."""
     return "base64:" + base64.b64encode(key).decode() if isinstance(key, bytes) else key
 

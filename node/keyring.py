@@ -11,11 +11,11 @@ from dataclasses import dataclass
 import trio
 
 from coterie.gossip import Member
-from coterie.gossip.encryption.keyring import SECRETS_MAX
-from coterie.gossip.encryption.keyring_sync import Keys as PeerKeys
+from coterie.gossip.encryption.keyring import MAX_SECRETS
+from coterie.gossip.encryption.keyring_sync import KeyringSync as PeerKeys
 from coterie.gossip.encryption.keyring_sync import secret_id
 from coterie.gossip.member import State, has_disk
-from coterie.node.config_loading import secret_in
+from coterie.node.config_loading import normalize_secret
 from coterie.node.coordination.handles import Handle
 from coterie.node.driver import clock
 from coterie.node.durations import check_timeout
@@ -26,7 +26,7 @@ from coterie.node.runtime import Runtime
 
 log = logging.getLogger("coterie")
 
-CONFIRMED = 30.0
+CONFIRM_TIMEOUT_SECONDS = 30.0
 """Default time, in seconds, for all members to confirm a keyring change."""
 
 SETTINGS_QUERY_TIMEOUT_SECONDS = 2.0
@@ -64,13 +64,13 @@ class Keys(Handle):
             return []
         settings = await self._configured_secrets(keys)
         running = {self._peer().name, *self._peer().running()}
-        holders = tuple(sorted(running - {*keys.others()}))
+        holders = tuple(sorted(running - {*keys.unsynced_members()}))
         return [
             Secret(id_, holders, tuple(sorted(name for name in settings if settings[name] == id_)))
             for id_ in (secret_id(secret).hex() for secret in keys.ring.secrets)
         ]
 
-    async def add(self, secret: str | bytes, *, timeout: float = CONFIRMED) -> str:
+    async def add(self, secret: str | bytes, *, timeout: float = CONFIRM_TIMEOUT_SECONDS) -> str:
         """Add `secret` to the keyring, so that members can also join with it.
 
         Args:
@@ -88,15 +88,15 @@ class Keys(Handle):
         keys, new = self._peer_keys(), await self._derive_key(secret)
         if keys.ring.closed and new in keys.ring.secrets:
             raise NodeError("an expelled member may know this secret", remedy=KEYGEN_REMEDY)
-        if keys.ring.out and keys.was_removed(new):
+        if keys.ring.expulsions and keys.was_removed(new):
             raise NodeError(
                 "this secret was removed: an expelled member may know it", remedy=KEYGEN_REMEDY
             )
         if new not in keys.ring.secrets:
             await self._prepare_change(keys)
-            if len(keys.ring.secrets) >= SECRETS_MAX:
+            if len(keys.ring.secrets) >= MAX_SECRETS:
                 remedy = "remove a secret first"
-                raise NodeError(f"there are {SECRETS_MAX} valid secrets", remedy=remedy)
+                raise NodeError(f"there are {MAX_SECRETS} valid secrets", remedy=remedy)
             self._runtime().apply(keys.add, new, clock())
         await self._wait_for_confirmation(keys, timeout, lambda: new in keys.ring.secrets)
         return secret_id(new).hex()
@@ -106,7 +106,7 @@ class Keys(Handle):
         id: str,  # noqa: A002
         force: bool = False,
         *,
-        timeout: float = CONFIRMED,
+        timeout: float = CONFIRM_TIMEOUT_SECONDS,
     ) -> None:
         """Remove a secret from the keyring, so that members can no longer join with it.
 
@@ -132,7 +132,7 @@ class Keys(Handle):
             raise NodeError("this is the only secret", remedy="first run coterie keys add FILE")
         await self._prepare_change(keys)
         if not force:
-            if others := keys.others():
+            if others := keys.unsynced_members():
                 raise _error_naming(
                     "these members have no other secret yet", others, "retry in a moment"
                 )
@@ -153,7 +153,7 @@ class Keys(Handle):
         secret: str | bytes,
         *,
         force: bool = False,
-        timeout: float = CONFIRMED,
+        timeout: float = CONFIRM_TIMEOUT_SECONDS,
     ) -> builtins.list[str]:
         """Expel members and rotate the secret. See `Node.expel`."""
         check_timeout(timeout)
@@ -202,7 +202,7 @@ class Keys(Handle):
             for claim in self._peer()._membership.claims()
             if claim.state is not State.LEFT
             and settings.get(claim.name) != id_
-            and not has_disk(claim.more)
+            and not has_disk(claim.extensions)
         )
 
     def _peer_keys(self) -> PeerKeys:
@@ -225,7 +225,7 @@ class Keys(Handle):
         text = b""
         # A lone surrogate cannot be encoded, and is rejected below like an empty secret.
         with suppress(UnicodeEncodeError):
-            text = secret_in(secret) if isinstance(secret, str | bytes) else b""
+            text = normalize_secret(secret) if isinstance(secret, str | bytes) else b""
         if not text:
             what = "the secret must be a non-empty str or bytes"
             raise NodeError(what, remedy="run coterie keygen > new-secret")
@@ -245,7 +245,7 @@ class Keys(Handle):
         if keys.was_expelled:
             remedy = "repeat this on another member, and give this member an empty data directory"
             raise NodeError("this member was expelled earlier", remedy=remedy)
-        if earlier := keys.earlier():
+        if earlier := keys.legacy_members():
             raise _error_naming(
                 "these members run an earlier release", earlier, "upgrade them first"
             )
@@ -262,7 +262,7 @@ class Keys(Handle):
         respond.
         """
         runtime = self._runtime()
-        runtime.apply(keys.ask)
+        runtime.apply(keys.request_secret_ids)
         sent_at, deadline = (
             trio.current_time(),
             trio.current_time() + min(timeout, SETTINGS_QUERY_TIMEOUT_SECONDS),
@@ -271,7 +271,7 @@ class Keys(Handle):
             if (now := trio.current_time()) >= deadline:
                 break
             if now >= sent_at + SETTINGS_QUERY_RETRY_SECONDS:
-                runtime.apply(keys.ask_again)
+                runtime.apply(keys.retry_secret_ids)
                 sent_at = now
             await runtime.driver.wait_for_datagrams(POLL_SECONDS)
         own = {runtime.unlocked_peer().name: secret_id(keys.secret)}
@@ -288,12 +288,12 @@ class Keys(Handle):
         """
         runtime = self._runtime()
         with trio.move_on_after(max(0, timeout)):
-            while is_in_effect() and keys.others():
+            while is_in_effect() and keys.unsynced_members():
                 await runtime.driver.wait_for_datagrams(POLL_SECONDS)
         if not is_in_effect():
             what, why = "the secrets were changed concurrently", "the other change took effect"
             raise NodeError(what, why=why, remedy="run coterie keys list")
-        if others := keys.others():
+        if others := keys.unsynced_members():
             running = 1 + len(self._peer().running())
             raise SyncTimeout(running - len(others), running, tuple(others))
 

@@ -35,7 +35,7 @@ def format_omits_logger_name() -> bool:
     return not (formats and all("(name)" in each or "{name" in each for each in formats))
 
 
-NAMES = PrefixFilter()
+PREFIX_FILTER = PrefixFilter()
 """The installed filter. The agent removes it, because its entire log is about coterie."""
 
-log.addFilter(NAMES)
+log.addFilter(PREFIX_FILTER)

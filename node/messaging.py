@@ -25,14 +25,14 @@ from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import NodeBusy, NodeClosed
 from coterie.node.log_events import log_event
 from coterie.node.node_lock import uninterrupted
-from coterie.node.subscriptions import EventReader, Nothing, Reader
+from coterie.node.subscriptions import EventReader, NoItem, Reader
 
 log = logging.getLogger("coterie")
 
 MAX_CONCURRENT_HANDLERS = 64
 """Maximum number of queries that are handled concurrently. Additional queries are declined."""
 
-INTERNAL = "coterie."
+INTERNAL_TOPIC_PREFIX = "coterie."
 """The topic prefix of the queries that nodes send for their own purposes."""
 
 MAX_RECENT_TOPICS = 256
@@ -115,14 +115,14 @@ class Answers(Reader[gossip.QueryAnswered]):
     def answered(self, answer: gossip.QueryAnswered) -> None:
         """Queue a member's response."""
         self._pending.append(answer)
-        self.news.set()
+        self.ready.set()
 
     def close(self, silent: tuple[str, ...] = ()) -> None:
         """End the iteration, and record the members that did not respond."""
         self.silent = silent
         super().close()
 
-    def poll(self) -> gossip.QueryAnswered | Nothing:
+    def poll(self) -> gossip.QueryAnswered | NoItem:
         if self._pending:
             return self._pending.popleft()
         return self._no_item()
@@ -176,7 +176,9 @@ class Messaging:
         Internal query topics are omitted.
         """
         queries = {*self._query_topics, *self._handlers}
-        return {*self._broadcast_topics}, {t for t in queries if not t.startswith(INTERNAL)}
+        return {*self._broadcast_topics}, {
+            t for t in queries if not t.startswith(INTERNAL_TOPIC_PREFIX)
+        }
 
     async def broadcast(self, topic: str, payload: Any) -> None:
         """Send an event as soon as flow control allows it."""
@@ -251,7 +253,7 @@ class Messaging:
                 for reader in self.readers:
                     reader.notice(effect)
             case gossip.QueryAsked():
-                if not effect.topic.startswith(INTERNAL):
+                if not effect.topic.startswith(INTERNAL_TOPIC_PREFIX):
                     _remember(self._query_topics, effect.topic)
                 self._on_query(effect, peer)
             case gossip.QueryAnswered():

@@ -17,10 +17,10 @@ import trio
 
 from coterie import gossip
 from coterie.crdt import CausalContext, NamedValues, Replicated
-from coterie.crdt.erasure import keys_of, mark
-from coterie.crdt.expiry import TTL_MAX
-from coterie.crdt.mutation_lock import changes
-from coterie.crdt.store import DROPPED
+from coterie.crdt.erasure import keys_to_erase, write_barrier
+from coterie.crdt.expiry import MAX_TTL_SECONDS
+from coterie.crdt.mutation_lock import mutator
+from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip.effects import Readiness
 from coterie.gossip.sharding.rebalancing import ShardsView
 from coterie.node.batches import Batch
@@ -31,17 +31,21 @@ from coterie.node.coordination.ownership import OwnerReader, owner_choice
 from coterie.node.coordination.presence import Presence
 from coterie.node.coordination.rate_limiters import ExactLimiter, Limiter
 from coterie.node.coordination.sharded import ShardedMap
-from coterie.node.diagnosis.reachability import REACH, case_object, gather_reachability
+from coterie.node.diagnosis.reachability import (
+    REACHABILITY_TOPIC,
+    gather_reachability,
+    suspicion_to_json,
+)
 from coterie.node.discovery.instances import Instance
 from coterie.node.driver import clock
 from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import NodeError, SyncTimeout
-from coterie.node.keyring import CONFIRMED, Keys
+from coterie.node.keyring import CONFIRM_TIMEOUT_SECONDS, Keys
 from coterie.node.messaging import Answerer, Answers, BroadcastReader, Selection
 from coterie.node.node_lock import NodeLock, reads, uninterrupted
 from coterie.node.runtime import FORCE_LEAVE_TOPIC, POLL_SECONDS, Runtime
 from coterie.node.storage import backup
-from coterie.node.storage.erasure import ERASED, Erasure
+from coterie.node.storage.erasure import ERASURE_TOPIC, Erasure
 from coterie.node.subscriptions import EventReader, QuorumReader, Watcher
 from coterie.node.tags import Tags
 
@@ -69,7 +73,7 @@ class Node(NamedValues):
 
     def _attach(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._door = runtime.lock
+        self._lock = runtime.lock
         if runtime.config.traces:
             from coterie.node.diagnosis.tracing import trace_calls
 
@@ -358,7 +362,7 @@ class Node(NamedValues):
         this node's local health at the time.
         """
         runtime = self._runtime
-        return [case_object(case, runtime.now()) for case in runtime.started_peer().why(name)]
+        return [suspicion_to_json(case, runtime.now()) for case in runtime.started_peer().why(name)]
 
     async def reachability(self, timeout: float = 1.0) -> dict[str, Any]:
         """Query all members for the peers that they cannot reach directly.
@@ -370,7 +374,9 @@ class Node(NamedValues):
         """
         peer = self._runtime.started_peer()
         name, unreached = peer.name, peer.unreached()
-        return await gather_reachability(name, unreached, await self.query(REACH, timeout=timeout))
+        return await gather_reachability(
+            name, unreached, await self.query(REACHABILITY_TOPIC, timeout=timeout)
+        )
 
     async def join(self, addresses: Sequence[str]) -> None:
         """Send join requests to additional `addresses`.
@@ -390,7 +396,7 @@ class Node(NamedValues):
         if error:
             raise OSError(error)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def force_leave(self, name: str) -> None:
         """Mark the suspected or failed member `name` as left, throughout the cluster.
 
@@ -415,7 +421,7 @@ class Node(NamedValues):
         *names: str,
         secret: str | bytes,
         force: bool = False,
-        timeout: float = CONFIRMED,
+        timeout: float = CONFIRM_TIMEOUT_SECONDS,
     ) -> list[str]:
         """Permanently expel members whose hosts are compromised, and rotate the secret.
 
@@ -437,7 +443,7 @@ class Node(NamedValues):
         """
         return await self.keys.expel(names, secret, force=force, timeout=timeout)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def block(self, addresses: Collection[gossip.Address]) -> None:
         """Drop all datagrams to and from `addresses`, to simulate partitions in demos and tests.
 
@@ -480,9 +486,9 @@ class Node(NamedValues):
             ValueError: The batch exceeds 10,000 elements or 1 MiB.
         """
         store = self._runtime.active_peer().store
-        return Batch(self._door, store.batch(trio.lowlevel.current_task))
+        return Batch(self._lock, store.batch(trio.lowlevel.current_task))
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def drop(self, name: str) -> None:
         """Remove everything that this member has seen under `name`, whatever its type.
 
@@ -496,7 +502,7 @@ class Node(NamedValues):
         """
         self._runtime.active_peer().drop(name)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def expire(self, name: str, seconds: float | None) -> None:
         """Schedule `name` for deletion in `seconds` seconds, or pass None to cancel the expiry.
 
@@ -507,9 +513,9 @@ class Node(NamedValues):
         """
         if seconds is not None and type(seconds) not in (int, float):
             raise TypeError(f"the expiry must be a number of seconds, got {type(seconds).__name__}")
-        if seconds is not None and not 0 < seconds <= TTL_MAX:
+        if seconds is not None and not 0 < seconds <= MAX_TTL_SECONDS:
             raise ValueError(
-                f"the expiry must be more than 0 s and at most {TTL_MAX} s, got {seconds}"
+                f"the expiry must be more than 0 s and at most {MAX_TTL_SECONDS} s, got {seconds}"
             )
         ttl_ns = None if seconds is None else round(seconds * NS)
         self._runtime.active_peer().expire(name, ttl_ns, self._runtime.now())
@@ -676,12 +682,14 @@ class Node(NamedValues):
         check_timeout(timeout)
         runtime = self._runtime
         store = runtime.active_peer().store
-        keys = keys_of(store, name, key, prefix=prefix)
-        for start in range(0, len(keys), DROPPED):
-            runtime.apply(runtime.active_peer().store.remove, keys[start : start + DROPPED])
+        keys = keys_to_erase(store, name, key, prefix=prefix)
+        for start in range(0, len(keys), DROP_SLICE_LEAVES):
+            runtime.apply(
+                runtime.active_peer().store.remove, keys[start : start + DROP_SLICE_LEAVES]
+            )
             await trio.lowlevel.checkpoint()
-        request = [*runtime.apply(mark, store), name, key, prefix]
-        answers = await self.query(ERASED, request, timeout=timeout)
+        request = [*runtime.apply(write_barrier, store), name, key, prefix]
+        answers = await self.query(ERASURE_TOPIC, request, timeout=timeout)
         confirmed = {answer.responder async for answer in answers if answer.payload is True}
         pending = [m.name for m in self.members() if m.state != "left" and m.name not in confirmed]
         pending += runtime.started_peer().left_with_data()
@@ -776,7 +784,7 @@ class Node(NamedValues):
         answers = await self._runtime.messaging.query(topic, payload, timeout, where, relays)
         return self._runtime.bind_reader(answers)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def answer(self, topic: str, function: Answerer | None) -> None:
         """Set the handler for queries about `topic`, or pass None to remove it.
 

@@ -41,7 +41,7 @@ from weakref import WeakSet
 import trio
 
 from coterie.crdt import CrdtError
-from coterie.crdt.mutation_lock import REFUSED, Call, Door
+from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, DeferredCall, MutationLock
 from coterie.node.errors import ForkedError, NodeClosed, NodeError
 from coterie.node.private_apis import is_owned, protect_weakref_callbacks
 from coterie.node.real_clock import monotonic
@@ -68,7 +68,7 @@ class ValueClosed(NodeClosed, CrdtError):  # noqa: N818  (a state, like `NodeClo
     """A value was modified after its node had left the cluster. The change was not applied."""
 
 
-class NodeLock(Door):
+class NodeLock(MutationLock):
     """The lock of a node that runs in the application's trio loop. It admits only that thread."""
 
     shared = False
@@ -124,59 +124,59 @@ class NodeLock(Door):
         """Run a mutation in a critical section, or defer it if it interrupted one."""
         if get_ident() != self.thread:
             self.check()
-        section = self.step
+        section = self.critical_section
         if is_owned(section):
-            return self.put_off((method, value, args, kwargs))
-        if self.waiting:
-            self.catch_up()
+            return self.defer((method, value, args, kwargs))
+        if self.deferred:
+            self.run_deferred()
         try:
             with section:
                 return method(value, *args, **kwargs)
         finally:
-            if self.waiting:
-                self.catch_up()
+            if self.deferred:
+                self.run_deferred()
             if self.has_pending_changes:
                 self.wake_node()
 
-    def put_off(self, call: Call) -> Any:
+    def defer(self, call: DeferredCall) -> Any:
         """Defer `call` until the interrupted critical section ends, and return a stand-in result.
 
         If the method declares a function as its stand-in result, the function is called with the
         arguments of `call`.
         """
         method, value, args, kwargs = call
-        if (stand_in := getattr(method, "answer", None)) is REFUSED:
+        if (stand_in := getattr(method, "answer", None)) is REJECT_IF_REENTRANT:
             raise nested_call_error()
-        default = super().put_off(call)
+        default = super().defer(call)
         return stand_in(value, *args, **kwargs) if callable(stand_in) else default
 
     def read(
         self, method: Callable[..., Any], value: Any, args: Any = (), kwargs: Any = NO_KWARGS
     ) -> Any:
         """Run a read-only call in a critical section."""
-        section = self.step
+        section = self.critical_section
         if is_owned(section):
             return method(value, *args, **kwargs)
         try:
             with section:
                 return method(value, *args, **kwargs)
         finally:
-            if self.waiting:
-                self.catch_up()
+            if self.deferred:
+                self.run_deferred()
             if self.has_pending_changes:
                 self.wake_node()
 
     def run_locked(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the node's own work in a critical section. Only the node's thread may call this."""
         # Nested work is part of the enclosing critical section.
-        if is_owned(self.step):
+        if is_owned(self.critical_section):
             return function(*args, **kwargs)
         try:
-            with self.step:
+            with self.critical_section:
                 return function(*args, **kwargs)
         finally:
-            if self.waiting:
-                self.catch_up()
+            if self.deferred:
+                self.run_deferred()
             self.run_callbacks()
 
     # Notifications.
@@ -187,7 +187,7 @@ class NodeLock(Door):
         The call is immediate if both conditions already hold.
         """
         in_other_thread = self.thread not in (None, get_ident())
-        if in_other_thread or is_owned(self.step):
+        if in_other_thread or is_owned(self.critical_section):
             self._callbacks.append(function)
             self.has_pending_changes = True
         else:
@@ -232,8 +232,8 @@ class NodeLock(Door):
     def detach_after_fork(self) -> None:
         """Reject further calls in this forked child, because the node runs in the parent."""
         # The old lock may be held by a thread that does not exist in the child.
-        self.step = threading.RLock()
-        self.waiting.clear()
+        self.critical_section = threading.RLock()
+        self.deferred.clear()
         if self.thread is not None:
             self.thread = FORKED_THREAD_ID
             self.release_port()
@@ -256,8 +256,8 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
 
     def _reset(self) -> None:
         """Create new locks. After a fork, the old locks may be held by threads that are gone."""
-        self.step = threading.RLock()
-        self.waiting.clear()
+        self.critical_section = threading.RLock()
+        self.deferred.clear()
         self.mutex = threading.RLock()
         """Grants one thread at a time access to the node."""
         self._gate = threading.RLock()
@@ -316,13 +316,13 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
         """Run a mutation in a critical section, while holding the mutex."""
         # The caller is a signal handler, and its thread is waiting for the node to start.
         if self.caller_lock is not self.mutex and get_ident() in self.starting:
-            return self.put_off((method, value, args, kwargs))
+            return self.defer((method, value, args, kwargs))
         queued = self.node_thread_active and self.wait_for_node_thread()
         try:
             with self.caller_lock:
                 if queued:
                     self.dequeue()
-                return Door.change(self, method, value, args, kwargs)
+                return MutationLock.change(self, method, value, args, kwargs)
         finally:
             if self.has_pending_changes:
                 self.wake_node()
@@ -471,7 +471,7 @@ def is_any_lock_held() -> bool:
     return any(lock.held_by_caller for lock in list(_locks))
 
 
-def in_forks(on_fork: Callable[[T], object]) -> WeakSet[T]:
+def reset_in_forked_child(on_fork: Callable[[T], object]) -> WeakSet[T]:
     """Return a weak set whose elements are each passed to `on_fork` in every forked child."""
     objects: WeakSet[T] = WeakSet()
 
@@ -483,7 +483,7 @@ def in_forks(on_fork: Callable[[T], object]) -> WeakSet[T]:
     return objects
 
 
-_locks = in_forks(lambda lock: lock.detach_after_fork())  # type: WeakSet[NodeLock]
+_locks = reset_in_forked_child(lambda lock: lock.detach_after_fork())  # type: WeakSet[NodeLock]
 
 
 # Decorators.
@@ -493,7 +493,7 @@ class HasLock(Protocol):
     """A node or a handle: an object whose methods run under a node's lock."""
 
     @property
-    def _door(self) -> NodeLock: ...
+    def _lock(self) -> NodeLock: ...
 
 
 Owner = TypeVar("Owner", bound=HasLock)
@@ -504,7 +504,7 @@ def reads(method: Callable[Concatenate[Owner, P], R]) -> Callable[Concatenate[Ow
 
     @wraps(method)
     def call(self: Owner, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._door.read(method, self, args, kwargs)  # type: ignore[no-any-return]
+        return self._lock.read(method, self, args, kwargs)  # type: ignore[no-any-return]
 
     return call
 

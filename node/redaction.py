@@ -39,14 +39,14 @@ def redact_url_credentials(text: str) -> str:
     return URL_CREDENTIALS.sub(f"{HIDDEN}@", text)
 
 
-def without_passwords(value: Any, name: str = "") -> Any:
+def redact_passwords(value: Any, name: str = "") -> Any:
     """Return a copy of the setting `value` with recognizable passwords and all headers redacted.
 
     `name` is the key of `value` in the enclosing table.
     """
     if isinstance(value, Mapping):
         is_secret = name.lower() in ("header", "headers")
-        return {key: HIDDEN if is_secret else without_passwords(value[key], key) for key in value}
+        return {key: HIDDEN if is_secret else redact_passwords(value[key], key) for key in value}
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
         return _redact_arguments(value, name)
     if not isinstance(value, str):
@@ -63,12 +63,12 @@ def _redact_arguments(arguments: Sequence[Any], name: str) -> list[Any]:
     redacted = []
     for previous, argument in zip(["", *arguments], arguments, strict=False):
         if isinstance(previous, str) and isinstance(argument, str) and previous.startswith("-"):
-            both = without_passwords(f"{previous} {argument}", name)
+            both = redact_passwords(f"{previous} {argument}", name)
             redacted.append(
                 both.partition(" ")[2] if both != f"{previous} {argument}" else argument
             )
         else:
-            redacted.append(without_passwords(argument, name))
+            redacted.append(redact_passwords(argument, name))
     return redacted
 
 

@@ -33,37 +33,37 @@ from coterie.crdt import CrdtError, Guarded
 from coterie.crdt.erasure import remove_counter_tombstones
 from coterie.gossip.effects import Trouble
 from coterie.gossip.members.address_discovery import AddressFrom
-from coterie.gossip.members.reconnect import CommonPorts
-from coterie.gossip.replication.lanes import LANE_TIMEOUT
-from coterie.node.config import Config, HostName, place_of
+from coterie.gossip.members.reconnect import WellKnownPorts
+from coterie.gossip.replication.lanes import LANE_TIMEOUT_NS
+from coterie.node.config import Config, HostName, resolve_data_dir
 from coterie.node.coordination.cache import CachedValues
-from coterie.node.coordination.limiter_stats import LIMITS, LimiterStats
+from coterie.node.coordination.limiter_stats import LIMITER_STATS_TOPIC, LimiterStats
 from coterie.node.coordination.ownership import OwnerReader
-from coterie.node.diagnosis.process_stats import VITALS, vitals
-from coterie.node.diagnosis.reachability import REACH, unreached_payload
+from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
+from coterie.node.diagnosis.reachability import REACHABILITY_TOPIC, unreached_payload
 from coterie.node.discovery.checks import Checks
 from coterie.node.discovery.instances import InstanceCache, LoadBalancer
 from coterie.node.discovery.registry import Services
 from coterie.node.driver import Driver, clock
 from coterie.node.durations import NS
-from coterie.node.errors import NodeClosed, NotStarted, StartError, ungrouped
+from coterie.node.errors import NodeClosed, NotStarted, StartError, unwrap_single_exception
 from coterie.node.key_derivation import as_key, cluster_key
-from coterie.node.local_group.group import Group
-from coterie.node.local_group.well_known_port import CommonPort, common_ports
+from coterie.node.local_group.group import LocalGroup
+from coterie.node.local_group.well_known_port import WellKnownPort, well_known_ports
 from coterie.node.log_events import log_event
 from coterie.node.messaging import Messaging
-from coterie.node.network.addresses import text_of
-from coterie.node.network.seeds import Found, Seeds
+from coterie.node.network.addresses import format_addresses
+from coterie.node.network.seeds import ResolvedSeeds, Seeds
 from coterie.node.network.udp import is_loopback
 from coterie.node.node_lock import NodeLock, ValueClosed, uninterrupted
 from coterie.node.storage import backup
 from coterie.node.storage.backup import Restored
-from coterie.node.storage.capacity import limits_of
+from coterie.node.storage.capacity import build_write_limits
 from coterie.node.storage.disk import Disk
-from coterie.node.storage.erasure import ERASED, is_gone
+from coterie.node.storage.erasure import ERASURE_TOPIC, wait_until_erased
 from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watchers
-from coterie.node.system import Machine, Socket, gc_paused, system_for
-from coterie.node.warning_messages import conflict, port_hint, sentence
+from coterie.node.system import Socket, System, gc_paused, system_for
+from coterie.node.warning_messages import format_name_conflict, format_warning, port_hint
 
 log = logging.getLogger("coterie")
 
@@ -115,7 +115,7 @@ class Runtime:
     """
 
     # The following components are created by `start`.
-    system: Machine
+    system: System
     driver: Driver
     seeds: Seeds
     checks: Checks
@@ -134,7 +134,7 @@ class Runtime:
         self.peer: gossip.Peer | None = None
         """The protocol state. None before the first start; still set after shutdown."""
         self.disk: Disk | None = None
-        self.well_known_ports: CommonPorts | None = None
+        self.well_known_ports: WellKnownPorts | None = None
         """The ports through which other hosts join the local group, if they can."""
         self.is_recovering = False
         """Whether this is a temporary member that recovers an unused data subdirectory."""
@@ -156,7 +156,7 @@ class Runtime:
         self._exit_stack = AsyncExitStack()
         self._is_stopped = False
         self._socket: Socket | None = None
-        self._group: Group | None = None
+        self._group: LocalGroup | None = None
         self._current_flush: trio.Event | None = None
         """Set when the `flush_writes` call in progress ends."""
         self._last_successful_flush: trio.Event | None = None
@@ -166,11 +166,13 @@ class Runtime:
 
     def _register_internal_queries(self) -> None:
         answer, peer = self.messaging.answer, self.started_peer
-        answer(REACH, lambda _: unreached_payload(peer().unreached()))
+        answer(REACHABILITY_TOPIC, lambda _: unreached_payload(peer().unreached()))
         answer(FORCE_LEAVE_TOPIC, lambda question: self._on_force_leave(question.payload))
-        answer(ERASED, lambda question: self._confirm_erasure(question.payload))
-        answer(LIMITS, lambda _: self.limiter_stats.payload())
-        answer(VITALS, lambda question: vitals(peer(), question.payload))
+        answer(ERASURE_TOPIC, lambda question: self._confirm_erasure(question.payload))
+        answer(LIMITER_STATS_TOPIC, lambda _: self.limiter_stats.payload())
+        answer(
+            PROCESS_STATS_TOPIC, lambda question: collect_process_stats(peer(), question.payload)
+        )
 
     # Access to the peer.
 
@@ -222,7 +224,7 @@ class Runtime:
         The same task must call `stop` afterwards, even if this method raises.
         """
         self._recover_directory = recover_directory
-        with ungrouped():
+        with unwrap_single_exception():
             self._exit_stack.callback(self._release_resources)
             self.is_running = True
             peer, join_addresses = await self._create_components()
@@ -241,11 +243,11 @@ class Runtime:
         if self._group is not None:
             self.config = await self._group.enter(local_address)
             if not is_loopback(self.config.bind_address.host):
-                self.well_known_ports = common_ports(str(self.config.cluster), self.config.join)
+                self.well_known_ports = well_known_ports(str(self.config.cluster), self.config.join)
         self._open_disk()
 
         # `bind` may name a network interface, whose addresses can change. Pin the current ones.
-        bound = replace(self.config, bind=text_of(self.config.bind_addresses))
+        bound = replace(self.config, bind=format_addresses(self.config.bind_addresses))
         self.seeds = Seeds(
             self.config.join, partial(system.can_reach_other_member, bound, local_address)
         )
@@ -267,7 +269,7 @@ class Runtime:
             "listening: gossip=%s", peer.address, extra=log_event("agent.listening", "address")
         )
         if self._group is not None:
-            self._group.show(peer, self._on_sibling_killed)
+            self._group.start_exit_watch(peer, self._on_sibling_killed)
         return peer, join_addresses
 
     def _open_disk(self) -> None:
@@ -285,7 +287,7 @@ class Runtime:
                     extra=log_event("secret.weak"),
                 )
             with gc_paused():
-                self.disk = self.system.disk(place_of(self.config.data_dir), secrets)
+                self.disk = self.system.disk(resolve_data_dir(self.config.data_dir), secrets)
 
     async def _derive_cluster_key(self) -> bytes:
         """Return the cluster's encryption key. A passphrase is stretched in a worker thread."""
@@ -314,7 +316,7 @@ class Runtime:
                 second_address=system.second_address(config, self._socket, address),
                 one_family=len(config.bind_addresses) == 1 and config.bind_address.host != "::",
                 secret=key,
-                former_secret=config.secret_bytes if system.tells_version_1 else None,
+                former_secret=config.secret_bytes if system.may_have_v1_members else None,
                 wall=system.wall,
                 uptime=lambda: round(system.uptime() * NS),
                 random=system.random(),
@@ -351,7 +353,9 @@ class Runtime:
         self._exit_stack.callback(self._stop_requested.set)
         self._nursery.start_soon(self._run)
         peer.store.guard, peer.store.refusal = self.lock.check, ValueClosed
-        peer.store.limits = limits_of(self.config, peer.store, self.disk, lambda: peer.shards.size)
+        peer.store.limits = build_write_limits(
+            self.config, peer.store, self.disk, lambda: peer.shards.size
+        )
         peer.on_write, self.lock.on_changes = self.mark_changed, self.driver.wake
         alone = None if self._group is None or self._group.joins else True
         self.apply(
@@ -376,7 +380,7 @@ class Runtime:
         The application cannot subscribe to events before startup returns, so they are held back.
         """
         self._deferred_effects = []
-        with trio.move_on_after(LANE_TIMEOUT / NS):
+        with trio.move_on_after(LANE_TIMEOUT_NS / NS):
             while peer.awaits_lane:
                 await self.driver.wait_for_datagrams(LANE_POLL_SECONDS)
         self._nursery.start_soon(self._deliver_deferred_effects)
@@ -424,7 +428,7 @@ class Runtime:
             async with trio.open_nursery() as nursery:
                 self.messaging.nursery = nursery
                 self._serving.set()
-                nursery.start_soon(self.seeds.look_on, self._is_alone, self.join_resolved)
+                nursery.start_soon(self.seeds.refresh_forever, self._is_alone, self.join_resolved)
                 nursery.start_soon(self.driver.join_port_rotator.run)
                 nursery.start_soon(self.checks.run)
                 nursery.start_soon(self._purge_caches)
@@ -484,7 +488,7 @@ class Runtime:
         Args:
             error: The exception that aborted startup, if any.
         """
-        with ungrouped():
+        with unwrap_single_exception():
             if error is None:
                 await self._exit_stack.__aexit__(None, None, None)
             else:
@@ -526,9 +530,9 @@ class Runtime:
         A join name that has never resolved counts as missing, since it may be the whole cluster.
         """
         peer = self.started_peer()
-        return peer.joined and (peer.count_others()[0] > 0 or not self.seeds.unheard)
+        return peer.joined and (peer.count_others()[0] > 0 or not self.seeds.never_resolved)
 
-    def join_resolved(self, found: Found) -> None:
+    def join_resolved(self, found: ResolvedSeeds) -> None:
         """Send join requests to the addresses that a lookup of the join names returned."""
         peer = self.started_peer()
         if peer.phase == "running":
@@ -573,25 +577,32 @@ class Runtime:
     def _on_sibling_killed(self, replica: str) -> None:
         self.apply(self.started_peer().ended, replica, clock())
 
-    def _well_known_port_listeners(self) -> list[CommonPort]:
+    def _well_known_port_listeners(self) -> list[WellKnownPort]:
         """Return listeners that take over this host's well-known ports when no sibling has them."""
         ports = self.well_known_ports
         if ports is None:
             return []
-        on_datagram, on_bound = self.driver.receive_call, self._on_well_known_port_bound
+        on_datagram, on_bound = (
+            self.driver.on_well_known_port_datagram,
+            self._on_well_known_port_bound,
+        )
         node = self.config.bind_address, self.started_peer(), ports
         return [
-            CommonPort(*node, ports.usual, partial(on_datagram, elsewhere=True), on_bound),
-            CommonPort(*node, ports.own, on_datagram, on_bound),
+            WellKnownPort(
+                *node, ports.default_port, partial(on_datagram, elsewhere=True), on_bound
+            ),
+            WellKnownPort(*node, ports.app_port, on_datagram, on_bound),
         ]
 
     def _on_well_known_port_bound(self, port: int) -> None:
         """Stop joining `port` on this host, because this node now listens there itself."""
         local = [address for address in self.seeds.resolved if self.system.is_local(address.host)]
-        if self.well_known_ports is not None and port == self.well_known_ports.own:
+        if self.well_known_ports is not None and port == self.well_known_ports.app_port:
             for address in local:
                 self.apply(self.started_peer().hold, address.host)
-        self.join_resolved(Found([], [address for address in local if address.port == port]))
+        self.join_resolved(
+            ResolvedSeeds([], [address for address in local if address.port == port])
+        )
 
     # Data.
 
@@ -627,11 +638,13 @@ class Runtime:
         return self.active_peer().store.drop_some(name)
 
     async def _confirm_erasure(self, request: Any) -> bool:
-        """Handle an `ERASED` query: return whether the data is gone from memory and from disk."""
+        """Handle an `ERASURE_TOPIC` query: return whether the data is gone from memory and from
+        disk.
+        """
         *seen, name, key, prefix = request
         store = self.active_peer().store
         purge = partial(self.apply, remove_counter_tombstones, store, name, key, prefix=prefix)
-        gone = await is_gone(store, self.disk, self.wake_peer, seen, purge)
+        gone = await wait_until_erased(store, self.disk, self.wake_peer, seen, purge)
         if self.on_erase is not None:
             names = self.started_peer().names() if prefix else ()
             await self.on_erase(name, key, prefix=prefix, names=names)
@@ -643,7 +656,9 @@ class Runtime:
         """Return a generator of the blocks of a backup file."""
         peer = self.active_peer()
         peer.store.on_change = self.watchers.notice
-        return backup.contents(peer, self.watchers.unfiltered, b"".join(self._backup_keys()[-1:]))
+        return backup.stream_backup(
+            peer, self.watchers.unfiltered, b"".join(self._backup_keys()[-1:])
+        )
 
     def _backup_keys(self) -> tuple[bytes, ...]:
         """Return the keys that authenticate backups.
@@ -660,7 +675,7 @@ class Runtime:
         Unless `is_trusted` is set, values that would be unpickled are skipped, except when the
         backup was made by a member that had this cluster's secret.
         """
-        restored = await backup.join(
+        restored = await backup.restore_backup(
             self.active_peer(),
             file,
             clock,
@@ -685,7 +700,7 @@ class Runtime:
 
     def bind_reader(self, reader: AnyReader) -> AnyReader:
         """Put `reader` under the node's lock, and return it."""
-        reader.lock, reader.news.schedule = self.lock, self.lock.call_soon
+        reader.lock, reader.ready.schedule = self.lock, self.lock.call_soon
         return reader
 
     def subscribe(self, reader: AnyReader, readers: WeakSet[Any] | None = None) -> AnyReader:
@@ -705,7 +720,7 @@ class Runtime:
         elif isinstance(effect, Trouble):
             # When a local group shuts down, some process has to be the last. That is no problem.
             is_last = effect.kind == "last holder" and self._group is not None and self._is_alone()
-            text, extra = sentence(
+            text, extra = format_warning(
                 effect, port_hint(effect, self.config.cluster, self.well_known_ports)
             )
             log.log(logging.INFO if is_last else logging.WARNING, "%s", text, extra=extra)
@@ -713,10 +728,10 @@ class Runtime:
             self._notify_readers(QuorumReader)
         elif isinstance(effect, gossip.MemberEvent):
             if isinstance(effect, gossip.NameConflict):
-                text, extra = conflict(effect)
+                text, extra = format_name_conflict(effect)
                 log.warning("%s", text, extra=extra)
             if self._group is not None:
-                self._group.look()
+                self._group.rescan_processes()
             for reader in self.event_readers:
                 reader.notice(effect)
             self._notify_readers(OwnerReader)

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from coterie.gossip.coordination.services import Record
+from coterie.gossip.coordination.services import ServiceRecord
 from coterie.node.durations import NS, parse_go_duration
 from coterie.node.errors import ConfigError
 from coterie.node.redaction import redact_url_credentials
@@ -74,7 +74,7 @@ Tables = Mapping[str, Mapping[str, Any]]
 """Tables of options, by id."""
 
 
-def squeezed(name: str) -> str:
+def normalize_option_name(name: str) -> str:
     """Normalize an option name by removing underscores and hyphens and converting it to lower
     case.
     """
@@ -82,7 +82,7 @@ def squeezed(name: str) -> str:
 
 
 OPTIONS = {
-    squeezed(name): name
+    normalize_option_name(name): name
     for name in (
         "id name notes status http method header body tls_skip_verify tls_server_name"
         " disable_redirects tcp tcp_use_tls grpc grpc_use_tls ttl command interval timeout"
@@ -159,7 +159,7 @@ class Service(NamedTuple):
     """The definition of a service instance."""
 
     id: str
-    record: Record
+    record: ServiceRecord
     """The replicated record, without the states of the checks."""
     checks: tuple[Check, ...]
 
@@ -178,7 +178,7 @@ def service(
     """Validate the arguments of `Services.register`. Raises `TypeError` or `ValueError`."""
     service_name = check_string("the name of a service", name)
     instance = service_name if id is None else check_string("the id of a service", id)
-    record = Record(
+    record = ServiceRecord(
         name=service_name,
         port=_integer("the port of a service", port, 0),
         address="" if address in (None, "") else _host(address),
@@ -198,7 +198,7 @@ def service(
     return Service(instance, record, parsed)
 
 
-def service_of(options: object, instance: str | None = None) -> Service:
+def parse_service(options: object, instance: str | None = None) -> Service:
     """Parse a service from a table of options, as found in settings and HTTP requests.
 
     If `instance` is given, it is the id, and also the default name.
@@ -207,10 +207,10 @@ def service_of(options: object, instance: str | None = None) -> Service:
         raise TypeError(f"a service must be a table of options, got {options!r}")
     given = {}
     for name, value in options.items():
-        if not isinstance(name, str) or squeezed(name) not in SERVICE_OPTIONS:
+        if not isinstance(name, str) or normalize_option_name(name) not in SERVICE_OPTIONS:
             options = _listed(SERVICE_OPTIONS.values())
             raise ValueError(f"a service has no option {name!r}; valid options are {options}")
-        given[SERVICE_OPTIONS[squeezed(name)]] = value
+        given[SERVICE_OPTIONS[normalize_option_name(name)]] = value
     if instance is not None:
         given = {"name": instance, **given, "id": instance}
         given |= {name: _parse_int(given[name]) for name in ("port", "weight") if name in given}
@@ -340,7 +340,11 @@ def _is_unset(name: str, value: object) -> bool:
 
 def _canonical_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the known check options under their canonical names."""
-    return {OPTIONS[squeezed(k)]: v for k, v in options.items() if squeezed(k) in OPTIONS}
+    return {
+        OPTIONS[normalize_option_name(k)]: v
+        for k, v in options.items()
+        if normalize_option_name(k) in OPTIONS
+    }
 
 
 def machine_check(options: Any, id_: str | None = None) -> Check:
@@ -356,7 +360,7 @@ def check(options: Any, default_id: str, default_name: str = "") -> Check:
     if not isinstance(options, Mapping):
         raise TypeError(f"a check must be a table of options, got {options!r}")
     for name in options:
-        if not isinstance(name, str) or squeezed(name) not in OPTIONS:
+        if not isinstance(name, str) or normalize_option_name(name) not in OPTIONS:
             raise ValueError(
                 f"a check has no option {name!r}; valid options are {_listed(OPTIONS.values())}"
             )
@@ -512,12 +516,14 @@ def with_id(options: Any, name: object) -> Any:
     if not isinstance(options, Mapping):
         return options
     others = {
-        key: value for key, value in options.items() if OPTIONS.get(squeezed(str(key))) != "id"
+        key: value
+        for key, value in options.items()
+        if OPTIONS.get(normalize_option_name(str(key))) != "id"
     }
     return {**others, "id": name}
 
 
-def checked(services: object, checks: object) -> tuple[Tables, Tables]:
+def validate_service_settings(services: object, checks: object) -> tuple[Tables, Tables]:
     """Validate the settings `services` and `checks`, and return read-only copies.
 
     Raises:
@@ -541,6 +547,6 @@ def checked(services: object, checks: object) -> tuple[Tables, Tables]:
         return MappingProxyType(dict(table))
 
     return (
-        copy("services", services, MAX_INSTANCES, lambda *given: service_of(*given).checks),
+        copy("services", services, MAX_INSTANCES, lambda *given: parse_service(*given).checks),
         copy("checks", checks, MAX_CHECKS, lambda *given: [machine_check(*given)]),
     )

@@ -86,7 +86,7 @@ class HostName(str):
         """Return the name for member `number` on this host: `web`, `web-2`, `web-3`."""
         from coterie.gossip import auto_naming
 
-        return HostName(auto_naming.numbered(self, number))
+        return HostName(auto_naming.numbered_name(self, number))
 
 
 def parse_expected(text: str) -> int | str | list[str]:

@@ -19,7 +19,7 @@ from weakref import WeakMethod, WeakSet
 import trio
 
 from coterie import crdt
-from coterie.crdt.expiry import latest
+from coterie.crdt.expiry import latest_value
 from coterie.crdt.keys import decode_key
 from coterie.crdt.store import INTERNAL, parse_key
 from coterie.crdt.values import DELETED, key_to_element
@@ -157,13 +157,13 @@ class Signal:
             self.remove_callback(event.set)
 
 
-class Nothing(Enum):
-    """The type of `YET`, which `Reader.poll` returns when no item is available."""
+class NoItem(Enum):
+    """The type of `NO_ITEM`, which `Reader.poll` returns when no item is available."""
 
-    YET = "yet"
+    NO_ITEM = "yet"
 
 
-YET = Nothing.YET
+NO_ITEM = NoItem.NO_ITEM
 
 E = TypeVar("E")
 P = ParamSpec("P")
@@ -181,7 +181,7 @@ class Reader(ABC, Generic[E]):
         uninterrupted(cls)
 
     def __init__(self) -> None:
-        self.news = Signal()
+        self.ready = Signal()
         """Set whenever an item may be available."""
         self.lock: NodeLock | None = None
         """The node's lock. It rejects tasks of other threads and processes, which would wait
@@ -190,31 +190,33 @@ class Reader(ABC, Generic[E]):
         self._closed = False
 
     @abstractmethod
-    def poll(self) -> E | Nothing:
-        """Return the next item without waiting, or `YET`. Raises `StopAsyncIteration` at the
+    def poll(self) -> E | NoItem:
+        """Return the next item without waiting, or `NO_ITEM`. Raises `StopAsyncIteration` at the
         end.
         """
 
-    def poll_or_call(self, callback: Callable[[], object]) -> E | Nothing:
-        """Return the next item, or return `YET` and call `callback` when an item may be
+    def poll_or_call(self, callback: Callable[[], object]) -> E | NoItem:
+        """Return the next item, or return `NO_ITEM` and call `callback` when an item may be
         available.
         """
         item = self.poll()
-        if item is YET:
-            self.news.add_callback(callback)
+        if item is NO_ITEM:
+            self.ready.add_callback(callback)
         return item
 
-    def _no_item(self) -> Nothing:
-        """Clear the signal and return `YET`, or end the iteration if the subscription is closed."""
+    def _no_item(self) -> NoItem:
+        """Clear the signal and return `NO_ITEM`, or end the iteration if the subscription is
+        closed.
+        """
         if self._closed:
             raise StopAsyncIteration
-        self.news.clear()
-        return YET
+        self.ready.clear()
+        return NO_ITEM
 
     def close(self) -> None:
         """End the iteration once the pending items have been read."""
         self._closed = True
-        self.news.set()
+        self.ready.set()
 
     def __aiter__(self) -> Self:
         return self
@@ -223,10 +225,10 @@ class Reader(ABC, Generic[E]):
         if self.lock is not None:
             self.lock.check()
         while True:
-            await self.news.wait()
+            await self.ready.wait()
             # Poll in a critical section, because a signal handler could change the watched data.
             item = self.poll() if self.lock is None else self.lock.read(type(self).poll, self)
-            if item is not YET:
+            if item is not NO_ITEM:
                 return item
 
 
@@ -283,7 +285,7 @@ class Watcher(Reader[Change]):
         self._needs_snapshot = True
         self._delivered = crdt.CausalContext()
         """The store's causal context at the last moment when the subscriber was caught up."""
-        self.news.set()
+        self.ready.set()
         if since is not None:
             self._resume(since)
 
@@ -330,7 +332,7 @@ class Watcher(Reader[Change]):
         if self._needs_snapshot:
             # The upcoming snapshot will include this change.
             return
-        self.news.set()
+        self.ready.set()
         # Move the key to the end: its latest value may depend on the other pending changes.
         self._pending.pop(key, None)
         self._pending[key] = None
@@ -338,8 +340,8 @@ class Watcher(Reader[Change]):
             self._missed += len(self._pending)
             self._pending.clear()
 
-    def poll(self) -> Change | Nothing:
-        """Return the next change, or `YET`. Raises `NodeClosed` once the node has left."""
+    def poll(self) -> Change | NoItem:
+        """Return the next change, or `NO_ITEM`. Raises `NodeClosed` once the node has left."""
         if self._needs_snapshot:
             return self._snapshot()
         if self._missed:
@@ -355,8 +357,8 @@ class Watcher(Reader[Change]):
             raise NodeClosed("the node has left", remedy="watch another node")
         # Advance past any changes to names that are not watched.
         self._advance_position()
-        self.news.clear()
-        return YET
+        self.ready.clear()
+        return NO_ITEM
 
     def begin_snapshot(self) -> Iterator[tuple[str, crdt.Replicated]] | None:
         """Return a lazy iterator over the next snapshot's values, or None if no snapshot is due."""
@@ -378,7 +380,7 @@ class Watcher(Reader[Change]):
         leaf = key[len(section) :]
         if kind is crdt.ORSet:
             writes = self._store.entries.get(key, ())
-            is_present = latest(writes, self._store.clock) is not DELETED
+            is_present = latest_value(writes, self._store.clock) is not DELETED
             return (ElementAdded if is_present else ElementRemoved)(name, key_to_element(leaf))
         if kind is crdt.LWWMap:
             entry = decode_key(leaf)
@@ -397,7 +399,7 @@ READ_SLOTS = trio.Semaphore(16)
 """Limits how many clients read an item before other tasks get to run."""
 
 
-class InTurn(AsyncIterator[E]):
+class ThrottledReader(AsyncIterator[E]):
     """Wraps the subscription of one of an agent's many clients, and limits concurrent reads.
 
     An event wakes all clients at the same time. If thousands of clients ran back to back, the
@@ -407,21 +409,21 @@ class InTurn(AsyncIterator[E]):
     def __init__(self, reader: Reader[Any]) -> None:
         self.reader = reader
 
-    def poll(self) -> E | Nothing:
-        """Return the next item without waiting, or `YET`."""
+    def poll(self) -> E | NoItem:
+        """Return the next item without waiting, or `NO_ITEM`."""
         return self.reader.poll()
 
     async def __anext__(self) -> E:
         while True:
-            await self.reader.news.wait()
+            await self.reader.ready.wait()
             async with READ_SLOTS:
                 item = self.poll()
-            if item is not YET:
+            if item is not NO_ITEM:
                 return item
 
 
 @dataclass
-class Beginning:
+class LazySnapshot:
     """The values of a `Snapshot`, to be read incrementally.
 
     Writes that happen during the read are delivered as changes afterwards.
@@ -430,14 +432,14 @@ class Beginning:
     values: Iterator[tuple[str, crdt.Replicated]]
 
 
-class InParts(InTurn[Change | Beginning]):
+class IncrementalWatch(ThrottledReader[Change | LazySnapshot]):
     """A throttled watch that delivers each snapshot incrementally."""
 
     reader: Watcher
 
-    def poll(self) -> Change | Beginning | Nothing:
+    def poll(self) -> Change | LazySnapshot | NoItem:
         values = self.reader.begin_snapshot()
-        return self.reader.poll() if values is None else Beginning(values)
+        return self.reader.poll() if values is None else LazySnapshot(values)
 
 
 class EventReader(Reader[E | Lagged], Generic[E]):
@@ -451,7 +453,7 @@ class EventReader(Reader[E | Lagged], Generic[E]):
 
     def notice(self, event: E) -> None:
         """Queue `event`, dropping the oldest events if the buffer is full."""
-        self.news.set()
+        self.ready.set()
         self._pending.append(event)
         self._pending_bytes += _size(event)
         while len(self._pending) > MAX_PENDING or self._pending_bytes > MAX_PENDING_BYTES:
@@ -463,8 +465,8 @@ class EventReader(Reader[E | Lagged], Generic[E]):
         self._pending_bytes -= _size(event)
         return event
 
-    def poll(self) -> E | Lagged | Nothing:
-        """Return the next event or `YET`. If events were dropped, `Lagged` comes first."""
+    def poll(self) -> E | Lagged | NoItem:
+        """Return the next event or `NO_ITEM`. If events were dropped, `Lagged` comes first."""
         if self._missed:
             missed, self._missed = self._missed, 0
             return Lagged(missed)
@@ -488,20 +490,20 @@ class StateReader(Reader[E]):
         self._state = state
         self._fingerprint = fingerprint
         self._last_fingerprint: object = None
-        self.news.set()
+        self.ready.set()
 
     def notice(self) -> None:
         """Signal that the state may have changed."""
-        self.news.set()
+        self.ready.set()
 
-    def poll(self) -> E | Nothing:
-        """Return the state if it has changed since the last read, and otherwise `YET`."""
+    def poll(self) -> E | NoItem:
+        """Return the state if it has changed since the last read, and otherwise `NO_ITEM`."""
         self._no_item()
         state = self._state()
         fingerprint = self._fingerprint(state)
         if fingerprint == self._last_fingerprint:
             # The state has changed and changed back since the last read.
-            return YET
+            return NO_ITEM
         self._last_fingerprint = fingerprint
         return state
 

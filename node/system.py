@@ -1,9 +1,9 @@
 """The node's interface to the operating system: sockets, disk, wall clock and randomness.
 
 Only the monotonic clock comes from trio. Everything else is behind a single object, so that a test
-can substitute a lossy network, a disk that loses writes, or seeded random numbers. `place` installs
-a substitute for the current trio run, in which nodes are then created as usual. `sim.app` is built
-on this.
+can substitute a lossy network, a disk that loses writes, or seeded random numbers.
+`install_system_factory` installs a substitute for the current trio run, in which nodes are then
+created as usual. `sim.app` is built on this.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ import trio
 from coterie.gossip import Address
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.node.config import Config
-from coterie.node.local_group.group import Group
-from coterie.node.local_group.shared_data_dir import Parts
+from coterie.node.local_group.group import LocalGroup
+from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.log_events import log_event
 from coterie.node.network import error_queue, udp
 from coterie.node.storage.disk import Disk
@@ -77,10 +77,10 @@ class Socket(Protocol):
         """Release the address."""
 
 
-class Machine:
+class System:
     """The real operating system."""
 
-    tells_version_1 = True
+    may_have_v1_members = True
     """Whether the network may have members of protocol version 1, which must be notified of the
     mismatch.
     """
@@ -95,13 +95,13 @@ class Machine:
             StartError: The socket cannot be bound.
         """
         sock = udp.bind_all(addresses)
-        for part in udp.parts_of(sock):
+        for part in udp.underlying_sockets(sock):
             error_queue.enable(part)
         return sock, _reachable_address(sock, addresses[0])
 
-    def group(self, config: Config) -> Group | None:
+    def group(self, config: Config) -> LocalGroup | None:
         """Return the local group of the node's application, or None if it has no application."""
-        return None if config.application is None else Group(config)
+        return None if config.application is None else LocalGroup(config)
 
     def advertised_address(
         self, config: Config, local_address: Address, join_addresses: Collection[Address]
@@ -128,9 +128,9 @@ class Machine:
             return with_default_port(
                 config.advertise_addresses[0], local_address
             ), AddressFrom.CONFIGURATION
-        if not udp.is_everywhere(bound):
+        if not udp.is_wildcard_address(bound):
             return local_address, AddressFrom.SOCKET
-        host = udp.advertised(Address(bound.host, local_address.port), join_addresses)
+        host = udp.choose_advertised_host(Address(bound.host, local_address.port), join_addresses)
         return Address(host, local_address.port), AddressFrom.GUESS
 
     def second_address(self, config: Config, sock: Any, first: Address) -> Address | None:
@@ -159,7 +159,7 @@ class Machine:
             with_default_port(address, local_address) for address in config.advertise_addresses
         ]:
             return False
-        same = udp.is_everywhere(bound) and to.port == local_address.port
+        same = udp.is_wildcard_address(bound) and to.port == local_address.port
         return not (same and self.is_local(to.host))
 
     def temporary_socket(self, sock: Any) -> socket.socket | udp.TwoSockets | None:
@@ -167,7 +167,7 @@ class Machine:
 
         Returns None if `sock` is not a real socket.
         """
-        parts = udp.parts_of(sock)
+        parts = udp.underlying_sockets(sock)
         if not parts:
             return None
         return udp.bind_all([Address(part.getsockname()[0], 0) for part in parts])
@@ -177,16 +177,16 @@ class Machine:
 
         Such a socket can neither send nor receive.
         """
-        hosts = [part.getsockname()[0] for part in udp.parts_of(sock)]
-        return None if not hosts or any(map(udp.is_local, hosts)) else udp.plain(hosts[0])
+        hosts = [part.getsockname()[0] for part in udp.underlying_sockets(sock)]
+        return None if not hosts or any(map(udp.is_local, hosts)) else udp.unmap_address(hosts[0])
 
     async def readable(self, sock: Any) -> None:
         """Wait until `sock` has a datagram or an error."""
         await trio.lowlevel.wait_readable(sock)
 
-    def errors(self, sock: Any) -> error_queue.Errors:
+    def errors(self, sock: Any) -> error_queue.IcmpErrors:
         """Read the pending errors about undelivered datagrams, without waiting."""
-        return error_queue.read(*(udp.parts_of(sock) or [sock]))
+        return error_queue.read(*(udp.underlying_sockets(sock) or [sock]))
 
     def is_local(self, host: str) -> bool:
         """Return whether `host` is an address of this host."""
@@ -199,7 +199,7 @@ class Machine:
             StartError: The directory cannot be used.
         """
         # Also encrypt the subdirectories of forked processes.
-        Parts(Path(directory), secrets).seal()
+        SharedDataDir(Path(directory), secrets).encrypt_orphans()
         return Disk(directory, secrets)
 
     @property
@@ -225,7 +225,7 @@ class Machine:
         if MALLOC_TRIM is not None:
             Thread(target=MALLOC_TRIM, args=(0,), name="coterie memory", daemon=True).start()
 
-    def boot(self) -> str:
+    def boot_id(self) -> str:
         """Return the host's boot id, or an empty string if it is unknown.
 
         Values of `uptime` are comparable only within the same boot.
@@ -246,8 +246,10 @@ class Machine:
 
 def _reachable_address(sock: Any, bound: Address) -> Address:
     """Return the address at which other members can reach `sock`, which is bound to `bound`."""
-    ports = {":" in part.getsockname()[0]: part.getsockname()[1] for part in udp.parts_of(sock)}
-    return Address(udp.advertised(bound), ports[":" in bound.host])
+    ports = {
+        ":" in part.getsockname()[0]: part.getsockname()[1] for part in udp.underlying_sockets(sock)
+    }
+    return Address(udp.choose_advertised_host(bound), ports[":" in bound.host])
 
 
 def with_default_port(advertised: Address, local_address: Address) -> Address:
@@ -255,19 +257,21 @@ def with_default_port(advertised: Address, local_address: Address) -> Address:
     return Address(advertised.host, advertised.port or local_address.port)
 
 
-SystemFactory = Callable[[Config], Machine]
+SystemFactory = Callable[[Config], System]
 """Returns the system interface for a node with the given settings."""
 
 _system_factory: trio.lowlevel.RunVar[SystemFactory] = trio.lowlevel.RunVar(
-    "coterie.placement", lambda _: Machine()
+    "coterie.placement", lambda _: System()
 )
 
 
-def place(factory: SystemFactory) -> None:
+def install_system_factory(factory: SystemFactory) -> None:
     """Make all nodes of the current trio run get their system interface from `factory`."""
     _system_factory.set(factory)
 
 
-def system_for(config: Config) -> Machine:
-    """Return the system interface for a node: the real system, unless `place` was called."""
+def system_for(config: Config) -> System:
+    """Return the system interface for a node: the real system, unless `install_system_factory` was
+    called.
+    """
     return _system_factory.get()(config)

@@ -18,7 +18,7 @@ def parse(text: str) -> Condition:
     raise ValueError(f"{text!r} is not of the form TAG=TEXT or TAG~PATTERN")
 
 
-def selected(conditions: Iterable[Condition]) -> dict[str, Any]:
+def to_where_arguments(conditions: Iterable[Condition]) -> dict[str, Any]:
     """Combine filters into the arguments of `coterie.gossip.where`, which the HTTP API also
     takes.
     """

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
 
-from coterie.crdt.mutation_lock import changes
+from coterie.crdt.mutation_lock import mutator
 from coterie.node.config import checked_tags
 from coterie.node.node_lock import reads
 from coterie.node.runtime import Runtime
@@ -21,13 +21,13 @@ class Tags(MutableMapping[str, str]):
 
     def __init__(self, runtime: Callable[[], Runtime]) -> None:
         self._runtime = runtime
-        self._door = runtime().lock
+        self._lock = runtime().lock
 
     @reads
     def _copy(self) -> dict[str, str]:
         return dict(self._runtime().started_peer().tags)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def _edit(self, edit: Callable[[dict[str, str]], Any]) -> Any:
         """Apply `edit` to a copy of the tags, store the copy, and return the result of `edit`."""
         tags = dict(self._runtime().started_peer().tags)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from coterie.gossip.effects import NameConflict, Trouble
-from coterie.gossip.members.reconnect import CommonPorts
-from coterie.node.local_group.well_known_port import common_ports
+from coterie.gossip.members.reconnect import WellKnownPorts
+from coterie.node.local_group.well_known_port import well_known_ports
 from coterie.node.log_events import LogMessage, log_event
 from coterie.node.network.addresses import GOSSIP_PORT
 
-WORDS = {
+WARNING_TEMPLATES = {
     "unread": (
         "secret.differs",
         (
@@ -111,9 +111,9 @@ WORDS = {
 """The event name and the message template of each kind of warning."""
 
 
-def sentence(trouble: Trouble, rest: str = "") -> LogMessage:
+def format_warning(trouble: Trouble, rest: str = "") -> LogMessage:
     """Return the log message for a warning. Some messages end with `rest`; see `port_hint`."""
-    event, template = WORDS[trouble.kind]
+    event, template = WARNING_TEMPLATES[trouble.kind]
     fields: dict[str, object] = {}
     if "{member}" in template:
         fields["member"] = trouble.member
@@ -123,23 +123,23 @@ def sentence(trouble: Trouble, rest: str = "") -> LogMessage:
     return LogMessage(text, log_event(event, **fields))
 
 
-def port_hint(trouble: Trouble, cluster: str | None, ports: CommonPorts | None) -> str:
+def port_hint(trouble: Trouble, cluster: str | None, ports: WellKnownPorts | None) -> str:
     """Return advice about ports to append to the message for a warning, or an empty string.
 
     `ports` are the well-known ports, if the node's application spans several hosts.
     """
     at = trouble.address
     if trouble.kind == "alone" and ports is not None:
-        return f", and firewalls for UDP at ports {ports.usual} and {ports.own}"
+        return f", and firewalls for UDP at ports {ports.default_port} and {ports.app_port}"
     if trouble.kind == "elsewhere" and ports is not None:
-        return f"; port {ports.own} on that host does not respond, and firewalls must allow it"
+        return f"; port {ports.app_port} on that host does not respond, and firewalls must allow it"
     if trouble.kind == "unread" and ports is None and cluster and at and at.port == GOSSIP_PORT:
-        own = at._replace(port=common_ports(cluster).own)
+        own = at._replace(port=well_known_ports(cluster).app_port)
         return f"; if that is another cluster, put this cluster's port in `join`: {own}"
     return ""
 
 
-def conflict(event: NameConflict) -> LogMessage:
+def format_name_conflict(event: NameConflict) -> LogMessage:
     """Return the log message for another process that has this node's name or key."""
     member = event.member
     text = (

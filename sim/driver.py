@@ -30,15 +30,15 @@ from coterie.gossip.effects import Trouble
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.sim.environment.disk import DiskFault
 from coterie.sim.environment.event_queue import SECOND, EventQueue, nanoseconds
-from coterie.sim.environment.host import Host, known_by_heart
-from coterie.sim.environment.network import QUOTED, Faults, Network
-from coterie.sim.environment.random_streams import derived
-from coterie.sim.environment.trace import NOBODY, Kind, Trace
+from coterie.sim.environment.host import Host, rejoin_targets
+from coterie.sim.environment.network import ICMP_QUOTED_BYTES, Faults, Network
+from coterie.sim.environment.random_streams import derive_bytes
+from coterie.sim.environment.trace import NO_INDEX, Kind, Trace
 from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import SimError
-from coterie.sim.invariants import WAKES_MAX, Checkers
+from coterie.sim.invariants import MAX_WAKEUPS_PER_INSTANT, Checkers
 
-FIRST = "first"
+INITIAL_SECRET_NAME = "first"  # noqa: S105
 """The name that plans use for the secret in every node's initial configuration."""
 
 NAT_PORT = 1024
@@ -70,21 +70,21 @@ class Driver:
         self.queue = EventQueue()
         self.network = Network(nodes, seed, faults)
         self.network.on_rebind = self._on_nat_rebind
-        self.befell = self.network.befell
+        self.fault_counts = self.network.fault_counts
         self.trace = Trace(keep=keep)
         # The log index of the current event, which is the cause of any events that follow from it.
-        self._cause = NOBODY
+        self._cause = NO_INDEX
         self.events: list[tuple[float, str, MemberEvent]] = []
         self.messages = 0
         self.calm = not faults.chancy and nanoseconds(faults.delay, "delay") <= MAX_CALM_DELAY_NS
         """Whether the run has been free of faults so far. Some invariants hold only then."""
         self.last_fault_at = 0
         self.hosts = [Host(index, seed, self.queue, timing) for index in range(nodes)]
-        self.watch = Checkers(self.hosts)
+        self.checkers = Checkers(self.hosts)
         self._hosts_by_address: dict[Address, Host] = {host.address: host for host in self.hosts}
         self._nat_addresses: dict[Address, Host] = {}
         """Every address that a NAT has ever assigned, with its host."""
-        self._secret = derived(seed, "cluster secret")
+        self._secret = derive_bytes(seed, "cluster secret")
         self.names = {host.name for host in self.hosts}
         self.expelled: set[str] = set()
         """The nodes that an operator has expelled, on any side of a partition."""
@@ -116,27 +116,29 @@ class Driver:
         """
         if self.network.intact or self.expelled:
             return self._secret
-        boots = self.watch.exemptions.boots.values()
+        boots = self.checkers.exemptions.boots.values()
         rings = [boot.peer.keys.ring for boot in boots]
         valid = [*max(rings, key=lambda ring: ring.version).secrets] if rings else []
         return self._secret if self._secret in valid or not valid else valid[0]
 
     def secret_of(self, text: str) -> bytes:
         """Return the secret that `text` names in a plan. "first" names the initial secret."""
-        return self._secret if text == FIRST else derived(self.seed, "secret", text)
+        return (
+            self._secret if text == INITIAL_SECRET_NAME else derive_bytes(self.seed, "secret", text)
+        )
 
     # Processes.
 
     def restart(self, host: Host) -> None:
         """Start a new process from the host's disk, after the previous process has exited."""
-        others = known_by_heart(host.index, len(self.hosts))
+        others = rejoin_targets(host.index, len(self.hosts))
         self._boot(host, [self.hosts[other].address for other in others])
 
     def resume(self, host: Host) -> None:
         """Resume a paused process, which drains its socket before its timer fires."""
         self.disturb(Kind.RESUME, host.index)
         host.paused = False
-        if host.service:
+        if host.service_time_ns:
             self._schedule_next_event(host)
             return
         while host.inbox:
@@ -151,7 +153,7 @@ class Driver:
             peer.on_write = partial(self._on_write, host, peer)
             peer.store.refusal = lambda _: _exited_error(host)
             peer.quotas.expect([each.name for each in self.hosts])
-            self.watch.booted(host, peer, self.queue.now)
+            self.checkers.on_start(host, peer, self.queue.now)
             peer.start(host.clocks.monotonic(), join)
         except CrdtError as error:
             self._abort_process(host, Kind.UNFIT, f"its disk is damaged: {error}")
@@ -166,10 +168,10 @@ class Driver:
         self._cause = self.trace.record(
             self.queue.now, kind, host.index, payload=payload, cause=self._cause
         )
-        self.befell[kind.name.lower()] += 1
-        self.watch.ended(host, self.queue.now)
+        self.fault_counts[kind.name.lower()] += 1
+        self.checkers.on_exit(host, self.queue.now)
         host.reset_process_state()
-        host.trouble = reason
+        host.exit_reason = reason
 
     def _on_write(self, host: Host, peer: Peer) -> None:
         """Handle a local write, which may have moved `next_wake` forward to the current time."""
@@ -177,7 +179,7 @@ class Driver:
         if host.peer is not peer or not (host.running or host.in_step):
             raise _exited_error(host)
         self._cause = self.trace.record(self.queue.now, Kind.WRITE, host.index)
-        self.watch.wrote(host, peer, self.queue.now)
+        self.checkers.on_write(host, peer, self.queue.now)
         self.set_timer(host)
 
     def _arrive(
@@ -189,7 +191,7 @@ class Driver:
             kind = Kind.REFUSE if host.powered else Kind.VANISH
         elif is_busy and host.is_full:
             kind = Kind.VANISH
-            self.befell["inbox full"] += 1
+            self.fault_counts["inbox full"] += 1
         self._cause = self.trace.record(
             self.queue.now, kind, host.index, sender.index, datagram, cause
         )
@@ -212,9 +214,9 @@ class Driver:
     def _send_icmp_error(self, host: Host, datagram: bytes, source: Address) -> None:
         """Send ICMP port unreachable to `source`, if that address still belongs to a host."""
         now, sender = self.queue.now, self._hosts_by_address.get(source)
-        delay = None if sender is None else self.network.refuse(host.index, sender.index, now)
+        delay = None if sender is None else self.network.icmp_delay(host.index, sender.index, now)
         if delay is not None:
-            quoted = datagram[:QUOTED]
+            quoted = datagram[:ICMP_QUOTED_BYTES]
             self.queue.put(now + delay, self._on_icmp_error, sender, quoted, host, self._cause)
 
     def _on_icmp_error(self, host: Host, quoted: bytes, unreachable: Host, cause: int) -> None:
@@ -238,22 +240,22 @@ class Driver:
         peer = host.peer
         assert peer is not None
         clock = host.clocks.monotonic()
-        self.watch.verdicts.woke, host.in_step = False, True
+        self.checkers.suspicions.is_timer_step, host.in_step = False, True
         if source is None:
             peer.refused(datagram, clock)
         elif self.network.intact:
             peer.receive(datagram, source, clock)
         else:
-            before = self.watch.replays.before(host, peer, datagram)
+            before = self.checkers.replays.before(host, peer, datagram)
             peer.receive(datagram, source, clock)
-            self.watch.channel.received(host, peer, datagram, self.queue.now)
-            self.watch.replays.after(host, peer, datagram, before, self.queue.now)
+            self.checkers.encryption.on_receive(host, peer, datagram, self.queue.now)
+            self.checkers.replays.after(host, peer, datagram, before, self.queue.now)
         self.perform(host, peer, clock)
 
     def _schedule_next_event(self, host: Host) -> None:
         """Start a slow process on its next event, unless the process is busy or paused."""
         if host.busy_until is None and not host.paused:
-            host.busy_until = self.queue.now + host.service
+            host.busy_until = self.queue.now + host.service_time_ns
             self.queue.put(host.busy_until, self._finish_event, host)
 
     def _finish_event(self, host: Host) -> None:
@@ -298,7 +300,7 @@ class Driver:
                 self.queue.put(due, self._on_timer, host)
             return
         host.timer_due = None
-        if host.service:
+        if host.service_time_ns:
             self._schedule_next_event(host)
         else:
             self._wake_peer(host, peer)
@@ -309,11 +311,11 @@ class Driver:
         millisecond, count = host.recent_wakes
         host.recent_wakes = now // 10**6, count + 1 if millisecond == now // 10**6 else 1
         # The limit per millisecond catches a timer that keeps rescheduling itself 1 ns ahead.
-        if host.wakes[1] > WAKES_MAX or count > 50 * WAKES_MAX:
-            self.watch.stuck(host, now)
+        if host.wakes[1] > MAX_WAKEUPS_PER_INSTANT or count > 50 * MAX_WAKEUPS_PER_INSTANT:
+            self.checkers.on_livelock(host, now)
         self._cause = self.trace.record(now, WAKE, host.index)
         clock = host.clocks.monotonic()
-        self.watch.verdicts.woke = host.in_step = True
+        self.checkers.suspicions.is_timer_step = host.in_step = True
         peer.wake(clock)
         self.perform(host, peer, clock)
 
@@ -323,7 +325,7 @@ class Driver:
         # Automatically named members and clones may change their names.
         if host.hostname or host.boots > 1:
             host.member = peer.name
-        self.watch.stepped(host, peer, self.queue.now, clock)
+        self.checkers.on_step(host, peer, self.queue.now, clock)
         disk_error = ""
         for effect in peer.effects():
             if isinstance(effect, Transmit):
@@ -340,7 +342,7 @@ class Driver:
             self._abort_process(host, Kind.HALT, disk_error)
         elif not host.running and peer.phase == "left":
             self.trace.record(self.queue.now, Kind.LEFT, host.index, cause=self._cause)
-            self.watch.ended(host, self.queue.now)
+            self.checkers.on_exit(host, self.queue.now)
             host.reset_process_state()
             host.departed = True
         else:
@@ -358,7 +360,7 @@ class Driver:
             payload = repr(effect).encode()
             self.trace.record(now, Kind.HEAR, host.index, payload=payload, cause=self._cause)
             host.received.append(effect)
-            self.watch.heard(host, effect, now, calm=self.calm)
+            self.checkers.on_user_effect(host, effect, now, calm=self.calm)
             if isinstance(effect, QueryAsked) and host.peer is not None:
                 response_delay, _ = self.query_behaviors.get(
                     (effect.id.asker, effect.id.number), (0, False)
@@ -373,7 +375,7 @@ class Driver:
                 now, Kind.MEMBER, host.index, payload=summary.encode(), cause=self._cause
             )
             self.events.append((now / SECOND, host.name, effect))
-            self.watch.told(host, effect, now, calm=self.calm)
+            self.checkers.on_member_event(host, effect, now, calm=self.calm)
 
     def _on_saved(self, host: Host, peer: Peer) -> None:
         """Notify a process that its records are on disk, unless the process has exited."""
@@ -389,14 +391,14 @@ class Driver:
         if host.peer is not peer or host.paused:
             return
         clock = host.clocks.monotonic()
-        self.say(host, repr(query.id))
+        self.record_action(host, repr(query.id))
         _, declines = self.query_behaviors.get((query.id.asker, query.id.number), (0, False))
         if declines:
             peer.decline(query.id, clock)
         else:
             # Each response in a run is unique, so that the checker can identify it.
             answer = [host.name, query.id.number, query.topic]
-            self.watch.queries.given(host, query, answer, self.queue.now)
+            self.checkers.queries.on_response_sent(host, query, answer, self.queue.now)
             peer.answer(query.id, answer, clock)
         self.perform(host, peer, clock)
 
@@ -405,10 +407,10 @@ class Driver:
         now = self.queue.now
         if self.trace.log is not None:
             self.wiretap.sent(host.process, datagram)
-        self.watch.channel.sent(host, datagram, now, calm=self.calm)
+        self.checkers.encryption.on_send(host, datagram, now, calm=self.calm)
         target = self._hosts_by_address.get(address)
         if target is None:
-            self.trace.record(now, Kind.LOSE, host.index, NOBODY, datagram, self._cause)
+            self.trace.record(now, Kind.LOSE, host.index, NO_INDEX, datagram, self._cause)
             return
         arrivals = self.network.carry(host.index, target.index, datagram, now)
         if not self.network.intact:
@@ -417,16 +419,21 @@ class Driver:
             lost = self.trace.record(
                 now, Kind.LOSE, host.index, target.index, datagram, self._cause
             )
-            icmp_delay = self.network.rejected(host.index, target.index, now)
+            icmp_delay = self.network.firewall_icmp_delay(host.index, target.index, now)
             if icmp_delay is not None:
                 self.queue.put(
-                    now + icmp_delay, self._on_icmp_error, host, datagram[:QUOTED], target, lost
+                    now + icmp_delay,
+                    self._on_icmp_error,
+                    host,
+                    datagram[:ICMP_QUOTED_BYTES],
+                    target,
+                    lost,
                 )
         for delay, contents, is_altered in arrivals:
             if is_altered:
-                self.watch.channel.altered(contents)
+                self.checkers.encryption.on_modified(contents)
             self.queue.put(
-                now + delay, self._arrive, target, contents, host, host.seen_as, self._cause
+                now + delay, self._arrive, target, contents, host, host.source_address, self._cause
             )
 
     def _maybe_schedule_replay(self, host: Host, target: Host, datagram: bytes, now: int) -> None:
@@ -434,10 +441,16 @@ class Driver:
         replay = self.network.draw_replay(host.index, target.index)
         if replay is not None:
             delay, index = replay
-            self.watch.replays.recorded(target, datagram)
+            self.checkers.replays.on_recorded(target, datagram)
             recipient = self.hosts[index]
             self.queue.put(
-                now + delay, self._replay, host, recipient, datagram, host.seen_as, self._cause
+                now + delay,
+                self._replay,
+                host,
+                recipient,
+                datagram,
+                host.source_address,
+                self._cause,
             )
 
     def set_timer(self, host: Host) -> None:
@@ -463,14 +476,16 @@ class Driver:
         are also lost, unless `forwarded` is true.
         """
         self.disturb(Kind.REBIND, host.index, payload=b"%d" % forwarded)
-        self.befell["rebound"] += 1
-        if host.seen_as != host.address:
-            del self._hosts_by_address[host.seen_as]
+        self.fault_counts["rebound"] += 1
+        if host.source_address != host.address:
+            del self._hosts_by_address[host.source_address]
         number = len(self._nat_addresses) + 1
-        host.seen_as = Address(
+        host.source_address = Address(
             f"100.{64 + (number >> 16)}.{number >> 8 & 255}.{number & 255}", NAT_PORT
         )
-        self._hosts_by_address[host.seen_as] = self._nat_addresses[host.seen_as] = host
+        self._hosts_by_address[host.source_address] = self._nat_addresses[host.source_address] = (
+            host
+        )
         if forwarded:
             self._hosts_by_address[host.address] = host
         else:
@@ -495,12 +510,12 @@ class Driver:
         self._cause = cause
 
     def disturb(
-        self, kind: Kind, node: int = NOBODY, peer: int = NOBODY, payload: bytes = b""
+        self, kind: Kind, node: int = NO_INDEX, peer: int = NO_INDEX, payload: bytes = b""
     ) -> None:
         """Record a fault, and stop checking the invariants that hold only in fault-free runs."""
         self.calm = False
         self.last_fault_at = self.queue.now
-        self.watch.departures.disturbed()
+        self.checkers.departures.on_fault()
         self._cause = self.trace.record(self.queue.now, kind, node, peer, payload)
 
     @property
@@ -509,7 +524,7 @@ class Driver:
         network, now = self.network, self.queue.now
         is_network_ok = not (network.cuts or network.faults.chancy or network.faults.silent)
         is_latency_ok = nanoseconds(network.faults.delay, "delay") <= MAX_CALM_DELAY_NS
-        are_hosts_ok = not any(h.paused or h.service or h.clocks.drifts for h in self.hosts)
+        are_hosts_ok = not any(h.paused or h.service_time_ns or h.clocks.drifts for h in self.hosts)
         has_recovered = (
             now - self.last_fault_at
             > RECOVERY_PROBE_INTERVALS * self.hosts[0].timing.probe_interval
@@ -524,11 +539,11 @@ class Driver:
 
     # Application and operator actions.
 
-    def say(self, host: Host, description: str, kind: Kind = Kind.SAY) -> None:
+    def record_action(self, host: Host, description: str, kind: Kind = Kind.SAY) -> None:
         """Record an application or operator action. Unlike `disturb`, this is not a fault."""
         now = self.queue.now
         self._cause = self.trace.record(now, kind, host.index, payload=description.encode())
-        self.watch.channel.busy = now
+        self.checkers.encryption.last_activity = now
 
 
 def _exited_error(host: Host) -> SimError:

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from coterie.gossip import Peer
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.coordination import RATE, key_of
-from coterie.sim.invariants.sharding import place_of
+from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
+from coterie.sim.invariants.sharding import shard_key_of
 from coterie.sim.node_handle import Handle
 
 WINDOW_NS = 2 * SECOND
@@ -25,15 +25,15 @@ MAX_WATCHED_KEYS = 50
 
 def inspect(node: Handle) -> bool:
     """Check that the views of `node` agree, and request the other members' configured secrets."""
-    peer, host, world = node._speaking(), node._host, node._world
-    world.watch.report.checked("sound")
+    peer, host, world = node._unpaused_peer(), node._host, node._driver
+    world.checkers.report.checked("sound")
     checks = (*_members(peer), *_coordination(peer), *_services(peer), *_data(peer, host))
     for subject, is_consistent in checks:
         if not is_consistent:
-            world.watch.report(
+            world.checkers.report(
                 "sound", host.name, world.queue.now, f"the views of {subject} differ"
             )
-    peer.keys.ask()
+    peer.keys.request_secret_ids()
     node._perform(peer)
     return True
 
@@ -66,9 +66,9 @@ def _coordination(peer: Peer) -> Iterator[tuple[str, bool]]:
     for name in elections.names():
         leader = elections.leader(name)
         yield name, leader is None or leader[0] in elections.candidates(name)
-    for limit in map(key_of, ("calls", "logins")):
+    for limit in map(rate_limit_key, ("calls", "logins")):
         yield "a rate limit", min(peer.counts.counted(limit, WINDOW_NS)) >= 0
-        yield "a quota", peer.shares.left(limit, WINDOW_NS, RATE) <= RATE
+        yield "a quota", peer.shares.left(limit, WINDOW_NS, HITS_PER_WINDOW) <= HITS_PER_WINDOW
     for key in ("north", "east", "south", "west", 7):
         yield "an owner", ownership.owners(key, 2)[:1] == [ownership.owner(key)]
 
@@ -76,12 +76,12 @@ def _coordination(peer: Peer) -> Iterator[tuple[str, bool]]:
 def _services(peer: Peer) -> Iterator[tuple[str, bool]]:
     services = peer.services
     for name in services.names():
-        for found in services.found(name):
+        for found in services.find_instances(name):
             yield name, services.member_with(found.id) is not None
     yield "the local services", services.count_own() >= len(services.own())
     for member in peer.members():
         for found in services.offered_by(member.name):
-            yield found.record.name, found in services.found(found.record.name)
+            yield found.record.name, found in services.find_instances(found.record.name)
 
 
 def _data(peer: Peer, host: Host) -> Iterator[tuple[str, bool]]:
@@ -89,10 +89,10 @@ def _data(peer: Peer, host: Host) -> Iterator[tuple[str, bool]]:
     yield "the names", peer.names("s") == {k: v for k, v in names.items() if k.startswith("s")}
     peer.shards.check()
     view = peer.shards.view()
-    yield "the shards", view.held == sum(copy.whole for copy in peer.shards.copies.values())
-    for number, key in map(place_of, ("paprika-0", "paprika-1")):
-        is_served = peer.sharded.here(number, key) is not None
-        yield "a shard", not is_served or peer.shards.copies[number].whole
+    yield "the shards", view.held == sum(copy.is_complete for copy in peer.shards.copies.values())
+    for number, key in map(shard_key_of, ("paprika-0", "paprika-1")):
+        is_served = peer.sharded.get_local(number, key) is not None
+        yield "a shard", not is_served or peer.shards.copies[number].is_complete
     if host.watch_position is not None:
         position, seen = host.watch_position
         changed = store.changed_since(position, MAX_WATCHED_KEYS)

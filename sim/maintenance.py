@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from coterie.crdt import LWWMap
 from coterie.crdt.backup import Backup, Undelete, ranges
-from coterie.crdt.erasure import keys_of, mark, remove_counter_tombstones
+from coterie.crdt.erasure import keys_to_erase, remove_counter_tombstones, write_barrier
 from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
 from coterie.gossip.coordination.services import provider_of
@@ -20,25 +20,25 @@ from coterie.sim.node_handle import Handle
 
 def erase(node: Handle, name: str, key: str | None) -> bool:
     """Erase a value or one of its keys. Return False if there is nothing to erase."""
-    store = node._speaking().store
+    store = node._unpaused_peer().store
     try:
-        keys = keys_of(store, name, key, prefix=False)
+        keys = keys_to_erase(store, name, key, prefix=False)
     except ValueError:  # This type of value has no keys.
         return False
     if not store.remove(keys):
         return False
-    replica, counter = mark(store)
-    node._world.erasures[name] = (replica, counter), key
+    replica, counter = write_barrier(store)
+    node._driver.erasures[name] = (replica, counter), key
     return True
 
 
 def purge(node: Handle, name: str) -> bool:
     """Remove the counter tombstones of the latest erasure of `name`, if that erasure is stable."""
-    store = node._speaking().store
-    dot, key = node._world.erasures.get(name, (None, None))
+    store = node._unpaused_peer().store
+    dot, key = node._driver.erasures.get(name, (None, None))
     if dot is None or dot not in store.stable:
         return False
-    checker = node._world.watch.data.lanes
+    checker = node._driver.checkers.data.lanes
     checker.is_purging = True
     try:
         remove_counter_tombstones(store, name, key, prefix=False)
@@ -49,7 +49,7 @@ def purge(node: Handle, name: str) -> bool:
 
 def verify(node: Handle, other: Handle) -> bool:
     """Start a range sync with `other`. Return False if the node cannot start one now."""
-    peer = node._speaking()
+    peer = node._unpaused_peer()
     has_started = node.name != other.name and peer.verify(other._host.member, node._clock)
     node._perform(peer)
     return has_started
@@ -57,7 +57,7 @@ def verify(node: Handle, other: Handle) -> bool:
 
 def join(node: Handle, other: Handle) -> bool:
     """Send join requests to the address of `other`. Return False if that is the node itself."""
-    peer, addresses = node._speaking(), [other._host.address]
+    peer, addresses = node._unpaused_peer(), [other._host.address]
     if node.name == other.name:
         return False
     # Simulate a changed DNS record for the join addresses.
@@ -69,12 +69,12 @@ def join(node: Handle, other: Handle) -> bool:
 
 def notice_exit(node: Handle, other: Handle) -> bool:
     """Notify `node` that the process of `other` has exited. Return False if it has not exited."""
-    peer, checkers = node._speaking(), node._world.watch
+    peer, checkers = node._unpaused_peer(), node._driver.checkers
     boot = checkers.exemptions.boots.get(other._host.index)
     if boot is None or boot.exited is None:
         return False
     node._disturb(Kind.SAY, f"learns that {other.name} has exited")
-    checkers.verdicts.exit_reported(node._host, boot.peer._membership.me)
+    checkers.suspicions.on_exit_reported(node._host, boot.peer._membership.me)
     peer.ended(boot.peer.store.replica, node._clock)
     node._perform(peer)
     return True
@@ -82,9 +82,11 @@ def notice_exit(node: Handle, other: Handle) -> bool:
 
 def lose_services(node: Handle) -> bool:
     """Remove the service records of the other running members. Return False if there are none."""
-    peer = node._speaking()
+    peer = node._unpaused_peer()
     services, others = peer.services, peer._membership.others()
-    held = [key for other in others for key in services._held.get(provider_of(other), ())]
+    held = [
+        key for other in others for key in services._records_by_provider.get(provider_of(other), ())
+    ]
     node._disturb(Kind.SAY, f"removes {len(held)} service records")
     peer.store.remove([services._map.full(key) for key in held])
     return bool(held)
@@ -92,7 +94,7 @@ def lose_services(node: Handle) -> bool:
 
 def garble(node: Handle, frames: int) -> bool:
     """Make the node send a malformed variant before each of its next `frames` frames."""
-    peer, driver = node._speaking(), node._world
+    peer, driver = node._unpaused_peer(), node._driver
     node._disturb(Kind.SAY, f"garbles {frames} messages")
     driver.network.intact = False
     byzantine.garble(peer, stream(driver.seed, node.name, "garble", driver.queue.now), frames)
@@ -101,22 +103,22 @@ def garble(node: Handle, frames: int) -> bool:
 
 def back_up(node: Handle) -> list[bytes]:
     """Return the chunks of a backup of `node`."""
-    backup = Backup(node._speaking().store)
+    backup = Backup(node._unpaused_peer().store)
     while backup.advance():
         pass
-    return list(backup.pieces())
+    return list(backup.chunks())
 
 
 def restore(node: Handle, chunks: list[bytes]) -> bool:
     """Merge a backup. Return False if the node is busy with a range sync."""
-    peer = node._speaking()
+    peer = node._unpaused_peer()
     state, parts = peer.whole_state(), ranges(chunks)
     if not state.begin():
         return False
-    node._say("restores a backup")
-    checkers = node._world.watch
-    checkers.exemptions.restored_copy(node._world.queue.now)
-    while state.join(parts):
+    node._record_action("restores a backup")
+    checkers = node._driver.checkers
+    checkers.exemptions.on_copy_restored(node._driver.queue.now)
+    while state.merge_next_range(parts):
         pass
     state.end(node._clock)
     peer.wake(node._clock)
@@ -130,7 +132,7 @@ def undelete(node: Handle, chunks: list[bytes]) -> bool:
     A real node merges the backup first, so this stops if the node is missing any of the backup's
     updates.
     """
-    store = node._speaking().store
+    store = node._unpaused_peer().store
     undeleter = Undelete(store)
     for _, fragment in ranges(chunks):
         if not store.context.covers(fragment.known):
@@ -143,7 +145,7 @@ def undelete(node: Handle, chunks: list[bytes]) -> bool:
 
 def expire(node: Handle, name: str, seconds: float | None) -> bool:
     """Set or cancel the expiry of a name. Return False if the name does not exist."""
-    peer = node._speaking()
+    peer = node._unpaused_peer()
     try:
         peer.expire(name, None if seconds is None else nanoseconds(seconds, "seconds"), node._clock)
     except KeyError:
@@ -154,22 +156,22 @@ def expire(node: Handle, name: str, seconds: float | None) -> bool:
 
 def invalidate(node: Handle, key: str | None) -> bool:
     """Invalidate one key of a cache at all members, or the whole cache."""
-    invalidations = node._speaking().invalidations("pages", lambda _: None)
+    invalidations = node._unpaused_peer().invalidations("pages", lambda _: None)
     if key is None:
         invalidations.clear()
-        return bool(invalidations.of_all())
+        return bool(invalidations.seen_for_all_keys())
     invalidations.invalidate(key.encode())
     return bool(invalidations.seen(key.encode()))
 
 
 def damage(node: Handle, name: str, key: str) -> bool:
     """Silently lose a map entry from memory. Return False if the entry does not exist."""
-    store = node._speaking().store
+    store = node._unpaused_peer().store
     full_key = section(b"", name, LWWMap) + encode_key(key)
     if not store.shown(full_key):
         return False
-    node._say(f"loses {key} of {name} from its memory")
-    node._world.watch.damaged(full_key, name, key)
+    node._record_action(f"loses {key} of {name} from its memory")
+    node._driver.checkers.on_entry_damaged(full_key, name, key)
     del store.entries[full_key]
     store.order.note(full_key)
     store.hashes.changed[full_key] = None

@@ -18,9 +18,9 @@ from coterie.gossip import (
     UserEventsLost,
 )
 from coterie.gossip.coordination.quota_borrowing import Hit
-from coterie.gossip.encryption.keyring import SECRETS_MAX
+from coterie.gossip.encryption.keyring import MAX_SECRETS
 from coterie.gossip.member import Recipient, State
-from coterie.gossip.sharding.coordinator import Found, Place
+from coterie.gossip.sharding.coordinator import ShardKey, ShardReadResult
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import encode_claims
 from coterie.gossip.wire.query_filter import where
@@ -28,12 +28,12 @@ from coterie.sim.driver import Driver
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.environment.clocks import drift
 from coterie.sim.environment.disk import Health, Snapshot, check_record_count
-from coterie.sim.environment.event_queue import SECOND, finite, nanoseconds
-from coterie.sim.environment.host import INBOX_MAX, Host
+from coterie.sim.environment.event_queue import SECOND, check_finite, nanoseconds
+from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
 from coterie.sim.environment.trace import Kind
 from coterie.sim.errors import SimError
-from coterie.sim.invariants.coordination import RATE, key_of
-from coterie.sim.invariants.sharding import place_of
+from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
+from coterie.sim.invariants.sharding import shard_key_of
 
 SHARD_REQUEST_TIMEOUT_NS = 5 * SECOND
 
@@ -50,10 +50,10 @@ class Handle(NamedValues):
     time. Reading has no side effects, not even on the trace.
     """
 
-    __slots__ = ("_host", "_world")
+    __slots__ = ("_driver", "_host")
 
     def __init__(self, driver: Driver, host: Host) -> None:
-        self._world = driver
+        self._driver = driver
         self._host = host
 
     def __repr__(self) -> str:
@@ -77,7 +77,7 @@ class Handle(NamedValues):
 
         Can be read at any time.
         """
-        return self._host.trouble
+        return self._host.exit_reason
 
     # Data, membership and messaging.
 
@@ -104,12 +104,12 @@ class Handle(NamedValues):
         Remote nodes see either all of the changes or none. If the block raises an exception, the
         changes are discarded. Virtual time must not advance inside the block.
         """
-        store, data = self._peer().store, self._world.watch.data
+        store, data = self._peer().store, self._driver.checkers.data
         since, outermost = store.context.last(store.replica), not store.in_batch
         with store.batch():
             yield
         if outermost:
-            data.batches.made(self._host, store, since)
+            data.batches.on_batch(self._host, store, since)
 
     def drop(self, name: str) -> None:
         """Remove everything that this node has seen under `name`.
@@ -139,13 +139,13 @@ class Handle(NamedValues):
             TypeError: The payload has an unsupported type.
             SimError: Too many events were sent at the same time, or the node is paused.
         """
-        peer, now = self._speaking(), self._world.queue.now
+        peer, now = self._unpaused_peer(), self._driver.queue.now
         try:
             number = peer.broadcast(topic, payload, self._clock)
         except TooManyEvents as error:
             raise SimError(f"{self.name}: {error}") from None
-        self._say(f"{number} {topic} {payload!r}")
-        self._world.watch.broadcasts.said(self._host, peer, number, topic, payload, now)
+        self._record_action(f"{number} {topic} {payload!r}")
+        self._driver.checkers.broadcasts.on_send(self._host, peer, number, topic, payload, now)
         self._perform(peer)
         return number
 
@@ -179,7 +179,7 @@ class Handle(NamedValues):
         Returns:
             The query number, for use with `answers`.
         """
-        peer, driver, host = self._speaking(), self._world, self._host
+        peer, driver, host = self._unpaused_peer(), self._driver, self._host
         response_delay, timeout_ns = nanoseconds(think, "think"), nanoseconds(timeout, "timeout")
         names = tuple(map(driver.member_of, only))
         patterns = {"zone": zone} if zone else None
@@ -190,12 +190,12 @@ class Handle(NamedValues):
             )
         except TooManyEvents as error:
             raise SimError(f"{self.name}: {error}") from None
-        self._say(f"{number} {topic} {payload!r}?")
+        self._record_action(f"{number} {topic} {payload!r}?")
         driver.query_behaviors[peer.name, number] = response_delay, decline
-        driver.watch.broadcasts.said(
+        driver.checkers.broadcasts.on_send(
             host, peer, number, topic, payload, driver.queue.now, names, is_filtered=bool(zone)
         )
-        driver.watch.queries.asked(host, number, self._clock + timeout_ns)
+        driver.checkers.queries.on_query_sent(host, number, self._clock + timeout_ns)
         self._perform(peer)
         return number
 
@@ -210,30 +210,30 @@ class Handle(NamedValues):
 
     def set_tags(self, tags: Mapping[str, str]) -> bool:
         """Replace this member's tags. Return False if the tags are unchanged."""
-        peer = self._speaking()
+        peer = self._unpaused_peer()
         if peer.tags == dict(tags):
             return False
-        self._say(f"has the tags {dict(sorted(tags.items()))!r}")
+        self._record_action(f"has the tags {dict(sorted(tags.items()))!r}")
         peer.set_tags(tags, self._clock)
-        self._world.set_timer(self._host)
+        self._driver.set_timer(self._host)
         return True
 
     # Presence, services, ownership, elections, rate limits and sharded maps.
 
     def arrive(self, topic: str, entry: str) -> bool:
         """Add `entry`, owned by this process, to the presence topic `topic`."""
-        peer = self._speaking()
-        self._say(f"{entry} arrives in {topic}")
+        peer = self._unpaused_peer()
+        self._record_action(f"{entry} arrives in {topic}")
         peer.presences.add(topic, entry)
-        self._world.watch.coordination.arrived(self._host, topic, entry)
+        self._driver.checkers.coordination.on_entry_added(self._host, topic, entry)
         return True
 
     def depart(self, topic: str, entry: str) -> bool:
         """Remove a presence entry. Return False if this process has not added the entry."""
-        peer = self._speaking()
-        if not self._world.watch.coordination.departs(self._host, topic, entry):
+        peer = self._unpaused_peer()
+        if not self._driver.checkers.coordination.remove_entry(self._host, topic, entry):
             return False
-        self._say(f"{entry} departs from {topic}")
+        self._record_action(f"{entry} departs from {topic}")
         peer.presences.remove(topic, entry)
         return True
 
@@ -243,24 +243,24 @@ class Handle(NamedValues):
 
     def offer(self, name: str) -> bool:
         """Register an instance of the service `name`, replacing this node's previous instance."""
-        peer = self._speaking()
-        record = self._world.watch.services.offers(self._host, peer, name)
-        self._say(f"offers {name} as {record.port}")
+        peer = self._unpaused_peer()
+        record = self._driver.checkers.services.register(self._host, peer, name)
+        self._record_action(f"offers {name} as {record.port}")
         peer.services.put(name, record)
         return True
 
     def withdraw(self, name: str) -> bool:
         """Deregister this node's instance of the service `name`. Return False if there is none."""
-        peer = self._speaking()
-        if not self._world.watch.services.withdraws(self._host, peer, name):
+        peer = self._unpaused_peer()
+        if not self._driver.checkers.services.deregister(self._host, peer, name):
             return False
-        self._say(f"withdraws {name}")
+        self._record_action(f"withdraws {name}")
         peer.services.delete(name)
         return True
 
     def offering(self, name: str) -> list[str]:
         """Return the nodes known to provide the service `name`, including recently failed nodes."""
-        return sorted(found.member for found in self._peer().services.found(name))
+        return sorted(found.member for found in self._peer().services.find_instances(name))
 
     def owner(self, key: str) -> str | None:
         """Return the name of the node that owns `key` in this node's view."""
@@ -268,16 +268,20 @@ class Handle(NamedValues):
 
     def stand(self, name: str, *, majority: bool = False) -> bool:
         """Become a candidate in the election `name`. Return False if already a candidate."""
-        peer, driver, host = self._speaking(), self._world, self._host
-        candidacies = driver.watch.coordination.candidacies.setdefault((host.index, host.boots), {})
-        if name in candidacies and not candidacies[name].over:
+        peer, driver, host = self._unpaused_peer(), self._driver, self._host
+        candidacies = driver.checkers.coordination.candidacies.setdefault(
+            (host.index, host.boots), {}
+        )
+        if name in candidacies and not candidacies[name].end_reason:
             return False
 
         def notify() -> None:
             if candidacies[name].leads:
-                driver.watch.coordination.leads(host, peer, candidacies[name], driver.queue.now)
+                driver.checkers.coordination.on_elected(
+                    host, peer, candidacies[name], driver.queue.now
+                )
 
-        self._say(f"stands for {name}")
+        self._record_action(f"stands for {name}")
         candidacies[name] = peer.elections.stand(
             name, self._clock, majority=majority, notify=notify
         )
@@ -286,11 +290,13 @@ class Handle(NamedValues):
 
     def resign(self, name: str) -> bool:
         """Withdraw from the election `name`. Return False if this process is not a candidate."""
-        peer, host = self._speaking(), self._host
-        candidacies = self._world.watch.coordination.candidacies.get((host.index, host.boots), {})
-        if name not in candidacies or candidacies[name].over:
+        peer, host = self._unpaused_peer(), self._host
+        candidacies = self._driver.checkers.coordination.candidacies.get(
+            (host.index, host.boots), {}
+        )
+        if name not in candidacies or candidacies[name].end_reason:
             return False
-        self._say(f"resigns from {name}")
+        self._record_action(f"resigns from {name}")
         peer.elections.resign(candidacies[name])
         self._perform(peer)
         return True
@@ -303,7 +309,7 @@ class Handle(NamedValues):
     def leads(self, name: str) -> bool:
         """Return whether this process believes that it is the leader of the election `name`."""
         self._peer()
-        candidacies = self._world.watch.coordination.candidacies.get(
+        candidacies = self._driver.checkers.coordination.candidacies.get(
             (self._host.index, self._host.boots)
         )
         return candidacies is not None and name in candidacies and candidacies[name].leads
@@ -315,25 +321,31 @@ class Handle(NamedValues):
             Whether the hits were admitted immediately. An `exact` limit may have to contact remote
             nodes first, and then decides later.
         """
-        peer, driver, host = self._speaking(), self._world, self._host
+        peer, driver, host = self._unpaused_peer(), self._driver, self._host
         check_record_count(n)
         window_ns = nanoseconds(per, "per")
-        self._say(f"{n} uses of {name}")
+        self._record_action(f"{n} uses of {name}")
         if not exact:
-            counted = peer.counts.add(key_of(name), window_ns, n, RATE)
+            counted = peer.counts.add(rate_limit_key(name), window_ns, n, HITS_PER_WINDOW)
             if counted is not None:
                 now, calm = driver.queue.now, driver.calm
-                driver.watch.limits.admitted(host, peer, (name, window_ns), n, now, calm=calm)
+                driver.checkers.limits.on_approximate_hits(
+                    host, peer, (name, window_ns), n, now, calm=calm
+                )
             return counted is not None
         hits: list[Hit] = []
 
         def on_decided() -> None:
             if hits and hits[0].admitted:
-                driver.watch.limits.admitted_exactly(
+                driver.checkers.limits.on_exact_hits(
                     host, peer, (name, window_ns), n, driver.queue.now
                 )
 
-        hits.append(peer.shares.hit(key_of(name), window_ns, RATE, n, self._clock, on_decided))
+        hits.append(
+            peer.shares.hit(
+                rate_limit_key(name), window_ns, HITS_PER_WINDOW, n, self._clock, on_decided
+            )
+        )
         # The hit may have been decided synchronously, before it was added to `hits`.
         on_decided()
         self._perform(peer)
@@ -344,11 +356,11 @@ class Handle(NamedValues):
 
         Each put writes a unique number. Only the invariant checkers see the results.
         """
-        peer, host, queue = self._speaking(), self._host, self._world.queue
-        checker = self._world.watch.sharding
-        checker.look(self._world.network, queue.now)
-        deadline, location = self._clock + SHARD_REQUEST_TIMEOUT_NS, place_of(key)
-        self._say(f"{verb} {key}")
+        peer, host, queue = self._unpaused_peer(), self._host, self._driver.queue
+        checker = self._driver.checkers.sharding
+        checker.update(self._driver.network, queue.now)
+        deadline, location = self._clock + SHARD_REQUEST_TIMEOUT_NS, shard_key_of(key)
+        self._record_action(f"{verb} {key}")
         if verb == "list":
             peer.use_shards(
                 lambda sharded, now: sharded.entries_in(
@@ -357,20 +369,20 @@ class Handle(NamedValues):
                 self._clock,
             )
         elif verb == "get":
-            expected = checker.expects(host, peer, key)
+            expected = checker.expected_writes(host, peer, key)
 
-            def on_found(results: dict[Place, Found], _: int) -> None:
-                checker.found(host, key, expected, results.get(location), queue.now)
+            def on_found(results: dict[ShardKey, ShardReadResult], _: int) -> None:
+                checker.check_read(host, key, expected, results.get(location), queue.now)
 
             peer.use_shards(
                 lambda sharded, now: sharded.get([location], deadline, now, on_found), self._clock
             )
         else:
-            write = checker.writes(host, peer, key, queue.now, deletes=verb == "delete")
+            write = checker.on_write_started(host, peer, key, queue.now, deletes=verb == "delete")
 
             def on_done(error: Exception | None, _: int) -> None:
                 if error is None:
-                    checker.wrote(peer, key, write, queue.now)
+                    checker.on_write_acked(peer, key, write, queue.now)
 
             value = DELETED if write.deletes else write.number
             peer.use_shards(
@@ -382,12 +394,12 @@ class Handle(NamedValues):
 
     def force_leave(self, name: str) -> bool:
         """Force a suspected or failed member to leave. Return False if there is no such member."""
-        peer = self._speaking()
-        name = self._world.member_of(name)
+        peer = self._unpaused_peer()
+        name = self._driver.member_of(name)
         was_forced = peer.force_leave(name, self._clock)
         if was_forced:
-            self._world.watch.forced_out(name)
-            self._say(f"{name} is to be gone")
+            self._driver.checkers.on_forced_leave(name)
+            self._record_action(f"{name} is to be gone")
             self._perform(peer)
         return was_forced
 
@@ -400,11 +412,11 @@ class Handle(NamedValues):
             False if the secret is already valid, if the keyring is full, or if this node does not
             know all members. Unknown members would have to rejoin.
         """
-        peer, key = self._speaking(), self._world.secret_of(secret)
-        is_keyring_full = len(peer.keys.ring.secrets) == SECRETS_MAX
+        peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
+        is_keyring_full = len(peer.keys.ring.secrets) == MAX_SECRETS
         if key in peer.keys.ring.secrets or is_keyring_full or not self._keyring_covers_all():
             return False
-        self._say(f"adds the secret {secret}")
+        self._record_action(f"adds the secret {secret}")
         peer.keys.add(key, self._clock)
         self._after_keyring_change(peer)
         return True
@@ -417,14 +429,14 @@ class Handle(NamedValues):
             do not have the remaining secrets yet. Also False while this node does not know all
             members, because the new keyring would lock out the unknown members.
         """
-        peer, key = self._speaking(), self._world.secret_of(secret)
+        peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
         if not self._keyring_covers_all():
             return False
         if {*peer.keys.ring.secrets} <= {key} or key not in peer.keys.ring.secrets:
             return False
-        if peer.keys.others():
+        if peer.keys.unsynced_members():
             return False
-        self._say(f"removes the secret {secret}")
+        self._record_action(f"removes the secret {secret}")
         peer.keys.remove(key, self._clock)
         self._after_keyring_change(peer)
         return True
@@ -438,14 +450,14 @@ class Handle(NamedValues):
             False if `name` is this node, if the secret is already valid, or if this node does not
             know all members. Unknown members would be expelled too.
         """
-        peer, key = self._speaking(), self._world.secret_of(secret)
+        peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
         if name == self.name or key in peer.keys.ring.secrets or not self._keyring_covers_all():
             return False
         self._disturb(Kind.SAY, f"expels {name} with the secret {secret}")
-        self._world.expelled.add(name)
-        self._world.watch.sharding.expelled.add(name)
-        self._world.watch.forced_out(self._world.member_of(name))
-        peer.keys.expel([self._world.member_of(name)], key, self._clock)
+        self._driver.expelled.add(name)
+        self._driver.checkers.sharding.expelled.add(name)
+        self._driver.checkers.on_forced_leave(self._driver.member_of(name))
+        peer.keys.expel([self._driver.member_of(name)], key, self._clock)
         self._after_keyring_change(peer)
         return True
 
@@ -456,12 +468,12 @@ class Handle(NamedValues):
         """
         keys = self._peer().keys
         named = {claim.name for claim in keys._known() if keys._stays(claim)}
-        hosts, expelled = self._world.hosts, self._world.expelled
+        hosts, expelled = self._driver.hosts, self._driver.expelled
         return all(host.member in named or host.name in expelled for host in hosts)
 
     def _after_keyring_change(self, peer: Peer) -> None:
         # Members that learn of the change late will drop some datagrams.
-        self._world.network.intact = False
+        self._driver.network.intact = False
         self._perform(peer)
 
     def lie(self, what: str, about: str, accuser: str) -> bool:
@@ -475,7 +487,7 @@ class Handle(NamedValues):
         Returns:
             False if this node does not know the victim, or has the same key as the victim.
         """
-        peer, driver = self._speaking(), self._world
+        peer, driver = self._unpaused_peer(), self._driver
         about, accuser = driver.member_of(about), driver.member_of(accuser)
         known, liar = peer._membership.get(about), peer._membership.identity
         # After a disk is cloned, the liar and the victim may have the same key.
@@ -485,7 +497,7 @@ class Handle(NamedValues):
         # Members are expected to drop some of these datagrams.
         driver.network.intact = False
         record = known._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
-        driver.watch.keys.lied_about.add(about)
+        driver.checkers.keys.lied_about.add(about)
         claim = LIES[what](record, liar, accuser)
         # The accuser may be a clone of the liar, in which case the signature is valid.
         accuser_claim = peer._membership.get(accuser)
@@ -494,7 +506,7 @@ class Handle(NamedValues):
             and accuser_claim is not None
             and accuser_claim.key == liar.key
         ):
-            driver.watch.verdicts.condemned(accuser, claim)
+            driver.checkers.suspicions.on_failure_declared(accuser, claim)
         for other in driver.hosts:
             if other is not self._host:
                 recipient = Recipient(other.address, other.member)
@@ -502,7 +514,7 @@ class Handle(NamedValues):
         self._perform(peer)
         return True
 
-    def _speaking(self) -> Peer:
+    def _unpaused_peer(self) -> Peer:
         peer = self._peer()
         if self._host.paused:
             raise SimError(f"{self.name} cannot send while it is paused")
@@ -512,14 +524,14 @@ class Handle(NamedValues):
     def _clock(self) -> int:
         return self._host.clocks.monotonic()
 
-    def _say(self, description: str) -> None:
-        self._world.say(self._host, description)
+    def _record_action(self, description: str) -> None:
+        self._driver.record_action(self._host, description)
 
     def _perform(self, peer: Peer) -> None:
-        self._world.perform(self._host, peer, self._clock)
+        self._driver.perform(self._host, peer, self._clock)
 
     def _disturb(self, kind: Kind, payload: object = "") -> None:
-        self._world.disturb(kind, self._host.index, payload=str(payload).encode())
+        self._driver.disturb(kind, self._host.index, payload=str(payload).encode())
 
     def heard(self, topic: str | None = None) -> list[tuple[str, Any]]:
         """Return the user events that this process has received, in order, as (origin, payload).
@@ -548,17 +560,17 @@ class Handle(NamedValues):
             power: Also cut the host's power, which loses unsynced disk writes.
         """
         self._peer()
-        driver, host = self._world, self._host
+        driver, host = self._driver, self._host
         now, is_only_fault = driver.queue.now, not power and driver.is_undisturbed
         self._disturb(Kind.POWER_LOSS if power else Kind.CRASH)
         if is_only_fault:
             delay = nanoseconds(driver.network.faults.delay, "delay")
-            driver.watch.departures.crashed(host, now, delay)
+            driver.checkers.departures.on_crash(host, now, delay)
         host.powered = not power
-        driver.watch.ended(host, now)
+        driver.checkers.on_exit(host, now)
         host.reset_process_state()
         if power:
-            driver.befell["writes lost"] += host.disk.lose_power(now)
+            driver.fault_counts["writes lost"] += host.disk.lose_power(now)
 
     def restart(self, lose_disk: bool = False, disk: Snapshot | None = None) -> None:
         """Start a new process after the node has crashed or left.
@@ -573,7 +585,7 @@ class Handle(NamedValues):
         Raises:
             SimError: The node is running, or both `lose_disk` and `disk` were given.
         """
-        host, driver = self._host, self._world
+        host, driver = self._host, self._driver
         if host.running:
             raise SimError(f"{self.name} is running: it must crash or leave before it can restart")
         if disk is not None and not isinstance(disk, Snapshot):
@@ -585,10 +597,10 @@ class Handle(NamedValues):
             driver.calm = False
         driver.last_fault_at = driver.queue.now
         if host.peer is not None:  # The previous process is still leaving.
-            driver.watch.ended(host, driver.queue.now)
+            driver.checkers.on_exit(host, driver.queue.now)
         host.reset_process_state()
         if lose_disk or disk is not None:
-            driver.watch.data.unsafe(host)
+            driver.checkers.data.allow_data_loss(host)
         if lose_disk:
             host.disk.wipe()
         if disk is not None:
@@ -608,7 +620,7 @@ class Handle(NamedValues):
         """Resume the process. Has no effect if the process is not paused."""
         self._peer()
         if self._host.paused:
-            self._world.resume(self._host)
+            self._driver.resume(self._host)
 
     def leave(self, handover: float = 0.0) -> None:
         """Leave the cluster gracefully and exit.
@@ -622,15 +634,15 @@ class Handle(NamedValues):
         Raises:
             SimError: The node is paused or not running.
         """
-        peer, driver = self._peer(), self._world
+        peer, driver = self._peer(), self._driver
         if self._host.paused:
             raise SimError(f"{self.name} cannot leave while it is paused; call resume() first")
-        driver.say(self._host, "", Kind.LEAVE)
+        driver.record_action(self._host, "", Kind.LEAVE)
         handover_ns = nanoseconds(handover, "handover")
-        driver.watch.departures.leaves(
+        driver.checkers.departures.on_leave(
             self._host, peer, self._clock + handover_ns, calm=driver.calm
         )
-        driver.watch.exemptions.leaves(self._host, driver.queue.now)
+        driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
         peer.leave(self._clock, handover=handover_ns)
         self._host.running = False
         self._perform(peer)
@@ -638,7 +650,7 @@ class Handle(NamedValues):
     def skew(self, seconds: float) -> None:
         """Set the wall clock `seconds` ahead of the true time, or behind it if negative."""
         self._peer()
-        offset = round(finite(seconds, "skew must be a number of seconds") * SECOND)
+        offset = round(check_finite(seconds, "skew must be a number of seconds") * SECOND)
         self._disturb(Kind.SKEW, offset)
         self._host.clocks.set_wall(offset)
 
@@ -650,7 +662,7 @@ class Handle(NamedValues):
         self._disturb(Kind.DRIFT, gained)
         self._host.clocks.set_drift(gained)
         # A faster clock reaches the timer's deadline sooner.
-        self._world.set_timer(self._host)
+        self._driver.set_timer(self._host)
 
     def jump(self, seconds: float, monotonic: bool = False) -> None:
         """Move the wall clock forward by `seconds`, or backward if negative.
@@ -660,16 +672,16 @@ class Handle(NamedValues):
             monotonic: Also move the monotonic clock, as when a host wakes from a suspend that the
                 process did not notice. `seconds` must not be negative.
         """
-        by = round(finite(seconds, "jump must be a number of seconds") * SECOND)
+        by = round(check_finite(seconds, "jump must be a number of seconds") * SECOND)
         if monotonic and by < 0:
             raise SimError(f"a monotonic clock cannot go backward, got a jump of {seconds!r} s")
         self._disturb(Kind.JUMP, f"{by} {monotonic:d}")
         self._host.clocks.jump(by, monotonic=monotonic)
         if monotonic:
-            self._world.watch.exemptions.slept(by)
-        self._world.set_timer(self._host)
+            self._driver.checkers.exemptions.on_suspend(by)
+        self._driver.set_timer(self._host)
 
-    def slow(self, seconds: float, inbox: int = INBOX_MAX) -> None:
+    def slow(self, seconds: float, inbox: int = DEFAULT_INBOX_CAPACITY) -> None:
         """Make the process take `seconds` to handle each datagram and each timer.
 
         Args:
@@ -680,7 +692,7 @@ class Handle(NamedValues):
             raise SimError(f"inbox must be a positive integer, got {inbox!r}")
         service = nanoseconds(seconds, "seconds")
         self._disturb(Kind.SLOW, f"{service} {inbox}")
-        self._host.service, self._host.inbox_capacity = service, inbox
+        self._host.service_time_ns, self._host.inbox_capacity = service, inbox
 
     def rebind(self, forwarded: bool = True) -> None:
         """Give the node a new source address, as when a NAT mapping changes.
@@ -694,7 +706,7 @@ class Handle(NamedValues):
         """
         if type(forwarded) is not bool:
             raise SimError(f"forwarded must be true or false, got {forwarded!r}")
-        self._world.rebind(self._host, forwarded=forwarded)
+        self._driver.rebind(self._host, forwarded=forwarded)
 
     def disk(self, **health: float) -> None:
         """Replace the disk's fault settings. Omitted settings revert to their defaults.
@@ -716,9 +728,9 @@ class Handle(NamedValues):
         settings = Health(**health)
         self._disturb(Kind.DISK, astuple(settings))
         self._host.disk.health = settings
-        self._world.watch.data.unsafe(self._host)
+        self._driver.checkers.data.allow_data_loss(self._host)
         if not self._host.disk.is_healthy:
-            self._world.watch.exemptions.disk_failed(self._host)
+            self._driver.checkers.exemptions.on_disk_fault(self._host)
 
     def rot(self, records: int = 1) -> int:
         """Flip one bit in each of up to `records` synced records.
@@ -728,15 +740,15 @@ class Handle(NamedValues):
         Returns:
             The number of records that were corrupted.
         """
-        driver = self._world
+        driver = self._driver
         corrupted_keys = self._host.disk.rot(check_record_count(records), driver.queue.now)
         self._disturb(Kind.ROT, corrupted_keys)
-        driver.befell["rotten"] += len(corrupted_keys)
+        driver.fault_counts["rotten"] += len(corrupted_keys)
         return len(corrupted_keys)
 
     def snapshot(self) -> Snapshot:
         """Return a copy of the disk, for use with `restart` as an old or cloned disk."""
-        return Snapshot(self._host.disk.read(self._world.queue.now), self._host.disk)
+        return Snapshot(self._host.disk.read(self._driver.queue.now), self._host.disk)
 
     def swap(self, other: Handle) -> bool:
         """Exchange disks with `other`, as when volumes are attached to different hosts.
@@ -746,22 +758,22 @@ class Handle(NamedValues):
             one of the nodes has a configured name: the unnamed node would adopt that name from the
             directory, and only an operator can resolve a conflict with a configured name.
         """
-        host_a, host_b, checkers = self._host, other._host, self._world.watch
+        host_a, host_b, checkers = self._host, other._host, self._driver.checkers
         if bool(host_a.hostname) != bool(host_b.hostname):
             return False
         if any(
             host.peer is not None or not host.boots or host.diskless for host in (host_a, host_b)
         ):
             return False
-        self._world.disturb(Kind.SWAP, host_a.index, host_b.index)
+        self._driver.disturb(Kind.SWAP, host_a.index, host_b.index)
         host_a.disk, host_b.disk = host_b.disk, host_a.disk
-        checkers.data.swapped(host_a, host_b)
-        checkers.services.moved(host_a.disk.identity, host_b.disk.identity)
+        checkers.data.on_disks_swapped(host_a, host_b)
+        checkers.services.on_directories_moved(host_a.disk.identity, host_b.disk.identity)
         return True
 
     def _peer(self) -> Peer:
         peer = self._host.peer
         if peer is None or not self._host.running:
-            reason = self._host.trouble or "it crashed or left"
+            reason = self._host.exit_reason or "it crashed or left"
             raise SimError(f"{self.name} is not running: {reason}; call restart() to start it")
         return peer

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from itertools import count
 
-from coterie.sim.environment.host import named
+from coterie.sim.environment.host import look_up_node
 from coterie.sim.errors import SimError
 
 Grudge = Mapping[str, Collection[str]]
@@ -147,7 +147,7 @@ def check_groups(groups: Iterable[object], hosts: Mapping[str, int]) -> list[lis
             raise SimError(f"a group must be a collection of names, got the string {group!r}")
         if not isinstance(group, Collection):
             raise SimError(f"a group must be a collection of names, got {group!r}")
-        indices.append(sorted(named(name, hosts) for name in group))
+        indices.append(sorted(look_up_node(name, hosts) for name in group))
         for name in group:
             if group_of.setdefault(name, number) != number:
                 raise SimError(f"{name} is in two groups")
@@ -164,8 +164,8 @@ def check_cut(cut: object, hosts: Mapping[str, int]) -> dict[int, frozenset[int]
         lists = [(source, [other]) for source, other in map(_check_pair, cut)]
     blocked: dict[int, frozenset[int]] = {}
     for source, others in lists:
-        index = named(source, hosts)
-        destinations = frozenset(named(other, hosts) for other in others)
+        index = look_up_node(source, hosts)
+        destinations = frozenset(look_up_node(other, hosts) for other in others)
         if index in destinations:
             raise SimError(f"a cut must be between two nodes, got {source} twice")
         blocked[index] = blocked.get(index, frozenset()) | destinations

@@ -11,21 +11,21 @@ from coterie.gossip import MemberEvent, Timing
 from coterie.sim.driver import Driver
 from coterie.sim.environment.disk import Snapshot
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
-from coterie.sim.environment.host import how_many, named
+from coterie.sim.environment.host import check_node_count, look_up_node
 from coterie.sim.environment.network import Faults, Network
-from coterie.sim.environment.trace import NOBODY, Kind, Record, Trace
+from coterie.sim.environment.trace import NO_INDEX, Kind, Record, Trace
 from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation, SimError, SimTimeout
-from coterie.sim.invariants import Broken, Invariant, StuckError
+from coterie.sim.invariants import Invariant, StuckError, Violation
 from coterie.sim.node_handle import Handle
 from coterie.sim.partitions import Cut, Grudge, check_cut, check_groups, resolve_cut_name
 
-LOOK = SECOND // 20
+POLL_INTERVAL_NS = SECOND // 20
 """The virtual time between evaluations of the condition that a scenario is waiting for."""
 
 
 class HasDigest(Protocol):
-    """The part of a node's interface that `disagreeing` needs."""
+    """The part of a node's interface that `find_divergent_node` needs."""
 
     @property
     def name(self) -> str:
@@ -38,7 +38,7 @@ class HasDigest(Protocol):
 NodeT = TypeVar("NodeT", bound=HasDigest)
 
 
-def disagreeing(
+def find_divergent_node(
     nodes: Sequence[NodeT], alive: Callable[[NodeT], Iterable[str]], first: int = 0
 ) -> int:
     """Return the index of a node that has not converged, or -1 if all `nodes` have.
@@ -57,11 +57,13 @@ def disagreeing(
 
 def alive(node: Handle) -> list[str]:
     """Return the names of the nodes that `node` considers alive."""
-    nodes = {host.member: host.name for host in node._world.hosts if host.hostname and host.running}
+    nodes = {
+        host.member: host.name for host in node._driver.hosts if host.hostname and host.running
+    }
     return [nodes.get(name, name) for name, state in node.members().items() if state == "alive"]
 
 
-def timed_out(timeout: float, now: int, seed: int) -> SimTimeout:
+def timeout_error(timeout: float, now: int, seed: int) -> SimTimeout:
     """Return the error for a condition that did not become true within `timeout` seconds."""
     at = now / SECOND
     return SimTimeout(
@@ -76,7 +78,7 @@ class Cluster(ABC):
     _trace: Trace
 
     def __init__(self, nodes: int, seed: int, faults: Faults | None) -> None:
-        how_many(nodes)
+        check_node_count(nodes)
         if type(seed) is not int:
             raise SimError(f"seed must be an integer, got {seed!r}")
         if faults is not None and not isinstance(faults, Faults):
@@ -91,7 +93,7 @@ class Cluster(ABC):
     def _time(self) -> int:
         """Return the virtual time in nanoseconds."""
 
-    def _disturb(self, kind: Kind, payload: bytes, a: int = NOBODY, b: int = NOBODY) -> None:
+    def _disturb(self, kind: Kind, payload: bytes, a: int = NO_INDEX, b: int = NO_INDEX) -> None:
         """Record a fault of the whole network, or of the link from host `a` to host `b`."""
         self._trace.record(self._time(), kind, a, b, payload)
 
@@ -176,7 +178,7 @@ class Cluster(ABC):
         Raises:
             SimError: A node does not exist, `a` equals `b`, or a fault is invalid.
         """
-        direction = named(a, self._indices), named(b, self._indices)
+        direction = look_up_node(a, self._indices), look_up_node(b, self._indices)
         if a == b:
             raise SimError(f"a link must connect two different nodes, got {a} twice")
         changed = self.faults.changed({"loss": loss, "delay": delay} | others)
@@ -214,10 +216,10 @@ class Simulation(Cluster):
         super().__init__(nodes, seed, faults)
         if timing is not None and not isinstance(timing, Timing):
             raise SimError(f"timing must be a Timing instance, got {timing!r}")
-        self._world = Driver(nodes, seed, self.faults, keep=keep, timing=timing)
-        self._network, self._trace = self._world.network, self._world.trace
-        self._handles = {host.name: Handle(self._world, host) for host in self._world.hosts}
-        self._hosts = {host.name: host for host in self._world.hosts}
+        self._driver = Driver(nodes, seed, self.faults, keep=keep, timing=timing)
+        self._network, self._trace = self._driver.network, self._driver.trace
+        self._handles = {host.name: Handle(self._driver, host) for host in self._driver.hosts}
+        self._hosts = {host.name: host for host in self._driver.hosts}
         self.snapshots: dict[str, Snapshot] = {}
         """The disk snapshots taken by plan steps, by name."""
         self.backups: dict[str, list[bytes]] = {}
@@ -252,14 +254,14 @@ class Simulation(Cluster):
         """
         if any(host.boots for host in self._hosts.values()):
             raise SimError("the nodes have already been started; use restart() for a stopped node")
-        self._world.boot()
+        self._driver.boot()
 
     # Time.
 
     @property
     def now(self) -> float:
         """Virtual seconds since the start."""
-        return self._world.queue.now / SECOND
+        return self._driver.queue.now / SECOND
 
     def run(self, seconds: float) -> None:
         """Advance virtual time by `seconds`, processing all events in that period.
@@ -267,7 +269,7 @@ class Simulation(Cluster):
         Raises:
             SimError: `seconds` is invalid, or the simulation is already running.
         """
-        self._advance(self._world.queue.now + nanoseconds(seconds, "seconds"))
+        self._advance(self._driver.queue.now + nanoseconds(seconds, "seconds"))
 
     def run_until(self, predicate: Callable[[Simulation], bool], timeout: float) -> float:
         """Advance virtual time until `predicate(sim)` is true.
@@ -283,13 +285,13 @@ class Simulation(Cluster):
         Raises:
             SimTimeout: The predicate was still false at the deadline.
         """
-        queue = self._world.queue
+        queue = self._driver.queue
         start = queue.now
         limit = start + nanoseconds(timeout, "timeout")
         while not predicate(self):
             if queue.now >= limit:
-                raise timed_out(timeout, queue.now, self.seed)
-            self._advance(min(queue.now + LOOK, limit))
+                raise timeout_error(timeout, queue.now, self.seed)
+            self._advance(min(queue.now + POLL_INTERVAL_NS, limit))
         return (queue.now - start) / SECOND
 
     def at(self, seconds: float, action: Callable[[Simulation], object]) -> None:
@@ -299,29 +301,29 @@ class Simulation(Cluster):
             SimError: That time is in the past.
         """
         at = nanoseconds(seconds, "at")
-        if at < self._world.queue.now:
+        if at < self._driver.queue.now:
             raise SimError(f"{seconds} s is in the past: the current time is {self.now} s")
-        self._world.queue.put(at, action, self)
+        self._driver.queue.put(at, action, self)
 
     def _time(self) -> int:
-        return self._world.queue.now
+        return self._driver.queue.now
 
     # The network.
 
-    def _disturb(self, kind: Kind, payload: bytes, a: int = NOBODY, b: int = NOBODY) -> None:
-        self._world.disturb(kind, a, b, payload)
+    def _disturb(self, kind: Kind, payload: bytes, a: int = NO_INDEX, b: int = NO_INDEX) -> None:
+        self._driver.disturb(kind, a, b, payload)
 
     def heal(self) -> None:
         """Remove all cuts and make every NAT forward. Faults set with `link` stay in effect."""
         super().heal()
-        self._world.forward_all()
+        self._driver.forward_all()
 
     # Results.
 
     @property
     def messages(self) -> int:
         """The number of datagrams sent so far, including lost datagrams."""
-        return self._world.messages
+        return self._driver.messages
 
     @property
     def befell(self) -> Mapping[str, int]:
@@ -329,12 +331,12 @@ class Simulation(Cluster):
 
         The keys include "lost", "cut", "inbox full" and "rotten".
         """
-        return self._world.befell
+        return self._driver.fault_counts
 
     @property
     def events(self) -> list[tuple[float, str, MemberEvent]]:
         """All membership events at all nodes so far, as (virtual seconds, node, event)."""
-        return self._world.events
+        return self._driver.events
 
     def unheard(self) -> list[tuple[str, str, Any]]:
         """Return the broadcasts that a running node has neither received nor reported as lost.
@@ -345,25 +347,25 @@ class Simulation(Cluster):
         Returns:
             A list of (node, origin, payload).
         """
-        undelivered = self._world.watch.broadcasts.owed()
+        undelivered = self._driver.checkers.broadcasts.undelivered()
         return [(host.name, origin, event.payload) for host, origin, _, event in undelivered]
 
     @property
     def trace_hash(self) -> str:
         """The hash of all events so far. The same seed and scenario produce the same hash."""
-        return self._world.trace.hexdigest()
+        return self._driver.trace.hexdigest()
 
     @property
     def log(self) -> Sequence[Record]:
         """All events so far, in order. Raises `SimError` unless `keep=True` was passed."""
-        if self._world.trace.log is None:
+        if self._driver.trace.log is None:
             raise SimError("cannot read the log: create the Simulation with keep=True")
-        return self._world.trace.log
+        return self._driver.trace.log
 
     @property
     def wiretap(self) -> Wiretap:
         """A decoder for the encrypted datagrams in `log`."""
-        return self._world.wiretap
+        return self._driver.wiretap
 
     def converged(self) -> bool:
         """Return whether the running nodes agree on membership and data.
@@ -374,25 +376,25 @@ class Simulation(Cluster):
         running = [handle for handle in self._handles.values() if handle.running]
         # Start with the node that diverged last time, which usually ends the search immediately.
         first = self._last_divergent % max(1, len(running))
-        divergent = disagreeing(running, alive, first)
+        divergent = find_divergent_node(running, alive, first)
         self._last_divergent = max(divergent, 0)
         return divergent < 0
 
     def violations(self) -> list[InvariantViolation]:
         """Check all invariants, and return every violation found now or earlier in the run."""
-        driver = self._world
-        found = driver.watch.examine(
+        driver = self._driver
+        found = driver.checkers.check_all(
             driver.hosts, driver.queue.now, intact=driver.network.intact, calm=driver.calm
         )
         return [self._violation(broken) for broken in found]
 
     def found(self) -> list[InvariantViolation]:
         """Return the violations detected during the run so far, without checking again."""
-        return [self._violation(broken) for broken in self._world.watch.broken]
+        return [self._violation(broken) for broken in self._driver.checkers.violations]
 
     def broke(self, invariant: Invariant, node: str, detail: str) -> None:
         """Raise an `InvariantViolation` that the caller has detected at the current time."""
-        raise self._violation(Broken(invariant, node, self._world.queue.now, detail))
+        raise self._violation(Violation(invariant, node, self._driver.queue.now, detail))
 
     def check(self) -> None:
         """Check all invariants.
@@ -408,16 +410,16 @@ class Simulation(Cluster):
             raise SimError("cannot call run() within a run; use at() to schedule later actions")
         self._running = True
         try:
-            self._world.queue.advance(until)
+            self._driver.queue.advance(until)
         except StuckError:
-            raise self._violation(self._world.watch.broken[-1]) from None
+            raise self._violation(self._driver.checkers.violations[-1]) from None
         finally:
             self._running = False
 
-    def _violation(self, broken: Broken) -> InvariantViolation:
+    def _violation(self, broken: Violation) -> InvariantViolation:
         return InvariantViolation(
             invariant=broken.invariant.name,
-            words=broken.invariant.words,
+            words=broken.invariant.description,
             detail=broken.detail,
             node=broken.node,
             time=broken.at / SECOND,

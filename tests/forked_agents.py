@@ -14,7 +14,7 @@ import sys
 
 from coterie.cli.demo import cluster
 
-start_unforked = cluster.started
+start_unforked = cluster.spawn_agent
 """The unpatched function, for tests that change how an agent starts."""
 
 SUBREAPER = 36

@@ -35,7 +35,7 @@ written in Go offer both, and then send gRPC over whichever protocol was negotia
 
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 
-HANDSHAKE = b"\x16"
+TLS_HANDSHAKE_BYTE = b"\x16"
 """The first byte that a TLS client sends: the handshake record type (RFC 8446, section 5.1)."""
 
 CLOSE_TIMEOUT_SECONDS = 0.1
@@ -91,11 +91,11 @@ class Certificates:
         return self._context
 
     @property
-    def for_clients(self) -> bool:
+    def requires_client_cert(self) -> bool:
         """Whether clients must present a certificate."""
         return self._client_ca is not None
 
-    def secure(self, stream: trio.SocketStream) -> trio.SSLStream[trio.SocketStream]:
+    def wrap_stream(self, stream: trio.SocketStream) -> trio.SSLStream[trio.SocketStream]:
         """Wrap an accepted connection in TLS, without performing the handshake yet."""
         return trio.SSLStream(stream, self.context(), server_side=True, https_compatible=True)
 
@@ -181,7 +181,7 @@ class Certificates:
             )
 
 
-async def first_byte(stream: trio.SocketStream) -> bytes:
+async def peek_first_byte(stream: trio.SocketStream) -> bytes:
     """Return the client's first byte without consuming it.
 
     The result is empty if the client disconnects or sends nothing before the handshake timeout.
@@ -191,7 +191,7 @@ async def first_byte(stream: trio.SocketStream) -> bytes:
     return b""
 
 
-async def has_shaken_hands(stream: trio.SSLStream[trio.SocketStream]) -> bool:
+async def try_handshake(stream: trio.SSLStream[trio.SocketStream]) -> bool:
     """Perform the TLS handshake and return whether it succeeded."""
     try:
         with trio.fail_after(HANDSHAKE_TIMEOUT_SECONDS):

@@ -17,12 +17,12 @@ URL_CACHE_SIZE = 256
 DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
-def refusal(
+def origin_rejection(
     headers: Mapping[str, str],
     scheme: str,
     authority: str | None = None,
     *,
-    anywhere: bool,
+    allow_any_host: bool,
     writes: bool = False,
 ) -> str:
     """Return the reason to reject a request from a foreign web page, or "" to accept the request.
@@ -40,7 +40,7 @@ def refusal(
         writes: The request changes state. A link on a foreign page may lead to the agent only if
             this is false.
     """
-    for name in () if anywhere else (authority, headers.get("host")):
+    for name in () if allow_any_host else (authority, headers.get("host")):
         if name and not _is_local_host(name):
             return f"invalid host {name!r}: only requests to a loopback address are accepted"
     origin, fetch_site = headers.get("origin"), headers.get("sec-fetch-site", "none")
@@ -48,12 +48,12 @@ def refusal(
         # The request did not come from a web page.
         return ""
     follows_link = origin is None and headers.get("sec-fetch-mode") == "navigate"
-    if is_own_page(headers, scheme) or (follows_link and not writes):
+    if is_same_origin(headers, scheme) or (follows_link and not writes):
         return ""
     return "cross-origin requests from web pages are not allowed"
 
 
-def is_own_page(headers: Mapping[str, str], scheme: str) -> bool:
+def is_same_origin(headers: Mapping[str, str], scheme: str) -> bool:
     """Return whether a request comes from a page that this agent served.
 
     ``Sec-Fetch-Site`` is preferred because it is also correct behind a proxy that terminates TLS.

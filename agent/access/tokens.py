@@ -50,7 +50,7 @@ class Token(NamedTuple):
         """Return whether the token's scope includes `scope`."""
         return SCOPES.index(self.scope) >= SCOPES.index(scope)
 
-    def refusal(self, scope: Scope, names: Callable[[], Iterable[object]]) -> str:
+    def denial_reason(self, scope: Scope, names: Callable[[], Iterable[object]]) -> str:
         """Return why the token does not permit an operation, or "" if the operation is permitted.
 
         Args:
@@ -72,7 +72,7 @@ class Token(NamedTuple):
         return f'{name} = {{ scope = "{self.scope}", {prefix}sha256 = "{self.digest.hex()}" }}'
 
 
-def new(scope: Scope, prefix: str = "", name: str = "") -> tuple[str, Token]:
+def generate_token(scope: Scope, prefix: str = "", name: str = "") -> tuple[str, Token]:
     """Generate a token, and return the client's secret and the entry for the token file.
 
     Raises:

@@ -58,7 +58,7 @@ def encode_record(
     return body + f',"hash":"{link.hash}"}}\n'.encode(), link
 
 
-def link_of(line: bytes) -> Link | None:
+def parse_link(line: bytes) -> Link | None:
     """Return a record's number and hash without verifying them, or None if `line` is not a
     record.
     """
@@ -232,7 +232,7 @@ class ChainFile:
             self._has_records, self._ends_with_newline = False, True
         if data:
             self._ends_with_newline = data.endswith(b"\n")
-        for link in filter(None, map(link_of, LINE_PATTERN.findall(data))):
+        for link in filter(None, map(parse_link, LINE_PATTERN.findall(data))):
             self._has_records = True
             if after and link.number > after.number:
                 self.last = after = link

@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from coterie.agent.auditing.hash_chain import BrokenChainError, ChainVerifier, Link, link_of
+from coterie.agent.auditing.hash_chain import BrokenChainError, ChainVerifier, Link, parse_link
 from coterie.agent.auditing.salts import Salts
 from coterie.node.errors import NodeError
 
@@ -35,7 +35,7 @@ SALTS_FILE_PATTERN = re.compile(r"(.*\.salts)(-wal|-shm|-journal)?")
 """Matches a salt database and the auxiliary files that SQLite creates next to it."""
 
 
-def in_order(paths: Sequence[Path]) -> tuple[list[Path], Path]:
+def sort_logs(paths: Sequence[Path]) -> tuple[list[Path], Path]:
     """Return the log files among `paths` in record order, and the path of their salt database.
 
     This accepts the shell's expansion of ``audit.log*``, which lists the newest log first and
@@ -57,8 +57,8 @@ def in_order(paths: Sequence[Path]) -> tuple[list[Path], Path]:
 
 def _first_record_number(file: Path) -> int:
     """Return the number of the first record in `file`, or 0 if the file has no records."""
-    with closing(lines_of(file)) as lines:
-        return next((link.number for link in map(link_of, lines) if link), 0)
+    with closing(read_log_lines(file)) as lines:
+        return next((link.number for link in map(parse_link, lines) if link), 0)
 
 
 def read_checkpoint(salts: Salts) -> Link:
@@ -67,7 +67,9 @@ def read_checkpoint(salts: Salts) -> Link:
     return Link(int(number), digest)
 
 
-def latest(files: Sequence[Path], name: str | None, key: str | None, limit: int) -> list[Any]:
+def latest_records(
+    files: Sequence[Path], name: str | None, key: str | None, limit: int
+) -> list[Any]:
     """Return the last `limit` records, optionally only those about `name` or about `key` in `name`.
 
     A record about the whole name, such as a deletion, matches every key.
@@ -75,7 +77,7 @@ def latest(files: Sequence[Path], name: str | None, key: str | None, limit: int)
     Raises:
         LookupError: There is no salt for `name`.
     """
-    files, salts_file = in_order(files)
+    files, salts_file = sort_logs(files)
     name_hash = key_hash = None
     if name is not None:
         salts = Salts(salts_file, writable=False)
@@ -89,15 +91,15 @@ def latest(files: Sequence[Path], name: str | None, key: str | None, limit: int)
     needle = (name_hash or "").encode()
     records: deque[Any] = deque(maxlen=limit)
     for file in files:
-        for line in lines_of(file):
-            if needle in line and link_of(line):
+        for line in read_log_lines(file):
+            if needle in line and parse_link(line):
                 record = json.loads(line)
                 if key is None or record.get("key") in (None, key_hash):
                     records.append(record)
     return list(records)
 
 
-def lines_of(file: Path) -> Generator[bytes, None, None]:
+def read_log_lines(file: Path) -> Generator[bytes, None, None]:
     """Yield the lines of a plain or gzipped log. Raise `NodeError` if decompression fails."""
     if file.suffix != ".gz":
         with file.open("rb") as plain:
@@ -127,9 +129,9 @@ class VerificationResult(NamedTuple):
     """Descriptions of the checks that could not be performed."""
 
 
-def checked(files: Sequence[Path], expected: str | None = None) -> VerificationResult:
+def verify_logs(files: Sequence[Path], expected: str | None = None) -> VerificationResult:
     """Verify the hash chain in `files`. If `expected` is given, some record must have that hash."""
-    files, salts_file = in_order(files)
+    files, salts_file = sort_logs(files)
     verifier, broken, unknown = ChainVerifier(), "", []
     with suppress(sqlite3.Error):
         salts = Salts(salts_file, writable=False)
@@ -141,7 +143,7 @@ def checked(files: Sequence[Path], expected: str | None = None) -> VerificationR
     try:
         for file in files:
             location = file, 0
-            for number, line in enumerate(lines_of(file), 1):
+            for number, line in enumerate(read_log_lines(file), 1):
                 location = file, number
                 verifier.feed(line)
                 expected = None if expected == verifier.last.hash else expected

@@ -34,10 +34,10 @@ ERROR_LOG_INTERVAL_SECONDS = 600.0
 ERASE_OPERATION = "erase"
 """The operation that deletes salts. Its own record must not store new salts."""
 
-_open_logs: dict[Path, Audit] = {}
+_open_logs: dict[Path, AuditLog] = {}
 
 
-def audit_at(path: str | Path) -> Audit:
+def get_audit_log(path: str | Path) -> AuditLog:
     """Return the audit log at `path`, opening it on first use. All of an agent's APIs share it.
 
     Raises:
@@ -45,7 +45,7 @@ def audit_at(path: str | Path) -> Audit:
     """
     absolute = Path(path).absolute()
     if absolute not in _open_logs:
-        _open_logs[absolute] = Audit(absolute)
+        _open_logs[absolute] = AuditLog(absolute)
     return _open_logs[absolute]
 
 
@@ -68,7 +68,7 @@ class Change(NamedTuple):
     """The response status, in the format of the API that received the request."""
 
 
-class Audit:
+class AuditLog:
     """An open audit log and its salt database."""
 
     def __init__(self, path: Path) -> None:

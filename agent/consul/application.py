@@ -17,7 +17,7 @@ import trio
 from starlette.types import Receive, Scope, Send
 
 from coterie.agent.access.certificates import Certificates
-from coterie.agent.access.origin_checks import refusal
+from coterie.agent.access.origin_checks import origin_rejection
 from coterie.agent.access.tokens import Token, TokenFile
 from coterie.agent.consul.agent import LocalAgent
 from coterie.agent.consul.blocking_queries import (
@@ -40,9 +40,9 @@ from coterie.agent.consul.endpoints import (
     Routes,
 )
 from coterie.agent.consul.kv import Events, Keys
-from coterie.agent.http.requests.bodies import too_large, whole_body
+from coterie.agent.http.requests.bodies import read_request_body, too_large
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.server.connections import IDLE_SECONDS, ListenerOptions, Server
+from coterie.agent.server.connections import IDLE_TIMEOUT_SECONDS, ListenerOptions, Server
 from coterie.gossip import MemberUpdated
 from coterie.node import internal_api as inner
 from coterie.node.errors import NodeError
@@ -113,7 +113,7 @@ async def serve(
     """
     known = None if tokens is None else TokenFile(tokens)
     app = Application(node, datacenter, known, ready, certificates)
-    server = Server(raise_fd_limit(), IDLE_SECONDS, is_consul=True)
+    server = Server(raise_fd_limit(), IDLE_TIMEOUT_SECONDS, is_consul=True)
     listener.listen(LISTEN_BACKLOG)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(app.run)
@@ -199,7 +199,7 @@ class Application:
         headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
         body: bytes | Problem = too_large(MAX_REQUEST_BYTES)
         if int(headers.get("content-length", 0)) <= MAX_REQUEST_BYTES:
-            body = await whole_body(scope, receive, MAX_REQUEST_BYTES)
+            body = await read_request_body(scope, receive, MAX_REQUEST_BYTES)
         if isinstance(body, Problem):
             response = _text_response(body.status, body.detail)
         elif scope["scheme"] == "http" and not self._allows_plaintext(scope["client"]):
@@ -234,7 +234,11 @@ class Application:
         """Return whether `client` may connect without TLS."""
         if self._certificates is None:
             return True
-        return not self._certificates.for_clients and client is not None and is_loopback(client[0])
+        return (
+            not self._certificates.requires_client_cert
+            and client is not None
+            and is_loopback(client[0])
+        )
 
     async def handle(self, request: Request) -> Response:
         """Return the response to `request`. Errors are plain text, as Consul clients expect."""
@@ -264,7 +268,9 @@ class Application:
         method = "GET" if request.method == "HEAD" else request.method
         endpoint, name = self._routes.find(method, path)
         reads, anywhere = endpoint.scope == "read", self._tokens is not None
-        if reason := refusal(request.headers, request.scheme, anywhere=anywhere, writes=not reads):
+        if reason := origin_rejection(
+            request.headers, request.scheme, allow_any_host=anywhere, writes=not reads
+        ):
             raise RequestError(403, reason)
         parsed = ConsulRequest(method, name, params, request.body)
         token = self._authorize(request.headers, endpoint, parsed)
@@ -287,10 +293,10 @@ class Application:
         self, action: str, endpoint: Endpoint, parsed: ConsulRequest, token: Token | None
     ) -> Result:
         """Run a write handler and record the outcome in the audit log before returning."""
-        from coterie.agent.auditing.log import audit_at
+        from coterie.agent.auditing.log import get_audit_log
 
         assert self._node.config.audit is not None
-        audit, result = audit_at(self._node.config.audit), "no answer"
+        audit, result = get_audit_log(self._node.config.audit), "no answer"
         who = "local" if token is None else f"token {token.name}"
         acl_names = endpoint.acl_names(parsed) if endpoint.acl_names else ()
         names = [name for name in (each or parsed.name for each in acl_names) if name]
@@ -381,7 +387,7 @@ class Application:
         if token is None:
             raise RequestError(403, "Permission denied: the token is missing or unknown")
         acl_names = endpoint.acl_names or (lambda _: ("",))
-        if reason := token.refusal(endpoint.scope, lambda: acl_names(parsed)):
+        if reason := token.denial_reason(endpoint.scope, lambda: acl_names(parsed)):
             raise RequestError(403, f"Permission denied: {reason}")
         return token
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from coterie.agent.access import tokens
 from coterie.agent.consul.blocking_queries import Result
-from coterie.node.service_definitions import squeezed
+from coterie.node.service_definitions import normalize_option_name
 
 API_PREFIX = "/v1/"
 
@@ -107,12 +107,16 @@ class ConsulRequest:
 def normalize_keys(content: Any, label: str) -> dict[str, Any]:
     """Return the JSON object `content` with normalized keys and without null values.
 
-    Clients differ in how they spell keys; see `squeezed`. None is treated as an empty object.
-    `label` identifies the object in error messages.
+    Clients differ in how they spell keys; see `normalize_option_name`. None is treated as an empty
+    object. `label` identifies the object in error messages.
     """
     if not isinstance(content, dict | None):
         raise RequestError(400, f"Request decode failed: {label} must be an object")
-    return {squeezed(key): value for key, value in (content or {}).items() if value is not None}
+    return {
+        normalize_option_name(key): value
+        for key, value in (content or {}).items()
+        if value is not None
+    }
 
 
 NameResolver = Callable[[ConsulRequest], tuple[str, ...]]

@@ -19,7 +19,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind, StatusCode
 
 from coterie.agent.command_handlers import CommandHandlers
-from coterie.node.commands.command_runs import Run
+from coterie.node.commands.command_runs import CommandRun
 from coterie.node.diagnosis.tracing import tracer
 
 FLUSH_TIMEOUT_SECONDS = 1.5
@@ -79,14 +79,14 @@ def export_spans(name: str) -> Iterator[None]:
 class TracedCommandHandlers(CommandHandlers):
     """Command handlers that record a span for each command."""
 
-    async def _run_command(self, run: Run, origin: str, topic: str, payload: Any) -> None:
+    async def _run_command(self, run: CommandRun, origin: str, topic: str, payload: Any) -> None:
         kind = "query" if run.answers else "event"
         attributes = {"coterie.topic": topic, "coterie.member": origin}
         with tracer.start_as_current_span(f"command for {kind}", attributes=attributes) as span:
             await super()._run_command(run, origin, topic, payload)
-            if run.fault:
+            if run.failure:
                 span.set_attribute("error.type", OTHER)
-                span.set_status(StatusCode.ERROR, run.fault)
+                span.set_status(StatusCode.ERROR, run.failure)
 
 
 def traced(app: App) -> App:

@@ -22,19 +22,19 @@ from typing import Any
 import trio
 
 from coterie.agent.access.certificates import EXPIRY_WARNING_SECONDS, Certificates, format_date
-from coterie.agent.diagnosis.findings import Finding, shortage
-from coterie.agent.process.log_format import RECENT, LoggedEvent
+from coterie.agent.diagnosis.findings import Finding, check_free_space
+from coterie.agent.process.log_format import RECENT_EVENTS, LoggedEvent
 from coterie.gossip import Address
 from coterie.gossip.decrypt_failures import Source
 from coterie.gossip.effects import Trouble
 from coterie.node import internal_api as inner
-from coterie.node.config import place_of
-from coterie.node.diagnosis.process_stats import VITALS
+from coterie.node.config import resolve_data_dir
+from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC
 from coterie.node.discovery.instances import Instance, member_check
 from coterie.node.driver import clock
 from coterie.node.durations import NS
 from coterie.node.node import Node
-from coterie.node.warning_messages import sentence
+from coterie.node.warning_messages import format_warning
 
 PADDING = bytes(700)
 """Makes a query and its response almost as large as a datagram that is full of data."""
@@ -97,7 +97,7 @@ async def examine(node: Node, certificates: Certificates | None = None) -> dict[
             nursery.start_soon(check)
     doctor.check_services()
     doctor.measure_dropped_datagrams()
-    doctor.measured["common_ports"] = [*inner.common_ports(node)]
+    doctor.measured["common_ports"] = [*inner.well_known_ports(node)]
     doctor.check_membership()
     doctor.check_file_limit()
     if certificates is not None:
@@ -210,7 +210,7 @@ class Doctor:
         """Return each member's clock offset in seconds, and the members that did not respond."""
         sent_at = time.time_ns()
         answers = await self._node.query(
-            VITALS, padding, timeout=QUERY_TIMEOUT_SECONDS, where=names
+            PROCESS_STATS_TOPIC, padding, timeout=QUERY_TIMEOUT_SECONDS, where=names
         )
         offsets = {}
         async for answer in answers:
@@ -238,12 +238,12 @@ class Doctor:
         """Check the fsync latency and free space of the data directory's disk."""
         if self._node.config.data_dir is None:
             return
-        directory = place_of(self._node.config.data_dir)
+        directory = resolve_data_dir(self._node.config.data_dir)
         limiter = trio.CapacityLimiter(1)
         try:
             fsync_seconds = await trio.to_thread.run_sync(measure_fsync, directory, limiter=limiter)
             free = shutil.disk_usage(directory).free
-            self.findings += shortage(directory, free)
+            self.findings += check_free_space(directory, free)
         except OSError as error:
             self._report("disk", f"cannot write to {directory} ({error.strerror})")
             return
@@ -256,7 +256,7 @@ class Doctor:
         """Check that each service has a healthy instance, and that no check belongs to a failed
         member.
         """
-        if inner.unheard(self._node):
+        if inner.incomplete_view_reason(self._node):
             return
         services, problems = self._node.services, list[Finding]()
         checks_by_member: dict[str, list[str]] = {
@@ -339,7 +339,7 @@ class Doctor:
         """
         now = time.time()
         warnings = dict[tuple[str, str], LoggedEvent]()
-        for logged in RECENT.since(now - RECENT_WINDOW_SECONDS, logging.WARNING):
+        for logged in RECENT_EVENTS.since(now - RECENT_WINDOW_SECONDS, logging.WARNING):
             subject = logged.message
             # Either side may report the failure to decrypt, so group these warnings by host.
             if logged.event in UNREADABLE_PEER_EVENTS:
@@ -366,7 +366,7 @@ def is_about_incoming(logged: LoggedEvent) -> bool:
         return False
     # Both directions share one event name, so only the message distinguishes them.
     address = Address.parse(logged.values["address"])
-    return logged.message.startswith(sentence(Trouble("unreadable", address, "")).text)
+    return logged.message.startswith(format_warning(Trouble("unreadable", address, "")).text)
 
 
 def pluralize(number: int, noun: str) -> str:

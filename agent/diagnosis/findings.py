@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-FREE_BYTES_MIN = 100 * 2**20
+MIN_FREE_BYTES = 100 * 2**20
 """Free space below which the data directory's disk is reported as nearly full."""
 
 
@@ -23,9 +23,9 @@ class Finding(NamedTuple):
         return f"{self.check}: {self.what}" + (f"; try: {self.remedy}" if self.remedy else "")
 
 
-def shortage(directory: Path, free: int) -> Iterator[Finding]:
+def check_free_space(directory: Path, free: int) -> Iterator[Finding]:
     """Yield a finding if `free`, the number of free bytes on the disk of `directory`, is too
     low.
     """
-    if free < FREE_BYTES_MIN:
+    if free < MIN_FREE_BYTES:
         yield Finding("disk", f"{directory} has only {free >> 20} MiB free", "free up disk space")

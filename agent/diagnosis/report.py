@@ -21,7 +21,7 @@ from typing import Any
 
 import trio
 
-from coterie.agent.process.log_format import RECENT, LoggedEvent, describe_frame
+from coterie.agent.process.log_format import RECENT_EVENTS, LoggedEvent, describe_frame
 from coterie.node.config import Config
 from coterie.node.log_events import USER_FIELDS
 from coterie.node.node import Node
@@ -40,7 +40,7 @@ async def report(node: Node) -> dict[str, Any]:
         "reachability": await node.reachability(),
         "names": Counter(node.names().values()),
         "settings": settings(node.config),
-        "log": [redact_event(logged) for logged in RECENT.since(0)],
+        "log": [redact_event(logged) for logged in RECENT_EVENTS.since(0)],
         "tasks": [*tasks()],
         "threads": [*threads()],
         "versions": versions(),

@@ -141,7 +141,7 @@ class CoordinationHandler(ServiceHandler):
             while not candidate.why:
                 wakeup, term = trio.Event(), candidate.term
                 yield v1.LeadResponse(term="" if term is None else str(term))
-                with trio.move_on_after(streams.KEEP_ALIVE):
+                with trio.move_on_after(streams.KEEP_ALIVE_SECONDS):
                     await wakeup.wait()
             raise GrpcError(Status.ABORTED, f"lost leadership of {name!r}: {candidate.why}")
         finally:
@@ -173,7 +173,7 @@ class CoordinationHandler(ServiceHandler):
         try:
             while not removed.is_set():
                 yield v1.EnterResponse()
-                with trio.move_on_after(streams.KEEP_ALIVE):
+                with trio.move_on_after(streams.KEEP_ALIVE_SECONDS):
                     await removed.wait()
         finally:
             presences.unfollow(topic, on_change)

@@ -19,24 +19,24 @@ from coterie.agent.grpc.streaming import (
     timeout,
 )
 from coterie.agent.grpc.values import fill, from_message, to_message, v1
-from coterie.agent.http.entries import selected
-from coterie.agent.http.requests.bodies import acks
+from coterie.agent.http.entries import select_entries
+from coterie.agent.http.requests.bodies import parse_acks
 from coterie.agent.http.values import type_of
 from coterie.crdt import BoundedCounter, GCounter, LWWMap, ORSet, PNCounter, Replicated
 from coterie.crdt.schema import TYPES
 from coterie.node import internal_api as inner
-from coterie.node.json_values import plain_key
+from coterie.node.json_values import to_json_key
 from coterie.node.pickle_policy import is_unpickled
 from coterie.node.subscriptions import (
-    Beginning,
     Change,
     CounterChanged,
     ElementAdded,
     ElementRemoved,
     EntryDeleted,
     EntryPut,
-    InParts,
+    IncrementalWatch,
     Lagged,
+    LazySnapshot,
     ValueChanged,
 )
 
@@ -58,7 +58,7 @@ class DataHandler(ServiceHandler):
 
     async def get(self, request: Any) -> Any:
         """Return the values with the requested names."""
-        await inner.sort(self.node)
+        await inner.sort_new_keys(self.node)
         response, size = v1.GetResponse(), 0
         for name in request.names:
             if size > MAX_GET_BYTES:
@@ -85,7 +85,7 @@ class DataHandler(ServiceHandler):
         elif isinstance(value, LWWMap):
             named.value.map_value.SetInParent()
             for number, (key, item) in enumerate(value.walk(), 1):
-                fill(named.value.map_value.entries[plain_key(key)], item)
+                fill(named.value.map_value.entries[to_json_key(key)], item)
                 await _maybe_checkpoint(number)
         else:
             fill(named.value, value.value)
@@ -93,18 +93,18 @@ class DataHandler(ServiceHandler):
 
     async def get_entries(self, request: Any) -> Messages:
         """Stream the selected entries of a map."""
-        await inner.sort(self.node)
+        await inner.sort_new_keys(self.node)
         with translate_errors():
             stop = request.stop if request.HasField("stop") else None
             entries = self.node.map(request.name)
-            pairs = selected(entries, request.prefix, request.start, stop)
+            pairs = select_entries(entries, request.prefix, request.start, stop)
         chosen = islice(pairs, request.limit or None)
-        found = (v1.Entry(key=plain_key(key), value=to_message(value)) for key, value in chosen)
+        found = (v1.Entry(key=to_json_key(key), value=to_message(value)) for key, value in chosen)
         return stream(batched(found, lambda batch: v1.GetEntriesResponse(entries=batch)))
 
     async def list(self, request: Any) -> Messages:
         """Stream the names in use and their types."""
-        await inner.sort(self.node)
+        await inner.sort_new_keys(self.node)
         with translate_errors():
             types = inner.peer(self.node).store.types(request.prefix)
         names = (v1.Name(name=name, type=_type(kind)) for name, kind in types)
@@ -114,9 +114,9 @@ class DataHandler(ServiceHandler):
 
     async def write(self, request: Any) -> Any:
         """Apply the changes as an atomic batch, then wait for the requested acknowledgments."""
-        wanted, seconds = acks(request.acks) if request.acks else None, timeout(request)
-        await inner.sort(self.node)
-        with translate_errors(), inner.looking(self.node), self.node.batch():
+        wanted, seconds = parse_acks(request.acks) if request.acks else None, timeout(request)
+        await inner.sort_new_keys(self.node)
+        with translate_errors(), inner.coalesce_wakeups(self.node), self.node.batch():
             results = [self._change(change) for change in request.changes]
         if wanted is not None:
             await self.node.sync(acks=wanted, timeout=seconds)
@@ -182,12 +182,12 @@ class DataHandler(ServiceHandler):
 
     async def drop(self, request: Any) -> Any:
         """Remove everything under a name. Large values are removed incrementally."""
-        await inner.sort(self.node)
+        await inner.sort_new_keys(self.node)
         with translate_errors():
             if type_of(self.node, request.name) is None:
                 raise GrpcError(Status.NOT_FOUND, f"no value exists under {request.name!r}")
-            while inner.drop_some(self.node, request.name):
-                await inner.sort(self.node)
+            while inner.drop_slice(self.node, request.name):
+                await inner.sort_new_keys(self.node)
                 await trio.lowlevel.checkpoint()
             # Another client may have dropped the remainder in the meantime.
             with suppress(KeyError):
@@ -198,24 +198,24 @@ class DataHandler(ServiceHandler):
 
     async def watch(self, request: Any) -> Messages:
         """Stream a snapshot of the values whose names have a prefix, followed by changes."""
-        await inner.sort(self.node)
+        await inner.sort_new_keys(self.node)
         with translate_errors():
             watcher = self.node.watch(request.prefix, since=request.since or None)
 
-        def events(change: Change | Beginning) -> Iterator[Any]:
+        def events(change: Change | LazySnapshot) -> Iterator[Any]:
             yield from self._change_events(change)
             if watcher.caught_up:
                 yield v1.WatchEvent(position=watcher.position)
 
-        def to_messages(change: Change | Beginning) -> Iterator[Any]:
+        def to_messages(change: Change | LazySnapshot) -> Iterator[Any]:
             return batched(events(change), lambda batch: v1.WatchResponse(events=batch))
 
-        return stream_events(InParts(watcher), to_messages, v1.WatchResponse())
+        return stream_events(IncrementalWatch(watcher), to_messages, v1.WatchResponse())
 
-    def _change_events(self, change: Change | Beginning) -> Iterator[Any]:
+    def _change_events(self, change: Change | LazySnapshot) -> Iterator[Any]:
         """Convert `change` to `WatchEvent` messages."""
         match change:
-            case Beginning():
+            case LazySnapshot():
                 yield v1.WatchEvent(snapshot=v1.Snapshot())
                 for name, value in change.values:
                     yield from self._snapshot_events(name, value)
@@ -228,7 +228,7 @@ class DataHandler(ServiceHandler):
             case EntryPut():
                 yield _put(change.name, change.key, change.value)
             case EntryDeleted():
-                gone = v1.MapKey(name=change.name, key=plain_key(change.key))
+                gone = v1.MapKey(name=change.name, key=to_json_key(change.key))
                 yield v1.WatchEvent(deleted=gone)
             case CounterChanged() | ValueChanged():
                 yield _changed(change.name, type_of(self.node, change.name), change.value)
@@ -258,7 +258,7 @@ def _type(kind: type[Replicated]) -> str:
 
 
 def _put(name: str, key: str | bytes, value: Any) -> Any:
-    entry = v1.MapEntry(name=name, key=plain_key(key), value=to_message(value))
+    entry = v1.MapEntry(name=name, key=to_json_key(key), value=to_message(value))
     return v1.WatchEvent(put=entry)
 
 

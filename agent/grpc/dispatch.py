@@ -26,7 +26,7 @@ from coterie.agent.grpc.health import HealthHandler
 from coterie.agent.grpc.reflection import ReflectionHandler
 from coterie.agent.grpc.streaming import Messages
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.routing import TOKEN, Need, who
+from coterie.agent.http.requests.routing import TOKEN_KEY, RequiredScope, client_identity
 from coterie.node.node import Node
 
 
@@ -50,7 +50,7 @@ class Dispatcher:
         }
         self._services = services()
 
-    def response(self, path: str, required: Need, request: Request) -> CallResponse:
+    def response(self, path: str, required: RequiredScope, request: Request) -> CallResponse:
         """Return the ASGI response that runs the RPC at `path`.
 
         `required` gives the token scope and the request field whose names must match the token's
@@ -61,14 +61,14 @@ class Dispatcher:
         handler = getattr(self._handlers[service], re.sub("(?<!^)(?=[A-Z])", "_", name).lower())
         kind, _ = method_types(method)
         bidirectional = method.client_streaming
-        token: Token | None = request.scope.get(TOKEN)
+        token: Token | None = request.scope.get(TOKEN_KEY)
         scope, name_field = request.scope, required.name
         is_audited = required.scope != "read" and self._audit is not None
 
         async def serve(message: bytes) -> bytes | ResponseStream:
             request = _deserialize(kind, message)
             names = () if name_field == "*" else _values(request, name_field)
-            if token is not None and (why := token.refusal(required.scope, lambda: names)):
+            if token is not None and (why := token.denial_reason(required.scope, lambda: names)):
                 raise GrpcError(Status.PERMISSION_DENIED, why)
             if is_audited:
                 response = await self._call_audited(
@@ -87,7 +87,7 @@ class Dispatcher:
         self, scope: Scope, action: str, names: Iterator[str], response: Awaitable[Any]
     ) -> Any:
         """Await a write handler and record the outcome in the audit log before returning."""
-        from coterie.agent.auditing.log import audit_at
+        from coterie.agent.auditing.log import get_audit_log
 
         assert self._audit is not None
         result = "no answer"
@@ -99,8 +99,8 @@ class Dispatcher:
             raise
         finally:
             for name in dict.fromkeys(names):
-                await audit_at(self._audit).record(
-                    who(scope), "grpc", action, "", name, result=result
+                await get_audit_log(self._audit).record(
+                    client_identity(scope), "grpc", action, "", name, result=result
                 )
         return message
 

@@ -20,7 +20,11 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from coterie.agent.http.requests.bodies import BODY_BYTES_MAX, GONE, whole_body
+from coterie.agent.http.requests.bodies import (
+    DISCONNECT_CALLBACK_KEY,
+    MAX_BODY_BYTES,
+    read_request_body,
+)
 from coterie.agent.http.requests.problems import Problem
 from coterie.crdt import CrdtError
 from coterie.crdt.errors import OverLimit
@@ -33,10 +37,10 @@ MAX_ERROR_MESSAGE_BYTES = 1000
 UNQUOTED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 """The characters that are not percent-encoded in ``grpc-message``."""
 
-SEND = "coterie.send"
+RAW_SEND_KEY = "coterie.send"
 """ASGI scope key of a `send` function that still works after the response has been aborted."""
 
-REVOKED = "coterie.revoked"
+TOKEN_REVOKED_KEY = "coterie.revoked"  # noqa: S105
 """ASGI scope key that is present if the response was aborted because its token became invalid."""
 
 ABORT_TIMEOUT_SECONDS = 1.0
@@ -60,7 +64,7 @@ metadata is sent only after the function returns, so a client that has it is alr
 """
 
 
-def is_call(scope: Scope) -> bool:
+def is_grpc_request(scope: Scope) -> bool:
     """Return whether the request is a gRPC call, which requires HTTP/2 for its trailers."""
     kind = Headers(scope=scope).get("content-type", "")
     has_trailers = "http.response.trailers" in scope.get("extensions", {})
@@ -98,8 +102,8 @@ class CallResponse(Response):
                         if not chunk.get("more_body", False):
                             break
                 else:
-                    scope[GONE](deadline.cancel)
-                    body = await whole_body(scope, receive)
+                    scope[DISCONNECT_CALLBACK_KEY](deadline.cancel)
+                    body = await read_request_body(scope, receive)
                     if isinstance(body, Problem):
                         raise body
                     messages = [*decoder.messages(body)]
@@ -119,7 +123,9 @@ class CallResponse(Response):
             if not writer.ended:
                 # The task was cancelled: the token was revoked or the agent is shutting down.
                 with trio.move_on_after(ABORT_TIMEOUT_SECONDS, shield=True):
-                    await writer.abort(scope.get(SEND, send), revoked=REVOKED in scope)
+                    await writer.abort(
+                        scope.get(RAW_SEND_KEY, send), revoked=TOKEN_REVOKED_KEY in scope
+                    )
 
     async def _respond(self, message: bytes, writer: ResponseWriter) -> None:
         result = await self._serve(message)
@@ -133,7 +139,7 @@ class CallResponse(Response):
                 await trio.lowlevel.checkpoint()
 
 
-class Refusal(Response):
+class GrpcErrorResponse(Response):
     """The response to a rejected call. The request body must have been read completely."""
 
     def __init__(self, error: GrpcError | Problem) -> None:
@@ -157,7 +163,7 @@ class FrameDecoder:
         self._data += data
         while len(self._data) >= FRAME_HEADER_BYTES:
             end = FRAME_HEADER_BYTES + int.from_bytes(self._data[1:FRAME_HEADER_BYTES], "big")
-            if end - FRAME_HEADER_BYTES > BODY_BYTES_MAX:
+            if end - FRAME_HEADER_BYTES > MAX_BODY_BYTES:
                 raise _too_large()
             if len(self._data) < end:
                 break
@@ -236,10 +242,10 @@ def _decompress(message: bytes, encoding: str) -> bytes:
         raise GrpcError(Status.UNIMPLEMENTED, f"grpc-encoding must be gzip, got {encoding!r}")
     decompressor = zlib.decompressobj(GZIP_WBITS)
     try:
-        found = decompressor.decompress(message, BODY_BYTES_MAX + 1)
+        found = decompressor.decompress(message, MAX_BODY_BYTES + 1)
     except zlib.error:
         raise GrpcError(Status.INTERNAL, "a compressed message is corrupt") from None
-    if len(found) > BODY_BYTES_MAX:
+    if len(found) > MAX_BODY_BYTES:
         raise _too_large()
     if not decompressor.eof:
         raise GrpcError(Status.INTERNAL, "a compressed message is corrupt")
@@ -247,7 +253,7 @@ def _decompress(message: bytes, encoding: str) -> bytes:
 
 
 def _too_large() -> GrpcError:
-    return GrpcError(Status.RESOURCE_EXHAUSTED, f"a message has more than {BODY_BYTES_MAX} bytes")
+    return GrpcError(Status.RESOURCE_EXHAUSTED, f"a message has more than {MAX_BODY_BYTES} bytes")
 
 
 def _timeout(header: str | None) -> float:

@@ -45,6 +45,6 @@ class HealthHandler:
         while True:
             sent = self._health(service)
             yield sent
-            with trio.move_on_after(streams.KEEP_ALIVE):
+            with trio.move_on_after(streams.KEEP_ALIVE_SECONDS):
                 while self._health(service) == sent:  # noqa: ASYNC110  # No event to wait on.
                     await trio.sleep(POLL_INTERVAL_SECONDS)

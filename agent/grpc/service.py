@@ -13,34 +13,34 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from coterie.agent.grpc.framing import GrpcError, Refusal, Status, is_call
+from coterie.agent.grpc.framing import GrpcError, GrpcErrorResponse, Status, is_grpc_request
 from coterie.agent.http.requests.bodies import read_body
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.routing import Endpoint, Need, RouteFor
+from coterie.agent.http.requests.routing import AuthorizedRoute, Endpoint, RequiredScope
 from coterie.node.node import Node
 
 if TYPE_CHECKING:
     from coterie.agent.grpc.dispatch import Dispatcher
 
-NEEDS = {
-    "/coterie.v1.Members/List": Need("read"),
-    "/coterie.v1.Members/Watch": Need("read"),
-    "/coterie.v1.Data/Get": Need("read", "names"),
-    "/coterie.v1.Data/GetEntries": Need("read", "name"),
-    "/coterie.v1.Data/List": Need("read", "prefix"),
-    "/coterie.v1.Data/Write": Need("write", "changes.name"),
-    "/coterie.v1.Data/Drop": Need("write", "name"),
-    "/coterie.v1.Data/Watch": Need("read", "prefix"),
-    "/coterie.v1.Messages/Broadcast": Need("write", "topic"),
-    "/coterie.v1.Messages/Subscribe": Need("read", "topic"),
-    "/coterie.v1.Messages/Query": Need("write", "topic"),
-    "/coterie.v1.Coordination/Lead": Need("write", "name"),
-    "/coterie.v1.Coordination/GetLeader": Need("read", "name"),
-    "/coterie.v1.Coordination/Enter": Need("write", "topic"),
-    "/coterie.v1.Coordination/WatchEntries": Need("read", "topic"),
-    "/grpc.health.v1.Health/Check": Need("read", "*"),
-    "/grpc.health.v1.Health/Watch": Need("read", "*"),
-    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Need("read", "*"),
+REQUIRED_SCOPES = {
+    "/coterie.v1.Members/List": RequiredScope("read"),
+    "/coterie.v1.Members/Watch": RequiredScope("read"),
+    "/coterie.v1.Data/Get": RequiredScope("read", "names"),
+    "/coterie.v1.Data/GetEntries": RequiredScope("read", "name"),
+    "/coterie.v1.Data/List": RequiredScope("read", "prefix"),
+    "/coterie.v1.Data/Write": RequiredScope("write", "changes.name"),
+    "/coterie.v1.Data/Drop": RequiredScope("write", "name"),
+    "/coterie.v1.Data/Watch": RequiredScope("read", "prefix"),
+    "/coterie.v1.Messages/Broadcast": RequiredScope("write", "topic"),
+    "/coterie.v1.Messages/Subscribe": RequiredScope("read", "topic"),
+    "/coterie.v1.Messages/Query": RequiredScope("write", "topic"),
+    "/coterie.v1.Coordination/Lead": RequiredScope("write", "name"),
+    "/coterie.v1.Coordination/GetLeader": RequiredScope("read", "name"),
+    "/coterie.v1.Coordination/Enter": RequiredScope("write", "topic"),
+    "/coterie.v1.Coordination/WatchEntries": RequiredScope("read", "topic"),
+    "/grpc.health.v1.Health/Check": RequiredScope("read", "*"),
+    "/grpc.health.v1.Health/Watch": RequiredScope("read", "*"),
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": RequiredScope("read", "*"),
 }
 """For each RPC, the required token scope and the request field to match against the prefix."""
 
@@ -51,35 +51,37 @@ class GrpcRoutes:
         self._dispatcher: Dispatcher | None = None
 
     def routes(self) -> list[CallRoute]:
-        return [CallRoute(path, self.call, required) for path, required in NEEDS.items()]
+        return [CallRoute(path, self.call, required) for path, required in REQUIRED_SCOPES.items()]
 
     async def call(self, request: Request) -> Response:
         path = request.scope["path"]
-        if not is_call(request.scope):
+        if not is_grpc_request(request.scope):
             raise Problem(415, f"{path} requires a gRPC client and HTTP/2")
         if self._dispatcher is None:
             try:
                 from coterie.agent.grpc.dispatch import Dispatcher
             except ModuleNotFoundError as error:
                 text = f"{error} on the agent's host; try: pip install 'coterie[agent,grpc]'"
-                return Refusal(GrpcError(Status.UNIMPLEMENTED, text))
+                return GrpcErrorResponse(GrpcError(Status.UNIMPLEMENTED, text))
             self._dispatcher = Dispatcher(self.node)
-        return self._dispatcher.response(path, NEEDS[path], request)
+        return self._dispatcher.response(path, REQUIRED_SCOPES[path], request)
 
 
-class CallRoute(RouteFor):
+class CallRoute(AuthorizedRoute):
     """A route that reports authorization errors to gRPC clients as a gRPC status."""
 
-    def __init__(self, path: str, endpoint: Endpoint, required: Need) -> None:
+    def __init__(self, path: str, endpoint: Endpoint, required: RequiredScope) -> None:
         """Create the route. `Dispatcher` checks the token's prefix after decoding the request."""
-        super().__init__(path, endpoint, "POST", Need(required.scope, "*" if required.name else ""))
+        super().__init__(
+            path, endpoint, "POST", RequiredScope(required.scope, "*" if required.name else "")
+        )
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             await super().handle(scope, receive, send)
         except Problem as problem:
-            if not is_call(scope):
+            if not is_grpc_request(scope):
                 raise
             # Drain the body first, because a client that is still sending ignores the response.
             await read_body(receive, 0)
-            await Refusal(problem)(scope, receive, send)
+            await GrpcErrorResponse(problem)(scope, receive, send)

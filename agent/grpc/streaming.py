@@ -12,7 +12,7 @@ from coterie.agent.grpc.framing import GrpcError, Status
 from coterie.agent.http.requests import streams
 from coterie.node.errors import NodeClosed
 from coterie.node.node import Node
-from coterie.node.subscriptions import YET
+from coterie.node.subscriptions import NO_ITEM
 
 DEFAULT_TIMEOUT_SECONDS = 5.0
 """Default time to wait for other members to respond."""
@@ -79,11 +79,11 @@ async def stream_events(
     for message in first:
         yield message
     while True:
-        item: Any = YET
-        with trio.move_on_after(streams.KEEP_ALIVE):
+        item: Any = NO_ITEM
+        with trio.move_on_after(streams.KEEP_ALIVE_SECONDS):
             try:
                 item = await anext(subscription)
             except StopAsyncIteration:
                 raise NodeClosed("the node has left") from None
-        for message in (keep_alive,) if item is YET else to_messages(item):
+        for message in (keep_alive,) if item is NO_ITEM else to_messages(item):
             yield message

@@ -8,7 +8,7 @@ from typing import Any
 from coterie.agent.grpc.descriptors import messages
 from coterie.agent.grpc.framing import GrpcError, Status
 from coterie.crdt.values import element_to_key
-from coterie.node.json_values import plain_key
+from coterie.node.json_values import to_json_key
 
 v1 = messages("coterie.proto")
 
@@ -57,7 +57,7 @@ def fill(message: Any, value: Any, levels: int = MAX_NESTING_DEPTH) -> None:
         case Mapping():
             message.map_value.SetInParent()
             for key, item in value.items():
-                fill(message.map_value.entries[plain_key(key)], item, levels - 1)
+                fill(message.map_value.entries[to_json_key(key)], item, levels - 1)
         case _:
             message.list_value.SetInParent()
             for item in sorted(value, key=element_to_key) if type(value) is frozenset else value:

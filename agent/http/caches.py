@@ -42,10 +42,10 @@ METHODS: dict[str, tuple[tuple[type, ...], ...]] = {
 """The methods that clients may call, with the allowed types of each argument."""
 
 REPLICATION_TIMEOUT_SECONDS = 3.0
-"""Maximum time that `pass_on` waits for earlier writes to reach the other members."""
+"""Maximum time that `wait_for_replication` waits for earlier writes to reach the other members."""
 
 MEMBER_POLL_SECONDS = 0.1
-"""Interval at which `pass_on` recounts the live members while it waits."""
+"""Interval at which `wait_for_replication` recounts the live members while it waits."""
 
 
 class CacheRoutes(Resource):
@@ -57,7 +57,7 @@ class CacheRoutes(Resource):
         """
         method, size, cull, arguments = _parse_call(await request.body())
         name = f"agent {request.path_params['name']}"
-        await internal_api.sort(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
             if method == "pass_on":
                 await self._wait_for_replication()

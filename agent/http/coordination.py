@@ -23,9 +23,9 @@ from coterie.agent.http.requests.bodies import (
     json_response,
     parse_int,
     parse_json,
-    plain,
     query_duration,
     query_flag,
+    to_json_value,
 )
 from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
@@ -44,7 +44,7 @@ from coterie.node.durations import NS
 from coterie.node.errors import NodeClosed
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader
-from coterie.node.tag_filters import parse, selected
+from coterie.node.tag_filters import parse, to_where_arguments
 
 MAX_LINGER_SECONDS = 3600.0
 """Maximum time that a leadership can outlast the connection of its client."""
@@ -98,7 +98,7 @@ class CoordinationRoutes(Resource):
 
     def _rows(self, topic: str, entry_key: bytes | None = None) -> list[dict[str, Any]]:
         return [
-            {"entry": plain(entry), "member": member, "data": plain(data)}
+            {"entry": to_json_value(entry), "member": member, "data": to_json_value(data)}
             for _, member, entry, data in internal_api.active_peer(self.node).presences.held(
                 topic, entry_key
             )
@@ -128,7 +128,7 @@ class CoordinationRoutes(Resource):
 
         presences.follow(topic, on_change)
         reader.notice({"kind": "added", "topic": topic, "entry": entry})
-        return sse_response(internal_api.until_left(self.node, reader), on_close)
+        return sse_response(internal_api.close_on_leave(self.node, reader), on_close)
 
     @route("PUT /v1/presence/{topic:text}/{entry:text}", "write", "topic")
     @described(
@@ -188,7 +188,7 @@ class CoordinationRoutes(Resource):
         text = query.get("n", "1")
         n = parse_int(text, f"n must be a positive integer, got {text!r}", minimum=1)
         with translate_errors():
-            conditions = selected(map(parse, query.getlist("where")))
+            conditions = to_where_arguments(map(parse, query.getlist("where")))
             owners = self.node.owners(
                 key,
                 n,
@@ -243,14 +243,14 @@ class CoordinationRoutes(Resource):
             candidate = Candidate(self.node, name, majority=majority, changed=on_change)
 
         def on_close() -> None:
-            if linger and candidate.term is not None and not candidate.released:
+            if linger and candidate.term is not None and not candidate.has_resigned:
                 self.candidates.hold(lease_key, candidate, linger)
             else:
                 candidate.resign()
 
         if linger:
             self.candidates.hold(lease_key, candidate, MAX_LEASE_SECONDS)
-        return sse_response(internal_api.until_left(self.node, reader), on_close)
+        return sse_response(internal_api.close_on_leave(self.node, reader), on_close)
 
     @route("PUT /v1/leaders/{name:text}/{candidate:text}", "write", "name")
     @described(

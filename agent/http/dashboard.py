@@ -27,12 +27,12 @@ from coterie.agent.http.requests.bodies import (
     SLICE_SECONDS,
     StreamResponse,
     json_response,
-    plain,
-    plain_key,
     to_json,
+    to_json_key,
+    to_json_value,
 )
 from coterie.agent.http.requests.problems import Problem, translate_errors
-from coterie.agent.http.requests.routing import TOKEN, Resource, route
+from coterie.agent.http.requests.routing import TOKEN_KEY, Resource, route
 from coterie.agent.http.requests.schemas import COUNT, array_of, described, fields
 from coterie.agent.http.requests.serializers import member_object
 from coterie.agent.http.requests.streams import EVENT_STREAM, stream_object
@@ -43,10 +43,10 @@ from coterie.crdt.schema import TYPES
 from coterie.crdt.store import INTERNAL, Store
 from coterie.crdt.values import key_to_element
 from coterie.node import internal_api
-from coterie.node.coordination.limiter_stats import LIMITS
+from coterie.node.coordination.limiter_stats import LIMITER_STATS_TOPIC
 from coterie.node.errors import SyncTimeout
 
-FOLDER = Path(__file__).parent.parent / "dashboard"
+STATIC_DIR = Path(__file__).parent.parent / "dashboard"
 
 MEDIA_TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -58,8 +58,8 @@ MEDIA_TYPES = {
 """Media types by file suffix. Files with any other suffix are not served."""
 
 FILES = {
-    path.relative_to(FOLDER).as_posix(): path.read_bytes()
-    for path in FOLDER.rglob("*.*")
+    path.relative_to(STATIC_DIR).as_posix(): path.read_bytes()
+    for path in STATIC_DIR.rglob("*.*")
     if path.suffix in MEDIA_TYPES
 }
 """Contents of the static files. They are read at import, because an upgrade can remove them while
@@ -130,7 +130,7 @@ class DashboardRoutes(Resource):
         `state` if the state has changed and `same` otherwise. It also carries the events of
         `/v1/monitor`, but omits log records below the warning level.
         """
-        token = request.scope.get(TOKEN)
+        token = request.scope.get(TOKEN_KEY)
         return StreamResponse(self._live("" if token is None else token.name), EVENT_STREAM)
 
     async def _live(self, token: str) -> AsyncGenerator[str, None]:
@@ -227,7 +227,9 @@ class DashboardRoutes(Resource):
             member = None if leader is None else leader[0].name
             leaders.append({"name": name, "member": member, "candidates": candidates})
         limits: dict[tuple[str, int, float], list[int]] = {}
-        async for reply in await self.node.query(LIMITS, timeout=MEMBER_TIMEOUT_SECONDS):
+        async for reply in await self.node.query(
+            LIMITER_STATS_TOPIC, timeout=MEMBER_TIMEOUT_SECONDS
+        ):
             for name, rate, per, *counts in _parse_limits(reply.payload):
                 sums = limits.setdefault((name, rate, per), [0, 0])
                 sums[:] = map(sum, zip(sums, counts, strict=True))
@@ -284,10 +286,10 @@ def _with_cookie(request: Request, token: str) -> Response:
     return response
 
 
-ROWS = 100
+MAX_PAGE_ROWS = 100
 """Maximum number of rows per page."""
 
-SHOWN = 200
+MAX_PREVIEW_CHARS = 200
 """Maximum length of the value preview in a row, in characters."""
 
 MAX_VALUE_CHARS = 1_000_000
@@ -311,9 +313,9 @@ class Row(NamedTuple):
 class BrowsingRoutes(Resource):
     """Paginated routes for the dashboard's data browser.
 
-    A map can have a million entries, and an entry can be a mebibyte. So a page has at most `ROWS`
-    rows, each with a truncated value, and a cursor for the next page. Values are sent as strings
-    that contain JSON, because the browser's JSON parser would round large numbers.
+    A map can have a million entries, and an entry can be a mebibyte. So a page has at most
+    `MAX_PAGE_ROWS` rows, each with a truncated value, and a cursor for the next page. Values are
+    sent as strings that contain JSON, because the browser's JSON parser would round large numbers.
 
     A *place* identifies a value, including a value nested in an ormap. It is the prefix that all
     store keys of the value share. The empty place is the root, which contains all names.
@@ -347,7 +349,9 @@ class BrowsingRoutes(Resource):
         rows = _rows(store, place, value, start)
         if rows is None:
             assert value is not None, "the root always has rows"
-            return json_response(content | _truncate(to_json(plain(value.value)), MAX_VALUE_CHARS))
+            return json_response(
+                content | _truncate(to_json(to_json_value(value.value)), MAX_VALUE_CHARS)
+            )
         return json_response(content | await _page(rows, request.query_params.get("find", "")))
 
     @route("GET /v1/dashboard/text", "read")
@@ -363,12 +367,12 @@ class BrowsingRoutes(Resource):
         if isinstance(value, LWWMap) and start.startswith(place):
             with suppress(KeyError, CrdtError):
                 found = value[decode_key(start[len(place) :])]
-                return json_response(_truncate(to_json(plain(found)), MAX_VALUE_CHARS))
+                return json_response(_truncate(to_json(to_json_value(found)), MAX_VALUE_CHARS))
         raise Problem(404, "the entry no longer exists")
 
     async def _sorted_store(self) -> Store:
         """Bring the key index up to date without blocking other tasks, and return the store."""
-        await internal_api.sort(self.node)
+        await internal_api.sort_new_keys(self.node)
         return internal_api.peer(self.node).store
 
 
@@ -378,7 +382,7 @@ async def _page(rows: Iterator[Row], find: str) -> dict[str, Any]:
     started = last_checkpoint = time.monotonic()
     for row in rows:
         now = time.monotonic()
-        if len(found) == ROWS or now - started > SEARCH_SECONDS:
+        if len(found) == MAX_PAGE_ROWS or now - started > SEARCH_SECONDS:
             return {"rows": found, "next": _encode_query_key(row.start)}
         if wanted in row.label.casefold():
             with suppress(KeyError):
@@ -405,7 +409,11 @@ def _path(place: bytes) -> list[dict[str, Any]]:
     """Return the keys that lead from the root to `place`, each with its own place."""
     steps = [(decode_key(step.name), place[: step.end]) for step in walk(place, TYPES)]
     return [
-        {"key": plain_key(key), "is_text": isinstance(key, str), "place": _encode_query_key(within)}
+        {
+            "key": to_json_key(key),
+            "is_text": isinstance(key, str),
+            "place": _encode_query_key(within),
+        }
         for key, within in steps
     ]
 
@@ -446,7 +454,7 @@ def _rows(
             keys = store.order.walk(start, after_prefix(place))
             return (_entry_row(key, place, value) for key in keys)
         case MVRegister():
-            texts = (to_json(plain(each)) for each in value.value)
+            texts = (to_json(to_json_value(each)) for each in value.value)
             return (Row(b"", text, partial(_truncate, text, MAX_VALUE_CHARS)) for text in texts)
     return None
 
@@ -459,7 +467,7 @@ def _value_rows(store: Store, place: bytes, start: bytes) -> Iterator[Row]:
     cursor: bytes | None = start
     while cursor is not None and (key := store.order.first(cursor, place)) is not None:
         name, end = split(key, len(place))
-        label, within = plain_key(decode_key(name)), key[: end + 1]
+        label, within = to_json_key(decode_key(name)), key[: end + 1]
         if place or not label.startswith(INTERNAL):
             yield Row(within, label, partial(_value_content, store, label, within))
         cursor = after_prefix(within)
@@ -471,23 +479,23 @@ def _value_content(store: Store, label: str, place: bytes) -> dict[str, Any]:
     content = {"key": label, "place": _encode_query_key(place), "type": value.NAME}
     if isinstance(value, ORMap | ORSet | LWWMap):
         return content | {"entries": _count(store, place)}
-    return content | _truncate(to_json(plain(value.value)), SHOWN)
+    return content | _truncate(to_json(to_json_value(value.value)), MAX_PREVIEW_CHARS)
 
 
 def _element_row(key: bytes, place: bytes) -> Row:
     element = key_to_element(key[len(place) :])
     is_text = isinstance(element, str)
-    label = str(element) if is_text else to_json(plain(element))
+    label = str(element) if is_text else to_json(to_json_value(element))
     return Row(key, label, lambda: {"key": label, "is_text": is_text})
 
 
 def _entry_row(key: bytes, place: bytes, entries: LWWMap) -> Row:
     name = decode_key(key[len(place) :])
-    label = plain_key(name)
+    label = to_json_key(name)
 
     def content() -> dict[str, Any]:
         known = {"key": label, "start": _encode_query_key(key), "is_text": isinstance(name, str)}
-        return known | _truncate(to_json(plain(entries[name])), SHOWN)
+        return known | _truncate(to_json(to_json_value(entries[name])), MAX_PREVIEW_CHARS)
 
     return Row(key, label, content)
 

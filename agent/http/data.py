@@ -24,7 +24,7 @@ from coterie.agent.http.requests.bodies import (
 )
 from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem, translate_errors
-from coterie.agent.http.requests.routing import Resource, RouteFor, route
+from coterie.agent.http.requests.routing import AuthorizedRoute, Resource, route
 from coterie.agent.http.requests.schemas import (
     COUNT,
     DURATION,
@@ -39,7 +39,7 @@ from coterie.agent.http.watching import WatchRoutes
 from coterie.node import internal_api
 from coterie.node.errors import BackupError
 from coterie.node.node import Node
-from coterie.node.storage.backup import TRUSTING
+from coterie.node.storage.backup import TRUSTED_RESTORE_HINT
 
 COLLECTION_ROUTES = {"set": SetRoutes, "map": MapRoutes, "ormap": OrMapRoutes}
 """Handler classes for collection types. All other types use `TypeRoutes`."""
@@ -53,7 +53,7 @@ class DataRoutes(Resource):
         super().__init__(node)
         self.values = Values(node, idempotency_cache)
 
-    def routes(self) -> list[RouteFor]:
+    def routes(self) -> list[AuthorizedRoute]:
         types = [COLLECTION_ROUTES.get(name, TypeRoutes)(self.values, name) for name in TYPES]
         return [
             *super().routes(),
@@ -75,7 +75,7 @@ class DataRoutes(Resource):
         body = await read_validated(request)
         key, prefix = body.get("key"), body.get("prefix", False)
         timeout = query_duration(request, "timeout", MAINTENANCE_TIMEOUT_SECONDS)
-        await internal_api.sort(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
             result = await self.node.erase(body["name"], key, prefix=prefix, timeout=timeout)
         return json_response({"complete": result.complete, "waiting": list(result.waiting)})
@@ -87,7 +87,7 @@ class DataRoutes(Resource):
     )
     async def verify(self, request: Request) -> Response:
         """Compare all data with every live member and repair any differences."""
-        await internal_api.sort(self.node)
+        await internal_api.sort_new_keys(self.node)
         timeout = query_duration(request, "timeout", MAINTENANCE_TIMEOUT_SECONDS)
         return json_response({"repaired": await self.node.verify(timeout=timeout)})
 
@@ -140,7 +140,9 @@ class BackupRoutes(Resource):
                 )
             except BackupError as error:
                 raise Problem(422, str(error)) from None
-        skipped = {"left_out": result.left_out, "remedy": TRUSTING} if result.left_out else {}
+        skipped = (
+            {"left_out": result.left_out, "remedy": TRUSTED_RESTORE_HINT} if result.left_out else {}
+        )
         return json_response({"undeleted": result.written, **skipped})
 
 

@@ -21,9 +21,9 @@ from coterie.agent.http.requests.bodies import (
     json_response,
     jsonable,
     parse_int,
-    plain,
-    plain_key,
     read_json,
+    to_json_key,
+    to_json_value,
     validate,
 )
 from coterie.agent.http.requests.idempotency import with_etag
@@ -51,7 +51,9 @@ class EntryRoutes(TypeRoutes):
         """Return the representation of `entry` in `value`, or raise a 404 `Problem`."""
         if entry not in value:
             raise Problem(404, self._not_found_detail(entry))
-        return json_response({"value": plain(value[entry]) if self.kind is LWWMap else entry})
+        return json_response(
+            {"value": to_json_value(value[entry]) if self.kind is LWWMap else entry}
+        )
 
     def _not_found_detail(self, entry: str) -> str:
         return f"{entry!r} is not in the {'map' if self.kind is LWWMap else 'set'}"
@@ -80,7 +82,7 @@ class EntryRoutes(TypeRoutes):
 
 class SetRoutes(EntryRoutes):
     def render(self, value: ORSet) -> Response:
-        return collection_response(map(plain, value.walk()), list)
+        return collection_response(map(to_json_value, value.walk()), list)
 
     async def update(self, request: Request) -> Response:
         """Add every string in the body's list to the set."""
@@ -130,7 +132,7 @@ class MapRoutes(EntryRoutes):
         error_message = f"limit must be a non-negative integer, got {text!r}"
         limit = None if text is None else parse_int(text, error_message)
         with translate_errors():
-            found = selected(
+            found = select_entries(
                 entries, query.get("prefix", ""), query.get("start"), query.get("stop")
             )
             return with_etag(request, _map_response(islice(found, limit)))
@@ -178,10 +180,12 @@ class MapRoutes(EntryRoutes):
 
 
 def _map_response(items: Iterable[tuple[str | bytes, Any]]) -> Response:
-    return collection_response(((plain_key(key), plain(value)) for key, value in items), dict)
+    return collection_response(
+        ((to_json_key(key), to_json_value(value)) for key, value in items), dict
+    )
 
 
-def selected(
+def select_entries(
     entries: LWWMap, prefix: str, start: str | None, stop: str | None
 ) -> Iterator[tuple[str | bytes, Any]]:
     """Return the entries whose keys start with `prefix` and lie in the range [`start`, `stop`)."""
@@ -266,7 +270,7 @@ def ormap_items(entries: ORMap) -> Iterator[tuple[str, Any]]:
         value = _open_any_type(entries, key)
         # The key may have been deleted since the iteration began.
         if value is not None:
-            yield plain_key(key), jsonable(value.value)
+            yield to_json_key(key), jsonable(value.value)
 
 
 def _nested_response(entries: ORMap, path: list[str]) -> Response:

@@ -18,7 +18,7 @@ from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import DURATION, array_of, described, fields, only_fields
 from coterie.node.errors import NodeClosed, NodeError, SyncTimeout
-from coterie.node.keyring import CONFIRMED
+from coterie.node.keyring import CONFIRM_TIMEOUT_SECONDS
 
 SECRET = fields(id=str, members=array_of(str), settings=array_of(str))
 
@@ -54,7 +54,7 @@ class KeyRoutes(Resource):
     async def add(self, request: Request) -> Response:
         """Add a secret to the keyring. Members can then join with the new secret as well."""
         secret = (await read_validated(request))["secret"]
-        timeout = query_duration(request, "timeout", CONFIRMED)
+        timeout = query_duration(request, "timeout", CONFIRM_TIMEOUT_SECONDS)
         with keyring_errors():
             return json_response({"id": await self.node.keys.add(secret, timeout=timeout)})
 
@@ -65,7 +65,7 @@ class KeyRoutes(Resource):
         member holds no other secret or has this secret in its configuration.
         """
         id_, force = request.path_params["id"], query_flag(request, "force")
-        timeout = query_duration(request, "timeout", CONFIRMED)
+        timeout = query_duration(request, "timeout", CONFIRM_TIMEOUT_SECONDS)
         with keyring_errors():
             await self.node.keys.remove(id_, force=force, timeout=timeout)
         return json_response({"id": id_})
@@ -81,7 +81,7 @@ class KeyRoutes(Resource):
         members whose configuration needs the new secret before their next start.
         """
         body = await read_validated(request)
-        timeout = query_duration(request, "timeout", CONFIRMED)
+        timeout = query_duration(request, "timeout", CONFIRM_TIMEOUT_SECONDS)
         with keyring_errors():
             outdated = await self.node.expel(
                 *body["names"],

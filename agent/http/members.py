@@ -25,8 +25,8 @@ from coterie.agent.http.requests.schemas import (
 )
 from coterie.agent.http.requests.serializers import MEMBER, member_object
 from coterie.node import internal_api
-from coterie.node.diagnosis.process_stats import VITALS
-from coterie.node.errors import ConfigError, NodeError, ungrouped
+from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC
+from coterie.node.errors import ConfigError, NodeError, unwrap_single_exception
 from coterie.node.node import Node
 
 MAX_JOIN_WAIT_SECONDS = 60.0
@@ -77,7 +77,7 @@ class MemberRoutes(Resource):
             raise Problem(400, str(error)) from None
         if timeout is None:
             return json_response({"addresses": addresses})
-        silent = await internal_api.silent(
+        silent = await internal_api.unresponsive_addresses(
             self.node, addresses, min(timeout, MAX_JOIN_WAIT_SECONDS)
         )
         return json_response({"addresses": addresses, "silent": silent})
@@ -181,14 +181,14 @@ class DiagnosisRoutes(Resource):
         take a second or two, and run for one client at a time.
         """
         async with self._doctor_lock:
-            with ungrouped():
+            with unwrap_single_exception():
                 return json_response(await examine(self.node, self._certificates))
 
     @route("GET /v1/top", "read")
     @described(response=fields(members=array_of(fields(name=str, state=str, rtt=Any, vitals=Any))))
     async def top(self, _: Request) -> Response:
         """Get the resource usage of every member. Counters are totals since the member started."""
-        answers = await self.node.query(VITALS, timeout=STATS_TIMEOUT_SECONDS)
+        answers = await self.node.query(PROCESS_STATS_TOPIC, timeout=STATS_TIMEOUT_SECONDS)
         stats = {
             each.responder: {key: n for key, n in each.payload.items() if type(n) is int}
             async for each in answers

@@ -11,7 +11,12 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.requests.bodies import StreamResponse, json_response, plain, read_validated
+from coterie.agent.http.requests.bodies import (
+    StreamResponse,
+    json_response,
+    read_validated,
+    to_json_value,
+)
 from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import Resource, route
@@ -26,9 +31,9 @@ from coterie.agent.http.requests.schemas import (
 from coterie.agent.http.requests.streams import EVENT_STREAM, format_events, sse_response
 from coterie.gossip import where
 from coterie.node import internal_api
-from coterie.node.durations import seconds
+from coterie.node.durations import duration_seconds
 from coterie.node.node import Node
-from coterie.node.subscriptions import EventReader, InTurn
+from coterie.node.subscriptions import EventReader, ThrottledReader
 
 DEFAULT_QUERY_TIMEOUT_SECONDS = 5.0
 
@@ -107,7 +112,7 @@ class MessagingRoutes(Resource):
             answers = await self.node.query(
                 body["topic"],
                 body.get("payload"),
-                timeout=seconds(timeout) if isinstance(timeout, str) else float(timeout),
+                timeout=duration_seconds(timeout) if isinstance(timeout, str) else float(timeout),
                 where=where(**filters) if filters else None,
                 relays=body.get("relays", 0),
             )
@@ -115,7 +120,9 @@ class MessagingRoutes(Resource):
             raise Problem(400, str(error)) from None
         except OverflowError:
             raise Problem(400, "timeout is out of range") from None
-        found = [{"responder": a.responder, "payload": plain(a.payload)} async for a in answers]
+        found = [
+            {"responder": a.responder, "payload": to_json_value(a.payload)} async for a in answers
+        ]
         return json_response({"answers": found, "silent": list(answers.silent)})
 
     @route("GET /v1/broadcasts", "read", "?topic")
@@ -138,7 +145,7 @@ class MessagingRoutes(Resource):
 
         async def generate() -> AsyncGenerator[str, None]:
             with subscribe_to_everything(self.node) as reader:
-                async with aclosing(format_events(InTurn(reader))) as found:
+                async with aclosing(format_events(ThrottledReader(reader))) as found:
                     async for text in found:
                         yield text
 

@@ -1,4 +1,5 @@
-"""Prometheus metrics of an agent. `docs/metrics.md` lists them, and their names are stable.
+"""Prometheus metrics of an agent. `docs/reference/metrics.md` lists them, and their names are
+stable.
 
 Every metric is computed at scrape time from counters that the node maintains anyway. The only label
 values that come from outside are a limited number of member names, so cardinality is bounded.
@@ -29,10 +30,10 @@ from coterie import __version__
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import described
-from coterie.agent.process.log_format import RECENT
+from coterie.agent.process.log_format import RECENT_EVENTS
 from coterie.gossip import Peer, Statistics
 from coterie.gossip.statistics import BOUNDS, Histogram
-from coterie.gossip.wire.envelope import UNOPENED
+from coterie.gossip.wire.envelope import DECRYPT_FAILURE_REASONS
 from coterie.node import internal_api
 from coterie.node.durations import NS
 from coterie.node.node import Node
@@ -152,7 +153,7 @@ def metrics(node: Node, requests: Requests, expiry: float | None = None) -> Iter
     if expiry is not None:
         yield coterie_metric("coterie_http_certificate_expiry_seconds", round(expiry - time.time()))
     yield coterie_metric(
-        "coterie_logged_total", {level: RECENT.counts[level] for level in LEVELS}, "level"
+        "coterie_logged_total", {level: RECENT_EVENTS.counts[level] for level in LEVELS}, "level"
     )
     yield from process_metrics()
 
@@ -194,7 +195,8 @@ def _datagrams(statistics: Statistics) -> Iterator[Metric]:
     dropped = {**dict.fromkeys(DROP_REASONS, 0), **statistics.dropped}
     yield coterie_metric("coterie_dropped_messages_total", dropped, "reason")
     yield coterie_metric(
-        "coterie_unopened_datagrams_total", sum(dropped.get(reason, 0) for reason in UNOPENED)
+        "coterie_unopened_datagrams_total",
+        sum(dropped.get(reason, 0) for reason in DECRYPT_FAILURE_REASONS),
     )
     yield coterie_metric("coterie_undelivered_datagrams_total", statistics.undelivered, "error")
 

@@ -53,7 +53,7 @@ class Operation(NamedTuple):
     """Whether the CLI prints the resulting value."""
     help: str = ""
     """Help text of the CLI action."""
-    not_in: Mapping[str, str] = {}
+    omitted_from: Mapping[str, str] = {}
     """Maps `command` (the CLI) or `grpc` to the reason why that interface omits this operation."""
 
 
@@ -69,18 +69,18 @@ class DataType(NamedTuple):
     operations: Sequence[Operation]
 
 
-TEXTS = array_of(str)
-YES = {"const": True}
+STRING_LIST = array_of(str)
+CONST_TRUE = {"const": True}
 
 CHANGES: Mapping[str, tuple[Schema, str]] = {
     "increment": (AMOUNT, "add to or subtract from a counter"),
-    "reset": (YES, "reset a counter to 0"),
+    "reset": (CONST_TRUE, "reset a counter to 0"),
     "flag": (BOOLEAN, "turn a flag on or off: true or false"),
     "register": (ANY, "set a register"),
     "mvregister": (ANY, "set a multi-value register"),
-    "add": (TEXTS, "add a string to a set"),
-    "remove": (TEXTS, "remove a string from a set"),
-    "delete": (YES, "delete everything under the keys"),
+    "add": (STRING_LIST, "add a string to a set"),
+    "remove": (STRING_LIST, "remove a string from a set"),
+    "delete": (CONST_TRUE, "delete everything under the keys"),
 }
 """Operations on a value nested in an ormap, with the schema of the argument and the CLI help."""
 
@@ -167,11 +167,11 @@ TYPES: Mapping[str, DataType] = {
             Operation("get", "GET", description="Get all elements in canonical order."),
             Operation("clear", "DELETE"),
             Operation("has", "GET /{element:text}", response=fields(value=str),
-                not_in={"grpc": "Get returns all elements"}),
+                omitted_from={"grpc": "Get returns all elements"}),
             Operation("add", "PUT /{element:text}", query=TTL),
             Operation("remove", "DELETE /{element:text}"),
-            Operation("update", "PUT", TEXTS, query=TTL, response=UPDATED,
-                not_in=dict.fromkeys(("command", "grpc"), "`add` takes several elements")),
+            Operation("update", "PUT", STRING_LIST, query=TTL, response=UPDATED,
+                omitted_from=dict.fromkeys(("command", "grpc"), "`add` takes several elements")),
         ]),
     "map": DataType(
         "maps", "maps; the last write to each key wins", fields(value=mapping(Any)), [
@@ -179,11 +179,11 @@ TYPES: Mapping[str, DataType] = {
                 query={"prefix": str, "start": str, "stop": str, "limit": COUNT}),
             Operation("put", "PUT /{key:text}", ANY, query=TTL, response=fields(value=Any)),
             Operation("delete", "DELETE /{key:text}", response=fields(value=Any)),
-            Operation("clear", "DELETE", not_in={"grpc": "Drop does the same"}),
+            Operation("clear", "DELETE", omitted_from={"grpc": "Drop does the same"}),
             Operation("update", "PUT", mapping(Any), query=TTL, response=UPDATED,
-                not_in={"grpc": "`put` takes several entries"}),
+                omitted_from={"grpc": "`put` takes several entries"}),
             Operation("get_key", "GET /{key:text}", response=fields(value=Any),
-                not_in={"command": "`get` takes a key", "grpc": "GetEntries takes a range"}),
+                omitted_from={"command": "`get` takes a key", "grpc": "GetEntries takes a range"}),
         ]),
     "ormap": DataType(
         "ormaps", "maps of counters, sets, registers, flags and nested maps",
@@ -191,11 +191,11 @@ TYPES: Mapping[str, DataType] = {
             Operation("get", "GET", help="print the map, or the value under the keys",
                 description="Get all values in the map. Nested maps appear as objects."),
             Operation("get_part", "GET /{path:keys}", response=fields(type=str, value=Any),
-                not_in={"command": "`get` takes keys", "grpc": "Get returns all values"}),
+                omitted_from={"command": "`get` takes keys", "grpc": "Get returns all values"}),
             Operation("change", "POST", {"oneOf": [CHANGE, array_of(CHANGE)]}, response=UPDATED,
-                not_in={"command": "`CHANGES` are actions", "grpc": "a Change has a path"}),
+                omitted_from={"command": "`CHANGES` are actions", "grpc": "a Change has a path"}),
             Operation("clear", "DELETE",
-                not_in={"command": "`delete` without keys", "grpc": "Drop does the same"}),
+                omitted_from={"command": "`delete` without keys", "grpc": "Drop does the same"}),
             Operation("delete", "DELETE /{path:keys}", response=fields(value=Any),
                 help="delete the value under the keys, or the entire map"),
         ]),

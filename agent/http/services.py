@@ -47,7 +47,7 @@ from coterie.agent.http.requests.streams import sse_response
 from coterie.node import internal_api
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import Instance, NoSuchService
-from coterie.node.subscriptions import YET, Nothing, Reader
+from coterie.node.subscriptions import NO_ITEM, NoItem, Reader
 
 REPORT = only_fields("output", status=STATUS, output=str)
 """The body with which an application reports the status of a check."""
@@ -76,7 +76,7 @@ class ServiceRoutes(Resource):
         self._require_synced()
         if query_flag(request, "watch"):
             reader = ServiceChanges(self.node.services.names())
-            internal_api.until_left(self.node, reader)
+            internal_api.close_on_leave(self.node, reader)
             return sse_response(reader, self.node.services.follow(reader.notice))
         return collection_response(self._summaries(), list, "services")
 
@@ -86,7 +86,7 @@ class ServiceRoutes(Resource):
         An error makes clients keep their cached instances, whereas an empty list would replace
         them.
         """
-        if reason := internal_api.unheard(self.node):
+        if reason := internal_api.incomplete_view_reason(self.node):
             raise Problem(503, reason)
 
     def _summaries(self) -> Iterator[dict[str, Any]]:
@@ -123,7 +123,7 @@ class ServiceRoutes(Resource):
         """Register or replace a service instance at this agent."""
         body = await read_validated(request)
         with translate_errors():
-            definition = definitions.service_of({**body, **request.path_params})
+            definition = definitions.parse_service({**body, **request.path_params})
             if any(check.kind == "command" for check in definition.checks):
                 raise Problem(403, definitions.NO_COMMANDS)
             return json_response(instance_object(self.node.services.offer(definition)))
@@ -218,22 +218,24 @@ class ServiceChanges(Reader[dict[str, Any]]):
         super().__init__()
         self._names = dict.fromkeys(names)
         self._first = True
-        self.news.set()
+        self.ready.set()
 
     def notice(self, name: str) -> None:
         """Record a change to the service `name`. An empty name means the catalog and is ignored."""
         if name:
             self._names[name] = None
-            self.news.set()
+            self.ready.set()
 
-    def poll(self) -> dict[str, Any] | Nothing:
-        """Return the services that changed since the previous item, or `YET` if there are none."""
+    def poll(self) -> dict[str, Any] | NoItem:
+        """Return the services that changed since the previous item, or `NO_ITEM` if there are
+        none.
+        """
         if self._closed:
             raise StopAsyncIteration
-        self.news.clear()
+        self.ready.clear()
         names, self._names = self._names, {}
         first, self._first = self._first, False
-        return {"kind": "services", "names": sorted(names)} if names or first else YET
+        return {"kind": "services", "names": sorted(names)} if names or first else NO_ITEM
 
 
 def prometheus_target(instance: Instance) -> dict[str, Any]:

@@ -9,13 +9,19 @@ from typing import TYPE_CHECKING, Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from coterie.agent.http.requests.bodies import json_response, parse_int, plain, plain_key, read_json
+from coterie.agent.http.requests.bodies import (
+    json_response,
+    parse_int,
+    read_json,
+    to_json_key,
+    to_json_value,
+)
 from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import COUNT, DURATION, described, fields, mapping
 from coterie.agent.http.values import query_ttl
 from coterie.gossip.sharding.placement import SHARDS
-from coterie.node.coordination.sharded import PAGES, TIMEOUT
+from coterie.node.coordination.sharded import SHARD_PAGES, SHARD_TIMEOUT_SECONDS
 from coterie.node.errors import CopiesUnreachable
 
 if TYPE_CHECKING:
@@ -52,11 +58,11 @@ class ShardedRoutes(Resource):
         shard, key = _parse_cursor(query.get("after", ""))
         found = dict[str, Any]()
         with _shard_errors():
-            for page in PAGES[shard // len(PAGES[0]) :]:
-                for cursor, name, value in await entries.listed(page, TIMEOUT):
+            for page in SHARD_PAGES[shard // len(SHARD_PAGES[0]) :]:
+                for cursor, name, value in await entries.listed(page, SHARD_TIMEOUT_SECONDS):
                     if cursor <= (shard, key):
                         continue
-                    found[plain_key(name)] = plain(value)
+                    found[to_json_key(name)] = to_json_value(value)
                     if len(found) == limit:
                         return json_response(
                             {"value": found, "next": f"{cursor[0]}.{cursor[1].hex()}"}
@@ -72,7 +78,7 @@ class ShardedRoutes(Resource):
             found = await self.node.sharded(name).get_many([key])
         if key not in found:
             raise Problem(404, f"{key!r} is not in the map")
-        return json_response({"value": plain(found[key])})
+        return json_response({"value": to_json_value(found[key])})
 
     @route("PUT /v1/sharded/{name:text}/{key:text}", "write", "name")
     @described(body=Any, query={"ttl": DURATION}, response=VALUE)

@@ -19,27 +19,27 @@ from starlette.responses import Response
 
 from coterie.agent.http.operations import ANY, MEMBER_NAME, TYPES, Operation
 from coterie.agent.http.requests.bodies import (
-    acks,
     collection_response,
     json_response,
-    plain,
+    parse_acks,
     query_duration,
     read_validated,
+    to_json_value,
 )
 from coterie.agent.http.requests.idempotency import IdempotencyCache, check_preconditions, with_etag
 from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import (
-    Need,
+    AuthorizedRoute,
+    RequiredScope,
     Resource,
-    RouteFor,
     reject_ambiguous_dot_path,
     route,
 )
 from coterie.agent.http.requests.schemas import Schema, described, fields, mapping
 from coterie.crdt import CrdtError, InsufficientRights, MVRegister, Replicated
-from coterie.crdt.keys import close, encode_key
+from coterie.crdt.keys import encode_component, encode_key
 from coterie.crdt.schema import TYPES as CRDT_TYPES
-from coterie.crdt.store import DROPPED, INTERNAL
+from coterie.crdt.store import DROP_SLICE_LEAVES, INTERNAL
 from coterie.node import internal_api
 from coterie.node.errors import SyncTimeout
 from coterie.node.node import Node
@@ -71,7 +71,7 @@ class Values(Resource):
     @described(query={"prefix": str}, response=fields(names=mapping(str)))
     async def names(self, request: Request, only_type: type[Replicated] | None = None) -> Response:
         """List the names in use and their types. ``?prefix=`` filters the names."""
-        await internal_api.sort(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
             types = internal_api.peer(self.node).store.types(request.query_params.get("prefix", ""))
             pairs = ((name, kind.NAME) for name, kind in types if only_type in (None, kind))
@@ -83,14 +83,15 @@ class Values(Resource):
         """Delete everything under a name that this member has seen, regardless of type. Returns 404
         if the name is not in use.
         """
-        await internal_api.sort(self.node)
+        await internal_api.sort_new_keys(self.node)
         name = path_name(request)
         changes: list[Change] = [partial(self.node.drop, name)]
         with translate_errors():
             slice_count = (
-                internal_api.active_peer(self.node).store.count(close(encode_key(name))) // DROPPED
+                internal_api.active_peer(self.node).store.count(encode_component(encode_key(name)))
+                // DROP_SLICE_LEAVES
             )
-        changes[:0] = [partial(internal_api.drop_some, self.node, name)] * slice_count
+        changes[:0] = [partial(internal_api.drop_slice, self.node, name)] * slice_count
         not_found = f"there is nothing under {name!r}"
         return await self.write(
             request,
@@ -140,7 +141,7 @@ class Values(Resource):
             not_found: Detail of the 404 that is returned if a change raises `KeyError`.
         """
         query, preferences = request.query_params, _preferences(request)
-        wanted = acks(query["acks"]) if "acks" in query else None
+        wanted = parse_acks(query["acks"]) if "acks" in query else None
         timeout = query_duration(request, "timeout", DEFAULT_ACK_TIMEOUT_SECONDS)
 
         async def execute() -> Mapping[str, Any] | None:
@@ -156,10 +157,10 @@ class Values(Resource):
                             change()
                             publish(done := content())
                         return done
-                    with internal_api.looking(self.node):
+                    with internal_api.coalesce_wakeups(self.node):
                         change()
                     if next_change is not None:
-                        await internal_api.sort(self.node)
+                        await internal_api.sort_new_keys(self.node)
                         await trio.lowlevel.checkpoint()
             return content()
 
@@ -250,13 +251,15 @@ class TypeRoutes:
         self.kind: Any = next(kind for kind in CRDT_TYPES.values() if name == kind.NAME)
         values.renderers[self.kind] = self.render
 
-    def routes(self) -> list[RouteFor]:
+    def routes(self) -> list[AuthorizedRoute]:
         return [
-            RouteFor(f"/v1/{self.type.path}", self.names, "GET", Need("read", "?prefix")),
+            AuthorizedRoute(
+                f"/v1/{self.type.path}", self.names, "GET", RequiredScope("read", "?prefix")
+            ),
             *map(self._route, self.type.operations),
         ]
 
-    def _route(self, operation: Operation) -> RouteFor:
+    def _route(self, operation: Operation) -> AuthorizedRoute:
         """Build the route for `operation`.
 
         Every handler looks up a name, so the route first brings the key index up to date.
@@ -271,12 +274,14 @@ class TypeRoutes:
             writes=method != "GET",
         )
         async def handle(request: Request) -> Response:
-            await internal_api.sort(self.values.node)
+            await internal_api.sort_new_keys(self.values.node)
             return await handler(request)
 
         handle.__doc__ = operation.description or handler.__doc__
         path = f"/v1/{self.type.path}/{{name:text}}{rest}"
-        return RouteFor(path, handle, method, Need("read" if method == "GET" else "write", "name"))
+        return AuthorizedRoute(
+            path, handle, method, RequiredScope("read" if method == "GET" else "write", "name")
+        )
 
     def open(self, request: Request) -> Any:
         """Open the value named in the path."""
@@ -371,5 +376,5 @@ def _resolve_method(operation: Operation, body_values: list[Any]) -> tuple[str, 
 
 
 def _content(value: Any) -> dict[str, Any]:
-    content = {"value": plain(value.value)}
+    content = {"value": to_json_value(value.value)}
     return content | {"rights": value.rights} if hasattr(value, "rights") else content

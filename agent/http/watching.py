@@ -23,9 +23,9 @@ from coterie.agent.http.requests.bodies import (
     coalesce,
     json_slices,
     jsonable,
-    plain,
-    plain_key,
     to_json,
+    to_json_key,
+    to_json_value,
 )
 from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
@@ -33,7 +33,14 @@ from coterie.agent.http.requests.schemas import described
 from coterie.agent.http.requests.streams import EVENT_STREAM, LargeEvent, format_events
 from coterie.crdt import LWWMap, ORMap, ORSet, Replicated
 from coterie.node import internal_api
-from coterie.node.subscriptions import Beginning, Change, InParts, Lagged, Snapshot, Watcher
+from coterie.node.subscriptions import (
+    Change,
+    IncrementalWatch,
+    Lagged,
+    LazySnapshot,
+    Snapshot,
+    Watcher,
+)
 
 
 class WatchRoutes(Resource):
@@ -48,11 +55,13 @@ class WatchRoutes(Resource):
         if name is not None and prefix is not None:
             raise Problem(400, "name and prefix cannot be used together")
         since = request.headers.get("last-event-id") or None
-        await internal_api.sort(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
             watcher = self.node.watch(name or prefix or "", since=since)
         return StreamResponse(
-            format_events(FilteredChanges(InParts(watcher), name), lambda: _position(watcher)),
+            format_events(
+                FilteredChanges(IncrementalWatch(watcher), name), lambda: _position(watcher)
+            ),
             EVENT_STREAM,
         )
 
@@ -64,14 +73,14 @@ class FilteredChanges(AsyncIterator[Change | LargeEvent]):
     A watcher always matches names by prefix, so this filters by exact `name` if a name is given.
     """
 
-    changes: InParts
+    changes: IncrementalWatch
     name: str | None
 
     async def __anext__(self) -> Change | LargeEvent:
         """Return the next change or snapshot."""
         while True:
             change = await anext(self.changes)
-            if isinstance(change, Beginning):
+            if isinstance(change, LazySnapshot):
                 values = (pair for pair in change.values if self._matches(pair[0]))
                 return LargeEvent(coalesce(_snapshot_fragments(values)))
             assert not isinstance(change, Snapshot), "a snapshot must arrive as a Beginning"
@@ -97,10 +106,10 @@ def _value_fragments(value: Replicated) -> Iterator[str]:
     items: Iterator[Any]
     match value:
         case ORSet():
-            opening, closing, items = "[", "]", map(plain, value.walk())
+            opening, closing, items = "[", "]", map(to_json_value, value.walk())
         case LWWMap():
             opening, closing = "{", "}"
-            items = ((plain_key(key), plain(entry)) for key, entry in value.walk())
+            items = ((to_json_key(key), to_json_value(entry)) for key, entry in value.walk())
         case ORMap():
             opening, closing, items = "{", "}", ormap_items(value)
         case _:

@@ -71,13 +71,13 @@ class Listeners(NamedTuple):
 
 
 @contextmanager
-def opened(config: Config) -> Iterator[Listeners]:
+def open_listeners(config: Config) -> Iterator[Listeners]:
     """Open all HTTP sockets in `config`, or raise `StartError`."""
     http, path, health = config.http_address, config.http_socket, config.health_address
     with ExitStack() as stack:
         yield Listeners(
             http=None if http is None else stack.enter_context(listen(http)),
-            local=None if path is None else stack.enter_context(listening_at(path)),
+            local=None if path is None else stack.enter_context(listen_unix(path)),
             health=None if health is None else stack.enter_context(listen(health, "health")),
         )
 
@@ -96,7 +96,7 @@ def listen(address: Address, setting: str = "http") -> socket.socket:
 
 
 @contextmanager
-def listening_at(path: Path) -> Iterator[socket.socket]:
+def listen_unix(path: Path) -> Iterator[socket.socket]:
     """Listen on a Unix socket at `path`, and remove the socket file on exit.
 
     A stale socket from an agent that was killed is replaced. Any other existing file is an error.

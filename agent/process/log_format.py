@@ -125,7 +125,7 @@ class RecentEvents(logging.Handler):
         ]
 
 
-RECENT = RecentEvents()
+RECENT_EVENTS = RecentEvents()
 """The recent events of this process. A process runs only one agent."""
 
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import fields, replace
 
-from coterie.agent.command_handlers import CommandHandlers, missing
+from coterie.agent.command_handlers import CommandHandlers, missing_command_warnings
 from coterie.node import internal_api as inner
 from coterie.node.config import Config
 from coterie.node.errors import ConfigError
@@ -100,7 +100,7 @@ class ConfigReloader:
         both_have_secret = bool(self._config.secret and new.secret)
         if "secret" not in changed or "cluster" in changed or not both_have_secret:
             return False
-        if problem := inner.change_next_secret(self._running[0], new.secret_bytes):
+        if problem := inner.set_configured_secret(self._running[0], new.secret_bytes):
             log.warning(
                 "the configured secret has changed: %s",
                 problem,
@@ -118,5 +118,5 @@ class ConfigReloader:
         inner.change_settings(node, settings)
         self._config = replace(self._config, **settings)
         handlers.apply_settings()
-        for message in missing(new):
+        for message in missing_command_warnings(new):
             log.warning("%s", message.text, extra=message.extra)

@@ -20,12 +20,12 @@ from types import FrameType
 
 import trio
 
-TOGETHER = 0.2
+SIGNAL_DEBOUNCE_SECONDS = 0.2
 """Two signals within this many seconds count as one. A wrapper script that forwards Ctrl-C delivers
 the same signal twice.
 """
 
-ENDING = (signal.SIGTERM, signal.SIGINT)
+SHUTDOWN_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 class Signals:
@@ -45,9 +45,9 @@ class Signals:
 
     def install(self) -> None:
         """Install the signal handlers, and unblock the signals that were blocked during startup."""
-        for signum in (*ENDING, signal.SIGHUP):
+        for signum in (*SHUTDOWN_SIGNALS, signal.SIGHUP):
             signal.signal(signum, self._handle_signal)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*ENDING, signal.SIGHUP))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*SHUTDOWN_SIGNALS, signal.SIGHUP))
 
     def release(self, *, exited_cleanly: bool) -> None:
         """Remove the signal handlers just before the process exits.
@@ -55,7 +55,7 @@ class Signals:
         After a clean shutdown the signals are ignored, so a late signal cannot turn the exit code
         into a failure.
         """
-        for signum in (*ENDING, signal.SIGHUP):
+        for signum in (*SHUTDOWN_SIGNALS, signal.SIGHUP):
             signal.signal(signum, signal.SIG_IGN if exited_cleanly else signal.SIG_DFL)
 
     async def next(self) -> signal.Signals:
@@ -83,7 +83,7 @@ class Signals:
             self._hangup_pending = True
         elif self._first is None:
             self.begin_shutdown(signal.Signals(signum))
-        elif time.monotonic() - self._first_received_at > TOGETHER:
+        elif time.monotonic() - self._first_received_at > SIGNAL_DEBOUNCE_SECONDS:
             name = signal.Signals(signum).name
             self._on_forced_exit(
                 f"{name} after {self._first.name}: exiting without leaving the cluster"

@@ -23,7 +23,7 @@ PINGS_PER_TIMEOUT = 2
 """The number of pings per watchdog timeout, as recommended by the systemd manual."""
 
 
-class Supervisor:
+class SystemdNotifier:
     """Sends notifications to systemd. Every method does nothing if `NOTIFY_SOCKET` is not set."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
@@ -31,11 +31,11 @@ class Supervisor:
         address = environ.get("NOTIFY_SOCKET", "")
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._status = ""
-        self.patience = _watchdog_timeout(environ) if self._address else None
+        self.watchdog_timeout = _watchdog_timeout(environ) if self._address else None
         """Seconds without a ping after which systemd kills the agent, or None without a
         watchdog.
         """
-        if self.patience is not None and sys.__stderr__ is not None:
+        if self.watchdog_timeout is not None and sys.__stderr__ is not None:
             # systemd kills a hung agent with SIGABRT, and faulthandler then logs where it hung.
             faulthandler.enable(sys.__stderr__)
 
@@ -55,9 +55,9 @@ class Supervisor:
 
     async def run_watchdog(self) -> None:
         """Send watchdog pings for as long as the event loop runs, if the watchdog is enabled."""
-        while self.patience is not None:
+        while self.watchdog_timeout is not None:
             self._notify("WATCHDOG=1")
-            await trio.sleep(self.patience / PINGS_PER_TIMEOUT)
+            await trio.sleep(self.watchdog_timeout / PINGS_PER_TIMEOUT)
 
     def _notify(self, line: str) -> None:
         if not self._address:

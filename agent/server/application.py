@@ -11,7 +11,7 @@ reason. It also returns 503 while the node is leaving.
 
 Without tokens, the agent serves programs on its own host, but not web pages running in a browser
 there (see `RequestMiddleware`). With tokens, it serves any client whose token permits the request
-(see `Need`). Probes from other hosts can use the separate health listener.
+(see `RequiredScope`). Probes from other hosts can use the separate health listener.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ from coterie.agent.http.metrics import ScrapeRoutes
 from coterie.agent.http.requests.bodies import json_response, read_validated
 from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.routing import Resource, Routing, route
+from coterie.agent.http.requests.routing import Resource, Router, route
 from coterie.agent.http.requests.schemas import array_of, described, fields, only_fields
 from coterie.agent.http.services import MachineCheckRoutes, ServiceRoutes
 from coterie.agent.http.sharded import ShardedRoutes
 from coterie.agent.process.listeners import Listeners
 from coterie.agent.server.auditing import AuditRoutes, with_audit_log
-from coterie.agent.server.connections import IDLE_SECONDS, ListenerOptions, Server
+from coterie.agent.server.connections import IDLE_TIMEOUT_SECONDS, ListenerOptions, Server
 from coterie.agent.server.middleware import RequestMiddleware, reject_plaintext
 from coterie.agent.server.openapi import OpenApiRoutes
 from coterie.gossip import Address
@@ -174,7 +174,7 @@ async def serve_http(
     """
     fd_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     server, probe_server = (
-        Server(capacity, IDLE_SECONDS)
+        Server(capacity, IDLE_TIMEOUT_SECONDS)
         for capacity in (max(fd_limit - RESERVED_FDS, fd_limit // 2), MAX_PROBE_CONNECTIONS)
     )
     scrapes, idempotency_cache = ScrapeRoutes(node, certificates), IdempotencyCache(node)
@@ -201,8 +201,8 @@ async def serve_http(
             )
             routes = [each for resource in resources for each in resource.routes()]
             routes += [*OpenApiRoutes([*routes]).routes(), *GrpcRoutes(node).routes()]
-            app = with_audit_log(Routing(routes), node)
-            probes = Routing(each for each in routes if each.path in HEALTH_LISTENER_PATHS)
+            app = with_audit_log(Router(routes), node)
+            probes = Router(each for each in routes if each.path in HEALTH_LISTENER_PATHS)
             # The Unix socket needs no token, because its file permissions control access.
             for listener, acceptor, middleware, tls in (
                 (listeners.http, server, RequestMiddleware(app, tokens=tokens), certificates),

@@ -20,12 +20,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from coterie.agent.http.operations import TYPES
 from coterie.agent.http.requests.bodies import json_response, parse_int, parse_json, replay_body
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.routing import USER, Resource, route, who
+from coterie.agent.http.requests.routing import PEER_UID_KEY, Resource, client_identity, route
 from coterie.agent.http.requests.schemas import COUNT, array_of, described, fields
 from coterie.node.node import Node
 
 if TYPE_CHECKING:
-    from coterie.agent.auditing.log import Audit
+    from coterie.agent.auditing.log import AuditLog
 
 
 SAFE_METHODS = ("GET", "HEAD", "OPTIONS")
@@ -60,16 +60,18 @@ MAX_RECORD_LIMIT = 10_000
 
 
 def with_audit_log(app: ASGIApp, node: Node) -> ASGIApp:
-    """Wrap `app` in `Audited` if the node has an audit log, and otherwise return it unchanged."""
+    """Wrap `app` in `AuditMiddleware` if the node has an audit log, and otherwise return it
+    unchanged.
+    """
     if node.config.audit is None:
         return app
-    from coterie.agent.auditing.log import audit_at
+    from coterie.agent.auditing.log import get_audit_log
 
-    return Audited(app, audit_at(node.config.audit))
+    return AuditMiddleware(app, get_audit_log(node.config.audit))
 
 
 def peer_credentials(stream: trio.abc.Stream) -> dict[str, Any]:
-    """Return connection state with the peer's user ID under `USER`.
+    """Return connection state with the peer's user ID under `PEER_UID_KEY`.
 
     The user ID is available only for Unix sockets on Linux. Elsewhere the result is empty.
     """
@@ -80,17 +82,17 @@ def peer_credentials(stream: trio.abc.Stream) -> dict[str, Any]:
     credentials = stream.socket.getsockopt(
         socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")
     )
-    return {USER: struct.unpack("3i", credentials)[1]}
+    return {PEER_UID_KEY: struct.unpack("3i", credentials)[1]}
 
 
-class Audited:
+class AuditMiddleware:
     """ASGI middleware that writes an audit record for each mutating request before responding.
 
     Rejected requests are recorded too, provided the client was authenticated, because the attempt
     itself is of interest.
     """
 
-    def __init__(self, app: ASGIApp, audit: Audit) -> None:
+    def __init__(self, app: ASGIApp, audit: AuditLog) -> None:
         self.app = app
         self.audit = audit
 
@@ -131,7 +133,9 @@ class Audited:
         # Record only the first key of an ormap path, because erasure applies to top-level keys.
         if isinstance(key, list):
             key = key[0]
-        await self.audit.record(who(scope), "http", action, kind, name, key, result=status)
+        await self.audit.record(
+            client_identity(scope), "http", action, kind, name, key, result=status
+        )
 
 
 def describe_action(method: str, path: str) -> tuple[str, str]:
@@ -188,12 +192,14 @@ class AuditRoutes(Resource):
         )
         if "key" in query and "name" not in query:
             raise Problem(400, "cannot search by ?key= without ?name=")
-        from coterie.agent.auditing.inspection import latest
-        from coterie.agent.auditing.log import audit_at
+        from coterie.agent.auditing.inspection import latest_records
+        from coterie.agent.auditing.log import get_audit_log
 
-        audit = audit_at(path)
+        audit = get_audit_log(path)
         last = audit.last
-        find = partial(latest, [audit.path], query.get("name"), query.get("key"), max_records)
+        find = partial(
+            latest_records, [audit.path], query.get("name"), query.get("key"), max_records
+        )
         try:
             records = await trio.to_thread.run_sync(find, limiter=self._thread)
         except LookupError as error:

@@ -17,18 +17,18 @@ import trio
 from starlette.types import ASGIApp
 
 from coterie.agent.access.certificates import (
-    HANDSHAKE,
+    TLS_HANDSHAKE_BYTE,
     Certificates,
     close,
-    first_byte,
-    has_shaken_hands,
+    peek_first_byte,
+    try_handshake,
 )
 from coterie.agent.server.http1 import Http1
 from coterie.agent.server.http2 import Http2
 from coterie.agent.server.sockets import Stream
 from coterie.node.log_events import log_event
 
-IDLE_SECONDS = 620.0
+IDLE_TIMEOUT_SECONDS = 620.0
 """Time after which an idle connection is closed. The client must be the side that closes first, or
 it can lose a request. Google's load balancers keep idle connections for 600 s and recommend 620 s
 for backends. AWS load balancers keep them for 60 s by default.
@@ -139,9 +139,9 @@ class Server:
         try:
             with scope:
                 if options.certificates is not None and on_idle():
-                    if await first_byte(transport) == HANDSHAKE:
-                        stream = options.certificates.secure(transport)
-                        if not await has_shaken_hands(stream):
+                    if await peek_first_byte(transport) == TLS_HANDSHAKE_BYTE:
+                        stream = options.certificates.wrap_stream(transport)
+                        if not await try_handshake(stream):
                             return
                         protocol = stream.selected_alpn_protocol()
                     else:

@@ -30,7 +30,7 @@ from h2.settings import SettingCodes
 from hyperframe.frame import Frame, GoAwayFrame
 from starlette.types import ASGIApp, Message
 
-from coterie.agent.http.requests.bodies import BODY_COMPLETE_KEY, GONE
+from coterie.agent.http.requests.bodies import BODY_COMPLETE_KEY, DISCONNECT_CALLBACK_KEY
 from coterie.agent.server.http1 import MAX_READ_BYTES, build_scope, http_date
 from coterie.agent.server.sockets import Stream, connection_scope, read, write_without_yield
 from coterie.node.log_events import log_event
@@ -225,7 +225,7 @@ class Http2:
         try:
             scope = build_scope(self._base_scope, method, target, "2", fields)
             scope["extensions"] = {"http.response.trailers": {}}
-            scope[BODY_COMPLETE_KEY], scope[GONE] = (
+            scope[BODY_COMPLETE_KEY], scope[DISCONNECT_CALLBACK_KEY] = (
                 request.is_body_buffered,
                 request.set_disconnect_callback,
             )

@@ -12,21 +12,26 @@ from starlette.requests import cookie_parser
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from coterie.agent.access.origin_checks import cookie_name, is_own_page
-from coterie.agent.access.origin_checks import refusal as check_origin
+from coterie.agent.access.origin_checks import cookie_name, is_same_origin
+from coterie.agent.access.origin_checks import origin_rejection as check_origin
 from coterie.agent.access.tokens import Token, TokenFile
-from coterie.agent.grpc.framing import REVOKED, SEND, Refusal, is_call
+from coterie.agent.grpc.framing import (
+    RAW_SEND_KEY,
+    TOKEN_REVOKED_KEY,
+    GrpcErrorResponse,
+    is_grpc_request,
+)
 from coterie.agent.http.operations import TYPES
 from coterie.agent.http.requests.bodies import (
-    BODY_BYTES_MAX,
+    MAX_BODY_BYTES,
     read_body,
+    read_request_body,
     replay_body,
     too_large,
-    whole_body,
 )
 from coterie.agent.http.requests.problems import Problem
-from coterie.agent.http.requests.routing import TOKEN, authenticate
-from coterie.node.errors import SPEAKS_HTTPS
+from coterie.agent.http.requests.routing import TOKEN_KEY, authenticate
+from coterie.node.errors import HTTPS_REQUIRED_MESSAGE
 
 STREAMED_ROUTES = {
     ("POST", "/v1/restore"),
@@ -97,9 +102,9 @@ class RequestMiddleware:
             rejection is None
             and not streamed
             and _expects_continue(scope)
-            and _content_length(scope) > BODY_BYTES_MAX
+            and _content_length(scope) > MAX_BODY_BYTES
         ):
-            rejection = too_large(BODY_BYTES_MAX)
+            rejection = too_large(MAX_BODY_BYTES)
         if rejection is not None:
             await reject(rejection, scope, receive, send)
             return
@@ -107,7 +112,7 @@ class RequestMiddleware:
         if not self.accepts_bodies or DASHBOARD_PATH.fullmatch(path):
             body = await _drain_body(receive)
         elif not streamed:
-            body = await whole_body(scope, receive)
+            body = await read_request_body(scope, receive)
         try:
             scope["path"] = _routed_path(path, scope)
             if isinstance(body, Problem):
@@ -115,9 +120,9 @@ class RequestMiddleware:
         except Problem as problem:
             await _problem_response(problem, scope)(scope, receive, send)
             return
-        scope[SEND] = send
+        scope[RAW_SEND_KEY] = send
         receive = receive if streamed else replay_body(body, receive)
-        if scope["method"] != "HEAD" and TOKEN not in scope:
+        if scope["method"] != "HEAD" and TOKEN_KEY not in scope:
             await self.app(scope, receive, send)
             return
         with trio.CancelScope() as response_scope:
@@ -140,12 +145,12 @@ class RequestMiddleware:
         }
         try:
             if reason := check_origin(
-                headers, scope["scheme"], authority, anywhere=self.tokens is not None
+                headers, scope["scheme"], authority, allow_any_host=self.tokens is not None
             ):
                 raise Problem(403, reason)
             if self.tokens is not None and not DASHBOARD_PATH.fullmatch(path):
                 credentials = headers.get("authorization") or _from_cookie(headers, scope["scheme"])
-                scope[TOKEN] = authenticate(credentials, self.tokens)
+                scope[TOKEN_KEY] = authenticate(credentials, self.tokens)
         except Problem as problem:
             return problem
         return None
@@ -164,7 +169,7 @@ async def reject(problem: Problem, scope: Scope, receive: Receive, send: Send) -
 async def reject_plaintext(scope: Scope, receive: Receive, send: Send) -> None:
     """Respond with an error to a client that sent plain HTTP to a TLS listener."""
     if scope["type"] == "http":
-        await reject(Problem(400, SPEAKS_HTTPS), scope, receive, send)
+        await reject(Problem(400, HTTPS_REQUIRED_MESSAGE), scope, receive, send)
 
 
 async def _drain_body(receive: Receive) -> bytes:
@@ -177,7 +182,7 @@ async def _drain_body(receive: Receive) -> bytes:
 
 def _problem_response(problem: Problem, scope: Scope) -> Response:
     """Render `problem` as a gRPC status for a gRPC call, and as problem details otherwise."""
-    return Refusal(problem) if is_call(scope) else problem.response()
+    return GrpcErrorResponse(problem) if is_grpc_request(scope) else problem.response()
 
 
 def _expects_continue(scope: Scope) -> bool:
@@ -214,7 +219,7 @@ def _from_cookie(headers: Mapping[str, str], scheme: str) -> str | None:
     the agent's own page.
     """
     token = cookie_parser(headers.get("cookie", "")).get(cookie_name(headers))
-    return f"Bearer {token}" if token and is_own_page(headers, scheme) else None
+    return f"Bearer {token}" if token and is_same_origin(headers, scheme) else None
 
 
 def _routed_path(path: str, scope: Scope) -> str:
@@ -264,13 +269,13 @@ def _until_revoked(
     An event stream never ends by itself, but its keep-alive comments trigger this check every few
     seconds.
     """
-    token: Token = scope[TOKEN]
+    token: Token = scope[TOKEN_KEY]
 
     async def send_if_valid(message: Message) -> None:
         if token_file.has(token):
             await send(message)
         else:
-            scope[REVOKED] = True
+            scope[TOKEN_REVOKED_KEY] = True
             response_scope.cancel()
             await trio.lowlevel.checkpoint()
 

@@ -20,12 +20,12 @@ from coterie.agent.client import AgentProblemError, AgentUnreachableError, Clien
 from coterie.node.errors import NodeError
 from coterie.node.key_derivation import new_secret
 
-READY = re.compile(r" ready: name=\S+ gossip=(\S+) http=(\S+)$", re.MULTILINE)
+READY_LINE_PATTERN = re.compile(r" ready: name=\S+ gossip=(\S+) http=(\S+)$", re.MULTILINE)
 SHUTDOWN_TIMEOUT_SECONDS = 6.0
 """How long to wait for agents to exit before killing them. A graceful leave takes less time."""
 
 
-def started(log: BinaryIO, *options: str) -> subprocess.Popen[bytes]:
+def spawn_agent(log: BinaryIO, *options: str) -> subprocess.Popen[bytes]:
     """Start an agent with `options`, ignoring any `COTERIE_*` environment variables.
 
     The agent shuts down when this process exits (see `cli/child_agent.py`).
@@ -88,7 +88,7 @@ class Agent:
         options += ["--join", *join] if join else []
         with self.log.open("ab") as log:
             self._log_start = log.tell()
-            self._process = started(log, *options)
+            self._process = spawn_agent(log, *options)
 
     def is_ready(self) -> bool:
         """Return whether the agent has logged its `ready:` line, and record its addresses if so.
@@ -97,7 +97,7 @@ class Agent:
             DemoError: The process exited before it became ready.
         """
         text = self.log.read_bytes()[self._log_start :].decode(errors="replace")
-        match = READY.search(text)
+        match = READY_LINE_PATTERN.search(text)
         if match is None:
             if self.exit_code() is not None:
                 raise DemoError(f"{self.name} did not start", why=text.strip().rpartition("\n")[2])
@@ -131,7 +131,7 @@ class Agent:
             self._process.wait()
             self._forget_process()
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Send SIGTERM, which makes the agent leave the cluster and exit."""
         if self._process is not None and self._process.poll() is None:
             self._process.terminate()
@@ -201,7 +201,7 @@ class Cluster:
     def close(self, *, keep_logs: bool) -> None:
         """Shut down all agents, and remove the directory unless `keep_logs` is set."""
         for agent in self.agents:
-            agent.end()
+            agent.terminate()
         deadline = time.monotonic() + SHUTDOWN_TIMEOUT_SECONDS
         for agent in self.agents:
             agent.wait(deadline - time.monotonic())

@@ -22,7 +22,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from coterie.agent.process.signals import ENDING, TOGETHER
+from coterie.agent.process.signals import SHUTDOWN_SIGNALS, SIGNAL_DEBOUNCE_SECONDS
 from coterie.cli.demo import workload
 from coterie.cli.demo.cluster import Agent, Cluster, DemoError, View
 from coterie.node.errors import NodeError
@@ -76,11 +76,16 @@ def interrupted_by_signals(cluster: Cluster) -> Iterator[None]:
             first_signal_time = time.monotonic()
             raise KeyboardInterrupt
         # Signals that arrive in quick succession count as a single request to stop.
-        if number != signal.SIGHUP and time.monotonic() - first_signal_time > TOGETHER:
+        if (
+            number != signal.SIGHUP
+            and time.monotonic() - first_signal_time > SIGNAL_DEBOUNCE_SECONDS
+        ):
             cluster.kill()
             os._exit(128 + number)
 
-    previous_handlers = {number: signal.getsignal(number) for number in (*ENDING, signal.SIGHUP)}
+    previous_handlers = {
+        number: signal.getsignal(number) for number in (*SHUTDOWN_SIGNALS, signal.SIGHUP)
+    }
     for number, handler in previous_handlers.items():
         # Keep ignoring signals that are already ignored, such as SIGHUP under `nohup`.
         if handler is not signal.SIG_IGN:

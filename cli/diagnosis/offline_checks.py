@@ -26,18 +26,18 @@ from coterie.agent.client import (
     AgentUntrustedError,
     Client,
 )
-from coterie.agent.command_handlers import missing
-from coterie.agent.diagnosis.findings import Finding, shortage
+from coterie.agent.command_handlers import missing_command_warnings
+from coterie.agent.diagnosis.findings import Finding, check_free_space
 from coterie.agent.process.log_format import RecentEvents
 from coterie.gossip import Address
 from coterie.node.config import Config
-from coterie.node.config_loading import misspelt
+from coterie.node.config_loading import misspelled_variable_warnings
 from coterie.node.errors import ConfigError, StartError
 from coterie.node.key_derivation import as_key
-from coterie.node.network.addresses import FILE, HTTP_PORT
-from coterie.node.network.join_files import lines_of
-from coterie.node.network.udp import is_everywhere, is_local, is_number, plain
-from coterie.node.storage.disk import LOCK, is_used, unsealed
+from coterie.node.network.addresses import HTTP_PORT, SEED_FILE_PREFIX
+from coterie.node.network.join_files import read_seed_file
+from coterie.node.network.udp import is_ip_address, is_local, is_wildcard_address, unmap_address
+from coterie.node.storage.disk import LOCK_FILE, find_unencrypted, is_directory_in_use
 
 log = logging.getLogger("coterie")
 
@@ -60,10 +60,10 @@ def examine(
         error: The error from the attempt to connect, if any.
     """
     host = urlsplit(agent).hostname
-    if host is not None and host != "localhost" and not (is_number(host) and is_local(host)):
+    if host is not None and host != "localhost" and not (is_ip_address(host) and is_local(host)):
         yield Finding("agent", f"{host} is a remote host", "run `coterie doctor` on that host")
         return
-    ports, agent_pids = Ports(), [*agents()]
+    ports, agent_pids = Ports(), [*local_agent_pids()]
     if agent.startswith("unix:"):
         listener = None
         yield from _check_socket(Path(agent.removeprefix("unix:")))
@@ -87,7 +87,9 @@ def _find_api_addresses(ports: Ports, agent_pids: Collection[int]) -> list[str]:
 
     Each address is probed, because agents also listen for DNS and Consul clients.
     """
-    candidates = dict.fromkeys(address for pid in agent_pids for address in ports.called(pid))
+    candidates = dict.fromkeys(
+        address for pid in agent_pids for address in ports.listen_addresses(pid)
+    )
     return list(filter(None, map(_probe_api, candidates)))
 
 
@@ -107,10 +109,10 @@ def _probe_api(address: str) -> str:
 def _check_settings(file: str | None, ports: Ports, agent_pids: Collection[int]) -> list[Finding]:
     """Return the errors in the configuration, and the warnings that loading it would log."""
     findings: list[Finding] = []
-    with heard() as logged:
+    with capture_warnings() as logged:
         try:
             config = Config.load(file)
-            findings += [Finding("settings", message) for message in warnings(config)]
+            findings += [Finding("settings", message) for message in startup_warnings(config)]
             port_owner = ports.udp(config.bind_address)
             is_running = port_owner is not None and port_owner.pid in agent_pids
             findings += _check_data_dir(config, is_running=is_running)
@@ -127,7 +129,7 @@ def _check_settings(file: str | None, ports: Ports, agent_pids: Collection[int])
 
 
 @contextmanager
-def heard() -> Iterator[list[str]]:
+def capture_warnings() -> Iterator[list[str]]:
     """Capture the warnings logged in the block. The yielded list is filled when the block exits."""
     events, logged = RecentEvents(), list[str]()
     log.addHandler(events)
@@ -138,10 +140,11 @@ def heard() -> Iterator[list[str]]:
         logged += [event.message for event in events.since(0, logging.WARNING)]
 
 
-def warnings(config: Config) -> list[str]:
+def startup_warnings(config: Config) -> list[str]:
     """Return the warnings that an agent would log at startup with `config`.
 
-    Loading the certificate and token files may log further warnings, which `heard` captures.
+    Loading the certificate and token files may log further warnings, which `capture_warnings`
+    captures.
 
     Raises:
         ConfigError: The agent could not start with `config`.
@@ -150,11 +153,14 @@ def warnings(config: Config) -> list[str]:
         Certificates(config.http_cert, config.http_key, config.http_client_ca)
     if config.http_tokens is not None:
         TokenFile(config.http_tokens)
-    results = [message.text for message in misspelt() + missing(config)]
+    results = [
+        message.text
+        for message in misspelled_variable_warnings() + missing_command_warnings(config)
+    ]
     for address in config.join:
-        if address.startswith(FILE):
+        if address.startswith(SEED_FILE_PREFIX):
             try:
-                lines_of(address)
+                read_seed_file(address)
             except OSError as error:
                 results.append(f"join: {address}: {error.strerror or error}")
     if config.secret_bytes and as_key(config.secret_bytes) is None:
@@ -179,13 +185,13 @@ def _disk_key_error(config: Config) -> StartError | None:
     """Return the error from decrypting the data directory, or None if the disk keys match."""
     if config.data_dir is not None:
         try:
-            unsealed([Path(config.data_dir)], config.disk_secrets)
+            find_unencrypted([Path(config.data_dir)], config.disk_secrets)
         except StartError as error:
             return error
     return None
 
 
-def forbidden(config: Config) -> list[str]:
+def unwritable_path_warnings(config: Config) -> list[str]:
     """Return a warning for each of the agent's paths that the current user cannot write to.
 
     These are not errors, because the agent may run as a different user.
@@ -217,13 +223,13 @@ def _check_data_dir(config: Config, *, is_running: bool) -> Iterator[Finding]:
         what = f"the current user cannot write to {existing}, which belongs to {_owner(existing)}"
         remedy = "run `coterie doctor` as the agent's user, or change the owner"
         yield Finding("data_dir", what, remedy)
-    elif not is_running and (directory / LOCK).exists() and is_used(directory):
+    elif not is_running and (directory / LOCK_FILE).exists() and is_directory_in_use(directory):
         yield Finding(
             "data_dir", f"{directory} is in use by another process", "wait for it to exit"
         )
     elif (error := _disk_key_error(config)) is not None:
         yield Finding("disk_key", f"{error.what} ({error.why})", error.remedy)
-    yield from shortage(existing, shutil.disk_usage(existing).free)
+    yield from check_free_space(existing, shutil.disk_usage(existing).free)
 
 
 def _nearest_existing(directory: str | Path) -> Path:
@@ -295,7 +301,9 @@ class Ports:
             for each in psutil.net_connections("inet"):
                 if each.laddr and (each.type == SOCK_DGRAM or each.status == psutil.CONN_LISTEN):
                     sockets = self._udp if each.type == SOCK_DGRAM else self._tcp
-                    sockets.append((Address(plain(each.laddr.ip), each.laddr.port), each.pid))
+                    sockets.append(
+                        (Address(unmap_address(each.laddr.ip), each.laddr.port), each.pid)
+                    )
 
     def udp(self, address: Address) -> Process | None:
         """Return the process whose UDP socket conflicts with `address`, or None if it is free."""
@@ -304,7 +312,7 @@ class Ports:
     def tcp(self, address: Address) -> Process | None:
         return _find_owner(self._tcp, address)
 
-    def called(self, pid: int) -> list[str]:
+    def listen_addresses(self, pid: int) -> list[str]:
         """Return the TCP addresses and Unix sockets on which the process `pid` can be reached."""
         results = [str(connect_address(address)) for address, owner in self._tcp if owner == pid]
         with suppress(psutil.Error):
@@ -316,18 +324,20 @@ class Ports:
 def connect_address(address: Address) -> Address:
     """Return the address that a local client uses to connect to a socket bound to `address`."""
     loopback = "::1" if ":" in address.host else "127.0.0.1"
-    return address._replace(host=loopback) if is_everywhere(address) else address
+    return address._replace(host=loopback) if is_wildcard_address(address) else address
 
 
 def _find_owner(sockets: list[tuple[Address, int | None]], wanted: Address) -> Process | None:
     for bound, pid in sockets:
-        overlaps = bound.host == wanted.host or is_everywhere(bound) or is_everywhere(wanted)
+        overlaps = (
+            bound.host == wanted.host or is_wildcard_address(bound) or is_wildcard_address(wanted)
+        )
         if bound.port == wanted.port and overlaps:
             return Process(pid)
     return None
 
 
-def agents() -> Iterator[int]:
+def local_agent_pids() -> Iterator[int]:
     """Yield the process IDs of the agents on this host that the current user can see."""
     for each in psutil.process_iter(["cmdline"]):
         words = [word.rpartition("/")[2] for word in each.info["cmdline"] or ()]

@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from coterie.cli.output import print_json, print_table, rows_of
-from coterie.cli.subcommands.common import Subparsers, add_group, add_output, pair
+from coterie.cli.output import flatten_rows, print_json, print_table
+from coterie.cli.subcommands.common import Subparsers, add_group, add_output, parse_key_value
 from coterie.node.errors import ConfigError
-from coterie.node.redaction import without_passwords
+from coterie.node.redaction import redact_passwords
 from coterie.node.settings import OPTIONS, Option, Syntax
 
 if TYPE_CHECKING:
@@ -28,8 +28,8 @@ FLAG_ARGUMENTS: Mapping[Syntax, dict[str, Any]] = {
     # A default of None lets the file and the environment apply when the flag is absent.
     Syntax.SWITCH: {"action": "store_true", "default": None},
     Syntax.LIST: {"action": "extend", "nargs": "+"},
-    Syntax.PAIRS: {"action": "append", "type": pair},
-    Syntax.COMMANDS: {"action": "append", "type": partial(pair, form="TOPIC=COMMAND")},
+    Syntax.PAIRS: {"action": "append", "type": parse_key_value},
+    Syntax.COMMANDS: {"action": "append", "type": partial(parse_key_value, form="TOPIC=COMMAND")},
 }
 """Extra arguments for `add_argument`, by the syntax of the setting."""
 
@@ -80,13 +80,13 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
 
 def run_agent(args: argparse.Namespace) -> int:
     from coterie.agent.daemon import log_to_stderr, run
-    from coterie.node.config_loading import misspelt
+    from coterie.node.config_loading import misspelled_variable_warnings
 
     # The agent calls this again to reload its settings on SIGHUP.
     load = partial(_load_config, args.config, _settings_from_flags(args))
     config = load()
     log_to_stderr(config.log_format)
-    for message in misspelt():
+    for message in misspelled_variable_warnings():
         logging.getLogger("coterie").warning("%s", message.text, extra=message.extra)
     run(config, load)
     return 0
@@ -108,7 +108,7 @@ def run_show(args: argparse.Namespace) -> int:
         cells = [
             (part, text, source)
             for name, value, source in rows
-            for part, text in rows_of(name, value, depth=5)
+            for part, text in flatten_rows(name, value, depth=5)
         ]
         print_table(("setting", "value", "from"), cells)
     return 0
@@ -117,18 +117,23 @@ def run_show(args: argparse.Namespace) -> int:
 def _redact(name: str, value: Any) -> Any:
     if OPTIONS[name].syntax is Syntax.SECRET:
         return None if value is None else "(hidden)"
-    return str(value) if isinstance(value, Path) else without_passwords(value)
+    return str(value) if isinstance(value, Path) else redact_passwords(value)
 
 
 def run_check(args: argparse.Namespace) -> int:
     """Read everything that an agent reads at startup, and print the warnings it would log."""
-    from coterie.cli.diagnosis.offline_checks import check_directory, forbidden, heard, warnings
+    from coterie.cli.diagnosis.offline_checks import (
+        capture_warnings,
+        check_directory,
+        startup_warnings,
+        unwritable_path_warnings,
+    )
 
-    with heard() as logged:
+    with capture_warnings() as logged:
         config = _config_from_args(args)
-        problems = warnings(config)
+        problems = startup_warnings(config)
         check_directory(config)
-        problems += forbidden(config)
+        problems += unwritable_path_warnings(config)
     problems += logged
     for problem in problems:
         print(f"coterie: {problem}", file=sys.stderr)

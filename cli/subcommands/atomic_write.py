@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 from coterie.node.errors import NodeError
-from coterie.node.storage.atomic_file import WholeFile
+from coterie.node.storage.atomic_file import AtomicFile
 
 NEW_FILE_MODE = 0o644
 
@@ -56,10 +56,10 @@ def write(path: Path, content: bytes) -> None:
 def _replace_atomically(
     path: Path, content: bytes, previous: os.stat_result | None, mode: int
 ) -> None:
-    file = WholeFile(path)
+    file = AtomicFile(path)
     try:
         file.write(content)
-        file.resemble(previous, mode)
+        file.copy_permissions(previous, mode)
         file.finish()
     finally:
         file.discard()

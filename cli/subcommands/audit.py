@@ -69,7 +69,7 @@ def _add_offline(actions: Subparsers, action: str, text: str) -> argparse.Argume
 
 
 def run_show(args: argparse.Namespace) -> int:
-    from coterie.agent.auditing.inspection import latest
+    from coterie.agent.auditing.inspection import latest_records
 
     if args.key is not None and args.name is None:
         raise UsageError("--key requires --name", remedy="pass --name NAME --key KEY")
@@ -77,7 +77,7 @@ def run_show(args: argparse.Namespace) -> int:
         raise UsageError(f"--limit must be at least 1, got {args.limit}", remedy="pass --limit 20")
     if args.files:
         try:
-            content = {"records": latest(args.files, args.name, args.key, args.limit)}
+            content = {"records": latest_records(args.files, args.name, args.key, args.limit)}
         except LookupError as error:
             raise NodeError(str(error.args[0])) from None
         except sqlite3.Error as error:
@@ -99,9 +99,9 @@ def run_show(args: argparse.Namespace) -> int:
 
 
 def run_verify(args: argparse.Namespace) -> int:
-    from coterie.agent.auditing.inspection import checked
+    from coterie.agent.auditing.inspection import verify_logs
 
-    result = checked(args.files, args.expect)
+    result = verify_logs(args.files, args.expect)
     if getattr(args, "output", "table") == "json":
         print_json(result._asdict())
     elif result.broken:
@@ -119,16 +119,16 @@ def run_verify(args: argparse.Namespace) -> int:
 @require_complete_output("the export")
 def run_export(args: argparse.Namespace) -> int:
     """Print all records without verifying them; `audit verify` does the verification."""
-    from coterie.agent.auditing.hash_chain import link_of
-    from coterie.agent.auditing.inspection import in_order, lines_of
+    from coterie.agent.auditing.hash_chain import parse_link
+    from coterie.agent.auditing.inspection import read_log_lines, sort_logs
 
     table = csv.DictWriter(sys.stdout, CSV_COLUMNS, extrasaction="ignore", lineterminator="\n")
     if args.format == "csv":
         table.writeheader()
-    for file in in_order(args.files)[0]:
-        for line in lines_of(file):
+    for file in sort_logs(args.files)[0]:
+        for line in read_log_lines(file):
             # Skip a partially written record, which a crash can leave behind.
-            if link_of(line) is None:
+            if parse_link(line) is None:
                 continue
             if args.format == "csv":
                 table.writerow(json.loads(line))

@@ -8,7 +8,7 @@ from contextlib import closing
 
 from coterie.cli.output import require_complete_output
 from coterie.cli.subcommands.common import Subparsers, add_subcommand, client, show
-from coterie.node.storage.atomic_file import WholeFile
+from coterie.node.storage.atomic_file import AtomicFile
 
 BACKUP_TIMEOUT_SECONDS = 600.0
 """The default for `--timeout`. An agent with a million entries can take a minute or two to merge a
@@ -41,7 +41,7 @@ def run_backup(args: argparse.Namespace) -> int:
                 for block in blocks:
                     sys.stdout.buffer.write(block)
             return 0
-        size, file = 0, WholeFile(args.file)
+        size, file = 0, AtomicFile(args.file)
         try:
             for block in blocks:
                 file.write(block)

@@ -10,7 +10,7 @@ from typing import Any
 
 from coterie.agent.client import DEFAULT_AGENT, Client
 from coterie.cli.output import COLOR_MODES, is_terminal, print_json, print_table, printable
-from coterie.node.durations import seconds
+from coterie.node.durations import duration_seconds
 from coterie.node.errors import NodeError
 
 # The real type is private to argparse.
@@ -112,7 +112,7 @@ def add_output(
 def parse_duration(text: str) -> float:
     """Convert an argument such as `2s` or `500ms` to seconds."""
     try:
-        duration = seconds(text)
+        duration = duration_seconds(text)
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
     if duration > MAX_DURATION_SECONDS:
@@ -120,7 +120,7 @@ def parse_duration(text: str) -> float:
     return duration
 
 
-def pair(text: str, form: str = "KEY=VALUE") -> tuple[str, str]:
+def parse_key_value(text: str, form: str = "KEY=VALUE") -> tuple[str, str]:
     """Split a `KEY=VALUE` argument. `form` describes the expected format in the error message."""
     key, equals, value = text.partition("=")
     if not (key and equals):

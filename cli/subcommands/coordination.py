@@ -19,8 +19,8 @@ from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
 from coterie.cli.subcommands.messaging import (
     add_stream_options,
     add_where_option,
-    condition,
     follow,
+    parse_tag_filter,
 )
 from coterie.node.errors import NodeError
 
@@ -39,7 +39,7 @@ def add(subparsers: Subparsers) -> None:
 
 
 def _validate_filter(text: str) -> str:
-    condition(text)
+    parse_tag_filter(text)
     return text
 
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from coterie.agent.client import AgentProblemError
-from coterie.agent.http.operations import AMOUNT, CHANGES, TEXTS, TYPES, YES, Operation
+from coterie.agent.http.operations import AMOUNT, CHANGES, CONST_TRUE, STRING_LIST, TYPES, Operation
 from coterie.cli.output import format_json, format_value, printable
 from coterie.cli.subcommands.common import (
     Subparsers,
@@ -67,7 +67,7 @@ def add(subparsers: Subparsers) -> None:
     groups = {name: add_group(subparsers, name, data.help) for name, data in TYPES.items()}
     for name, data in TYPES.items():
         for operation in data.operations:
-            if "command" not in operation.not_in:
+            if "command" not in operation.omitted_from:
                 _add_operation(groups[name], data.path, operation)
     _customize_actions(groups)
     add_subcommand(subparsers, "names", run_names).add_argument("prefix", nargs="?", default="")
@@ -141,8 +141,14 @@ def _customize_actions(groups: Mapping[str, Subparsers]) -> None:
             parser.set_defaults(operation=action, value=True)
             parser.add_argument("name")
             parser.add_argument("key", nargs="+", help="path of keys to the nested value")
-            if schema != YES:
-                kind = int if schema == AMOUNT else _as_list if schema == TEXTS else _decode_value
+            if schema != CONST_TRUE:
+                kind = (
+                    int
+                    if schema == AMOUNT
+                    else _as_list
+                    if schema == STRING_LIST
+                    else _decode_value
+                )
                 parser.add_argument("value", type=kind)
 
 

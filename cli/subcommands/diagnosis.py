@@ -15,7 +15,7 @@ from coterie.agent.diagnosis.findings import Finding
 from coterie.cli.output import print_json, print_table, printable, require_complete_output
 from coterie.cli.subcommands.common import Subparsers, add_subcommand, client, read
 from coterie.node.errors import ConfigError
-from coterie.node.storage.atomic_file import WholeFile
+from coterie.node.storage.atomic_file import AtomicFile
 
 EXIT_UNREACHABLE = 3
 
@@ -130,7 +130,7 @@ def run_debug(args: argparse.Namespace) -> int:
         with require_complete_output("the debug bundle"):
             sys.stdout.buffer.write(build_archive(parts, zipped=False))
         return code
-    file = WholeFile(args.file)
+    file = AtomicFile(args.file)
     try:
         parts, code = _collect_bundle(args)
         file.write(build_archive(parts, zipped=args.file.endswith(".zip")))

@@ -35,7 +35,7 @@ from coterie.cli.subcommands.common import (
     parse_duration,
 )
 from coterie.cli.subcommands.long_running import Retrier, warn
-from coterie.node.commands.process_groups import end, reach
+from coterie.node.commands.process_groups import signal_group, terminate_group
 from coterie.node.errors import NodeError
 
 HEARTBEAT_TIMEOUT_SECONDS = 25.0
@@ -272,7 +272,7 @@ class Command:
         if self._process is None:
             self._pending_signals.append(number)
         elif number in TERMINAL_SIGNALS:
-            reach(self._process.pid, number)
+            signal_group(self._process.pid, number)
         else:
             self._process.send_signal(number)
 
@@ -294,7 +294,7 @@ class Command:
     def stop(self) -> None:
         """Send SIGTERM to the process group, followed by SIGKILL after the grace period."""
         assert self._process is not None
-        end(self._process, self._kill_after)
+        terminate_group(self._process, self._kill_after)
 
 
 def _start_watchdog(kill_after: float) -> subprocess.Popen[bytes] | None:

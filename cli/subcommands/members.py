@@ -14,7 +14,7 @@ from coterie.cli.subcommands.common import (
     add_group,
     add_subcommand,
     blocking_request,
-    pair,
+    parse_key_value,
     read,
     show,
     show_table,
@@ -45,7 +45,7 @@ def add(subparsers: Subparsers) -> None:
     add_subcommand(actions, "get", run_tags_get)
     tags = add_subcommand(actions, "set", run_tags_set)
     tags.add_argument(
-        "tags", metavar="KEY=VALUE", type=pair, nargs="+", help="a tag, such as role=db"
+        "tags", metavar="KEY=VALUE", type=parse_key_value, nargs="+", help="a tag, such as role=db"
     )
     tags = add_subcommand(actions, "delete", run_tags_delete)
     tags.add_argument("keys", metavar="KEY", nargs="+", help="a tag key, such as role")

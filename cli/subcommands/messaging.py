@@ -23,7 +23,7 @@ from coterie.cli.subcommands.common import (
     show_table,
 )
 from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
-from coterie.node.tag_filters import parse, selected
+from coterie.node.tag_filters import parse, to_where_arguments
 
 RECONNECT_TIMEOUT_SECONDS = 10.0
 """How long `events` and `monitor` wait for the agent to come back before they exit."""
@@ -34,7 +34,7 @@ def add(subparsers: Subparsers) -> None:
     _add_topic(event)
     query = add_subcommand(subparsers, "query", run_query, timeout=5.0)
     _add_topic(query)
-    add_where_option(query, condition, "query only members")
+    add_where_option(query, parse_tag_filter, "query only members")
     text = "query only this member; may be repeated"
     query.add_argument("--node", metavar="NAME", action="append", default=[], help=text)
     text = "also relay each response through N other members"
@@ -69,7 +69,7 @@ def _add_topic(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="parse the payload as JSON")
 
 
-def condition(text: str) -> tuple[str, str, str]:
+def parse_tag_filter(text: str) -> tuple[str, str, str]:
     """Parse one `--where` value; see `node/tag_filters.py` for the syntax."""
     try:
         return parse(text)
@@ -97,7 +97,7 @@ def run_event(args: argparse.Namespace) -> int:
 def run_query(args: argparse.Namespace) -> int:
     """Send a query and print the members' responses."""
     body: dict[str, Any] = {"topic": args.topic, "payload": _payload(args), "relays": args.relays}
-    where = selected(args.where) | ({"names": args.node} if args.node else {})
+    where = to_where_arguments(args.where) | ({"names": args.node} if args.node else {})
     body |= {"timeout": args.timeout} | ({"where": where} if where else {})
     # The agent may block for the full timeout, so allow extra time for its response.
     with client(args, args.timeout + REQUEST_TIMEOUT_SECONDS) as agent:
@@ -136,13 +136,13 @@ def follow(
             print_line(format_json(event | {"time": time}))
         else:
             local = now.astimezone().replace(tzinfo=None).isoformat(" ", "milliseconds")
-            first, space, rest = printable(words(event)).partition(" ")
+            first, space, rest = printable(format_stream_item(event)).partition(" ")
             line = colored(first, COLORS.get(first)) + space + rest
             print_line(f"{local} {line}" if has_time else line)
     return 0
 
 
-def words(event: dict[str, Any]) -> str:
+def format_stream_item(event: dict[str, Any]) -> str:
     """Format a stream item as one line of text."""
     match event["kind"]:
         case "member":

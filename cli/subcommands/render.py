@@ -30,7 +30,7 @@ from coterie.cli.subcommands.common import (
 )
 from coterie.cli.subcommands.long_running import STREAM_IDLE_TIMEOUT_SECONDS, Retrier
 from coterie.cli.subcommands.services import endpoint
-from coterie.node.commands.process_groups import end
+from coterie.node.commands.process_groups import terminate_group
 from coterie.node.errors import NodeError
 
 MIN_RENDER_INTERVAL_SECONDS = 1.0
@@ -196,7 +196,7 @@ class ReloadCommand:
             return NodeError(f"`{line}` timed out after {self._timeout:g} s")
         finally:
             if process.returncode is None:
-                end(process, KILL_AFTER_SECONDS)
+                terminate_group(process, KILL_AFTER_SECONDS)
         return NodeError(f"`{line}` exited with status {status}") if status else None
 
 

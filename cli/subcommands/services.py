@@ -11,7 +11,7 @@ from coterie.cli.subcommands.common import (
     Subparsers,
     add_subcommand,
     client,
-    pair,
+    parse_key_value,
     read,
     show,
     show_table,
@@ -67,7 +67,12 @@ def _add_register(actions: Subparsers) -> None:
     )
     action.add_argument("--tag", metavar="TAG", action="append", default=[], help="add a tag")
     action.add_argument(
-        "--meta", metavar="KEY=VALUE", type=pair, action="append", default=[], help="add metadata"
+        "--meta",
+        metavar="KEY=VALUE",
+        type=parse_key_value,
+        action="append",
+        default=[],
+        help="add metadata",
     )
     action.add_argument(
         "--weight", type=int, default=1, help="relative share of requests (default: 1)"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from coterie.agent.access.tokens import SCOPES, new
+from coterie.agent.access.tokens import SCOPES, generate_token
 from coterie.cli.output import print_json
 from coterie.cli.subcommands.common import Subparsers, UsageError, add_group, add_output
 
@@ -35,7 +35,7 @@ def run_keygen(_: argparse.Namespace) -> int:
 
 def run_new(args: argparse.Namespace) -> int:
     try:
-        secret, token = new(args.scope, args.prefix, args.name)
+        secret, token = generate_token(args.scope, args.prefix, args.name)
     except ValueError as error:
         raise UsageError(str(error)) from None
     if args.output == "json":

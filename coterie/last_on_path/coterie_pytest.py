@@ -63,14 +63,14 @@ class SimulatedClusters:
         """
         _check_name()
         from coterie.sim.app import SimulatedCluster, run
-        from coterie.sim.app.runner import RUN_SECONDS_MAX
+        from coterie.sim.app.runner import DEFAULT_RUN_LIMIT_SECONDS
 
         async def main() -> Any:
             async with SimulatedCluster(nodes, **cluster) as there:
                 await there.converged(timeout=60.0)
                 return await scenario(there)
 
-        limit = RUN_SECONDS_MAX if limit is None else limit
+        limit = DEFAULT_RUN_LIMIT_SECONDS if limit is None else limit
         return run(main, seed=self.seed, limit=limit, keep=keep)
 
 

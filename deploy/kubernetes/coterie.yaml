@@ -1,4 +1,4 @@
-# Three members with a volume each. See docs/deploying.md for the secret and the image.
+# Three members with a volume each. See docs/how-to/kubernetes.md for the secret and the image.
 apiVersion: v1
 kind: Service
 metadata:

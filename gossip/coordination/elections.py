@@ -23,10 +23,10 @@ from typing import NamedTuple
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.keys import encode_key
 from coterie.crdt.values import Value
-from coterie.gossip.hooks import Work
+from coterie.gossip.hooks import PendingWork
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.members.quorum import Quorum
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .ownership import Ownership
@@ -40,7 +40,7 @@ LAST_TERM_TTL_S = 30 * 24 * 3600.0
 back by more than the skew tolerated between members.
 """
 
-LEAVES = "this member leaves"
+LEAVING_REASON = "this member leaves"
 """The reason reported when a candidacy ends because the member is leaving."""
 
 REJOIN_QUIET_PERIOD_NS = 2 * SECOND
@@ -72,7 +72,7 @@ class Candidacy:
     """This member's participation in an election."""
 
     def __init__(
-        self, name: str, *, majority: bool, notify: Callable[[], None], work: Work
+        self, name: str, *, majority: bool, notify: Callable[[], None], work: PendingWork
     ) -> None:
         self.name = name
         self._work = work
@@ -83,7 +83,7 @@ class Candidacy:
         """The key of the presence entry. Empty until this member is ready."""
         self.term: Term | None = None
         """Set when this member becomes the leader, and retained after the candidacy ends."""
-        self.over = ""
+        self.end_reason = ""
         """Why the candidacy ended, or empty while it is active. An ended candidacy never leads
         again.
         """
@@ -106,7 +106,7 @@ class Candidacy:
     @property
     def leads(self) -> bool:
         """Whether this member currently believes it is the leader."""
-        return self.term is not None and not self.over
+        return self.term is not None and not self.end_reason
 
 
 class Contender(NamedTuple):
@@ -127,7 +127,7 @@ class Elections:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         store: Store,
         maps: InternalMaps,
         presences: Presences,
@@ -201,8 +201,8 @@ class Elections:
 
     def resign(self, candidacy: Candidacy, why: str = "it resigned") -> None:
         """End `candidacy`, so that a different candidate can lead."""
-        if not candidacy.over:
-            candidacy.over = why
+        if not candidacy.end_reason:
+            candidacy.end_reason = why
             self.candidacies.remove(candidacy)
             self._presences.unfollow(TOPIC_PREFIX + candidacy.name, candidacy.mark_dirty)
             if candidacy.key and not self._store.frozen:
@@ -212,11 +212,11 @@ class Elections:
     def leave(self) -> None:
         """End all candidacies because this member is leaving, so that failover is immediate."""
         for candidacy in list(self.candidacies):
-            self.resign(candidacy, LEAVES)
+            self.resign(candidacy, LEAVING_REASON)
 
     # The election protocol.
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """Evaluate the candidacies that recent changes may have affected."""
         if not self.candidacies:
             return
@@ -251,8 +251,8 @@ class Elections:
             self._timers.set("election", self._claims_deferred_until, self._poll)
 
     def _evaluate(self, candidacy: Candidacy, now: int) -> None:
-        if self._store.in_batch or self._store.frozen or candidacy.over:
-            if not candidacy.over:
+        if self._store.in_batch or self._store.frozen or candidacy.end_reason:
+            if not candidacy.end_reason:
                 candidacy.mark_dirty()
             return
         candidacy.is_dirty = False

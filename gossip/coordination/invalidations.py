@@ -17,12 +17,12 @@ from collections.abc import Callable
 from coterie.crdt import Store
 from coterie.gossip.internal_maps import InternalMap, InternalMaps, Writes
 
-LIFE_MAX = 3600.0
+MAX_CACHE_TTL_S = 3600.0
 """Maximum lifetime of a cached value, and the TTL of an invalidation, in seconds. It bounds how
 long a value can be stale during a partition.
 """
 
-KEYS_MAX = 5_000
+MAX_INVALIDATED_KEYS = 5_000
 """Maximum number of per-key invalidations in a group, about 2 MB. Beyond this limit, they are
 replaced by a single invalidation of all keys.
 """
@@ -49,31 +49,31 @@ class Invalidations:
         changed: Callable[[bytes | None], None],
     ) -> None:
         self._store = store
-        self._changed = changed
-        self._map: InternalMap = maps.open(f"stale {group}", self._tell)
+        self._on_invalidated = changed
+        self._map: InternalMap = maps.open(f"stale {group}", self._on_entry_changed)
 
     def seen(self, key: bytes) -> Writes:
         """Return the known invalidations that apply to `key`."""
         return self._map.events(key) | self._map.events(ALL_KEYS)
 
-    def of_all(self) -> Writes:
+    def seen_for_all_keys(self) -> Writes:
         """Return the known invalidations that apply to all keys."""
         return self._map.events(ALL_KEYS)
 
     def invalidate(self, key: bytes) -> None:
         """Make all members discard their cached value for `key`."""
-        if len(self._map) >= KEYS_MAX and key not in self._map:
+        if len(self._map) >= MAX_INVALIDATED_KEYS and key not in self._map:
             self.clear()
         else:
-            self._map.put(key, None, ttl=LIFE_MAX)
-            self._changed(key)
+            self._map.put(key, None, ttl=MAX_CACHE_TTL_S)
+            self._on_invalidated(key)
 
     def clear(self) -> None:
         """Make all members discard every cached value in this group."""
-        self._map.put(ALL_KEYS, None, ttl=LIFE_MAX)
-        self._changed(None)
+        self._map.put(ALL_KEYS, None, ttl=MAX_CACHE_TTL_S)
+        self._on_invalidated(None)
         keys = [self._map.full(key) for key in self._map if key != ALL_KEYS]
         self._store.remove(keys)
 
-    def _tell(self, key: str | bytes) -> None:
-        self._changed(key if isinstance(key, bytes) else None)
+    def _on_entry_changed(self, key: str | bytes) -> None:
+        self._on_invalidated(key if isinstance(key, bytes) else None)

@@ -24,13 +24,13 @@ from coterie.crdt.values import Value, element_to_key
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.wire.query_filter import Where
 
-OWNERS_KEPT = 2**16
+MAX_CACHED_OWNERS = 2**16
 """Maximum size of the owner cache, about 10 MB. The cache is cleared when membership changes."""
 
-CHOICES_KEPT = 64
+MAX_CACHED_SELECTIONS = 64
 """Maximum number of cached member selections."""
 
-WEIGHT_MAX = 10**6
+MAX_WEIGHT = 10**6
 """Maximum weight. A tag that is not a number between 0 and this limit counts as 0."""
 
 _MODULUS = 2**32
@@ -39,7 +39,7 @@ _LANE_BYTES = 8
 _ALL_MEMBERS = Where()
 
 
-class Choice(NamedTuple):
+class OwnerSelection(NamedTuple):
     """Selects the members that are eligible to own keys, and how they are weighted."""
 
     where: Where = _ALL_MEMBERS
@@ -49,7 +49,7 @@ class Choice(NamedTuple):
     """The tag that holds each member's zone. A key's owners are spread across zones if possible."""
 
 
-ANY = Choice()
+ANY = OwnerSelection()
 
 
 class Candidates(NamedTuple):
@@ -105,14 +105,14 @@ class Ownership:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._version = -1
-        self._candidates: dict[Choice, Candidates] = {}
+        self._candidates: dict[OwnerSelection, Candidates] = {}
         self._owners: dict[Value, str | None] = {}
         """Cached owners of recently requested keys, for the selection `ANY`."""
 
-    def owner(self, key: Value, choice: Choice = ANY) -> str | None:
+    def owner(self, key: Value, choice: OwnerSelection = ANY) -> str | None:
         """Return the name of the member that owns `key`, or None if no member is eligible."""
         if self._version != self._membership.version:
-            self.forget()
+            self.clear_cache()
         if choice is not ANY or type(key) is not str:
             return next(iter(self.owners(key, 1, choice)), None)
         owners = self._owners
@@ -120,15 +120,15 @@ class Ownership:
             return owners[key]
         candidates = self._candidates.get(ANY) or self._build_candidates(ANY)
         scores = candidates.scores(key)
-        if len(owners) >= OWNERS_KEPT:
+        if len(owners) >= MAX_CACHED_OWNERS:
             owners.clear()
         owners[key] = owner = candidates.names[scores.index(max(scores))] if scores else None
         return owner
 
-    def owners(self, key: Value, number: int, choice: Choice = ANY) -> list[str]:
+    def owners(self, key: Value, number: int, choice: OwnerSelection = ANY) -> list[str]:
         """Return up to `number` owners of `key`, in order of preference."""
         if self._version != self._membership.version:
-            self.forget()
+            self.clear_cache()
         return (self._candidates.get(choice) or self._build_candidates(choice)).ranked(key)[:number]
 
     def best(self, key: Value, names: Iterable[str]) -> str | None:
@@ -138,10 +138,14 @@ class Ownership:
             names, key=lambda name: (hashed * _name_hash(name) % _MODULUS, name), default=None
         )
 
-    def _build_candidates(self, choice: Choice) -> Candidates:
+    def _build_candidates(self, choice: OwnerSelection) -> Candidates:
         membership, where = self._membership, choice.where
         claims = [membership.me, *membership.others()]
-        tags = {claim.name: membership.tags.of(claim) for claim in claims} if choice != ANY else {}
+        tags = (
+            {claim.name: membership.tags.tags_of(claim) for claim in claims}
+            if choice != ANY
+            else {}
+        )
         tags_by_name = {name: dict(pairs) for name, pairs in tags.items()}
         weights = {
             name: _parse_weight(tags_by_name[name].get(choice.weights)) for name in tags_by_name
@@ -153,7 +157,7 @@ class Ownership:
             and (choice == ANY or where.selects(claim.name, tags_by_name[claim.name]))
             and (not choice.weights or weights[claim.name])
         )
-        if len(self._candidates) >= CHOICES_KEPT:
+        if len(self._candidates) >= MAX_CACHED_SELECTIONS:
             self._candidates.clear()
         self._candidates[choice] = result = candidates(
             names,
@@ -162,7 +166,7 @@ class Ownership:
         )
         return result
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Clear the caches after a change to the member table or to a member's tags."""
         self._version = self._membership.version
         self._candidates, self._owners = {}, {}
@@ -183,7 +187,7 @@ def _parse_weight(text: str | None) -> float:
         weight = float(text or "")
     except ValueError:
         return 0.0
-    return weight if 0 < weight <= WEIGHT_MAX else 0.0
+    return weight if 0 < weight <= MAX_WEIGHT else 0.0
 
 
 def _key_hash(key: Value) -> int:

@@ -24,10 +24,10 @@ from coterie.crdt import CrdtError, Store
 from coterie.crdt.values import Value, element_to_key, key_to_element, normalise
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import State, replica_name
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
-GRACE = 60 * SECOND
+ORPHAN_GRACE_NS = 60 * SECOND
 """How long to retain entries whose replica is not in the member table. A new member's data may
 arrive before its claim.
 """
@@ -48,25 +48,25 @@ class PresenceEntry(NamedTuple):
 class Presences:
     """The presence entries of all members, indexed by topic."""
 
-    def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
+    def __init__(self, shared: PeerContext, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(Presences)
         self._work = shared.work
         self._store = store
         self._maps = maps
         self._map = maps.open("present", self._on_entry_changed)
-        self._mine: dict[str, PresenceEntry] = {}
+        self._local_entries: dict[str, PresenceEntry] = {}
         """This member's own entries, by key."""
         self._added = 0
-        self._held: dict[str, dict[str, PresenceEntry]] = {}
+        self._entries_by_replica: dict[str, dict[str, PresenceEntry]] = {}
         """All entries, by replica and key."""
         self._running: dict[str, str] = {}
         """The names of the live members, by replica."""
         self._topics: dict[str, dict[bytes, dict[str, None]]] = {}
         """The keys of the visible entries, by topic and entry."""
-        self._unsettled: dict[str, None] = {}
+        self._keys_to_reconcile: dict[str, None] = {}
         """The keys of local entries that another member has deleted or marked as removed."""
-        self._over: dict[str, int] = {}
+        self._orphaned_since: dict[str, int] = {}
         """Replicas that belong to no listed member, each with the time this was first noticed."""
         self._followers: dict[str, dict[Callable[[bytes], None], None]] = {}
         self.version = -1
@@ -74,7 +74,7 @@ class Presences:
         self._is_consistent = True
         """Whether the indexes above are consistent. An interrupt can leave them half updated."""
         self._is_dirty = False
-        """Whether anything has changed since the last `settle`."""
+        """Whether anything has changed since the last `run_pending`."""
 
     # Application interface.
 
@@ -83,19 +83,19 @@ class Presences:
         stored = PresenceEntry(topic, element_to_key(entry), normalise(data))
         self._added += 1
         key = f"{self._store.replica}/{self._added}"
-        self._mine[key] = stored
+        self._local_entries[key] = stored
         try:
             (self._map.keep if always else self._map.put)(key, [*stored])
         except BaseException:
-            del self._mine[key]
+            del self._local_entries[key]
             raise
         return key
 
     def replace(self, key: str, data: Value) -> None:
         """Replace the data of the local entry `key`, ignoring the store's size limits."""
-        stored = self._mine[key]._replace(data=normalise(data))
+        stored = self._local_entries[key]._replace(data=normalise(data))
         self._map.keep(key, [*stored])
-        self._mine[key] = stored
+        self._local_entries[key] = stored
 
     def remove(self, topic: str, entry: Value, data: Value = None) -> None:
         """Remove one occurrence of `entry`, preferring an occurrence added by this member.
@@ -109,25 +109,31 @@ class Presences:
         keys = list(self._topics.get(topic, {}).get(element_to_key(entry), {}))
         if data is not None:
             wanted = normalise(data)
-            keys = [key for key in keys if self._held[key.partition("/")[0]][key].data == wanted]
-        key = next((key for key in keys if key in self._mine), next(iter(keys), None))
+            keys = [
+                key
+                for key in keys
+                if self._entries_by_replica[key.partition("/")[0]][key].data == wanted
+            ]
+        key = next((key for key in keys if key in self._local_entries), next(iter(keys), None))
         if key is None:
             raise KeyError(entry)
         self.withdraw(key)
 
     def withdraw(self, key: str) -> None:
         """Remove the entry with `key`, if it still exists."""
-        if key in self._mine:
+        if key in self._local_entries:
             self._delete([key])
-            self._mine.pop(key, None)
-            self._unsettled.pop(key, None)
+            self._local_entries.pop(key, None)
+            self._keys_to_reconcile.pop(key, None)
         elif key in self._map:
             self._map.put(key, None)
             self.refresh()
 
     def holds(self, key: str) -> bool:
         """Return whether `key` is a local entry that has not been removed by any member."""
-        return key in self._mine and (key not in self._map or self._map.get(key) is not None)
+        return key in self._local_entries and (
+            key not in self._map or self._map.get(key) is not None
+        )
 
     def has(self, topic: str, entry: Value) -> bool:
         self.refresh()
@@ -165,7 +171,7 @@ class Presences:
         keys = sorted(key for keys in chosen for key in keys)
         for key in keys:
             replica = key.partition("/")[0]
-            _, entry, data = self._held[replica][key]
+            _, entry, data = self._entries_by_replica[replica][key]
             yield key, self._running[replica], key_to_element(entry), data
 
     def follow(self, topic: str, follower: Callable[[bytes], None]) -> None:
@@ -187,12 +193,12 @@ class Presences:
         was_consistent, self._is_consistent = self._is_consistent, False
         # The previous refresh was interrupted, so rebuild the indexes from scratch.
         if not was_consistent:
-            self._held, self._topics, self._running, self.version = {}, {}, {}, -1
+            self._entries_by_replica, self._topics, self._running, self.version = {}, {}, {}, -1
             for key in self._map:
                 self._on_entry_changed(key)
-        self._maps.tell()
+        self._maps.run_callbacks()
         if self.version != self._membership.version:
-            self._look_at_members()
+            self._apply_membership()
         self._is_consistent = True
 
     def _on_entry_changed(self, key: str | bytes) -> None:
@@ -204,39 +210,39 @@ class Presences:
         self._work.add("presence")
         value = self._map.get(key)
         new, replica = _parse(value), key.partition("/")[0]
-        entries = self._held.setdefault(replica, {})
+        entries = self._entries_by_replica.setdefault(replica, {})
         old = entries.pop(key, None)
         if new is not None:
             entries[key] = new
         if not entries:
-            del self._held[replica]
+            del self._entries_by_replica[replica]
         if replica in self._running and old != new:
-            self._show(key, old, new)
-        if key in self._mine and new != self._mine[key]:
-            self._unsettled[key] = None
+            self._update_index(key, old, new)
+        if key in self._local_entries and new != self._local_entries[key]:
+            self._keys_to_reconcile[key] = None
 
-    def _look_at_members(self) -> None:
+    def _apply_membership(self) -> None:
         """Show and hide entries after a change to the member table."""
         membership = self._membership
         self.version, self._is_dirty = membership.version, True
         claims = (membership.me, *membership.others())
         running = {
-            replica_name(claim.more): claim.name
+            replica_name(claim.extensions): claim.name
             for claim in claims
             # This member itself may be leaving.
-            if claim.more and claim.state.running
+            if claim.extensions and claim.state.running
         }
         previous, self._running = self._running, running
         for replica in previous:
             if replica not in running:
-                for key, stored in self._held.get(replica, {}).items():
-                    self._show(key, stored, None)
+                for key, stored in self._entries_by_replica.get(replica, {}).items():
+                    self._update_index(key, stored, None)
         for replica in running:
             if replica not in previous:
-                for key, stored in self._held.get(replica, {}).items():
-                    self._show(key, None, stored)
+                for key, stored in self._entries_by_replica.get(replica, {}).items():
+                    self._update_index(key, None, stored)
 
-    def _show(self, key: str, old: PresenceEntry | None, new: PresenceEntry | None) -> None:
+    def _update_index(self, key: str, old: PresenceEntry | None, new: PresenceEntry | None) -> None:
         """Replace `old` with `new` in the topic index and notify followers. Either may be None."""
         if old is not None and (new is None or new[:2] != old[:2]):
             keys = self._topics[old.topic][old.entry]
@@ -254,21 +260,27 @@ class Presences:
 
     # Restoration and garbage collection.
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """Apply pending changes, restore deleted local entries, and schedule garbage collection."""
         self.refresh()
         # The change did not affect this map.
-        if not self._is_dirty and not self._unsettled:
+        if not self._is_dirty and not self._keys_to_reconcile:
             return
         self._is_dirty = False
-        if self._unsettled and self._maps.may_write:
+        if self._keys_to_reconcile and self._maps.may_write:
             self._reconcile_local_entries(now)
         claims = self._membership.claims()
-        listed = {replica_name(c.more) for c in claims if c.state is not State.LEFT}
-        orphaned = [replica for replica in self._held if replica not in listed]
-        self._over = {replica: self._over.get(replica, now) for replica in orphaned}
-        if self._over and "presence" not in self._timers:
-            self._timers.set("presence", min(self._over.values()) + GRACE, self._collect_garbage)
+        listed = {replica_name(c.extensions) for c in claims if c.state is not State.LEFT}
+        orphaned = [replica for replica in self._entries_by_replica if replica not in listed]
+        self._orphaned_since = {
+            replica: self._orphaned_since.get(replica, now) for replica in orphaned
+        }
+        if self._orphaned_since and "presence" not in self._timers:
+            self._timers.set(
+                "presence",
+                min(self._orphaned_since.values()) + ORPHAN_GRACE_NS,
+                self._collect_garbage,
+            )
 
     def _reconcile_local_entries(self, now: int) -> None:
         """Reconcile the local entries that another member has changed.
@@ -276,34 +288,37 @@ class Presences:
         An entry marked as removed is deleted. An entry that was garbage-collected during a long
         absence of this member is written again.
         """
-        for key in list(islice(self._unsettled, MAX_WRITES_PER_SLICE)):
-            stored, value = self._mine.get(key), self._map.get(key)
+        for key in list(islice(self._keys_to_reconcile, MAX_WRITES_PER_SLICE)):
+            stored, value = self._local_entries.get(key), self._map.get(key)
             if stored is not None and key in self._map and value is None:
-                del self._mine[key]
+                del self._local_entries[key]
                 self._delete([key])
             elif stored is not None and value is None:
                 self._map.keep(key, [*stored])
-            self._unsettled.pop(key, None)
-        if self._unsettled:
-            self._timers.set("restore", now + 1, self.settle)
+            self._keys_to_reconcile.pop(key, None)
+        if self._keys_to_reconcile:
+            self._timers.set("restore", now + 1, self.run_pending)
 
     def _collect_garbage(self, now: int) -> None:
         """Delete the entries of exited processes. The member with the lowest name acts first, and
         the rest wait twice as long.
         """
-        self.settle(now)
+        self.run_pending(now)
         me = self._membership.me.name
         is_first = all(me < other.name for other in self._membership.others())
-        grace = GRACE if is_first else 2 * GRACE
-        due = [replica for replica, since in self._over.items() if now - since >= grace]
+        grace = ORPHAN_GRACE_NS if is_first else 2 * ORPHAN_GRACE_NS
+        due = [replica for replica, since in self._orphaned_since.items() if now - since >= grace]
         keys = list(
-            islice((key for replica in due for key in self._held[replica]), MAX_WRITES_PER_SLICE)
+            islice(
+                (key for replica in due for key in self._entries_by_replica[replica]),
+                MAX_WRITES_PER_SLICE,
+            )
         )
         may_write = self._maps.may_write
         if keys and may_write:
             self._delete(keys)
-        if self._over:
-            delay = min(self._over.values()) + grace - now
+        if self._orphaned_since:
+            delay = min(self._orphaned_since.values()) + grace - now
             if due:
                 delay = 1 if may_write else SECOND
             self._timers.set("presence", now + max(delay, 1), self._collect_garbage)

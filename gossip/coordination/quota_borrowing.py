@@ -24,23 +24,23 @@ from itertools import islice
 
 from coterie.crdt import Store
 from coterie.gossip.member import Claim
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
-from coterie.gossip.wire.messages import ShareOf, ShareWanted
+from coterie.gossip.wire.messages import ShareRequest, ShareResponse
 
-from .quota_grants import MAX_CLOCK_SKEW_NS, WINDOW_RETENTION_NS, Quotas
+from .quota_grants import MAX_CLOCK_SKEW_NS, WINDOW_RETENTION_NS, QuotaGrants
 
-KEYS_MAX = 2**16
+MAX_TRACKED_SHARES = 2**16
 """Maximum number of (key, window) pairs whose usage is tracked, about 15 MB. Hits for further keys
 are rejected.
 """
 
-QUESTIONS_MAX = 1024
+MAX_BORROW_REQUESTS = 1024
 """Maximum number of borrow requests in flight. Hits that would need a further request are
 rejected.
 """
 
-ANSWERS_KEPT = 4096
+MAX_CACHED_LOANS = 4096
 """Maximum number of responses cached for retransmitted requests."""
 
 RETRANSMIT_INTERVAL_NS = 100 * MILLISECOND
@@ -96,7 +96,7 @@ class BorrowRequest:
 
     __slots__ = ("asked", "hits", "may_have_more", "remaining_members", "share", "tries", "wanted")
 
-    def __init__(self, share: Share, wanted: ShareWanted, members: list[str]) -> None:
+    def __init__(self, share: Share, wanted: ShareRequest, members: list[str]) -> None:
         self.share = share
         self.wanted = wanted
         self.remaining_members = members
@@ -109,23 +109,23 @@ class BorrowRequest:
         self.tries = 0
 
 
-class Shares:
+class ExactRateLimits:
     """Admits or rejects this member's hits against exact rate limits."""
 
-    def __init__(self, shared: Shared, store: Store, quotas: Quotas) -> None:
+    def __init__(self, shared: PeerContext, store: Store, quotas: QuotaGrants) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Shares)
+        self._timers = shared.timers.scope(ExactRateLimits)
         self._outbox = shared.outbox
         self._wall = store.clock.wall
         self._quotas = quotas
         self._shares: dict[tuple[bytes, int], Share] = {}
-        self._over = 0
+        self._discarded_until = 0
         """The end of the latest window whose usage has been discarded."""
-        self._questions: dict[int, BorrowRequest] = {}
+        self._borrow_requests: dict[int, BorrowRequest] = {}
         """The borrow requests with pending responses, by number."""
         self._number = 0
-        self._answers: OrderedDict[tuple[bytes, int], int] = OrderedDict()
+        self._loans: OrderedDict[tuple[bytes, int], int] = OrderedDict()
         """The amounts lent, by the borrower's replica and request number."""
 
     # Application interface.
@@ -180,7 +180,7 @@ class Shares:
                 retry = partial(self._submit, hit, key, length, rate)
                 self._quotas.acquire(window, now, retry)
                 return
-            if share.request is None and len(self._questions) < QUESTIONS_MAX:
+            if share.request is None and len(self._borrow_requests) < MAX_BORROW_REQUESTS:
                 self._borrow(share, rate, hit.n, now)
             if share.request is not None:
                 share.request.hits.append(hit)
@@ -204,8 +204,10 @@ class Shares:
                 if now < end + WINDOW_RETENTION_NS:
                     self._shares[old] = known
                 else:
-                    self._over = max(self._over, end)
-            if (window + 1) * length <= self._over or len(self._shares) >= KEYS_MAX:
+                    self._discarded_until = max(self._discarded_until, end)
+            if (window + 1) * length <= self._discarded_until or len(
+                self._shares
+            ) >= MAX_TRACKED_SHARES:
                 return None
             share = self._shares[key, window] = Share(key, window, length)
         return share
@@ -234,10 +236,10 @@ class Shares:
         self._number += 1
         number, replica = self._number, self._quotas.replica
         shortfall = n - self._remaining(share, rate)
-        wanted = ShareWanted(
+        wanted = ShareRequest(
             replica, number, share.key, share.length, share.window, rate, max(1, min(n, shortfall))
         )
-        share.request = self._questions[number] = BorrowRequest(share, wanted, others)
+        share.request = self._borrow_requests[number] = BorrowRequest(share, wanted, others)
         self._send(share.request, others[:1], now)
 
     def _send(self, request: BorrowRequest, names: list[str], now: int) -> None:
@@ -254,13 +256,13 @@ class Shares:
 
     def _retransmit(self, now: int) -> None:
         """Retransmit the pending requests, and stop waiting for members that are gone."""
-        for request in list(self._questions.values()):
+        for request in list(self._borrow_requests.values()):
             request.tries += 1
             asked, request.asked = list(request.asked), {}
             if request.tries < MAX_ATTEMPTS:
                 self._send(request, asked, now)
             self._resolve_hits(request, now)
-        if self._questions:
+        if self._borrow_requests:
             self._timers.set("shares", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
 
     def _resolve_hits(self, request: BorrowRequest, now: int) -> None:
@@ -279,7 +281,7 @@ class Shares:
         if share.request is request and not (request.hits and request.asked):
             share.request = None
         if not request.asked:
-            del self._questions[request.wanted.number]
+            del self._borrow_requests[request.wanted.number]
             if request.hits and request.may_have_more:
                 self._borrow(share, wanted.rate, request.hits[0].n, now)
             if share.request is not None:
@@ -292,9 +294,9 @@ class Shares:
         for hit in moved:
             self._submit(hit, share.key, share.length, wanted.rate, now)
 
-    def on_share(self, message: ShareOf, sender: Claim, now: int) -> None:
+    def on_borrow_response(self, message: ShareResponse, sender: Claim, now: int) -> None:
         """Credit the amount that `sender` has lent to this member."""
-        request = self._questions.get(message.number)
+        request = self._borrow_requests.get(message.number)
         if request is None or message.replica != self._quotas.replica:
             return
         if sender.name in request.asked:
@@ -303,21 +305,21 @@ class Shares:
             request.may_have_more |= message.n >= request.wanted.n
             self._resolve_hits(request, now)
 
-    def on_wanted(self, message: ShareWanted, sender: Claim, now: int) -> None:
+    def on_borrow_request(self, message: ShareRequest, sender: Claim, now: int) -> None:
         """Serve a borrow request, first acquiring this member's quota for the window if needed."""
         window = message.length, message.window
         if self._quotas.names and not self._quotas.is_decided(window):
-            self._quotas.acquire(window, now, partial(self.on_wanted, message, sender))
+            self._quotas.acquire(window, now, partial(self.on_borrow_request, message, sender))
             return
         request_id = message.replica, message.number
-        if request_id not in self._answers:
-            self._answers[request_id] = self._give(message)
-            if len(self._answers) > ANSWERS_KEPT:
-                self._answers.popitem(last=False)
-        response = ShareOf(message.replica, message.number, self._answers[request_id])
+        if request_id not in self._loans:
+            self._loans[request_id] = self._lend(message)
+            if len(self._loans) > MAX_CACHED_LOANS:
+                self._loans.popitem(last=False)
+        response = ShareResponse(message.replica, message.number, self._loans[request_id])
         self._outbox.send_message(sender, response)
 
-    def _give(self, message: ShareWanted) -> int:
+    def _lend(self, message: ShareRequest) -> int:
         """Deduct a loan from the local share, and return the amount."""
         begin = message.window * message.length
         end = begin + message.length

@@ -38,10 +38,10 @@ from typing import TypeVar
 from coterie.crdt import Store
 from coterie.crdt.values import pack
 from coterie.gossip.member import REPLICA_BYTES, Claim
-from coterie.gossip.members.quorum import Expected
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.members.quorum import ExpectedMembers
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
-from coterie.gossip.wire.messages import HASH_BYTES, QuotasOf, QuotasWanted
+from coterie.gossip.wire.messages import HASH_BYTES, QuotaRequest, QuotaResponse
 
 MAX_CLOCK_SKEW_NS = SECOND
 """Maximum clock difference between members that promise quotas to each other, far more than on
@@ -66,7 +66,7 @@ BALLOT_BACKOFF_NS = SECOND
 WINDOW_RETENTION_NS = 10 * SECOND
 """How long a window is retained after it ends, for members with slow clocks."""
 
-WINDOWS_MAX = 4096
+MAX_QUOTA_WINDOWS = 4096
 """Maximum number of windows in which a member holds or has promised quotas. In further windows it
 neither holds nor promises any.
 """
@@ -104,31 +104,31 @@ class Ballot:
         """The wall-clock interval during which no new ballot is started."""
 
 
-class Quotas:
+class QuotaGrants:
     """Acquires quotas for this process, and votes on the requests of other members."""
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         store: Store,
-        expected: Expected,
+        expected: ExpectedMembers,
         uptime: Callable[[], int] | None = None,
     ) -> None:
         self._uptime = uptime or store.clock.wall
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Quotas)
+        self._timers = shared.timers.scope(QuotaGrants)
         self._outbox = shared.outbox
         self._wall = store.clock.wall
         self.expect(expected)
-        self.replica = self._membership.me.more[:REPLICA_BYTES]
+        self.replica = self._membership.me.extensions[:REPLICA_BYTES]
         self._ballots: dict[Window, Ballot] = {}
         self._promised: dict[Window, dict[int, bytes]] = {}
         """The replica to which each quota was promised, by window."""
-        self._over = 0
+        self._discarded_until = 0
         """The end of the latest window whose promises have been discarded."""
-        self._begin()
+        self._start_embargo()
 
-    def expect(self, expected: Expected) -> None:
+    def expect(self, expected: ExpectedMembers) -> None:
         """Set the expected members. Call this before any quota is needed."""
         if expected is None or isinstance(expected, int):
             expected = ()
@@ -136,10 +136,10 @@ class Quotas:
         """The names of the expected members, indexed by quota number."""
         self._group = blake2b(pack([*self.names]), digest_size=HASH_BYTES).digest()
 
-    def _begin(self) -> None:
+    def _start_embargo(self) -> None:
         """Start voting under the member's current name, after an embargo."""
         self._name = self._membership.me.name
-        self._since = self._uptime() + STARTUP_EMBARGO_NS
+        self._embargo_until = self._uptime() + STARTUP_EMBARGO_NS
         """No promises are made for windows that began before this uptime. The wall clock is
         unsuitable here, because it may be wrong at startup and corrected later.
         """
@@ -163,7 +163,7 @@ class Quotas:
             return True
         ballot = self._ballots.get(window)
         if ballot is None:
-            return len(self._ballots) >= WINDOWS_MAX
+            return len(self._ballots) >= MAX_QUOTA_WINDOWS
         return (
             bool(ballot.won) or ballot.backoff_period[0] <= self._wall() < ballot.backoff_period[1]
         )
@@ -180,7 +180,7 @@ class Quotas:
         ballot = self._ballots[window] = Ballot(self._quotas_to_request(), expires)
         ballot.waiting.append(on_decided)
         promised = self._promise(window, self.replica, [*ballot.votes], self._wall())
-        self._count(ballot, promised, self._membership.me.name)
+        self._count_votes(ballot, promised, self._membership.me.name)
         self._send_requests(window, ballot, now)
 
     def _quotas_to_request(self) -> list[int]:
@@ -202,7 +202,7 @@ class Quotas:
             if other.name in self.names and other.name not in ballot.answered:
                 has_pending = True
                 if ballot.tries <= MAX_ATTEMPTS:
-                    wanted = QuotasWanted(
+                    wanted = QuotaRequest(
                         self._group, *window, self.replica, tuple(ballot.votes), wall
                     )
                     self._outbox.send_message(other, wanted)
@@ -219,7 +219,7 @@ class Quotas:
         if any(ballot.waiting for ballot in self._ballots.values()):
             self._timers.set("quotas", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
 
-    def _count(self, ballot: Ballot, quotas: list[int], name: str) -> None:
+    def _count_votes(self, ballot: Ballot, quotas: list[int], name: str) -> None:
         """Record that member `name` has promised `quotas` to this process."""
         ballot.answered[name] = None
         for quota in quotas:
@@ -236,12 +236,12 @@ class Quotas:
         for on_decided in waiting:
             on_decided(now)
 
-    def on_quotas(self, message: QuotasOf, sender: Claim, now: int) -> None:
+    def on_quota_response(self, message: QuotaResponse, sender: Claim, now: int) -> None:
         """Count the promises in a response, which may contain none."""
         ballot = self._ballots.get((message.length, message.window))
         is_for_this_process = message.group == self._group and message.replica == self.replica
         if ballot is not None and is_for_this_process and sender.name in self.names:
-            self._count(ballot, [*message.quotas], sender.name)
+            self._count_votes(ballot, [*message.quotas], sender.name)
             others = self._membership.others()
             pending = [o for o in others if o.name in self.names and o.name not in ballot.answered]
             if ballot.waiting and (ballot.won or not pending):
@@ -256,18 +256,18 @@ class Quotas:
         wall, (length, number) = self._wall(), window
         # This member was renamed, and an earlier process may have voted under the new name.
         if self._name != self._membership.me.name:
-            self._begin()
+            self._start_embargo()
         if self._name not in self.names or abs(clock - wall) > MAX_CLOCK_SKEW_NS:
             return []
         begin, end = number * length, (number + 1) * length
-        since = wall - (self._uptime() - self._since)
+        since = wall - (self._uptime() - self._embargo_until)
         if not since < begin <= wall + MAX_CLOCK_SKEW_NS or end <= max(
-            self._over, wall - WINDOW_RETENTION_NS
+            self._discarded_until, wall - WINDOW_RETENTION_NS
         ):
             return []
         if window not in self._promised:
             self._discard_expired()
-            if len(self._promised) >= WINDOWS_MAX:
+            if len(self._promised) >= MAX_QUOTA_WINDOWS:
                 return []
         promised = self._promised.setdefault(window, {})
         return [quota for quota in quotas if promised.setdefault(quota, replica) == replica]
@@ -275,14 +275,16 @@ class Quotas:
     def _discard_expired(self) -> None:
         """Discard a few expired windows. A discarded window is never promised again."""
         drop_expired_windows(self._ballots, self._wall())
-        self._over = max(self._over, drop_expired_windows(self._promised, self._wall()))
+        self._discarded_until = max(
+            self._discarded_until, drop_expired_windows(self._promised, self._wall())
+        )
 
-    def on_wanted(self, message: QuotasWanted, sender: Claim) -> None:
+    def on_quota_request(self, message: QuotaRequest, sender: Claim) -> None:
         """Vote on a quota request from `sender`."""
         if message.group == self._group and max(message.quotas, default=0) < len(self.names):
             window = message.length, message.window
             quotas = self._promise(window, message.replica, [*message.quotas], message.clock)
-            response = QuotasOf(self._group, *window, message.replica, tuple(quotas))
+            response = QuotaResponse(self._group, *window, message.replica, tuple(quotas))
             self._outbox.send_message(sender, response)
 
 

@@ -4,17 +4,18 @@ Windows are aligned to the wall clock, so one-minute windows begin on the minute
 Each member counts in local memory, and publishes its count for a key as an entry in a replicated
 map. The entry expires after its window. The cluster-wide count is the sum of these entries.
 
-A count therefore omits the hits that other members counted during the last `EVERY` or that are
-still in flight, and during a partition it omits the other side's hits. A limit based on the count
-overshoots by at most this amount.
+A count therefore omits the hits that other members counted during the last `PUBLISH_INTERVAL_NS` or
+that are still in flight, and during a partition it omits the other side's hits. A limit based on
+the count overshoots by at most this amount.
 
 Under a flood of keys, members publish what they can and keep counting locally:
 
 * Together they publish at most `MAX_PUBLISHED_PER_SECOND` counts per second. Keys with repeated
   hits take priority over keys with a single hit.
-* A member publishes counts for at most `SHARED_MAX` keys at a time. Further keys are counted only
-  locally.
-* A member tracks at most `KEYS_MAX` keys at a time. Beyond this limit, old keys are evicted.
+* A member publishes counts for at most `MAX_PUBLISHED_KEYS` keys at a time. Further keys are
+  counted only locally.
+* A member tracks at most `MAX_COUNTED_KEYS` keys at a time. Beyond this limit, old keys are
+  evicted.
 
 Keys are hashed before they are stored or sent, so their length does not matter.
 """
@@ -26,14 +27,14 @@ from contextlib import suppress
 from itertools import islice
 
 from coterie.crdt import CrdtError, Store
-from coterie.crdt.expiry import TTL_MAX
+from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.values import Value
 from coterie.gossip.internal_maps import InternalMaps
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import KEY_BYTES
 
-EVERY = 25 * MILLISECOND
+PUBLISH_INTERVAL_NS = 25 * MILLISECOND
 """Minimum interval between a member's publications. A longer interval saves datagrams, but
 increases the overshoot.
 """
@@ -43,10 +44,10 @@ MAX_PUBLISHED_PER_SECOND = 4000
 of a core on each member.
 """
 
-SHARED_MAX = 2**14
+MAX_PUBLISHED_KEYS = 2**14
 """Maximum number of counts a member has published at a time, about 15 MB on every member."""
 
-KEYS_MAX = 2**16
+MAX_COUNTED_KEYS = 2**16
 """Maximum number of keys a member tracks at a time, about 15 MB."""
 
 COUNT_RETENTION_NS = 5 * SECOND
@@ -68,25 +69,25 @@ class Tally:
         """The counts of the previous window."""
 
 
-class Counts:
+class RateCounters:
     """Counts local hits, publishes the counts, and sums the counts of other members."""
 
-    def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
+    def __init__(self, shared: PeerContext, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Counts)
+        self._timers = shared.timers.scope(RateCounters)
         self._work = shared.work
         self._wall: Callable[[], int] = store.clock.wall
         self._maps = maps
         self._map = maps.open("counts", self._on_entry_changed)
         self._replica = store.replica.encode()
         self._tallies: dict[bytes, Tally] = {}
-        self._others: dict[bytes, dict[bytes, tuple[int, int, int]]] = {}
+        self._remote_counts: dict[bytes, dict[bytes, tuple[int, int, int]]] = {}
         """The published window index, count and previous count, by key and replica."""
-        self._once: dict[bytes, None] = {}
+        self._single_hit_keys: dict[bytes, None] = {}
         """Keys with unpublished counts that have had a single hit in the current window."""
-        self._again: dict[bytes, None] = {}
+        self._repeat_hit_keys: dict[bytes, None] = {}
         """Keys with unpublished counts that have had repeated hits."""
-        self._shared: dict[bytes, int] = {}
+        self._published: dict[bytes, int] = {}
         """The expiry time of each published count, in wall-clock nanoseconds."""
         self._is_throttled = False
         """Whether the next publication must wait for the timer."""
@@ -106,11 +107,11 @@ class Counts:
         if most is not None and count > most:
             return None
         tally.local += n
-        if tally.local == n and key not in self._again:
-            self._once[key] = None
+        if tally.local == n and key not in self._repeat_hit_keys:
+            self._single_hit_keys[key] = None
         else:
-            self._again[key] = None
-            self._once.pop(key, None)
+            self._repeat_hit_keys[key] = None
+            self._single_hit_keys.pop(key, None)
         if not self._is_throttled:
             self._publish()
         return count
@@ -121,7 +122,7 @@ class Counts:
         tally = self._tallies.get(key)
         if tally is None:
             tally = Tally(per, window)
-            self._add_up(key, tally)
+            self._sum_remote_counts(key, tally)
         elif tally.window != window:
             tally = self._advance_tally(key, per, window)
         return tally.local + tally.remote, tally.previous + tally.remote_previous
@@ -146,7 +147,7 @@ class Counts:
         elif window != tally.window:
             tally.previous = tally.local if window == tally.window + 1 else 0
             tally.local, tally.window = 0, window
-        self._add_up(key, tally)
+        self._sum_remote_counts(key, tally)
         return tally
 
     def _evict(self) -> None:
@@ -154,16 +155,16 @@ class Counts:
         now, tallies = self._wall(), self._tallies
         for key in list(islice(tallies, 2)):
             tally = tallies.pop(key)
-            if now < (tally.window + 2) * tally.per and len(tallies) < KEYS_MAX - 1:
+            if now < (tally.window + 2) * tally.per and len(tallies) < MAX_COUNTED_KEYS - 1:
                 tallies[key] = tally
             else:
-                self._again.pop(key, None)
-                self._once.pop(key, None)
+                self._repeat_hit_keys.pop(key, None)
+                self._single_hit_keys.pop(key, None)
 
-    def _add_up(self, key: bytes, tally: Tally) -> None:
+    def _sum_remote_counts(self, key: bytes, tally: Tally) -> None:
         """Recompute the remote counts in `tally` from the published entries."""
         tally.remote = tally.remote_previous = 0
-        for window, count, previous in self._others.get(key, {}).values():
+        for window, count, previous in self._remote_counts.get(key, {}).values():
             if window == tally.window:
                 tally.remote += count
                 tally.remote_previous += previous
@@ -180,62 +181,62 @@ class Counts:
         key, replica = name[:KEY_BYTES], name[KEY_BYTES:]
         counted = _parse(self._map.get(name))
         if counted is not None:
-            self._others.setdefault(key, {})[replica] = counted
-        elif key in self._others:
-            self._others[key].pop(replica, None)
-            if not self._others[key]:
-                del self._others[key]
+            self._remote_counts.setdefault(key, {})[replica] = counted
+        elif key in self._remote_counts:
+            self._remote_counts[key].pop(replica, None)
+            if not self._remote_counts[key]:
+                del self._remote_counts[key]
         if key in self._tallies:
-            self._add_up(key, self._tallies[key])
+            self._sum_remote_counts(key, self._tallies[key])
 
     # Publication.
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """Publish the changed counts now, or schedule their publication."""
-        if not self._is_throttled and (self._again or self._once):
+        if not self._is_throttled and (self._repeat_hit_keys or self._single_hit_keys):
             self._publish()
         if self._is_throttled and "counts" not in self._timers:
-            self._timers.set("counts", now + EVERY, self._on_publish_timer)
+            self._timers.set("counts", now + PUBLISH_INTERVAL_NS, self._on_publish_timer)
 
     def _on_publish_timer(self, now: int) -> None:
         self._is_throttled = False
-        if self._again or self._once:
-            self.settle(now)
+        if self._repeat_hit_keys or self._single_hit_keys:
+            self.run_pending(now)
 
     def _publish(self) -> None:
         """Publish as many changed counts as this member's part of the cluster budget allows."""
-        # `settle` either retries this publication or sets the timer for the next.
+        # `run_pending` either retries this publication or sets the timer for the next.
         self._work.add("counts")
         if not self._maps.may_write:
             return
         self._is_throttled = True
         now, members = self._wall(), 1 + len(self._membership.others())
         entries: dict[int, dict[str | bytes, Value]] = {}
-        budget = max(1, MAX_PUBLISHED_PER_SECOND * EVERY // SECOND // members)
+        budget = max(1, MAX_PUBLISHED_PER_SECOND * PUBLISH_INTERVAL_NS // SECOND // members)
         for key in self._keys_to_publish(budget, now):
             tally = self._tallies.get(key)
             if tally is not None:
                 expires_at = (tally.window + 2) * tally.per + COUNT_RETENTION_NS
                 counted: Value = [tally.window, tally.local, tally.previous]
                 entries.setdefault(expires_at, {})[key + self._replica] = counted
-                self._shared[key] = expires_at
+                self._published[key] = expires_at
         for expires_at, batch in entries.items():
             if now < expires_at:
                 # If the store is full, each member falls back to its local counts.
                 with suppress(CrdtError):
-                    self._map.update(batch, ttl=min(TTL_MAX, (expires_at - now) / SECOND))
+                    self._map.update(batch, ttl=min(MAX_TTL_SECONDS, (expires_at - now) / SECOND))
 
     def _keys_to_publish(self, limit: int, now: int) -> Iterator[bytes]:
         """Yield up to `limit` keys to publish next, starting with keys that had repeated hits."""
-        published = self._shared
-        for changed in (self._again, self._once):
+        published = self._published
+        for changed in (self._repeat_hit_keys, self._single_hit_keys):
             for key in list(islice(changed, limit)):
                 del changed[key]
                 for old in list(islice(published, 2)):
                     expires_at = published.pop(old)
                     if now < expires_at:
                         published[old] = expires_at
-                if key in published or len(published) < SHARED_MAX:
+                if key in published or len(published) < MAX_PUBLISHED_KEYS:
                     limit -= 1
                     yield key
 

@@ -35,10 +35,10 @@ from coterie.gossip.identity import member_id
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, Member, State, has_disk, replica_name
 from coterie.gossip.members.membership import MAX_MEMBERS
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
-MACHINE = ""
+HOST_RECORD_ID = ""
 """The instance ID and service name of a host record. No real service has an empty ID or name."""
 
 RECORD_TTL_S = 24 * 3600
@@ -47,17 +47,17 @@ RECORD_TTL_S = 24 * 3600
 DURABLE_RECORD_TTL_S = 30 * 24 * 3600
 """The record TTL for a member with a data directory, which may be powered off for weeks."""
 
-RENEW = 6 * 3600 * SECOND
+RENEW_INTERVAL_NS = 6 * 3600 * SECOND
 """Interval between renewals of all of a member's records. With 10,000 records, this averages a
 write every two seconds.
 """
 
-LOOK = 60 * SECOND
+CLOCK_CHECK_INTERVAL_NS = 60 * SECOND
 """Interval between checks for a clock step that would make this member's records expire too early
 on other members.
 """
 
-RESTORE = 30 * SECOND
+RESTORE_DELAY_NS = 30 * SECOND
 """Delay before restoring a local record that another member has changed. Members that run from a
 cloned disk share an ID, and without a delay would overwrite each other continuously.
 """
@@ -71,7 +71,7 @@ MAX_WRITES_PER_SLICE = 200
 """Maximum number of records to renew or restore in one slice, which takes a few milliseconds."""
 
 
-class Record(NamedTuple):
+class ServiceRecord(NamedTuple):
     """A service instance, as registered by its provider."""
 
     name: str
@@ -90,18 +90,18 @@ class Record(NamedTuple):
     """Additional fields that only the provider uses."""
 
 
-NO_MACHINE = Record(MACHINE, 0, "", [], {}, 1, None, [], {})
+EMPTY_HOST_RECORD = ServiceRecord(HOST_RECORD_ID, 0, "", [], {}, 1, None, [], {})
 """The default for a member that has no host record."""
 
 
-class Found(NamedTuple):
+class CatalogEntry(NamedTuple):
     """A service instance, together with information about its provider."""
 
     id: str
-    record: Record
+    record: ServiceRecord
     member: str
     """The name of the provider."""
-    machine: Record = NO_MACHINE
+    machine: ServiceRecord = EMPTY_HOST_RECORD
     """The provider's host record, which applies to all its instances."""
 
 
@@ -120,7 +120,7 @@ class Provider(NamedTuple):
     host: str
 
 
-class Failure(NamedTuple):
+class ProviderFailure(NamedTuple):
     """The persisted state of a failed provider, which must survive a restart of this member."""
 
     wall: int
@@ -129,7 +129,7 @@ class Failure(NamedTuple):
     """The provider's last claim about itself, without any accuser."""
 
 
-class Services:
+class ServiceCatalog:
     """The service records of all members, indexed by service name.
 
     Args:
@@ -138,52 +138,52 @@ class Services:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         store: Store,
         maps: InternalMaps,
-        keep: Callable[[str, Failure | None], None],
+        keep: Callable[[str, ProviderFailure | None], None],
     ) -> None:
         self._membership = shared.membership
         timing = shared.timing
-        self._timers = shared.timers.scope(Services)
+        self._timers = shared.timers.scope(ServiceCatalog)
         self._hide_after = timing.hide_services_after
         self._work = shared.work
         self._store = store
         self._maps = maps
         self._map = maps.open("services", self._on_record_changed)
         me = self._membership.me
-        self._durable = has_disk(me.more)
+        self._durable = has_disk(me.extensions)
         self._ttl = DURABLE_RECORD_TTL_S if self._durable else RECORD_TTL_S
         self._provider_id = provider_of(me)
-        self._mine: dict[str, bytes] = {}
+        self._local_records: dict[str, bytes] = {}
         """The desired state of this member's records, by key."""
         self._has_all_local_records = not self._durable
-        """Whether `_mine` is complete. The records of the previous run are added only after
-        catching up with the cluster, because the disk may be missing the last writes.
+        """Whether `_local_records` is complete. The records of the previous run are added only
+        after catching up with the cluster, because the disk may be missing the last writes.
         """
-        self._held: dict[str, dict[str, InstanceSummary]] = {}
+        self._records_by_provider: dict[str, dict[str, InstanceSummary]] = {}
         """All records, by provider and key."""
         self._providers: dict[str, Provider] = {}
         """The members whose instances are visible."""
         self._failed: dict[str, int] = {}
         """The failed providers, each with the time of its failure."""
-        self._lost: dict[str, tuple[Claim, int]] = {}
+        self._past_failures: dict[str, tuple[Claim, int]] = {}
         """Members that failed before this run and are not in the member table, with their failure
         times. They are retained even when hidden, or the next run would restart their timeout.
         """
         self._persist_failure = keep
         self._names: dict[str, dict[str, InstanceSummary]] = {}
-        """The visible instances, by `folded` service name and key. Host records have an empty
-        name.
+        """The visible instances, by `fold_service_name` service name and key. Host records have an
+        empty name.
         """
-        self._list: dict[str, tuple[str, ...]] = {}
+        self._cached_names: dict[str, tuple[str, ...]] = {}
         """The cached result of `names`, or empty if it must be recomputed."""
         self._changes = 0
         self._stamps: dict[str, int] = {}
-        """The number of the latest change to each visible service, by `folded` name."""
-        self._unsettled: dict[str, None] = {}
+        """The number of the latest change to each visible service, by `fold_service_name` name."""
+        self._keys_to_restore: dict[str, None] = {}
         """The keys of local records that have expired or were changed by another member."""
-        self._round: list[str] = []
+        self._keys_to_renew: list[str] = []
         """The keys of local records that remain to be renewed in the current round."""
         self._renew_at = 0
         """When the next renewal round begins."""
@@ -195,29 +195,29 @@ class Services:
         self._version = -1
         """The member table version that `_providers` reflects."""
         self._now = 0
-        """The time of the last `settle`."""
+        """The time of the last `run_pending`."""
         self._is_consistent = True
         """Whether the indexes above are consistent. An interrupt can leave them half updated."""
 
     # Application interface.
 
-    def put(self, instance: str, record: Record, *, always: bool = False) -> None:
+    def put(self, instance: str, record: ServiceRecord, *, always: bool = False) -> None:
         """Write a local record. With `always`, ignore the store's size limits."""
         key = f"{self._provider_id}/{instance}"
-        previous, value = self._mine.get(key), pack(normalise([*record]))
-        self._mine[key] = value
+        previous, value = self._local_records.get(key), pack(normalise([*record]))
+        self._local_records[key] = value
         try:
             (self._map.keep if always else self._map.put)(key, value, self._ttl)
         except BaseException:
-            self._mine.pop(key)
+            self._local_records.pop(key)
             if previous is not None:
-                self._mine[key] = previous
+                self._local_records[key] = previous
             raise
 
     def delete(self, instance: str) -> None:
         key = f"{self._provider_id}/{instance}"
-        self._mine.pop(key, None)
-        self._unsettled.pop(key, None)
+        self._local_records.pop(key, None)
+        self._keys_to_restore.pop(key, None)
         self._store.remove([self._map.full(key)])
 
     def leave(self) -> None:
@@ -225,26 +225,32 @@ class Services:
         from.
         """
         if not self._durable:
-            self._mine.clear()
+            self._local_records.clear()
             self._store.remove(
-                [self._map.full(key) for key in self._held.get(self._provider_id, {})]
+                [
+                    self._map.full(key)
+                    for key in self._records_by_provider.get(self._provider_id, {})
+                ]
             )
 
-    def get(self, instance: str) -> Record | None:
+    def get(self, instance: str) -> ServiceRecord | None:
         """Return the local record with the ID `instance`, or None."""
         return _parse(self._map.kept(f"{self._provider_id}/{instance}"))
 
     def count_own(self) -> int:
         """Return the number of instances registered at this member."""
         self.refresh()
-        held = self._held.get(self._provider_id, {})
-        return len(held) - (f"{self._provider_id}/{MACHINE}" in held)
+        held = self._records_by_provider.get(self._provider_id, {})
+        return len(held) - (f"{self._provider_id}/{HOST_RECORD_ID}" in held)
 
-    def own(self) -> dict[str, Record]:
+    def own(self) -> dict[str, ServiceRecord]:
         """Return the instances registered at this member, by ID."""
         self.refresh()
-        ids = [key.partition("/")[2] for key in sorted(self._held.get(self._provider_id, ()))]
-        records = {each: self.get(each) for each in ids if each != MACHINE}
+        ids = [
+            key.partition("/")[2]
+            for key in sorted(self._records_by_provider.get(self._provider_id, ()))
+        ]
+        records = {each: self.get(each) for each in ids if each != HOST_RECORD_ID}
         return {each: record for each, record in records.items() if record is not None}
 
     def names(self) -> dict[str, tuple[str, ...]]:
@@ -254,65 +260,73 @@ class Services:
         first is used.
         """
         self.refresh()
-        if not self._list:
+        if not self._cached_names:
             summaries = [
-                {*summaries.values()} for name, summaries in self._names.items() if name != MACHINE
+                {*summaries.values()}
+                for name, summaries in self._names.items()
+                if name != HOST_RECORD_ID
             ]
             found = {min(each.name for each in group): group for group in summaries}
-            self._list = {
+            self._cached_names = {
                 name: tuple(sorted({tag for summary in found[name] for tag in summary.tags}))
                 for name in sorted(found)
             }
-        return dict(self._list)
+        return dict(self._cached_names)
 
-    def found(self, name: str) -> list[Found]:
+    def find_instances(self, name: str) -> list[CatalogEntry]:
         """Return the visible instances of service `name`, ignoring case, in key order."""
         self.refresh()
-        return self._read(self._names.get(folded(name), ()) if name != MACHINE else ())
+        return self._read(
+            self._names.get(fold_service_name(name), ()) if name != HOST_RECORD_ID else ()
+        )
 
-    def offered_by(self, member: str) -> list[Found]:
+    def offered_by(self, member: str) -> list[CatalogEntry]:
         """Return the visible instances of `member`, in key order."""
         self.refresh()
         claim = self._claim(member)
         provider = None if claim is None else provider_of(claim)
-        return self._read(self._held.get(provider, ()) if provider in self._providers else ())
+        return self._read(
+            self._records_by_provider.get(provider, ()) if provider in self._providers else ()
+        )
 
-    def _read(self, keys: Iterable[str]) -> list[Found]:
+    def _read(self, keys: Iterable[str]) -> list[CatalogEntry]:
         """Return the instances stored under `keys`, skipping host records."""
-        instances, machines = [], dict[str, Record]()
+        instances, machines = [], dict[str, ServiceRecord]()
         for key in sorted(keys):
             provider, _, instance = key.partition("/")
             record = _parse(self._map.kept(key))
-            if record is not None and instance != MACHINE:
+            if record is not None and instance != HOST_RECORD_ID:
                 if provider not in machines:
                     machines[provider] = (
-                        _parse(self._map.kept(f"{provider}/{MACHINE}")) or NO_MACHINE
+                        _parse(self._map.kept(f"{provider}/{HOST_RECORD_ID}")) or EMPTY_HOST_RECORD
                     )
                 owner = self._providers[provider].name
-                instances.append(Found(instance, record, owner, machines[provider]))
+                instances.append(CatalogEntry(instance, record, owner, machines[provider]))
         return instances
 
     def member(self, name: str) -> Member | None:
         """Return the public view of provider `name`, even if it failed before this run."""
         claim = self._claim(name)
-        return None if claim is None else self._membership.seen(claim)
+        return None if claim is None else self._membership.to_member(claim)
 
     def lost(self) -> list[Member]:
         """Return the members that failed before this run and still have visible instances."""
         self.refresh()
         claims = [
-            claim for claim, _ in self._lost.values() if provider_of(claim) in self._providers
+            claim
+            for claim, _ in self._past_failures.values()
+            if provider_of(claim) in self._providers
         ]
-        return [self._membership.seen(claim) for claim in claims]
+        return [self._membership.to_member(claim) for claim in claims]
 
     def _claim(self, member: str) -> Claim | None:
-        return self._membership.get(member) or self._lost.get(member, (None, 0))[0]
+        return self._membership.get(member) or self._past_failures.get(member, (None, 0))[0]
 
-    def machines(self) -> dict[str, Record]:
+    def host_records(self) -> dict[str, ServiceRecord]:
         """Return the host records of the visible providers, by member name."""
         self.refresh()
         found = {
-            owner.name: _parse(self._map.kept(f"{provider}/{MACHINE}"))
+            owner.name: _parse(self._map.kept(f"{provider}/{HOST_RECORD_ID}"))
             for provider, owner in self._providers.items()
         }
         return {name: record for name, record in found.items() if record is not None}
@@ -321,14 +335,14 @@ class Services:
         """Return the name of a member that has an instance with the ID `instance`, or None."""
         self.refresh()
         for provider, owner in self._providers.items():
-            if f"{provider}/{instance}" in self._held.get(provider, {}):
+            if f"{provider}/{instance}" in self._records_by_provider.get(provider, {}):
                 return owner.name
         return None
 
     def stamp(self, name: str) -> int:
         """Return a number that changes whenever service `name` does, or 0 if it is not visible."""
         self.refresh()
-        return self._stamps.get(folded(name), 0)
+        return self._stamps.get(fold_service_name(name), 0)
 
     def follow(self, follower: Callable[[str], None]) -> None:
         """Call `follower` with the name of each service that may have changed, until `unfollow`.
@@ -345,12 +359,12 @@ class Services:
     def refresh(self) -> None:
         """Update the indexes with all changes to the map and the member table."""
         if not self._is_consistent:
-            self._held, self._names, self._providers, self._version = {}, {}, {}, -1
+            self._records_by_provider, self._names, self._providers, self._version = {}, {}, {}, -1
             self._is_consistent = True
             for key in self._map:
                 self._on_record_changed(key)
         if self._store.internal:
-            self._maps.tell()
+            self._maps.run_callbacks()
         if self._version != self._membership.version:
             self._apply_membership()
 
@@ -363,7 +377,7 @@ class Services:
         was_consistent, self._is_consistent = self._is_consistent, False
         value = self._map.kept(key)
         record, provider = _parse(value), key.partition("/")[0]
-        records = self._held.setdefault(provider, {})
+        records = self._records_by_provider.setdefault(provider, {})
         old, new = records.pop(key, None), None
         if record is not None:
             new = InstanceSummary(record.name, tuple(record.tags))
@@ -371,26 +385,28 @@ class Services:
             if new == old:
                 new = old
             else:
-                same = next(iter(self._names.get(folded(record.name), {}).values()), None)
+                same = next(
+                    iter(self._names.get(fold_service_name(record.name), {}).values()), None
+                )
                 new = same if new == same else new
             records[key] = new
         if not records:
-            del self._held[provider]
+            del self._records_by_provider[provider]
             if self._failed.pop(provider, None) is not None:
                 self._persist_failure(provider, None)
         if provider in self._providers:
             self._update_index(key, old, new)
-            if key == f"{provider}/{MACHINE}":
+            if key == f"{provider}/{HOST_RECORD_ID}":
                 self._mark_changed({summary.name for summary in records.values()})
         elif old is None:
             # The provider may be new, so force a check of the member table.
             self._version = -1
-        self._unsettled.pop(key, None)
+        self._keys_to_restore.pop(key, None)
         is_local = provider == self._provider_id and (
-            key in self._mine or self._has_all_local_records
+            key in self._local_records or self._has_all_local_records
         )
-        if is_local and value != self._mine.get(key):
-            self._unsettled[key] = None
+        if is_local and value != self._local_records.get(key):
+            self._keys_to_restore[key] = None
         self._is_consistent = was_consistent
 
     def _update_index(
@@ -398,32 +414,38 @@ class Services:
     ) -> None:
         """Replace `old` with `new` in the service index. Either may be None."""
         self._mark_changed({summary.name for summary in (old, new) if summary is not None})
-        if old is not None and (new is None or folded(new.name) != folded(old.name)):
-            service = folded(old.name)
+        if old is not None and (
+            new is None or fold_service_name(new.name) != fold_service_name(old.name)
+        ):
+            service = fold_service_name(old.name)
             del self._names[service][key]
             if not self._names[service]:
                 del self._names[service], self._stamps[service]
         if new is not None:
-            self._names.setdefault(folded(new.name), {})[key] = new
+            self._names.setdefault(fold_service_name(new.name), {})[key] = new
         if old != new:
-            self._changed[""], self._list = None, {}
+            self._changed[""], self._cached_names = None, {}
 
     def _mark_changed(self, names: Collection[str]) -> None:
         """Record that the services in `names` have changed."""
         self._changes += 1
         for name in names:
             self._changed[name] = None
-            self._stamps[folded(name)] = self._changes
+            self._stamps[fold_service_name(name)] = self._changes
 
     def _apply_membership(self) -> None:
         """Show and hide instances after the member table changed or a new provider appeared."""
         self._is_consistent, now = False, self._now
         previous, self._providers = self._providers, {}
         failed, self._failed = self._failed, {}
-        claims = [(claim, now) for claim in self._membership.claims()] if self._held else []
+        claims = (
+            [(claim, now) for claim in self._membership.claims()]
+            if self._records_by_provider
+            else []
+        )
         for claim, since in (*claims, *self._remaining_past_failures()):
             provider = provider_of(claim)
-            if provider not in self._held or claim.state is State.LEFT:
+            if provider not in self._records_by_provider or claim.state is State.LEFT:
                 continue
             if not claim.state.running:
                 self._failed[provider] = failed.get(provider, since)
@@ -431,7 +453,9 @@ class Services:
                     own_claim = claim._replace(
                         state=State.ALIVE, accuser="", refused=False, proof=b""
                     )
-                    self._persist_failure(provider, Failure(self._store.clock.present(), own_claim))
+                    self._persist_failure(
+                        provider, ProviderFailure(self._store.clock.present(), own_claim)
+                    )
                 if now - self._failed[provider] >= self._hide_after:
                     continue
             self._providers[provider] = Provider(
@@ -442,11 +466,11 @@ class Services:
                 self._persist_failure(provider, None)
         for provider in previous:
             if provider not in self._providers:
-                for key, summary in self._held.get(provider, {}).items():
+                for key, summary in self._records_by_provider.get(provider, {}).items():
                     self._update_index(key, summary, None)
         for provider, owner in self._providers.items():
             if previous.get(provider) != owner:
-                for key, summary in self._held[provider].items():
+                for key, summary in self._records_by_provider[provider].items():
                     self._update_index(key, summary if provider in previous else None, summary)
         ends = [end for since in self._failed.values() if (end := since + self._hide_after) > now]
         if ends:
@@ -457,33 +481,36 @@ class Services:
         """Return the members that failed before this run, after dropping any whose name or provider
         ID is now in the member table.
         """
-        if self._lost:
+        if self._past_failures:
             claims = self._membership.claims()
             known = {claim.name for claim in claims} | {provider_of(claim) for claim in claims}
-            self._lost = {
+            self._past_failures = {
                 name: (claim, since)
-                for name, (claim, since) in self._lost.items()
+                for name, (claim, since) in self._past_failures.items()
                 if not known & {name, provider_of(claim)}
             }
-        return self._lost.values()
+        return self._past_failures.values()
 
     def _hide(self, now: int) -> None:
         """Recompute visibility, to hide the instances of providers that failed long ago."""
         self._version = -1
-        self.settle(now)
+        self.run_pending(now)
 
     # Startup, restoration and renewal.
 
-    def start(self, now: int, failures: Iterable[Failure]) -> None:
+    def start(self, now: int, failures: Iterable[ProviderFailure]) -> None:
         """Start the component with the provider `failures` persisted by the previous run."""
         self._now, wall = now, self._store.clock.present()
         for failure in failures:
             claim = failure.claim._replace(state=State.FAILED)
             since = now - max(0, wall - failure.wall)
-            self._lost[claim.name], self._failed[provider_of(claim)] = (claim, since), since
+            self._past_failures[claim.name], self._failed[provider_of(claim)] = (
+                (claim, since),
+                since,
+            )
         self._version = -1
         self._work.add("services")
-        if self._membership.recalled:
+        if self._membership.restored_claims:
             self._timers.set(
                 "fail absent", now + ABSENT_PROVIDER_TIMEOUT_NS, self._fail_absent_providers
             )
@@ -491,52 +518,57 @@ class Services:
     def _fail_absent_providers(self, now: int) -> None:
         """Mark as failed the members of the previous run that have neither reappeared nor left."""
         for claim in self._membership.absent():
-            self._lost.setdefault(claim.name, (claim._replace(state=State.FAILED), now))
+            self._past_failures.setdefault(claim.name, (claim._replace(state=State.FAILED), now))
         self._hide(now)
 
-    def take_over(self) -> None:
+    def adopt_previous_records(self) -> None:
         """Adopt the records of the previous run, now that this member has caught up."""
         self.refresh()
-        for key in self._held.get(self._provider_id, ()):
+        for key in self._records_by_provider.get(self._provider_id, ()):
             value = self._map.kept(key)
             if type(value) is bytes:
-                self._mine.setdefault(key, value)
+                self._local_records.setdefault(key, value)
         self._has_all_local_records = True
 
-    def begin_anew(self) -> None:
+    def reset_provider_id(self) -> None:
         """Move the local records to a new provider ID after this member's key has changed.
 
         Only the instances registered by this process are moved. Records that came with a cloned
         data directory belong to the original member.
         """
-        previous, mine = self._provider_id, self._mine
+        previous, mine = self._provider_id, self._local_records
         self._provider_id = provider_of(self._membership.me)
         if self._provider_id != previous:
-            self._mine, self._unsettled, self._round, self._has_all_local_records = {}, {}, [], True
+            (
+                self._local_records,
+                self._keys_to_restore,
+                self._keys_to_renew,
+                self._has_all_local_records,
+            ) = {}, {}, [], True
             for key, value in mine.items():
                 own = key.replace(previous, self._provider_id, 1)
-                self._mine[own] = value
+                self._local_records[own] = value
                 self._map.keep(own, value, self._ttl)
 
     @property
     def is_stale(self) -> bool:
-        """Whether `settle` has work to do."""
+        """Whether `run_pending` has work to do."""
         return (
             self._version != self._membership.version
             or bool(self._changed)
-            or (bool(self._unsettled) and "restore" not in self._timers)
+            or (bool(self._keys_to_restore) and "restore" not in self._timers)
             or bool(self._store.internal)
         )
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """Apply pending changes, schedule restoration and renewal, and notify followers."""
         self._now = now
         self.refresh()
-        if self._unsettled and "restore" not in self._timers:
-            self._timers.set("restore", now + RESTORE, self._restore)
-        if self._provider_id in self._held and "services" not in self._timers:
-            self._renew_at = now + RENEW
-            self._timers.set("services", now + LOOK, self._renew)
+        if self._keys_to_restore and "restore" not in self._timers:
+            self._timers.set("restore", now + RESTORE_DELAY_NS, self._restore)
+        if self._provider_id in self._records_by_provider and "services" not in self._timers:
+            self._renew_at = now + RENEW_INTERVAL_NS
+            self._timers.set("services", now + CLOCK_CHECK_INTERVAL_NS, self._renew)
         changed, self._changed = self._changed, {}
         for name in changed:
             for follower in list(self._followers):
@@ -547,26 +579,36 @@ class Services:
         member.
         """
         for key in list(
-            islice(self._unsettled, MAX_WRITES_PER_SLICE if self._maps.may_write else 0)
+            islice(self._keys_to_restore, MAX_WRITES_PER_SLICE if self._maps.may_write else 0)
         ):
-            if key not in self._mine:
+            if key not in self._local_records:
                 self._store.remove([self._map.full(key)])
-            elif self._map.kept(key) != self._mine[key]:
-                self._map.keep(key, self._mine[key], self._ttl)
-            self._unsettled.pop(key, None)
-        self.settle(now)
+            elif self._map.kept(key) != self._local_records[key]:
+                self._map.keep(key, self._local_records[key], self._ttl)
+            self._keys_to_restore.pop(key, None)
+        self.run_pending(now)
 
     def _renew(self, now: int) -> None:
         """Rewrite the next slice of local records, if a renewal is due."""
-        keys = list(self._mine) if self._has_all_local_records else []
-        if keys and not self._round and (now >= self._renew_at or self._expires_soon(keys[0])):
-            self._round, self._renew_at = keys, now + RENEW
-        for _ in range(min(MAX_WRITES_PER_SLICE, len(self._round)) if self._maps.may_write else 0):
-            key = self._round.pop()
-            if key in self._mine:
-                self._map.keep(key, self._mine[key], self._ttl)
-        if self._provider_id in self._held or self._mine:
-            self._timers.set("services", now + (SECOND if self._round else LOOK), self._renew)
+        keys = list(self._local_records) if self._has_all_local_records else []
+        if (
+            keys
+            and not self._keys_to_renew
+            and (now >= self._renew_at or self._expires_soon(keys[0]))
+        ):
+            self._keys_to_renew, self._renew_at = keys, now + RENEW_INTERVAL_NS
+        for _ in range(
+            min(MAX_WRITES_PER_SLICE, len(self._keys_to_renew)) if self._maps.may_write else 0
+        ):
+            key = self._keys_to_renew.pop()
+            if key in self._local_records:
+                self._map.keep(key, self._local_records[key], self._ttl)
+        if self._provider_id in self._records_by_provider or self._local_records:
+            self._timers.set(
+                "services",
+                now + (SECOND if self._keys_to_renew else CLOCK_CHECK_INTERVAL_NS),
+                self._renew,
+            )
 
     def _expires_soon(self, key: str) -> bool:
         """Return whether over half of a record's TTL has elapsed. Renewals happen much earlier, so
@@ -576,7 +618,7 @@ class Services:
         return key not in self._map or (self._map.ends_at(key) or 0) < half
 
 
-def folded(name: str) -> str:
+def fold_service_name(name: str) -> str:
     """Return the canonical form of a service name. DNS is case-insensitive, so every other
     interface is too.
     """
@@ -585,7 +627,7 @@ def folded(name: str) -> str:
 
 def provider_of(claim: Claim) -> str:
     """Return the ID under which a member stores its records."""
-    return _provider(claim.key, claim.more)
+    return _provider(claim.key, claim.extensions)
 
 
 @lru_cache(MAX_MEMBERS)
@@ -595,10 +637,10 @@ def _provider(key: bytes, more: bytes) -> str:
 
 
 RECORD_FIELD_TYPES = [str, int, str, list, dict, int, str, list, dict]
-"""The field types of a `Record`. The `maintenance` field may also be None."""
+"""The field types of a `ServiceRecord`. The `maintenance` field may also be None."""
 
 
-def _parse(value: Value) -> Record | None:
+def _parse(value: Value) -> ServiceRecord | None:
     """Parse a map value, or return None if it is missing or malformed.
 
     A record is stored as a single byte string, which is smaller and faster than a nested value.
@@ -610,7 +652,7 @@ def _parse(value: Value) -> Record | None:
         return None
     if type(fields) is not list or len(fields) < len(RECORD_FIELD_TYPES):
         return None
-    record = Record(*fields[: len(RECORD_FIELD_TYPES)])
+    record = ServiceRecord(*fields[: len(RECORD_FIELD_TYPES)])
     types = [*map(type, record._replace(maintenance=record.maintenance or ""))]
     if types != RECORD_FIELD_TYPES or any(type(check) is not list for check in record.checks):
         return None

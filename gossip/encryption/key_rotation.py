@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from coterie.gossip.encryption.secure_channel import Channel
+from coterie.gossip.encryption.secure_channel import SecureChannel
 from coterie.gossip.member import encode_session_key
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
-RENEW_AFTER = 6 * 3600 * SECOND
+KEY_ROTATION_INTERVAL_NS = 6 * 3600 * SECOND
 """Maximum lifetime of a member's X25519 key. Only the two newest keys are kept, so an attacker who
 compromises the host cannot decrypt older traffic (forward secrecy).
 """
@@ -19,7 +19,7 @@ MIN_ROTATION_INTERVAL_NS = 10 * SECOND
 class KeyRotation:
     """Replaces the key periodically, which provides forward secrecy."""
 
-    def __init__(self, shared: Shared, channel: Channel) -> None:
+    def __init__(self, shared: PeerContext, channel: SecureChannel) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(KeyRotation)
         self._random = shared.random.stream("keys")
@@ -30,24 +30,24 @@ class KeyRotation:
         """Schedule the first rotation."""
         self._timers.set("renew key", now + self._key_lifetime(), self.rotate)
 
-    def renewed(self, now: int) -> bytes:
-        """Rotate the key, unless it was rotated recently, and return the new `Claim.more`.
+    def rotated_extensions(self, now: int) -> bytes:
+        """Rotate the key, unless it was rotated recently, and return the new `Claim.extensions`.
 
         The key is rotated periodically, and also after this member has been declared failed: it may
         have been resumed from a VM snapshot and would then reuse sequence numbers.
         """
-        extensions = self._membership.me.more
+        extensions = self._membership.me.extensions
         if now < self._keep_key_until:
             # Only two keys are kept, so rapid rotation would break sessions that are in use.
             return extensions
         self._keep_key_until = now + MIN_ROTATION_INTERVAL_NS
         self._timers.set("renew key", now + self._key_lifetime(), self.rotate)
-        field_size = len(encode_session_key(self._channel.pairs.public))
-        return extensions[:-field_size] + encode_session_key(self._channel.pairs.renew())
+        field_size = len(encode_session_key(self._channel.sessions.public))
+        return extensions[:-field_size] + encode_session_key(self._channel.sessions.renew())
 
     def _key_lifetime(self) -> int:
         """Return a jittered lifetime, so members that start together do not rotate together."""
-        return RENEW_AFTER - self._random.randrange(RENEW_AFTER // 6)
+        return KEY_ROTATION_INTERVAL_NS - self._random.randrange(KEY_ROTATION_INTERVAL_NS // 6)
 
     def rotate(self, now: int) -> None:
-        self._membership.rekey(self.renewed(now))
+        self._membership.rekey(self.rotated_extensions(now))

@@ -27,7 +27,7 @@ from coterie.gossip.identity import (
 )
 
 SECRET_BYTES = 32
-SECRETS_MAX = 16
+MAX_SECRETS = 16
 """Maximum number of secrets that are valid at the same time."""
 
 
@@ -50,11 +50,11 @@ class Keyring(NamedTuple):
     version: int = 0
     author: bytes = b""
     """The public key of the member that created this keyring."""
-    stay: frozenset[bytes] = frozenset()
+    members: frozenset[bytes] = frozenset()
     """The IDs of the members the author knew and did not expel."""
-    out: frozenset[Expulsion] = frozenset()
+    expulsions: frozenset[Expulsion] = frozenset()
     closed: bool = False
-    """Whether only the members in `stay` are admitted."""
+    """Whether only the members in `members` are admitted."""
     signature: bytes = b""
 
     @property
@@ -71,14 +71,14 @@ class Keyring(NamedTuple):
     def is_genuine(self) -> bool:
         """Whether the signature is valid and the keyring does not expel its own author."""
         signed = is_signed(self.author, self._signed_bytes(), self.signature)
-        return signed and not is_in(self.author, self.out)
+        return signed and not is_expelled(self.author, self.expulsions)
 
     def _signed_bytes(self) -> bytes:
         data: bytes = msgpack.packb(("keyring", *self._fields_to_encode()))
         return data
 
     def _fields_to_encode(self) -> tuple[object, ...]:
-        stay, out = sorted(self.stay), sorted(self.out)
+        stay, out = sorted(self.members), sorted(self.expulsions)
         return self.secrets, self.version, self.author, stay, out, self.closed
 
     def encode(self) -> bytes:
@@ -87,7 +87,7 @@ class Keyring(NamedTuple):
         return data
 
     @property
-    def mark(self) -> int:
+    def fingerprint(self) -> int:
         """A short fingerprint by which members detect that their keyrings differ."""
         if not self.version:
             return 0
@@ -111,8 +111,8 @@ def decode(data: bytes) -> Keyring:
         )
     except (TypeError, msgpack.UnpackException) as error:
         raise ValueError(str(error)) from None
-    if not _number(version) or not 0 < len(secrets) <= SECRETS_MAX:
-        raise ValueError(f"a keyring must have a positive version and 1 to {SECRETS_MAX} secrets")
+    if not _number(version) or not 0 < len(secrets) <= MAX_SECRETS:
+        raise ValueError(f"a keyring must have a positive version and 1 to {MAX_SECRETS} secrets")
     if len(_bytes(author)) != KEY_BYTES or len(_bytes(signature)) != SIGNATURE_BYTES:
         raise ValueError("the author key or the signature of the keyring has an invalid length")
     return ring
@@ -136,27 +136,29 @@ def _secret(value: Any) -> bytes:
     return _bytes(value)
 
 
-def is_in(key: bytes, out: frozenset[Expulsion]) -> bool:
+def is_expelled(key: bytes, out: frozenset[Expulsion]) -> bool:
     """Return whether `out` contains the member with the public key `key`."""
     return any(expulsion.member == member_id(key) for expulsion in out)
 
 
-def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
+def merge_keyrings(own: Keyring, other: Keyring, me: Identity) -> Keyring:
     """Return the keyring that a member with `own` must use after receiving `other`.
 
     If each has an expulsion the other does not, `me` signs a new, closed keyring.
     """
-    if own.out == other.out:
+    if own.expulsions == other.expulsions:
         return max(own, other, key=lambda ring: ring.order)
-    only_other, only_own = other.out - own.out, own.out - other.out
+    only_other, only_own = other.expulsions - own.expulsions, own.expulsions - other.expulsions
     # A keyring cannot win if the opposing keyring expelled its author.
-    if not only_other or is_in(other.author, only_own):
+    if not only_other or is_expelled(other.author, only_own):
         return own
-    if not only_own or is_in(own.author, only_other):
+    if not only_own or is_expelled(own.author, only_other):
         return other
     greater = max(own, other, key=lambda ring: ring.order)
     merged = greater._replace(
-        version=greater.version + 1, stay=own.stay & other.stay, out=own.out | other.out,
+        version=greater.version + 1,
+        members=own.members & other.members,
+        expulsions=own.expulsions | other.expulsions,
         closed=True,
     )  # fmt: skip
     return merged.signed(me)

@@ -17,13 +17,20 @@ from hashlib import blake2b
 
 from coterie.gossip.identity import member_id
 from coterie.gossip.member import Claim, Recipient, State, public_key
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import Claims, KeyringOf, Message, Opened, SecretOf, Table
+from coterie.gossip.wire.messages import (
+    Claims,
+    DecodedDatagram,
+    KeyringUpdate,
+    Message,
+    SecretId,
+    Table,
+)
 
-from .keyring import Expulsion, Keyring, decode, is_in, later
-from .secure_channel import Channel
+from .keyring import Expulsion, Keyring, decode, is_expelled, merge_keyrings
+from .secure_channel import SecureChannel
 
 RETRY_INTERVAL_NS = SECOND // 2
 """Interval between retransmissions of the keyring to members that have a different keyring."""
@@ -37,23 +44,25 @@ def secret_id(secret: bytes) -> bytes:
     return blake2b(secret, digest_size=4, person=b"coterie secret").digest()
 
 
-class Keys:
+class KeyringSync:
     """Manages this member's keyring. The `persist` callback saves it for the next run."""
 
-    def __init__(self, shared: Shared, channel: Channel, persist: Callable[[bytes], None]) -> None:
+    def __init__(
+        self, shared: PeerContext, channel: SecureChannel, persist: Callable[[bytes], None]
+    ) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Keys)
+        self._timers = shared.timers.scope(KeyringSync)
         self._random = shared.random.stream("keyring")
         self._outbox = shared.outbox
-        self._warnings = shared.troubles
+        self._warnings = shared.warnings
         self._channel = channel
         self._persist = persist
         self.secret = channel.secret
         """The configured secret, which the next run will start with."""
-        self._marks: dict[str, int] = {}
+        self._fingerprints: dict[str, int] = {}
         """The keyring fingerprint each member sent most recently."""
         self.settings: dict[str, bytes] = {}
-        """The ID of each member's configured secret, as collected by `ask`."""
+        """The ID of each member's configured secret, as collected by `request_secret_ids`."""
 
     @property
     def ring(self) -> Keyring:
@@ -65,26 +74,28 @@ class Keys:
         return secret in self._channel.removed
 
     @property
-    def are_outdated(self) -> bool:
+    def is_secret_outdated(self) -> bool:
         """Whether the configured secret has been removed from the keyring."""
         return self.was_removed(self.secret)
 
-    def others(self) -> list[str]:
+    def unsynced_members(self) -> list[str]:
         """Return the running members that are not known to have the current keyring."""
-        mark = self._channel.mark
+        mark = self._channel.fingerprint
         others = self._membership.others()
         # Older releases implicitly have keyring version 0, and send no fingerprint.
         if not mark:
-            others = [other for other in others if public_key(other.more)]
-        return [other.name for other in others if self._marks.get(other.name) != mark]
+            others = [other for other in others if public_key(other.extensions)]
+        return [other.name for other in others if self._fingerprints.get(other.name) != mark]
 
-    def earlier(self) -> list[str]:
+    def legacy_members(self) -> list[str]:
         """Return the running members whose release does not support keyrings."""
-        return [other.name for other in self._membership.others() if not public_key(other.more)]
+        return [
+            other.name for other in self._membership.others() if not public_key(other.extensions)
+        ]
 
     def forget(self, name: str) -> None:
         """Discard the state for the member `name`, which has failed, left or restarted."""
-        self._marks.pop(name, None)
+        self._fingerprints.pop(name, None)
         self.settings.pop(name, None)
 
     @property
@@ -93,25 +104,27 @@ class Keys:
 
         Other members reject any keyring that such a member creates.
         """
-        return is_in(self._membership.me.key, self.ring.out)
+        return is_expelled(self._membership.me.key, self.ring.expulsions)
 
     def are_expelled(self, names: Collection[str]) -> bool:
         """Return whether the keyring expels every known member in `names`."""
         named = [claim for claim in self._known() if claim.name in names]
-        return all(is_in(claim.key, self.ring.out) for claim in named)
+        return all(is_expelled(claim.key, self.ring.expulsions) for claim in named)
 
     # Incoming messages.
 
-    def filter_datagram(self, datagram: Opened, reply_to: Recipient, now: int) -> Opened:
+    def filter_datagram(
+        self, datagram: DecodedDatagram, reply_to: Recipient, now: int
+    ) -> DecodedDatagram:
         """Record the sender's keyring fingerprint, and remove any claims it may not make."""
         # In a session datagram, the recipient field carries the fingerprint.
         mark = datagram.recipient
-        self._marks[datagram.sender] = mark
-        if mark == self._channel.mark:
+        self._fingerprints[datagram.sender] = mark
+        if mark == self._channel.fingerprint:
             return datagram
         if self.ring.version and ("keyring", datagram.sender) not in self._timers:
             self._timers.set(("keyring", datagram.sender), now + RETRY_INTERVAL_NS, lambda _: None)
-            self._outbox.send_message(reply_to, KeyringOf(self.ring.encode()))
+            self._outbox.send_message(reply_to, KeyringUpdate(self.ring.encode()))
         accepted = [self.filter_claims(message, *datagram[:2]) for message in datagram.messages]
         return datagram._replace(messages=accepted)
 
@@ -119,21 +132,21 @@ class Keys:
         """Return `message` without the claims that `sender` is not trusted to make."""
         if not isinstance(message, Claims | Table) or not self.ring.version:
             return message
-        if self._marks.get(sender) == self._channel.mark:
+        if self._fingerprints.get(sender) == self._channel.fingerprint:
             return message
-        claims = tuple(c for c in message.claims if self._counts(c, sender, epoch))
+        claims = tuple(c for c in message.claims if self._accepts_claim(c, sender, epoch))
         return message._replace(claims=claims)
 
-    def _counts(self, claim: Claim, sender: str, epoch: int) -> bool:
+    def _accepts_claim(self, claim: Claim, sender: str, epoch: int) -> bool:
         """Return whether to accept `claim` from a sender that has a different keyring.
 
         A claim about the sender itself is accepted, because the sender was admitted and may be the
         author of a newer keyring.
         """
         is_about_sender = (claim.name, claim.epoch) == (sender, epoch) and not claim.accuser
-        return is_about_sender or member_id(claim.key) in self.ring.stay
+        return is_about_sender or member_id(claim.key) in self.ring.members
 
-    def on_keyring(self, message: KeyringOf, reply_to: Recipient, now: int) -> None:
+    def on_keyring(self, message: KeyringUpdate, reply_to: Recipient, now: int) -> None:
         """Merge a keyring received from another member."""
         try:
             other = decode(message.keyring)
@@ -141,48 +154,50 @@ class Keys:
             raise Dropped("malformed") from None
         if not other.is_genuine:
             raise Dropped("forged")
-        if self.ring.version and not self._knows(other.author):
+        if self.ring.version and not self._is_known_author(other.author):
             # The sender may have received this keyring from an expelled member.
             return
-        winner = later(self.ring, other, self._membership.identity)
+        winner = merge_keyrings(self.ring, other, self._membership.identity)
         if winner != self.ring:
-            self._take(winner, now)
+            self._adopt(winner, now)
         # Even an empty datagram carries the new fingerprint.
         self._outbox.send(reply_to)
 
-    def _knows(self, author: bytes) -> bool:
+    def _is_known_author(self, author: bytes) -> bool:
         """Return whether `author` is a current member or is listed in the current keyring."""
         claims = self._membership.claims()
         listed = any(c.key == author and c.state is not State.LEFT for c in claims)
-        return listed or member_id(author) in self.ring.stay
+        return listed or member_id(author) in self.ring.members
 
-    def _take(self, ring: Keyring, now: int) -> None:
+    def _adopt(self, ring: Keyring, now: int) -> None:
         """Adopt and persist `ring`, and drop the members it does not admit."""
         for absent in self._membership.absent():
-            if member_id(absent.key) not in ring.stay:
+            if member_id(absent.key) not in ring.members:
                 self._membership.expel(absent, now)
-        own, was_outdated = self.ring, self.are_outdated
+        own, was_outdated = self.ring, self.is_secret_outdated
         self._channel.change(ring)
         self._persist(self._channel.saved())
         if ring.closed:
-            self._warnings.tell("closed", now)
+            self._warnings.warn("closed", now)
         elif own.version >= ring.version and {*own.secrets} - {*ring.secrets}:
             # A concurrent change won, and discarded a secret that was added here.
-            self._warnings.tell("secret lost", now)
-        if self.are_outdated and not was_outdated:
-            self._warnings.tell("outdated", now)
+            self._warnings.warn("secret lost", now)
+        if self.is_secret_outdated and not was_outdated:
+            self._warnings.warn("outdated", now)
         me, claims = self._membership.me, self._membership.claims()
         gone = [c for c in claims if c.key != me.key and not self._is_still_admitted(c)]
-        self._channel.pairs.shut_others({public_key(c.more) for c in claims if c not in gone})
+        self._channel.sessions.close_all_except(
+            {public_key(c.extensions) for c in claims if c not in gone}
+        )
         for claim in gone:
             self._membership.expel(claim, now)
 
     def _is_still_admitted(self, claim: Claim) -> bool:
         """Return whether the member is listed in the keyring or has presented a valid secret."""
-        if member_id(claim.key) in self.ring.stay:
+        if member_id(claim.key) in self.ring.members:
             return True
-        shown = self._channel.has_shown_secret(public_key(claim.more))
-        return shown and not is_in(claim.key, self.ring.out)
+        shown = self._channel.has_shown_secret(public_key(claim.extensions))
+        return shown and not is_expelled(claim.key, self.ring.expulsions)
 
     # Operator commands.
 
@@ -221,7 +236,7 @@ class Keys:
         """
         if claim.state is State.LEFT and claim.accuser:
             return False
-        return claim.state.running or not is_in(claim.key, self.ring.out)
+        return claim.state.running or not is_expelled(claim.key, self.ring.expulsions)
 
     def _issue(
         self, secrets: tuple[bytes, ...], now: int, out: frozenset[Expulsion] = frozenset()
@@ -229,16 +244,16 @@ class Keys:
         """Create the next version of the keyring, adopt it, and start to propagate it."""
         gone = {expulsion.member for expulsion in out}
         stay = frozenset([member_id(c.key) for c in self._known() if self._stays(c)]) - gone
-        version, out = self.ring.version + 1, self.ring.out | out
-        ring = Keyring(secrets, version, stay=stay, out=out)
-        self._take(ring.signed(self._membership.identity), now)
+        version, out = self.ring.version + 1, self.ring.expulsions | out
+        ring = Keyring(secrets, version, members=stay, expulsions=out)
+        self._adopt(ring.signed(self._membership.identity), now)
         self._spread(now)
 
     def _spread(self, now: int) -> None:
         """Send the keyring to members that have a different version, and retry until none has."""
-        others = self.others()
+        others = self.unsynced_members()
         if others:
-            message = KeyringOf(self.ring.encode())
+            message = KeyringUpdate(self.ring.encode())
             fanout = max(1, MAX_BYTES_PER_ROUND // len(message.keyring))
             for name in self._random.sample(others, min(fanout, len(others))):
                 other = self._membership.get(name)
@@ -248,27 +263,27 @@ class Keys:
 
     # Surveying the configured secrets.
 
-    def ask(self) -> None:
+    def request_secret_ids(self) -> None:
         """Request the ID of the configured secret from every running member."""
         self.settings.clear()
-        self.ask_again()
+        self.retry_secret_ids()
 
-    def ask_again(self) -> None:
+    def retry_secret_ids(self) -> None:
         """Repeat the request to the members that have not responded."""
         silent = self.silent()
         for other in self._membership.others():
             if other.name in silent:
-                self._outbox.send_message(other, SecretOf(b""))
+                self._outbox.send_message(other, SecretId(b""))
 
     def silent(self) -> list[str]:
         """Return the members that have not responded, except older releases, which cannot."""
         others = self._membership.others()
-        capable = [other.name for other in others if public_key(other.more)]
+        capable = [other.name for other in others if public_key(other.extensions)]
         return [name for name in capable if name not in self.settings]
 
-    def on_secret(self, message: SecretOf, reply_to: Recipient) -> None:
+    def on_secret(self, message: SecretId, reply_to: Recipient) -> None:
         """Record a response, or respond to a request."""
         if message.id:
             self.settings[reply_to.name] = message.id
         else:
-            self._outbox.send_message(reply_to, SecretOf(secret_id(self.secret)))
+            self._outbox.send_message(reply_to, SecretId(secret_id(self.secret)))

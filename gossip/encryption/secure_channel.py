@@ -22,14 +22,20 @@ import msgpack
 from coterie.crdt import CrdtError
 from coterie.gossip.identity import member_id
 from coterie.gossip.timing import SECOND
-from coterie.gossip.wire.envelope import CALL, NONCE_BYTES, Cipher, call_key, drawn_nonce
+from coterie.gossip.wire.envelope import (
+    JOIN_FORM,
+    NONCE_BYTES,
+    Cipher,
+    derive_join_key,
+    generate_nonce,
+)
 
 from .keyring import Keyring, decode
-from .sessions import Pairs
+from .sessions import SessionTable
 
 DAY = 24 * 3600 * SECOND
 
-REMOVED_MAX = 16
+MAX_REMOVED_SECRETS = 16
 """Maximum number of removed secrets to remember. The oldest are forgotten first."""
 
 
@@ -58,7 +64,7 @@ def _decode_saved(saved: bytes) -> list[SavedKeyring]:
         raise CrdtError(f"malformed keyring record: {error}") from None
 
 
-class Channel:
+class SecureChannel:
     """This member's keyring, join keys and sessions."""
 
     def __init__(
@@ -71,7 +77,7 @@ class Channel:
         """Select the keyring for `secret` from `saved`, the record persisted by the previous
         run.
         """
-        self.pairs = Pairs(entropy)
+        self.sessions = SessionTable(entropy)
         self._entropy = entropy
         self._wall = wall
         self._cipher = Cipher()
@@ -109,15 +115,15 @@ class Channel:
 
     def _use(self, ring: Keyring) -> None:
         self.ring = ring
-        self.mark = ring.mark
-        self._keys = dict.fromkeys(map(call_key, ring.secrets))
+        self.fingerprint = ring.fingerprint
+        self._keys = dict.fromkeys(map(derive_join_key, ring.secrets))
         """The join keys of the valid secrets."""
 
     def change(self, ring: Keyring) -> None:
         """Switch to `ring`, and remember the secrets it removes."""
         removed = self.removed | dict.fromkeys(self.ring.secrets, self._wall())
         retained = [(each, at) for each, at in removed.items() if each not in ring.secrets]
-        self.removed = dict(retained[-REMOVED_MAX:])
+        self.removed = dict(retained[-MAX_REMOVED_SECRETS:])
         self._use(ring)
 
     @property
@@ -125,22 +131,22 @@ class Channel:
         """Whether traffic with release 0.2.0 is allowed, which ends at the first keyring change."""
         return not self.ring.version
 
-    def lets_in(self, key: bytes, member: bytes) -> bool:
+    def admits(self, key: bytes, member: bytes) -> bool:
         """Return whether to admit the public key `member`, which presented the join key `key`."""
-        named = member_id(member) in self.ring.stay
+        named = member_id(member) in self.ring.members
         return named or (key in self._keys and not self.ring.closed)
 
     def has_shown_secret(self, public: bytes) -> bool:
         """Return whether the session with `public` began with a secret that admits new members."""
-        shown = bool(public) and self.pairs.to(public).call_key in self._keys
+        shown = bool(public) and self.sessions.session_for(public).join_key in self._keys
         return shown and not self.ring.closed
 
-    def call_keys(self) -> list[bytes]:
+    def join_keys(self) -> list[bytes]:
         """Return the join keys to try for decryption, including those removed in the last day."""
         if not self.removed:
             return [*self._keys]
         now = self._wall()
-        removed = [call_key(each) for each, at in self.removed.items() if now - at < DAY]
+        removed = [derive_join_key(each) for each, at in self.removed.items() if now - at < DAY]
         return [*self._keys, *removed]
 
     def next_join_key(self) -> bytes:
@@ -148,16 +154,16 @@ class Channel:
         keys, own = [*self._keys], self.removed.get(self.secret)
         if own is not None and self._wall() - own < DAY:
             # After concurrent changes, the removed secret may be the only one that both sides know.
-            keys.append(call_key(self.secret))
+            keys.append(derive_join_key(self.secret))
         self._join_key_counter += 1
         return keys[self._join_key_counter % len(keys)]
 
     def encrypt_join(self, plain: bytes) -> bytes:
         """Return a datagram that contains `plain`, encrypted with a join key."""
         key = self.next_join_key()
-        nonce = drawn_nonce(self._entropy, key, plain, NONCE_BYTES)
-        return CALL + nonce + self._cipher.seal(plain, CALL, nonce, key)
+        nonce = generate_nonce(self._entropy, key, plain, NONCE_BYTES)
+        return JOIN_FORM + nonce + self._cipher.seal(plain, JOIN_FORM, nonce, key)
 
-    def open_call(self, datagram: bytes) -> tuple[bytes, bytes]:
+    def decrypt_join(self, datagram: bytes) -> tuple[bytes, bytes]:
         """Return the plaintext and the join key that decrypted it, or raise `Dropped`."""
-        return self._cipher.open_call(datagram, CALL, self.call_keys)
+        return self._cipher.open_with_any_key(datagram, JOIN_FORM, self.join_keys)

@@ -37,40 +37,51 @@ from nacl.exceptions import RuntimeError as SodiumError
 
 from coterie.gossip.wire.envelope import (
     HEAD_BYTES,
-    INTRODUCTION,
+    INTRODUCTION_FORM,
     KEY_BYTES,
     MAX_DATAGRAM,
     OVERHEAD,
-    PAIR,
+    SESSION_FORM,
     TAG_BYTES,
     Cipher,
     Dropped,
-    drawn_nonce,
+    generate_nonce,
 )
 
 HINT_BYTES = 8
 SEQUENCE_BYTES = 6
-CHANCE_BYTES = 10
-INTRODUCED_BYTES = KEY_BYTES + TAG_BYTES
+NONCE_SUFFIX_BYTES = 10
+INTRODUCTION_OVERHEAD = KEY_BYTES + TAG_BYTES
 """The extra size of an introduction compared with other session datagrams."""
 
-WINDOW = 1024
+REPLAY_WINDOW = 1024
 """Size of the replay window. Datagrams further behind are treated as replays."""
 
-_WINDOW_BITS = (1 << WINDOW) - 1
+_WINDOW_BITS = (1 << REPLAY_WINDOW) - 1
 
-PAIRS_MAX = 32768
+MAX_SESSIONS = 32768
 """Maximum number of sessions; the oldest is evicted. This is four times the maximum number of
 members, because every restart creates a new key.
 """
 
 
-class Pair:
+class Session:
     """The session between one local and one remote X25519 key."""
 
     __slots__ = (
-        "answered", "call_key", "hint", "is_shut", "key", "other", "own", "sent", "speaker",
-        "taken", "their_hint", "their_key", "top",
+        "highest_received",
+        "hint",
+        "is_closed",
+        "is_established",
+        "join_key",
+        "key",
+        "other",
+        "own",
+        "received_bitmap",
+        "remote_member",
+        "sent",
+        "their_hint",
+        "their_key",
     )  # fmt: skip
 
     def __init__(self, private: bytes, own: bytes, other: bytes) -> None:
@@ -79,34 +90,36 @@ class Pair:
         self.key, self.hint = _direction(shared, own, other)
         self.their_key, self.their_hint = _direction(shared, other, own)
         self.sent = 0
-        self.answered = False
+        self.is_established = False
         """Whether a datagram has arrived in this session, which proves the remote member knows the
         local public key.
         """
-        self.is_shut = True
+        self.is_closed = True
         """Whether the session is closed, so it accepts only an introduction."""
-        self.call_key = b""
+        self.join_key = b""
         """The join key the remote member used in its introduction, and therefore knows."""
-        self.speaker = ("", 0)
+        self.remote_member = ("", 0)
         """The name and epoch of the remote member, from the claim that contains its public key."""
-        self.top = self.taken = 0
-        """The replay window: the highest accepted sequence number, and a bitmap of the `WINDOW`
-        numbers up to it.
+        self.highest_received = self.received_bitmap = 0
+        """The replay window: the highest accepted sequence number, and a bitmap of the
+        `REPLAY_WINDOW` numbers up to it.
         """
 
     def is_new(self, number: int) -> bool:
         """Return whether the replay window would accept the sequence number `number`."""
-        age = self.top - number
-        return age < 0 or (age < WINDOW and not self.taken >> age & 1)
+        age = self.highest_received - number
+        return age < 0 or (age < REPLAY_WINDOW and not self.received_bitmap >> age & 1)
 
-    def take(self, number: int) -> None:
+    def mark_received(self, number: int) -> None:
         """Mark the sequence number `number` as received."""
-        ahead = number - self.top
+        ahead = number - self.highest_received
         if ahead > 0:
-            self.taken = (self.taken << ahead | 1) & _WINDOW_BITS if ahead < WINDOW else 1
-            self.top = number
+            self.received_bitmap = (
+                (self.received_bitmap << ahead | 1) & _WINDOW_BITS if ahead < REPLAY_WINDOW else 1
+            )
+            self.highest_received = number
         else:
-            self.taken |= 1 << -ahead
+            self.received_bitmap |= 1 << -ahead
 
 
 def _shared_secret(private: bytes, other: bytes) -> bytes:
@@ -126,17 +139,17 @@ def _direction(shared: bytes, sender: bytes, receiver: bytes) -> tuple[bytes, by
     return derived[:KEY_BYTES], derived[KEY_BYTES:]
 
 
-class Pairs:
+class SessionTable:
     """All of this member's sessions."""
 
     def __init__(self, entropy: Callable[[int], bytes]) -> None:
         self._entropy = entropy
         self._cipher = Cipher()
-        self._privates: list[tuple[bytes, bytes]] = []
+        self._key_pairs: list[tuple[bytes, bytes]] = []
         """The current and the previous local X25519 key pair, as (private, public)."""
-        self._pairs: dict[tuple[bytes, bytes], Pair] = {}
+        self._sessions: dict[tuple[bytes, bytes], Session] = {}
         """The sessions by local and remote public key."""
-        self._hints: dict[bytes, Pair] = {}
+        self._hints: dict[bytes, Session] = {}
         self.public = b""
         """The current local public key, which is advertised in this member's claim."""
         self.renew()
@@ -148,87 +161,94 @@ class Pairs:
         """
         private = self._entropy(KEY_BYTES)
         self.public = crypto_scalarmult_base(private)
-        self._privates = [(private, self.public), *self._privates[:1]]
-        own = [public for _, public in self._privates]
-        self._forget([session for session in self._pairs.values() if session.own not in own])
+        self._key_pairs = [(private, self.public), *self._key_pairs[:1]]
+        own = [public for _, public in self._key_pairs]
+        self._forget([session for session in self._sessions.values() if session.own not in own])
         return self.public
 
-    def to(self, other: bytes) -> Pair:
+    def session_for(self, other: bytes) -> Session:
         """Return the session for the remote public key `other`. A new session starts closed."""
-        session = self._pairs.get((self.public, other))
+        session = self._sessions.get((self.public, other))
         if session is None:
-            session = Pair(self._privates[0][0], self.public, other)
+            session = Session(self._key_pairs[0][0], self.public, other)
             self._add(session)
         return session
 
-    def _add(self, session: Pair) -> None:
-        self._pairs[session.own, session.other] = session
-        if len(self._pairs) > PAIRS_MAX:
-            self._forget([next(iter(self._pairs.values()))])
+    def _add(self, session: Session) -> None:
+        self._sessions[session.own, session.other] = session
+        if len(self._sessions) > MAX_SESSIONS:
+            self._forget([next(iter(self._sessions.values()))])
 
-    def shut_others(self, stay: Collection[bytes]) -> None:
+    def close_all_except(self, stay: Collection[bytes]) -> None:
         """Close every session whose remote key is not in `stay`, to force a new introduction.
 
         The replay windows are kept. Otherwise old datagrams could be replayed.
         """
-        for session in self._pairs.values():
+        for session in self._sessions.values():
             if session.other not in stay:
-                session.answered, session.call_key, session.speaker = False, b"", ("", 0)
-                session.is_shut = True
+                session.is_established, session.join_key, session.remote_member = (
+                    False,
+                    b"",
+                    ("", 0),
+                )
+                session.is_closed = True
                 self._hints.pop(session.their_hint, None)
 
-    def open_to(self, session: Pair) -> None:
+    def authorize(self, session: Session) -> None:
         """Accept datagrams in `session` without an introduction."""
-        session.is_shut = False
+        session.is_closed = False
         self._hints[session.their_hint] = session
 
-    def _forget(self, gone: Iterable[Pair]) -> None:
+    def _forget(self, gone: Iterable[Session]) -> None:
         for session in gone:
-            del self._pairs[session.own, session.other]
+            del self._sessions[session.own, session.other]
             self._hints.pop(session.their_hint, None)
 
-    def seal(self, session: Pair, plain: bytes, call_key: bytes) -> bytes:
-        """Encrypt `plain` for `session`. `call_key` is the default key for an introduction."""
+    def seal(self, session: Session, plain: bytes, join_key: bytes) -> bytes:
+        """Encrypt `plain` for `session`. `join_key` is the default key for an introduction."""
         number = session.sent = session.sent + 1
-        key, suffix = session.key, drawn_nonce(self._entropy, session.key, plain, CHANCE_BYTES)
+        key, suffix = (
+            session.key,
+            generate_nonce(self._entropy, session.key, plain, NONCE_SUFFIX_BYTES),
+        )
         nonce = session.hint + number.to_bytes(SEQUENCE_BYTES, "big") + suffix
-        if session.answered:
-            return PAIR + nonce + self._cipher.seal(plain, PAIR, nonce, key)
+        if session.is_established:
+            return SESSION_FORM + nonce + self._cipher.seal(plain, SESSION_FORM, nonce, key)
         encrypted_key = self._cipher.seal(
-            session.own, INTRODUCTION, nonce, session.call_key or call_key
+            session.own, INTRODUCTION_FORM, nonce, session.join_key or join_key
         )
         return (
-            INTRODUCTION
+            INTRODUCTION_FORM
             + nonce
             + encrypted_key
-            + self._cipher.seal(plain, INTRODUCTION, nonce, key)
+            + self._cipher.seal(plain, INTRODUCTION_FORM, nonce, key)
         )
 
     def open(
-        self, datagram: bytes, call_keys: Callable[[], Iterable[bytes]]
-    ) -> tuple[bytes, Pair, int]:
+        self, datagram: bytes, join_keys: Callable[[], Iterable[bytes]]
+    ) -> tuple[bytes, Session, int]:
         """Decrypt `datagram`, and return its plaintext, session and sequence number.
 
-        The replay window does not change until the caller accepts the datagram with `take`.
+        The replay window does not change until the caller accepts the datagram with `accept`.
 
         Raises:
             Dropped: The datagram is invalid, is a replay, or belongs to no known session.
         """
         form, nonce = datagram[:1], datagram[1:HEAD_BYTES]
         sealed, overhead = datagram[HEAD_BYTES:], OVERHEAD
-        if form == INTRODUCTION:
-            sealed, overhead = sealed[INTRODUCED_BYTES:], OVERHEAD + INTRODUCED_BYTES
+        if form == INTRODUCTION_FORM:
+            sealed, overhead = sealed[INTRODUCTION_OVERHEAD:], OVERHEAD + INTRODUCTION_OVERHEAD
         if not overhead < len(datagram) <= MAX_DATAGRAM:
             raise Dropped("size")
         session = self._hints.get(nonce[:HINT_BYTES])
-        encrypted_key = datagram[HEAD_BYTES : HEAD_BYTES + INTRODUCED_BYTES]
+        encrypted_key = datagram[HEAD_BYTES : HEAD_BYTES + INTRODUCTION_OVERHEAD]
         if session is None:
-            if form == PAIR:
+            if form == SESSION_FORM:
                 raise Dropped("unpaired")
-            session = self._session_for_introduction(encrypted_key, nonce, call_keys())
-        elif form == INTRODUCTION and all(
+            session = self._session_for_introduction(encrypted_key, nonce, join_keys())
+        elif form == INTRODUCTION_FORM and all(
             self._cipher.open(encrypted_key, form, nonce, key) != session.other
-            for key in {session.call_key, *call_keys()} - {b""}
+            for key in {session.join_key, *join_keys()} - {b""}
         ):
             # The encrypted public key was modified in transit.
             raise Dropped("unopened")
@@ -240,26 +260,26 @@ class Pairs:
             raise Dropped("unopened")
         return plain, session, number
 
-    def take(self, session: Pair, number: int) -> None:
+    def accept(self, session: Session, number: int) -> None:
         """Accept a datagram: open its session if necessary, and update the replay window."""
-        if session.is_shut:
+        if session.is_closed:
             self._add(session)
-            self.open_to(session)
-        session.take(number)
-        session.answered = True
+            self.authorize(session)
+        session.mark_received(number)
+        session.is_established = True
 
     def _session_for_introduction(
         self, encrypted_key: bytes, nonce: bytes, call_keys: Iterable[bytes]
-    ) -> Pair:
+    ) -> Session:
         """Decrypt the sender's public key, and find or derive the session that matches the hint."""
         for call_key in call_keys:
-            other = self._cipher.open(encrypted_key, INTRODUCTION, nonce, call_key)
+            other = self._cipher.open(encrypted_key, INTRODUCTION_FORM, nonce, call_key)
             if other is None:
                 continue
-            for private, own in self._privates:
-                session = self._pairs.get((own, other)) or Pair(private, own, other)
+            for private, own in self._key_pairs:
+                session = self._sessions.get((own, other)) or Session(private, own, other)
                 if session.their_hint == nonce[:HINT_BYTES]:
-                    session.call_key = call_key
+                    session.join_key = call_key
                     return session
             # The datagram is for a discarded local key or for another member.
             raise Dropped("unpaired")

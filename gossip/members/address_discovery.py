@@ -25,10 +25,10 @@ from ipaddress import ip_address
 
 from coterie.gossip.effects import Effect, Straight, Transmit
 from coterie.gossip.member import Address, Claim, Destination, Recipient, second_address
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
-from coterie.gossip.wire.messages import encode_claims, encode_seen
+from coterie.gossip.wire.messages import encode_claims, encode_observed_address
 
 from .membership import MAX_MEMBERS
 from .reconnect import Reconnect
@@ -64,12 +64,12 @@ class AddressFrom(Enum):
     """A guess, because the socket is bound to all interfaces. The first peer may correct it."""
 
 
-class Roaming:
+class AddressDiscovery:
     """Reports observed addresses to peers, corrects the local address and routes by IP family."""
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         reconnect: Reconnect,
         address_from: AddressFrom,
         *,
@@ -78,7 +78,7 @@ class Roaming:
         """Set `one_family` if the socket can only send to the IP family of the local address."""
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers.scope(Roaming)
+        self._timers = shared.timers.scope(AddressDiscovery)
         self._outbox = shared.outbox
         self._reconnect = reconnect
         self._address_from = address_from
@@ -89,22 +89,22 @@ class Roaming:
         self.paths: dict[Address, Address] = {}
         """Maps an advertised address to the address in the other IP family to use instead."""
 
-    def tell(self, reply_to: Recipient, known: Claim) -> None:
+    def send_member_record(self, reply_to: Recipient, known: Claim) -> None:
         """Send a member the `known` claim about itself, and its source address if different."""
         frames = [encode_claims([encode_claim(known)])]
         if reply_to.address != known.address:
-            frames.append(encode_seen(reply_to.address))
+            frames.append(encode_observed_address(reply_to.address))
         self._outbox.send(reply_to, *frames)
 
-    def seen(self, address: Address, sender: str, _now: int) -> None:
+    def on_observed_address(self, address: Address, sender: str, _now: int) -> None:
         """Record that `sender` observes this member at `address`.
 
-        `heard` acts on the report after the rest of the datagram has been processed. If the sender
-        is still unknown, the report waits for the sender's next datagram.
+        `on_datagram` acts on the report after the rest of the datagram has been processed. If the
+        sender is still unknown, the report waits for the sender's next datagram.
         """
         self._reported = (sender, address)
 
-    def heard(self, sender: str, source: Address, now: int, *, aside: bool) -> None:
+    def on_datagram(self, sender: str, source: Address, now: int, *, aside: bool) -> None:
         """Update the local address and the path to `sender` after a datagram has been processed.
 
         `aside` means that the datagram arrived on a temporary join port, so any address that the
@@ -121,7 +121,7 @@ class Roaming:
         if aside:
             if self._is_guess(now):
                 # A join request from the gossip port lets the sender observe the real address.
-                self._reconnect.call(known)
+                self._reconnect.send_join(known)
             return
         if reported is not None and reported != self._membership.me.address:
             self._maybe_adopt_address(reported, known, source, now)
@@ -130,14 +130,14 @@ class Roaming:
             if self._address_from is AddressFrom.GUESS:
                 self._schedule_join_requests(Recipient(source, sender), 1, now)
         if known.address != source:
-            if source == second_address(known.more):
+            if source == second_address(known.extensions):
                 self.paths[known.address] = source
             elif _is_ipv6(known.address) != _is_ipv6(source):
                 self._find_path(known, source, now)
         elif self.paths:
             self.paths.pop(source, None)
 
-    def directed(self, effects: list[Effect]) -> list[Effect]:
+    def route_effects(self, effects: list[Effect]) -> list[Effect]:
         """Return `effects` with each datagram redirected to its recipient's working address."""
         return [
             effect._replace(destination=self._resolve(effect.destination))
@@ -155,7 +155,7 @@ class Roaming:
         second_addresses = self._membership.second_addresses
         return to if _is_ipv6(to) == _is_ipv6(own_address) else second_addresses.get(to, to)
 
-    def repeat(self, to: Claim) -> None:
+    def send_to_other_address(self, to: Claim) -> None:
         """Send a copy of the last queued datagram to the other address of `to`, if it has two."""
         second = self._membership.second_addresses.get(to.address)
         if second is not None and not self._one_family:
@@ -187,7 +187,7 @@ class Roaming:
             membership.move(address)
             reply_to = Recipient(source, observer.name)
             # Contact the observer directly, because it is still sending to the previous address.
-            self._reconnect.call(reply_to)
+            self._reconnect.send_join(reply_to)
             self._schedule_join_requests(reply_to, ADDRESS_RETRANSMITS, now)
             return
         if membership.refuted_at is None or now - membership.refuted_at > UNREACHABLE_WINDOW_NS:
@@ -209,7 +209,7 @@ class Roaming:
         """Send `count` more join requests to `to`, in case a request or its response is lost."""
 
         def send_join(now: int) -> None:
-            self._reconnect.call(to)
+            self._reconnect.send_join(to)
             if count > 1:
                 self._schedule_join_requests(to, count - 1, now)
 
@@ -222,13 +222,13 @@ class Roaming:
         """
         if self.paths.get(known.address) == source:
             return
-        if self._reconnect.latest_answer == (known.name, source):
+        if self._reconnect.last_join_response == (known.name, source):
             if len(self.paths) >= MAX_MEMBERS:
                 self.paths.clear()
             self.paths[known.address] = source
         elif "path" not in self._timers:
             self._timers.set("path", now + self._timing.gossip_interval, lambda _: None)
-            self._reconnect.call(Recipient(source, known.name))
+            self._reconnect.send_join(Recipient(source, known.name))
 
 
 def _is_better(observed: Address, guessed: Address, observer: Address) -> bool:

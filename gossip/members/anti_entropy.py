@@ -10,8 +10,8 @@ sides of a healed partition exchange their full tables.
 from __future__ import annotations
 
 from coterie.gossip.member import ALIVE, Claim, Recipient
-from coterie.gossip.peer_context import Shared
-from coterie.gossip.wire.messages import CLAIMS_MAX, Buckets, encode_seen
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.wire.messages import MAX_CLAIMS_PER_FRAME, Buckets, encode_observed_address
 
 MAX_TABLE_DATAGRAMS = 32
 """Maximum number of datagrams in a response. Remaining claims arrive by gossip or in the next
@@ -22,13 +22,13 @@ sync.
 class AntiEntropy:
     """Compares table hashes with peers and exchanges the claims that differ."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: PeerContext) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(AntiEntropy)
         self._random = shared.random.stream("anti entropy")
         self._outbox = shared.outbox
-        self._heard: dict[str, tuple[bytes, bytes]] = {}
+        self._remote_hashes: dict[str, tuple[bytes, bytes]] = {}
         # Peers that agree share this tuple, which saves memory in a large cluster.
         self._last_hashes = (b"", b"")
         self._deferred = False
@@ -39,7 +39,7 @@ class AntiEntropy:
         """
         if (data, table) != self._last_hashes:
             self._last_hashes = (data, table)
-        self._heard[reply_to.name] = self._last_hashes
+        self._remote_hashes[reply_to.name] = self._last_hashes
         if table == self._membership.digest or "compare" in self._timers:
             return
         # Gossip in flight may explain the difference, so defer the sync. Defer only once, because a
@@ -58,29 +58,29 @@ class AntiEntropy:
             return
         self._outbox.send_message(reply_to, Buckets(self._membership.bucket_hashes()))
 
-    def send_difference(self, buckets: Buckets, reply_to: Recipient, *, whole: bool) -> None:
+    def send_difference(self, buckets: Buckets, reply_to: Recipient, *, full: bool) -> None:
         """Send the claims from every bucket whose local hash differs from the hash in `buckets`.
 
-        Unless `whole` is set, the response is limited to a single datagram.
+        Unless `full` is set, the response is limited to a single datagram.
         """
         own_hashes = self._membership.bucket_hashes()
         pairs = enumerate(zip(own_hashes, buckets.hashes, strict=False))
         differing = [index for index, (local, remote) in pairs if local != remote]
         self._send(
-            reply_to, self._membership.claims(differing), limit=MAX_TABLE_DATAGRAMS if whole else 1
+            reply_to, self._membership.claims(differing), limit=MAX_TABLE_DATAGRAMS if full else 1
         )
 
-    def send_table(self, reply_to: Recipient, request_id: int, *, whole: bool) -> None:
+    def send_table(self, reply_to: Recipient, request_id: int, *, full: bool) -> None:
         """Respond to a join request with the member table.
 
-        `whole` is False if the request did not come from the sender's advertised address. The
+        `full` is False if the request did not come from the sender's advertised address. The
         response then consists of the observed address and a single datagram of claims.
         """
-        if not whole:
+        if not full:
             # Send the address first, so that the joiner corrects it before contacting any member.
-            self._outbox.send(reply_to, encode_seen(reply_to.address))
+            self._outbox.send(reply_to, encode_observed_address(reply_to.address))
         self._send(
-            reply_to, self._membership.claims(), request_id, MAX_TABLE_DATAGRAMS if whole else 1
+            reply_to, self._membership.claims(), request_id, MAX_TABLE_DATAGRAMS if full else 1
         )
 
     def _send(
@@ -96,22 +96,23 @@ class AntiEntropy:
         """
         # Sample no more claims than can be sent, because any peer can trigger this on a large
         # table.
-        sample = self._random.sample(claims, min(len(claims), limit * CLAIMS_MAX))
+        sample = self._random.sample(claims, min(len(claims), limit * MAX_CLAIMS_PER_FRAME))
         me = self._membership.me
         own_claim = [claim for claim in claims if claim.name == me.name]
         others = [claim for claim in sample if claim.name != me.name]
         self._outbox.send_table(to, own_claim + others, limit, request_id)
 
-    def agreed(self, data: bytes) -> bool:
+    def is_converged(self, data: bytes) -> bool:
         """Return whether every peer is alive and last reported `data` and the local table
         digest.
         """
         own_hashes = (data, self._membership.digest)
         others = self._membership.others()
         return all(
-            other.state is ALIVE and self._heard.get(other.name) == own_hashes for other in others
+            other.state is ALIVE and self._remote_hashes.get(other.name) == own_hashes
+            for other in others
         )
 
     def forget(self, name: str) -> None:
         """Discard the hashes of a member that has failed, left or restarted."""
-        self._heard.pop(name, None)
+        self._remote_hashes.pop(name, None)

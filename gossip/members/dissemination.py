@@ -11,7 +11,7 @@ specific to coterie.
 
 from __future__ import annotations
 
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
 
 URGENT_INTERVAL_NS = 20 * MILLISECOND
@@ -26,7 +26,7 @@ so even in a large cluster a member rarely has to wait for the next gossip inter
 class Dissemination:
     """Gossips queued rumors to random members."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: PeerContext) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Dissemination)

@@ -25,9 +25,9 @@ from functools import partial
 
 from coterie.gossip.coordinates import Vivaldi
 from coterie.gossip.effects import MemberUpdated, NameConflict
-from coterie.gossip.hooks import OF_MEMBERS, Listener, Work
+from coterie.gossip.hooks import MEMBER_TABLE_DEPENDENTS, PeerHooks, PendingWork
 from coterie.gossip.identity import Identity, is_proven, member_id
-from coterie.gossip.local_health import Health
+from coterie.gossip.local_health import LocalHealth
 from coterie.gossip.member import (
     UNSENT,
     Address,
@@ -35,11 +35,11 @@ from coterie.gossip.member import (
     Member,
     State,
     TagPairs,
-    is_copied,
+    is_clone,
     second_address,
 )
 from coterie.gossip.rate_limit import RefutationLimit
-from coterie.gossip.rtt import RoundTrips
+from coterie.gossip.rtt import RttEstimator
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.claims import encode_claim
@@ -59,7 +59,7 @@ MAX_MEMBERS = 8192
 that failed or left earliest. If all members are live, new members are rejected and counted.
 """
 
-EPOCH_MAX = 2**62
+MAX_EPOCH = 2**62
 """Highest epoch that this member will override when a different key claims its name.
 
 The value is a timestamp in the year 2116. Any lower epoch is attributed to a previous process at
@@ -73,7 +73,7 @@ the epoch by 1. Epochs are nanosecond timestamps, so two separate processes with
 always further apart.
 """
 
-_GIVEN_UP = (State.SUSPECT, State.FAILED)
+_FORCE_LEAVE_STATES = (State.SUSPECT, State.FAILED)
 """States in which a member can be forced to leave."""
 
 _ALWAYS_GOSSIPED_STATES = (State.SUSPECT, State.LEFT)
@@ -91,17 +91,18 @@ class Membership:
         identity: Identity,
         timing: Timing,
         timers: Timers,
-        hooks: Listener,
-        work: Work,
+        hooks: PeerHooks,
+        work: PendingWork,
         vivaldi: Vivaldi,
         *,
-        patience: int = 0,
+        conflict_grace_ns: int = 0,
     ) -> None:
         """Create a table that contains only the local member, `me`.
 
-        A conflict over the local name is reported to the application after `patience` nanoseconds.
+        A conflict over the local name is reported to the application after `conflict_grace_ns`
+        nanoseconds.
         """
-        self._listener = hooks
+        self._hooks = hooks
         self._work = work
         self.vivaldi = vivaldi
         """Estimates the round-trip time to members that have not been measured directly."""
@@ -118,29 +119,29 @@ class Membership:
         """Looks up the claim about a member. Bound directly to the dict for speed, because every
         datagram needs several lookups.
         """
-        self._gone: dict[str, None] = {}
+        self._inactive: dict[str, None] = {}
         """Failed and departed members that are still in the table, oldest first."""
-        self.recalled: dict[str, Claim] = {}
+        self.restored_claims: dict[str, Claim] = {}
         """Claims persisted by a previous run about members that are not in the table. Some of the
         claims record a leave.
         """
-        self._names: dict[bytes, str] = {}
+        self._name_by_key: dict[bytes, str] = {}
         """The most recent name of each public key."""
         self._others: list[Claim] | None = None
         self._failed: list[Claim] | None = None
         self._addresses: frozenset[Address] | None = None
         self._second_addresses: dict[Address, Address] = {}
         self._second_addresses_version = 0
-        self.has_seconds = False
+        self.has_second_addresses = False
         """Whether any member has ever advertised a second address."""
         self._store(self.me)
         self.identity = identity
         self.rumors = Rumors(work)
-        self.rtt = RoundTrips(timing)
-        self.health = Health(timing)
+        self.rtt = RttEstimator(timing)
+        self.health = LocalHealth(timing)
         self.has_urgent_updates = False
         """Set when an update should be gossiped immediately. `Dissemination` clears the flag."""
-        self.refused = 0
+        self.rejected_members = 0
         """Number of members rejected because the table was full."""
         self.unattributed = 0
         """Number of accusations ignored for lack of a valid signature from a known member."""
@@ -152,8 +153,8 @@ class Membership:
         self._key_incarnation = 0
         """The incarnation in which the current X25519 key was announced."""
         self.conflicts = NameConflicts(
-            lambda rival: hooks.member_changed(NameConflict(self.seen(self.me), rival)),
-            patience,
+            lambda rival: hooks.on_member_event(NameConflict(self.to_member(self.me), rival)),
+            conflict_grace_ns,
         )
         self._timing = timing
         self._timers = timers.scope(Membership)
@@ -170,7 +171,7 @@ class Membership:
             members=self.__len__,
             others_alive=lambda: any(other.state is State.ALIVE for other in self.others()),
             on_expired=self._suspicion_expired,
-            on_opened=hooks.is_suspected,
+            on_opened=hooks.on_suspicion_started,
         )
         self._tombstones = Tombstones()
         self._refutation_limit = RefutationLimit(timing.probe_interval)
@@ -179,11 +180,11 @@ class Membership:
 
     def __len__(self) -> int:
         """Return the number of live members. The local member always counts."""
-        return len(self._table) - len(self._gone) + (self.me.name in self._gone)
+        return len(self._table) - len(self._inactive) + (self.me.name in self._inactive)
 
-    def not_left(self) -> int:
+    def count_not_left(self) -> int:
         """Return the number of remote members in the table that have not left."""
-        gone = [self._table[name] for name in self._gone if name != self.me.name]
+        gone = [self._table[name] for name in self._inactive if name != self.me.name]
         return len(self._table) - 1 - sum(claim.state is State.LEFT for claim in gone)
 
     def others(self) -> list[Claim]:
@@ -192,7 +193,7 @@ class Membership:
             self._others = [
                 claim
                 for claim in self._table.values()
-                if claim.name not in self._gone and claim.name != self.me.name
+                if claim.name not in self._inactive and claim.name != self.me.name
             ]
         return self._others
 
@@ -216,10 +217,10 @@ class Membership:
 
         If two members have used the same primary address, the live member takes precedence.
         """
-        if self.has_seconds and self._second_addresses_version != self.version:
+        if self.has_second_addresses and self._second_addresses_version != self.version:
             self._second_addresses, self._second_addresses_version = {}, self.version
             for claim in sorted(self._table.values(), key=lambda claim: claim.state.running):
-                second = second_address(claim.more)
+                second = second_address(claim.extensions)
                 if second is not None:
                     self._second_addresses[claim.address] = second
         return self._second_addresses
@@ -239,13 +240,13 @@ class Membership:
 
     def members(self) -> tuple[Member, ...]:
         """Return the public view of every member, sorted by name."""
-        return tuple(self.seen(self._table[name]) for name in sorted(self._table))
+        return tuple(self.to_member(self._table[name]) for name in sorted(self._table))
 
     def member(self, name: str) -> Member | None:
         """Return the public view of member `name`, or None if the member is unknown."""
-        return self.seen(self._table[name]) if name in self._table else None
+        return self.to_member(self._table[name]) if name in self._table else None
 
-    def seen(self, claim: Claim) -> Member:
+    def to_member(self, claim: Claim) -> Member:
         """Convert `claim` to the `Member` that applications see."""
         rtt = self.rtt.seconds(claim.name)
         return Member(
@@ -254,48 +255,48 @@ class Membership:
             address=claim.address,
             state=claim.state.name.lower(),
             incarnation=claim.incarnation,
-            tags=dict(self.tags.of(claim)),
+            tags=dict(self.tags.tags_of(claim)),
             rtt=self.vivaldi.estimate(claim.name) if rtt is None else rtt,
-            second_address=second_address(claim.more),
+            second_address=second_address(claim.extensions),
         )
 
     # Applying a claim.
 
-    def apply(self, claim: Claim, now: int, *, hearsay: bool = False) -> None:
+    def apply(self, claim: Claim, now: int, *, second_hand: bool = False) -> None:
         """Update the table from `claim`, unless the claim is stale or its accuser is unverified.
 
-        `hearsay` marks a claim that was learned by table sync instead of gossip.
+        `second_hand` marks a claim that was learned by table sync instead of gossip.
         """
-        if claim.accuser and not self._attributable(claim, now):
+        if claim.accuser and not self._is_attributable(claim, now):
             self.unattributed += 1
             if claim.state is State.SUSPECT and claim.name not in self._table:
                 record = claim._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
                 # The accusation is unverified, but the suspect's own signature is valid, so the
                 # member does exist.
-                self._add_member(record, now, second_hand=hearsay)
+                self._add_member(record, now, second_hand=second_hand)
         elif claim.name == self.me.name:
             self._apply_to_self(claim, now)
         else:
-            if claim.key == self.me.key and claim.state.running and is_copied(claim, self.me):
-                self._listener.has_our_key(claim, now)
-            name_for_key = self._names.get(claim.key, claim.name)
+            if claim.key == self.me.key and claim.state.running and is_clone(claim, self.me):
+                self._hooks.on_own_key_reported(claim, now)
+            name_for_key = self._name_by_key.get(claim.key, claim.name)
             if name_for_key not in (claim.name, self.me.name) and _is_renamed(
                 self._table[name_for_key], claim
             ):
                 self._retire_name(self._table[name_for_key], now)
             known = self._table.get(claim.name)
             if known is None:
-                self._add_member(claim, now, second_hand=hearsay)
+                self._add_member(claim, now, second_hand=second_hand)
             elif known.key != claim.key and known.state.running:
                 self._handle_name_conflict(known, claim, now)
             elif claim.order > known.order:
-                self._update_member(claim, known, now, second_hand=hearsay)
-            elif claim.order == known.order and claim.state is State.SUSPECT and not hearsay:
+                self._update_member(claim, known, now, second_hand=second_hand)
+            elif claim.order == known.order and claim.state is State.SUSPECT and not second_hand:
                 self._confirm(claim, now)
             elif claim.refused > known.refused and known.state is State.FAILED:
                 self._apply_port_unreachable(claim, known, now)
 
-    def _attributable(self, claim: Claim, now: int) -> bool:
+    def _is_attributable(self, claim: Claim, now: int) -> bool:
         """Return whether the accusation in `claim` is signed by an established member.
 
         The accuser must have been known for a full probe interval. Otherwise a single datagram
@@ -318,16 +319,16 @@ class Membership:
             return
         if self._has_new_name(claim):
             return
-        restored = self.recalled.get(claim.name)
+        restored = self.restored_claims.get(claim.name)
         if restored is not None and claim.state is State.LEFT and claim.epoch < restored.epoch:
             # The member has rejoined since this leave.
             return
-        tombstone = self._tombstones.of(claim)
+        tombstone = self._tombstones.last_version(claim)
         if tombstone is not None and claim.order[:2] <= tombstone:
             # The claim is stale. However, a member that never learned of its accusation may still
             # be running in the same incarnation, and can prove so by answering a probe.
             if claim.order[:2] == tombstone and claim.state.running and not second_hand:
-                self._listener.is_contested(claim, claim, now)
+                self._hooks.on_name_contested(claim, claim, now)
             return
         if not self._ensure_capacity():
             return
@@ -340,7 +341,7 @@ class Membership:
         """Apply a claim that overrides the `known` claim about the same member."""
         if known.key != claim.key and self._has_new_name(claim):
             return
-        if claim.state is State.LEFT and claim.accuser and known.state not in _GIVEN_UP:
+        if claim.state is State.LEFT and claim.accuser and known.state not in _FORCE_LEAVE_STATES:
             # A force-leave does not apply to a member that is alive in the local view.
             return
         if claim.state is State.FAILED:
@@ -380,7 +381,7 @@ class Membership:
         """
         self.conflicts.count += 1
         if claim.state.running and claim.epoch > known.epoch:
-            self._listener.is_contested(known, claim, now)
+            self._hooks.on_name_contested(known, claim, now)
 
     def replace_member(self, known: Claim, successor: Claim, now: int) -> None:
         """Replace `known` with `successor`, which has answered a probe at the address of `known`.
@@ -406,31 +407,33 @@ class Membership:
         self._start_timers(claim, now)
         self._emit_event(known, claim)
         if claim.state is State.LEFT:
-            self._listener.has_left(claim)
+            self._hooks.on_member_left(claim)
 
     def _store(self, claim: Claim) -> None:
         known = self._table.get(claim.name)
-        self.has_seconds = self.has_seconds or second_address(claim.more) is not None
+        self.has_second_addresses = (
+            self.has_second_addresses or second_address(claim.extensions) is not None
+        )
         self.digest = self._hashes.replace(known, claim)
         self._table[claim.name] = claim
-        if known is None and self.recalled:
-            self.recalled.pop(claim.name, None)
+        if known is None and self.restored_claims:
+            self.restored_claims.pop(claim.name, None)
         if known is None or known.key != claim.key:
             self._unindex_key(known)
-            self._names[claim.key] = claim.name
+            self._name_by_key[claim.key] = claim.name
         if claim.state.running:
-            self._gone.pop(claim.name, None)
+            self._inactive.pop(claim.name, None)
         else:
-            self._gone.setdefault(claim.name)
+            self._inactive.setdefault(claim.name)
         self._on_table_changed()
 
     def _unindex_key(self, gone: Claim | None) -> None:
-        if gone is not None and self._names.get(gone.key) == gone.name:
-            del self._names[gone.key]
+        if gone is not None and self._name_by_key.get(gone.key) == gone.name:
+            del self._name_by_key[gone.key]
 
     def _has_new_name(self, claim: Claim) -> bool:
         """Return whether the process in `claim` is already known under a newer name."""
-        known = self._table.get(self._names.get(claim.key, ""))
+        known = self._table.get(self._name_by_key.get(claim.key, ""))
         return known is not None and _is_renamed(claim, known)
 
     def _retire_name(self, previous: Claim, now: int) -> None:
@@ -445,11 +448,11 @@ class Membership:
             self._start_timers(gone, now)
             self._emit_event(previous, gone)
         self._timers.stop(("member", gone.name))
-        self._forget(gone)
+        self._reap(gone)
 
     def _on_table_changed(self) -> None:
         self.version += 1
-        self._work |= OF_MEMBERS
+        self._work |= MEMBER_TABLE_DEPENDENTS
         self._others = self._failed = self._addresses = None
 
     def _start_timers(self, claim: Claim, now: int) -> None:
@@ -464,7 +467,7 @@ class Membership:
             self._timers.stop(("member", claim.name))
         else:
             reap_at = now + self._timing.reap_after
-            self._timers.set(("member", claim.name), reap_at, lambda _: self._forget(claim))
+            self._timers.set(("member", claim.name), reap_at, lambda _: self._reap(claim))
 
     def _emit_event(self, known: Claim | None, claim: Claim) -> None:
         if claim.name in self._unannounced:
@@ -475,12 +478,12 @@ class Membership:
         elif known is None:
             self._unannounced[claim.name] = None
         if kind is not None:
-            self._listener.member_changed(kind(self.seen(claim)))
+            self._hooks.on_member_event(kind(self.to_member(claim)))
 
     def learn_tags(self, name: str, tags: TagPairs) -> None:
         """Store the fetched large `tags` of member `name`, if they match the advertised hash."""
         if self.tags.learn(name, tags):
-            self._listener.member_changed(MemberUpdated(self.seen(self._table[name])))
+            self._hooks.on_member_event(MemberUpdated(self.to_member(self._table[name])))
 
     # Accusations.
 
@@ -558,7 +561,7 @@ class Membership:
 
     def absent(self) -> list[Claim]:
         """Return the members from a previous run that are neither listed nor known to have left."""
-        return [claim for claim in self.recalled.values() if claim.state is not State.LEFT]
+        return [claim for claim in self.restored_claims.values() if claim.state is not State.LEFT]
 
     def force_leave(self, name: str, now: int) -> bool:
         """Mark the suspect, failed or absent member `name` as having left.
@@ -566,7 +569,9 @@ class Membership:
         Only the member itself can refute a force-leave. Return False if there is no such member.
         """
         known = self._table.get(name)
-        candidates = self.absent() if known is None else [known] * (known.state in _GIVEN_UP)
+        candidates = (
+            self.absent() if known is None else [known] * (known.state in _FORCE_LEAVE_STATES)
+        )
         target = next((claim for claim in candidates if claim.name == name), None)
         if target is None:
             return False
@@ -589,29 +594,33 @@ class Membership:
 
         `has_unsent` means that some local data may not have been replicated yet.
         """
-        self._declare(self.me._replace(state=State.LEFT, more=self.me.more + UNSENT * has_unsent))
+        self._announce(
+            self.me._replace(state=State.LEFT, extensions=self.me.extensions + UNSENT * has_unsent)
+        )
 
     def move(self, address: Address) -> None:
         """Advertise a new `address` for this member."""
         if self.me.state is State.ALIVE and self.me.incarnation < U64:
             incarnation = self.me.incarnation + 1
-            self._declare(self.me._replace(address=address, incarnation=incarnation))
+            self._announce(self.me._replace(address=address, incarnation=incarnation))
 
     def rekey(self, extensions: bytes) -> None:
         """Advertise a new X25519 public key, which is encoded in `extensions`."""
         if (
             self.me.state is State.ALIVE
             and self.me.incarnation < U64
-            and extensions != self.me.more
+            and extensions != self.me.extensions
         ):
-            self._declare(self.me._replace(more=extensions, incarnation=self.me.incarnation + 1))
+            self._announce(
+                self.me._replace(extensions=extensions, incarnation=self.me.incarnation + 1)
+            )
 
     def retag(self, tags: TagPairs) -> None:
         """Advertise new `tags` for this member."""
         if self.me.incarnation < U64:
             inline_tags, tags_hash = self.tags.claim_fields(self.me.name, tags)
             tagged = self.me._replace(tags=inline_tags, tags_hash=tags_hash)
-            self._declare(tagged._replace(incarnation=self.me.incarnation + 1))
+            self._announce(tagged._replace(incarnation=self.me.incarnation + 1))
 
     def rename(self, name: str, now: int, identity: Identity | None = None) -> None:
         """Switch to a new `name` and increment the epoch.
@@ -619,7 +628,7 @@ class Membership:
         Remote members recognize a rename by the unchanged key and the adjacent epoch. If a new
         `identity` is given, they see a separate member instead.
         """
-        previous, tags = self.me, self.tags.of(self.me)
+        previous, tags = self.me, self.tags.tags_of(self.me)
         self._timers.stop("refute")
         self._retire_name(previous, now)
         inline_tags, tags_hash = self.tags.claim_fields(name, tags)
@@ -629,7 +638,7 @@ class Membership:
             # clone's. A tombstone would block the original's claims.
             self._tombstones.discard(previous)
             self.identity, me = identity, me._replace(key=identity.key)
-        self._declare(me._replace(tags=inline_tags, tags_hash=tags_hash))
+        self._announce(me._replace(tags=inline_tags, tags_hash=tags_hash))
 
     def _apply_to_self(self, claim: Claim, now: int) -> None:
         """Apply a claim about the local member's name. The first matching row decides:
@@ -646,17 +655,17 @@ class Membership:
         |         |                        | has since been set back       |                   |
 
         After leaving, the member only reports conflicts. For a foreign key, the last row applies
-        only to epochs below `EPOCH_MAX`.
+        only to epochs below `MAX_EPOCH`.
         """
         me = self.me
         same_key = claim.key == me.key
         live_elsewhere = claim.state.running and claim.address != me.address
-        if live_elsewhere and is_copied(claim, me):
-            self._listener.has_our_key(claim, now)
+        if live_elsewhere and is_clone(claim, me):
+            self._hooks.on_own_key_reported(claim, now)
         if live_elsewhere and not same_key:
-            if not self._listener.has_rival(claim, now):
+            if not self._hooks.on_own_name_reported(claim, now):
                 # Automatic renaming is not possible, so an operator has to resolve the conflict.
-                self.conflicts.add_rival(claim.address, now)
+                self.conflicts.record_conflict(claim.address, now)
         elif claim.order <= me.order:
             self._regossip_own_claim(claim, now)
             declared_gone = not claim.state.running and same_key and claim.epoch == me.epoch
@@ -667,20 +676,20 @@ class Membership:
             ):
                 # The refutation has evidently not arrived. Rotate the key as after any failure: see
                 # `more_after_failure`.
-                self.rekey(self._listener.more_after_failure(now))
+                self.rekey(self._hooks.extensions_after_failure(now))
         elif max(claim.order) >= U64 - 1:
             self.conflicts.count += 1
         elif same_key and claim.epoch == me.epoch:
             if claim.state is not State.ALIVE and me.state is not State.LEFT:
                 self._refute(claim, now)
         elif (
-            me.state is State.ALIVE and not live_elsewhere and (same_key or claim.epoch < EPOCH_MAX)
+            me.state is State.ALIVE and not live_elsewhere and (same_key or claim.epoch < MAX_EPOCH)
         ):
             # Two clones may override the same claim and must end up with different epochs, so the
             # increment is derived from the random replica ID.
-            increment = 1 + int.from_bytes(me.more[:1], "big")
-            extensions = self._listener.more_after_failure(now) if same_key else me.more
-            self._declare(me._replace(epoch=claim.epoch + increment, more=extensions))
+            increment = 1 + int.from_bytes(me.extensions[:1], "big")
+            extensions = self._hooks.extensions_after_failure(now) if same_key else me.extensions
+            self._announce(me._replace(epoch=claim.epoch + increment, extensions=extensions))
 
     def _regossip_own_claim(self, claim: Claim, now: int) -> None:
         """Gossip the local claim again if `claim` shows that some member has an older version.
@@ -701,8 +710,10 @@ class Membership:
             self._timers.set("refute", due, partial(self._apply_to_self, claim))
             return
         declared_gone = not claim.state.running
-        extensions = self._listener.more_after_failure(now) if declared_gone else self.me.more
-        self._declare(self.me._replace(more=extensions, incarnation=claim.incarnation + 1))
+        extensions = (
+            self._hooks.extensions_after_failure(now) if declared_gone else self.me.extensions
+        )
+        self._announce(self.me._replace(extensions=extensions, incarnation=claim.incarnation + 1))
         self.refutations += 1
         self.refuted_at = now
         accuser = self._table.get(claim.accuser)
@@ -714,11 +725,11 @@ class Membership:
             # Lower local health at most once per interval, because a single pause triggers
             # accusations from many members.
             self._next_health_penalty_at = now + self._timing.probe_interval
-            self.health.worse()
+            self.health.penalize()
 
-    def _declare(self, me: Claim) -> None:
+    def _announce(self, me: Claim) -> None:
         """Sign `me` as the new local claim, and queue it for immediate gossip."""
-        if me.more != self.me.more:
+        if me.extensions != self.me.extensions:
             self._key_incarnation = me.incarnation
         me = self.me = self.identity.signed(me)
         self._store(me)
@@ -735,20 +746,20 @@ class Membership:
         """
         if len(self._table) < MAX_MEMBERS:
             return True
-        oldest = next((name for name in self._gone if name != self.me.name), None)
+        oldest = next((name for name in self._inactive if name != self.me.name), None)
         if oldest is None:
-            self.refused += 1
+            self.rejected_members += 1
             return False
         self._timers.stop(("member", oldest))
-        self._forget(self._table[oldest])
+        self._reap(self._table[oldest])
         return True
 
-    def _forget(self, gone: Claim) -> None:
+    def _reap(self, gone: Claim) -> None:
         """Replace a failed or departed member with a tombstone, unless a newer claim has
         arrived.
         """
         if self._table.get(gone.name) == gone:
-            del self._table[gone.name], self._gone[gone.name]
+            del self._table[gone.name], self._inactive[gone.name]
             self._unindex_key(gone)
             self._on_table_changed()
             # A retired name of the local member has no entry in `_known_since`.
@@ -757,7 +768,7 @@ class Membership:
             self.rtt.forget(gone.name)
             self.tags.forget(gone.name)
             self._tombstones.add(gone)
-            self._listener.is_forgotten(gone.name)
+            self._hooks.on_member_reaped(gone.name)
 
     # Invariants.
 
@@ -777,11 +788,13 @@ class Membership:
         assert others == self.others(), "the cache of live members does not match the table"
         assert failed == self.failed(), "the cache of failed members does not match the table"
         gone = sorted(name for name, claim in self._table.items() if not claim.state.running)
-        assert gone == sorted(self._gone), "the index of inactive members does not match the table"
+        assert gone == sorted(self._inactive), (
+            "the index of inactive members does not match the table"
+        )
         assert len(self) == len(others) + 1, "the member count does not match the table"
         for name, claim in self._table.items():
             assert name == claim.name, f"{claim} is stored under the wrong name {name}"
-        for key, name in self._names.items():
+        for key, name in self._name_by_key.items():
             assert self._table[name].key == key, f"{name} is indexed under the wrong key"
         self._hashes.check(self._table.values())
 

@@ -28,7 +28,7 @@ class NameConflicts:
         self._next_report_at = 0
         self._first_seen_at = self._last_seen_at = -REPORT_INTERVAL_NS
 
-    def add_rival(self, address: Address, now: int, grace_ns: int = 0) -> None:
+    def record_conflict(self, address: Address, now: int, grace_ns: int = 0) -> None:
         """Record that the process at `address` uses the local name or key.
 
         `grace_ns` applies instead of the default grace period if it is longer.

@@ -37,7 +37,7 @@ from itertools import islice
 
 from coterie.gossip.effects import QuorumChanged, QuorumState, QuorumView
 from coterie.gossip.member import Member, State
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
 from .membership import MAX_MEMBERS
@@ -49,14 +49,14 @@ extends the time during which both sides of a partition report a majority. Pekko
 it then shuts down processes.
 """
 
-Expected = int | Collection[str] | None
+ExpectedMembers = int | Collection[str] | None
 """The expected members, as a count or as names. None means all listed members that have not
 left.
 """
 
 
 @dataclass(slots=True)
-class Steady:
+class Debounced:
     """A debounced state, which changes only after the new value has held for `hold_ns`."""
 
     hold_ns: int
@@ -66,7 +66,7 @@ class Steady:
 
     _next_state: QuorumState = "unknown"
 
-    def look(self, state: QuorumState, now: int) -> bool:
+    def update(self, state: QuorumState, now: int) -> bool:
         """Record the current `state`, and return whether the debounced state changed."""
         if state == self.state:
             self.since = None
@@ -89,12 +89,12 @@ class Quorum:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         reconnect: Reconnect,
         *,
-        expected: Expected,
+        expected: ExpectedMembers,
         remembered: Iterable[str],
-        gone: Callable[[str], None],
+        on_process_exited: Callable[[str], None],
     ) -> None:
         """Create the view.
 
@@ -102,8 +102,8 @@ class Quorum:
             expected: The configured members, if any.
             remembered: Members known to a previous run. Each remains expected until it appears in
                 the table, or for at most `Timing.reap_after`.
-            gone: Called with the name of a member that is no longer expected because its process
-                has exited.
+            on_process_exited: Called with the name of a member that is no longer expected because
+                its process has exited.
         """
         self._shared = shared
         self._reconnect = reconnect
@@ -116,13 +116,13 @@ class Quorum:
         self._remembered = dict.fromkeys(islice(remembered, MAX_MEMBERS))
         self._remember_for = timing.reap_after
         self._remember_until: int | None = None
-        self._on_process_exited = gone
+        self._on_process_exited = on_process_exited
         self._recheck_interval = timing.probe_interval
-        self._silent_since: dict[str, int] = {}
+        self._unresponsive_since: dict[str, int] = {}
         """For each expected member that has failed, the time at which its suspicion began."""
         self._known = {self._membership.me.name: None}
         self._remembered.pop(self._membership.me.name, None)
-        self._debounced = Steady(STABLE_AFTER_NS)
+        self._debounced = Debounced(STABLE_AFTER_NS)
 
     @property
     def view(self) -> QuorumView:
@@ -130,39 +130,39 @@ class Quorum:
         state = self._debounced.state if self._membership.me.state is not State.LEFT else "unknown"
         return QuorumView(state, *self._count(), self._missing())
 
-    def member_changed(self, member: Member) -> None:
+    def on_member_changed(self, member: Member) -> None:
         """Update the expected members after a membership event about `member`."""
         self._work.add("quorum")
         self._remembered.pop(member.name, None)
-        self._silent_since.pop(member.name, None)
+        self._unresponsive_since.pop(member.name, None)
         if member.state == "failed":
             for case in self._membership.suspicions.cases(member.name)[:1]:
-                self._silent_since[member.name] = case.began
+                self._unresponsive_since[member.name] = case.began
         if member.state == "left":
             self._known.pop(member.name, None)
         elif member.name not in self._known and len(self._known) < MAX_MEMBERS:
             self._known[member.name] = None
 
-    def renamed(self) -> None:
+    def on_renamed(self) -> None:
         """Expect the local member under its new name. The previous name is already removed."""
         name = self._membership.me.name
         self._remembered.pop(name, None)
         self._known[name] = None
         self._work.add("quorum")
 
-    def look(self, now: int) -> None:
+    def update(self, now: int) -> None:
         """Recount the members, and emit `QuorumChanged` if the debounced state changed."""
         if self._remembered and self._remember_until is None:
             self._remember_until = now + self._remember_for
             self._timers.set("quorum, remembered", self._remember_until, self._forget_remembered)
-        if self._silent_since and self._expected is None:
+        if self._unresponsive_since and self._expected is None:
             self._drop_exited(now)
-        if self._debounced.look(self._current(), now):
+        if self._debounced.update(self._current(), now):
             self._outbox.effects.append(QuorumChanged(self.view))
         if self._debounced.deadline is None:
             self._timers.stop("quorum")
         else:
-            self._timers.set("quorum", self._debounced.deadline, self.look)
+            self._timers.set("quorum", self._debounced.deadline, self.update)
 
     def expects(self, name: str) -> bool:
         """Return whether `name` is expected because the current or a previous run knew the
@@ -173,7 +173,7 @@ class Quorum:
     def forget(self, name: str) -> None:
         self._known.pop(name, None)
         self._remembered.pop(name, None)
-        self._silent_since.pop(name, None)
+        self._unresponsive_since.pop(name, None)
         self._work.add("quorum")
 
     def _drop_exited(self, now: int) -> None:
@@ -182,7 +182,7 @@ class Quorum:
         This requires a port unreachable report, and responses from a majority of the expected
         members since the suspicion began.
         """
-        unresponsive = sorted((since, name) for name, since in self._silent_since.items())
+        unresponsive = sorted((since, name) for name, since in self._unresponsive_since.items())
         exited = [(since, name) for since, name in unresponsive if self._is_refused(name)]
         latest = self._membership.rtt.latest
         response_times = sorted([latest[name] for name in self.known_names() if name in latest])
@@ -191,10 +191,10 @@ class Quorum:
             if 2 * responders <= len(self._known) + len(self._remembered):
                 # The remaining members failed later, so they have even fewer responders. More
                 # responses may arrive before the next check.
-                self._timers.set("quorum, ended", now + self._recheck_interval, self.look)
+                self._timers.set("quorum, ended", now + self._recheck_interval, self.update)
                 break
             self._known.pop(name, None)
-            del self._silent_since[name]
+            del self._unresponsive_since[name]
             self._on_process_exited(name)
 
     def _is_refused(self, name: str) -> bool:
@@ -207,11 +207,11 @@ class Quorum:
 
     def _forget_remembered(self, now: int) -> None:
         self._remembered = {}
-        self.look(now)
+        self.update(now)
 
     def _current(self) -> QuorumState:
         present, expected = self._count()
-        if self._shared.is_refused or (self._expected is None and not self._reconnect.has_met_all):
+        if self._shared.is_rejected or (self._expected is None and not self._reconnect.has_met_all):
             # The cluster has more members, but none has admitted this member yet.
             return "unknown"
         return "majority" if 2 * present > expected else "minority"

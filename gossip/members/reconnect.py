@@ -18,11 +18,11 @@ from typing import NamedTuple
 
 from coterie.gossip.effects import CallAgain, Transmit, transmit
 from coterie.gossip.member import Address, Destination, Recipient
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.envelope import nonce_of
-from coterie.gossip.wire.messages import NOT_TO_BE_DONE, ProbeRequest, encode_join
+from coterie.gossip.wire.messages import NO_PROBE_SEQUENCE, ProbeRequest, encode_join
 from coterie.gossip.wire.version_1 import Version1
 
 from .membership import MAX_MEMBERS
@@ -38,7 +38,7 @@ run can have persisted. Additional addresses are contacted only once.
 VERSION_1_JOIN_PERIOD = 5
 """Every Nth join round also sends requests in version 1 of the protocol."""
 
-CALLS_MAX = 256
+MAX_PENDING_JOINS = 256
 """Maximum number of pending join requests. The oldest is evicted first."""
 
 STATUS_REQUEST_PERIOD = 4
@@ -47,7 +47,7 @@ STATUS_REQUEST_PERIOD = 4
 MAX_STATUS_REQUESTS = 8
 """Maximum number of absent members whose status is requested in each reconnect interval."""
 
-SILENT_AFTER = 10 * SECOND
+JOIN_TIMEOUT_NS = 10 * SECOND
 """How long to wait for a response before assuming that no member is at a join address. This exceeds
 the time that members need to find each other when they start simultaneously.
 """
@@ -58,12 +58,12 @@ heals partitions more slowly. Without a limit, a large cluster would flood a dea
 """
 
 
-class CommonPorts(NamedTuple):
+class WellKnownPorts(NamedTuple):
     """The two well-known ports on which a host accepts join requests for an application."""
 
-    usual: int
+    default_port: int
     """The default port for join addresses. A different cluster may have bound this port."""
-    own: int
+    app_port: int
     """The application port, which is specific to this application."""
 
 
@@ -72,9 +72,9 @@ class Reconnect:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         version_1: Version1 | None = None,
-        common_ports: CommonPorts | None = None,
+        common_ports: WellKnownPorts | None = None,
     ) -> None:
         """Create the component.
 
@@ -87,24 +87,24 @@ class Reconnect:
         self._ports = common_ports
         self._owned_hosts: set[str] = set()
         """Hosts whose application port belongs to this member, so no peer can be found there."""
-        self._unread: set[str] = set()
+        self._decrypt_failure_hosts: set[str] = set()
         """Hosts where the process on the application port cannot decrypt our datagrams."""
-        self._elsewhere: set[Address] = set()
+        self._shared_port_addresses: set[Address] = set()
         """Join addresses whose default port may belong to a different cluster."""
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Reconnect)
         self._random = shared.random.stream("reconnect")
         self._outbox = shared.outbox
-        self._joins: dict[Address, str] = {}
+        self._join_addresses: dict[Address, str] = {}
         """The join addresses. An address persisted by a previous run maps to the member's name. A
         configured address maps to the empty string, which matches any member.
         """
-        self._awaited: dict[Address, int] = {}
+        self._join_deadlines: dict[Address, int] = {}
         """The deadline of each join address that has not responded yet."""
         self._response_deadline = 0
-        self._answers: dict[Address, str] = {}
-        self._calls: OrderedDict[int, Address] = OrderedDict()
+        self._responders: dict[Address, str] = {}
+        self._pending_joins: OrderedDict[int, Address] = OrderedDict()
         self._nonces: OrderedDict[tuple[bytes, int], Address] = OrderedDict()
         """Destinations of recent join requests, keyed by nonce and port. The port is 0 except for
         the copy sent to the application port.
@@ -112,14 +112,14 @@ class Reconnect:
         self._request_id = self._random.getrandbits(32)
         self._rounds = -1
         self._version_1 = version_1
-        self.latest_answer: tuple[str, Address | None] = ("", None)
+        self.last_join_response: tuple[str, Address | None] = ("", None)
         """The member that last responded to a join request, and the destination of the request."""
 
     def start(self, now: int) -> None:
         """Schedule the next reconnect attempt, after 0.5 to 1.5 reconnect intervals."""
         interval = self._timing.reconnect_interval
         due = now + interval // 2 + self._random.randrange(interval)
-        self._timers.set("reconnect", due, self._call_missing)
+        self._timers.set("reconnect", due, self._reconnect_round)
 
     def join(
         self, recipients: Iterable[Recipient], now: int, gone: Collection[Address] = ()
@@ -129,61 +129,64 @@ class Reconnect:
         Join addresses are retried every second until a peer is known, and rarely afterwards.
         """
         for address in gone:
-            for known in (self._answers, self._joins, self._awaited):
+            for known in (self._responders, self._join_addresses, self._join_deadlines):
                 known.pop(address, None)
         for recipient in recipients:
             address, name, _ = recipient
             if address == self._membership.me.address:
                 continue
-            if address in self._joins and self._joins[address] in ("", name):
+            if address in self._join_addresses and self._join_addresses[address] in ("", name):
                 # An existing entry already covers this recipient.
                 continue
-            full = len(self._joins) >= MAX_JOIN_ADDRESSES and address not in self._joins
+            full = (
+                len(self._join_addresses) >= MAX_JOIN_ADDRESSES
+                and address not in self._join_addresses
+            )
             if not full:
-                self._joins[address] = name
-                self._awaited.setdefault(address, now + SILENT_AFTER)
+                self._join_addresses[address] = name
+                self._join_deadlines.setdefault(address, now + JOIN_TIMEOUT_NS)
             self._response_deadline = now + SECOND
             if full or self._membership.others():
-                self.call(recipient)
+                self.send_join(recipient)
         self._send_join_round(now)
 
     @property
     def joined(self) -> bool:
         """Whether the table lists any peer, or there are no join addresses."""
-        return not self._joins or len(self._membership.claims()) > 1
+        return not self._join_addresses or len(self._membership.claims()) > 1
 
-    def awaited(self, now: int) -> list[Address]:
+    def awaited_addresses(self, now: int) -> list[Address]:
         """Return the join addresses from which a response is still expected.
 
         An address that has responded or timed out is never awaited again.
         """
-        self._awaited = {
+        self._join_deadlines = {
             address: until
-            for address, until in self._awaited.items()
+            for address, until in self._join_deadlines.items()
             if now < until
-            and address not in self._answers
-            and not (address in self._elsewhere and address.host in self._owned_hosts)
+            and address not in self._responders
+            and not (address in self._shared_port_addresses and address.host in self._owned_hosts)
             and not self._is_known(address)
-            and self._membership.get(self._joins[address]) is None
+            and self._membership.get(self._join_addresses[address]) is None
         }
-        return [*self._awaited]
+        return [*self._join_deadlines]
 
-    def expect_none_at(self, host: str, but: Collection[Address]) -> None:
-        """Stop waiting for responses from `host`, except from the addresses in `but`."""
-        self._awaited = {
+    def stop_waiting_for_host(self, host: str, except_for: Collection[Address]) -> None:
+        """Stop waiting for responses from `host`, except from the addresses in `except_for`."""
+        self._join_deadlines = {
             address: until
-            for address, until in self._awaited.items()
-            if address.host != host or address in but
+            for address, until in self._join_deadlines.items()
+            if address.host != host or address in except_for
         }
 
-    def hold(self, host: str) -> None:
+    def mark_app_port_owned(self, host: str) -> None:
         """Record that this member owns the application port of `host`.
 
         Peers on the host can then be found only through the default port.
         """
         self._owned_hosts.add(host)
 
-    def silent(self, addresses: Iterable[Address]) -> list[Address]:
+    def unresponsive_addresses(self, addresses: Iterable[Address]) -> list[Address]:
         """Return the `addresses` from which no live member has responded."""
         others = self._membership.others()
         running = {claim.address for claim in (self._membership.me, *others)}
@@ -192,7 +195,7 @@ class Reconnect:
         return [
             address
             for address in addresses
-            if address not in running and self._answers.get(address) not in names
+            if address not in running and self._responders.get(address) not in names
         ]
 
     @property
@@ -200,45 +203,45 @@ class Reconnect:
         """Whether every running member can be assumed to be in the table."""
         return self.joined and self._shared.readiness.ready
 
-    def has_called(self, request_id: int) -> bool:
+    def is_pending_join(self, request_id: int) -> bool:
         """Return whether `request_id` identifies a pending join request."""
-        return request_id in self._calls
+        return request_id in self._pending_joins
 
-    def answered(self, request_id: int, name: str, now: int) -> None:
+    def on_join_response(self, request_id: int, name: str, now: int) -> None:
         """Record that member `name` responded to the join request `request_id`.
 
         The member is associated with the destination of the request, which may differ from both its
         advertised address and its source address.
         """
-        address = self._calls.pop(request_id, None)
-        self.latest_answer = (name, address)
+        address = self._pending_joins.pop(request_id, None)
+        self.last_join_response = (name, address)
         if address is not None:
             self._membership.rtt.latest[name] = now
-        if address in self._joins:
-            self._answers[address] = name
+        if address in self._join_addresses:
+            self._responders[address] = name
 
-    def expecting(self, now: int) -> bool:
+    def expects_responses(self, now: int) -> bool:
         """Return whether responses from recently added join addresses may still be in flight."""
         return now < self._response_deadline
 
-    def call(self, to: Destination, *, again: bool = False) -> bytes:
-        """Send a join request to `to`, and return the datagram. `again` marks a retry."""
+    def send_join(self, to: Destination, *, is_retry: bool = False) -> bytes:
+        """Send a join request to `to`, and return the datagram. `is_retry` marks a retry."""
         self._request_id += 1
-        self._calls[self._request_id] = to.address
-        if len(self._calls) > CALLS_MAX:
-            self._calls.popitem(last=False)
+        self._pending_joins[self._request_id] = to.address
+        if len(self._pending_joins) > MAX_PENDING_JOINS:
+            self._pending_joins.popitem(last=False)
         join = encode_join(encode_claim(self._membership.me), self._request_id)
-        datagram = self._outbox.call(to, join)
-        if again:
+        datagram = self._outbox.send_join(to, join)
+        if is_retry:
             self._outbox.effects[-1] = CallAgain(datagram, to.address)
         nonce = nonce_of(datagram)
         self._nonces[nonce, 0] = to.address
         if self._ports is not None and self._has_two_ports(to.address):
-            app_address = to.address._replace(port=self._ports.own)
-            kind = CallAgain if again else Transmit
+            app_address = to.address._replace(port=self._ports.app_port)
+            kind = CallAgain if is_retry else Transmit
             self._outbox.effects.append(kind(datagram, app_address))
             self._nonces[nonce, app_address.port] = app_address
-        while len(self._nonces) > CALLS_MAX:
+        while len(self._nonces) > MAX_PENDING_JOINS:
             self._nonces.popitem(last=False)
         return datagram
 
@@ -248,18 +251,18 @@ class Reconnect:
 
     def _has_two_ports(self, address: Address) -> bool:
         """Return whether join requests for `address` also go to its host's application port."""
-        is_default_port = self._ports is not None and address.port == self._ports.usual
+        is_default_port = self._ports is not None and address.port == self._ports.default_port
         return (
             is_default_port
-            and self._joins.get(address) == ""
+            and self._join_addresses.get(address) == ""
             and address.host not in self._owned_hosts
         )
 
     def is_remembered(self, address: Address) -> bool:
         """Return whether `address` was persisted by a previous run instead of being configured."""
-        return bool(self._joins.get(address))
+        return bool(self._join_addresses.get(address))
 
-    def called(self, nonce: bytes, source: Address) -> Address | None:
+    def match_decrypt_failure(self, nonce: bytes, source: Address) -> Address | None:
         """Return the destination of the join request that `source` failed to decrypt.
 
         The request is identified by `nonce`, and matches at most once per port. Return None if
@@ -267,30 +270,39 @@ class Reconnect:
         """
         app_address = self._nonces.pop((nonce, source.port), None)
         if app_address is not None:
-            self._unread.add(app_address.host)
+            self._decrypt_failure_hosts.add(app_address.host)
         return app_address or self._nonces.pop((nonce, 0), None)
 
-    def is_elsewhere(self, address: Address) -> bool:
+    def mark_if_shared_port(self, address: Address) -> bool:
         """Record and return whether a decryption failure at `address` may mean a different cluster.
 
         In this case, a member of the local cluster may still respond on the application port.
         """
-        if self._ports is None or address.port != self._ports.usual or address not in self._joins:
+        if (
+            self._ports is None
+            or address.port != self._ports.default_port
+            or address not in self._join_addresses
+        ):
             return False
-        self._elsewhere.add(address)
+        self._shared_port_addresses.add(address)
         return True
 
-    def is_silent(self, address: Address, now: int) -> bool:
+    def has_app_port_timed_out(self, address: Address, now: int) -> bool:
         """Return whether the application port of the join `address` has timed out."""
-        has_responded = address.host in self._owned_hosts | self._unread or address in self._answers
+        has_responded = (
+            address.host in self._owned_hosts | self._decrypt_failure_hosts
+            or address in self._responders
+        )
         return (
-            not has_responded and not self._is_known(address) and address not in self.awaited(now)
+            not has_responded
+            and not self._is_known(address)
+            and address not in self.awaited_addresses(now)
         )
 
     def _send_join_round(self, now: int) -> None:
-        joins = [*self._joins]
+        joins = [*self._join_addresses]
         if self._membership.others():
-            joins = [] if self._shared.readiness.ready else self.awaited(now)
+            joins = [] if self._shared.readiness.ready else self.awaited_addresses(now)
         if not joins:
             return
         self._rounds += 1
@@ -298,41 +310,43 @@ class Reconnect:
         # Configured addresses come first, because persisted addresses may be stale.
         for is_configured in (True, False):
             candidates = [
-                address for address in joins if (self._joins[address] == "") is is_configured
+                address
+                for address in joins
+                if (self._join_addresses[address] == "") is is_configured
             ]
             targets += self._random.sample(
                 candidates, min(MAX_JOIN_FANOUT - len(targets), len(candidates))
             )
         for address in targets:
-            to = Recipient(address, self._joins[address])
-            self.call(to, again=not self.expecting(now))
+            to = Recipient(address, self._join_addresses[address])
+            self.send_join(to, is_retry=not self.expects_responses(now))
             if self._version_1 is not None and self._rounds % VERSION_1_JOIN_PERIOD == 0:
                 legacy_join = self._version_1.join(self._membership.me.address)
                 self._outbox.effects.append(transmit((legacy_join, address)))
         self._timers.set("join", now + SECOND, self._send_join_round)
 
-    def _call_missing(self, now: int) -> None:
+    def _reconnect_round(self, now: int) -> None:
         self.start(now)
         failed = self._membership.failed()
-        unknown = [address for address in self._joins if not self._is_known(address)]
+        unknown = [address for address in self._join_addresses if not self._is_known(address)]
         others = self._membership.others()
         if failed and self._should_reconnect():
             missing = self._random.choice(failed)
-            self._shared.listener.has_called(self.call(missing), missing)
+            self._shared.hooks.on_reconnect_sent(self.send_join(missing), missing)
             if others and not self._random.randrange(STATUS_REQUEST_PERIOD):
                 # The member may have left without this member noticing, because table hashes cover
                 # only live members. A peer with a newer claim responds with the claim.
-                request = ProbeRequest(NOT_TO_BE_DONE, missing.name, missing.epoch)
+                request = ProbeRequest(NO_PROBE_SEQUENCE, missing.name, missing.epoch)
                 self._outbox.send_message(self._random.choice(others), request)
         if others and (absent := self._membership.absent()):
             # Members known before a restart may have left during the downtime.
             informant = self._random.choice(others)
             for claim in self._random.sample(absent, min(MAX_STATUS_REQUESTS, len(absent))):
-                request = ProbeRequest(NOT_TO_BE_DONE, claim.name, claim.epoch)
+                request = ProbeRequest(NO_PROBE_SEQUENCE, claim.name, claim.epoch)
                 self._outbox.send_message(informant, request)
         if unknown and others and self._should_reconnect():
             address = self._random.choice(unknown)
-            self.call(Recipient(address, self._joins[address]), again=True)
+            self.send_join(Recipient(address, self._join_addresses[address]), is_retry=True)
         if "join" not in self._timers:
             self._send_join_round(now)
 
@@ -344,7 +358,7 @@ class Reconnect:
         """Return whether `address` belongs to a live or failed member."""
         if address in self._membership.addresses():
             return True
-        member = self._membership.get(self._answers.get(address, ""))
+        member = self._membership.get(self._responders.get(address, ""))
         if member is None or member.name == self._membership.me.name:
             return False
         return member.state.running

@@ -14,7 +14,7 @@ from itertools import islice
 
 from sortedcontainers import SortedDict
 
-from coterie.gossip.hooks import Work
+from coterie.gossip.hooks import PendingWork
 
 MAX_SCANNED_RUMORS = 64
 """Maximum number of queued rumors that are considered for each datagram."""
@@ -23,7 +23,7 @@ MAX_SCANNED_RUMORS = 64
 class Rumors:
     """A transmit-limited queue that holds a claim per member, or per accuser of a suspect."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: PendingWork) -> None:
         self._work = work
         self.waiting: SortedDict[tuple[int, int], tuple[str, str, bytes]] = SortedDict()
         """The subject, accuser and encoded claim of each rumor, sorted by transmit count and then

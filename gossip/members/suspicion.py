@@ -18,12 +18,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from coterie.gossip.local_health import Health
+from coterie.gossip.local_health import LocalHealth
 from coterie.gossip.member import Claim, State
 from coterie.gossip.timers import TimerScope
 from coterie.gossip.timing import Timing
 
-CASES_MAX = 256
+MAX_CASES = 256
 """Maximum number of closed suspicions in the history. The oldest is evicted first."""
 
 _OUTCOMES = dict(zip(State, ("refuted", "refuted", "failed", "left"), strict=True))
@@ -117,7 +117,7 @@ class CaseHistory:
     """A bounded history of closed suspicions."""
 
     def __init__(self) -> None:
-        self._cases: deque[Case] = deque(maxlen=CASES_MAX)
+        self._cases: deque[Case] = deque(maxlen=MAX_CASES)
 
     def add(
         self, name: str, suspicion: Suspicion, now: int, outcome: str, declared_by: str
@@ -147,7 +147,7 @@ class Suspicions:
         self,
         timing: Timing,
         timers: TimerScope,
-        health: Health,
+        health: LocalHealth,
         *,
         members: Callable[[], int],
         others_alive: Callable[[], bool],
@@ -173,7 +173,7 @@ class Suspicions:
         self._open: dict[str, Suspicion] = {}
         self._first_began = 0
         """Start of the current period during which at least one suspicion was always open."""
-        self.begun = 0
+        self.total_opened = 0
         """Total number of suspicions."""
         self.ended = dict.fromkeys((*_OUTCOMES.values(), "restarted"), 0)
         """Number of closed suspicions, by outcome."""
@@ -210,7 +210,7 @@ class Suspicions:
         if not self._open:
             self._first_began = now
         self._open[claim.name] = Suspicion(claim, now, rtt, self._health.score)
-        self.begun += 1
+        self.total_opened += 1
         unsuspected = self._members() - len(self._open)
         # When few potential accusers remain, every suspicion needs fewer confirmations, so all
         # timers must be recomputed.
@@ -279,7 +279,7 @@ class Suspicions:
 
     def _on_timer(self, name: str, due: int, now: int) -> None:
         suspicion, health = self._open[name], self._health
-        is_lagging = health.behind > suspicion.began and self._others_alive()
+        is_lagging = health.lagging_at > suspicion.began and self._others_alive()
         late = health.late(due, now, due - suspicion.began) or is_lagging
         if late and not suspicion.process_exited:
             # A refutation may be waiting unread, so restart the timeout.

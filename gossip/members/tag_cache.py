@@ -12,7 +12,7 @@ from hashlib import blake2b
 
 import msgpack
 
-from coterie.gossip.member import TAGS_HASH_BYTES, Claim, TagPairs, tags_ride
+from coterie.gossip.member import TAGS_HASH_BYTES, Claim, TagPairs, tags_fit_inline
 
 
 @dataclass(slots=True)
@@ -29,17 +29,17 @@ class TagCache:
     """Stores the large tags of each member and tracks which tags must be fetched."""
 
     def __init__(self) -> None:
-        self._held: dict[str, tuple[bytes, TagPairs]] = {}
-        self.lacking: dict[str, MissingTags] = {}
+        self._large_tags: dict[str, tuple[bytes, TagPairs]] = {}
+        self.missing: dict[str, MissingTags] = {}
         """The tags to fetch, by member name."""
 
-    def of(self, claim: Claim) -> TagPairs:
+    def tags_of(self, claim: Claim) -> TagPairs:
         """Return the latest available tags of the member in `claim`."""
-        return self._held.get(claim.name, (b"", ()))[1] if claim.tags_hash else claim.tags
+        return self._large_tags.get(claim.name, (b"", ()))[1] if claim.tags_hash else claim.tags
 
     def lookup(self, name: str, hash_: bytes) -> TagPairs | None:
         """Return the cached tags of member `name` if they match `hash_`, or else None."""
-        cached_hash, tags = self._held.get(name, (b"", ()))
+        cached_hash, tags = self._large_tags.get(name, (b"", ()))
         return tags if cached_hash == hash_ else None
 
     def update(self, known: Claim | None, claim: Claim) -> None:
@@ -51,37 +51,37 @@ class TagCache:
             known = None
         if not claim.tags_hash:
             self.forget(name)
-        elif self._held.get(name, (b"",))[0] == claim.tags_hash or not claim.state.running:
-            self.lacking.pop(name, None)
-        elif name not in self.lacking or self.lacking[name].hash != claim.tags_hash:
+        elif self._large_tags.get(name, (b"",))[0] == claim.tags_hash or not claim.state.running:
+            self.missing.pop(name, None)
+        elif name not in self.missing or self.missing[name].hash != claim.tags_hash:
             if known is not None and not known.tags_hash:
-                self._held[name] = (b"", known.tags)
-            self.lacking[name] = MissingTags(claim.tags_hash)
+                self._large_tags[name] = (b"", known.tags)
+            self.missing[name] = MissingTags(claim.tags_hash)
 
     def learn(self, name: str, tags: TagPairs) -> bool:
         """Store fetched `tags` if they match the missing hash, and return whether they did."""
-        missing = self.lacking.get(name)
+        missing = self.missing.get(name)
         if missing is None or missing.hash != hash_of(tags):
             return False
-        self._held[name] = (missing.hash, tags)
-        del self.lacking[name]
+        self._large_tags[name] = (missing.hash, tags)
+        del self.missing[name]
         return True
 
     def forget(self, name: str) -> None:
         """Discard the cached tags and any pending fetch for member `name`."""
-        self._held.pop(name, None)
-        self.lacking.pop(name, None)
+        self._large_tags.pop(name, None)
+        self.missing.pop(name, None)
 
     def claim_fields(self, name: str, tags: TagPairs) -> tuple[TagPairs, bytes]:
         """Return the `tags` and `tags_hash` fields for the local claim, and cache large tags.
 
         Small tags are returned inline with an empty hash. Large tags are replaced by their hash.
         """
-        if tags_ride(tags):
+        if tags_fit_inline(tags):
             self.forget(name)
             return tags, b""
         hash_ = hash_of(tags)
-        self._held[name] = (hash_, tags)
+        self._large_tags[name] = (hash_, tags)
         return (), hash_
 
 

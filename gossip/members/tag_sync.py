@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from coterie.gossip.member import MAX_TAGS, MAX_TAGS_BYTES, State, TagPairs, tags_fit
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
-from coterie.gossip.wire.messages import TagsOf, TagsWanted
+from coterie.gossip.wire.messages import TagsRequest, TagsResponse
 
 JITTER_PER_MEMBER_NS = MILLISECOND
 """Maximum delay of the first request, per cluster member. This limits the owner's outgoing traffic
@@ -41,7 +41,7 @@ MAX_BACKOFF_STEPS = 6
 class TagSync:
     """Announces the local tags and fetches missing remote tags."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: PeerContext) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(TagSync)
@@ -56,19 +56,21 @@ class TagSync:
         """The most recently set local tags, including changes that are not announced yet."""
         membership = self._membership
         return dict(
-            membership.tags.of(membership.me) if self._pending_tags is None else self._pending_tags
+            membership.tags.tags_of(membership.me)
+            if self._pending_tags is None
+            else self._pending_tags
         )
 
     def set(self, tags: Mapping[str, str], now: int) -> None:
         """Replace the local tags. Raise `ValueError` if `tags` cannot be encoded (see
-        `encoded`).
+        `encode_tags`).
         """
-        self._pending_tags = encoded(tags)
+        self._pending_tags = encode_tags(tags)
         self._timers.set("tags", now, self._announce)
 
     def _announce(self, _: int) -> None:
         me, pending, self._pending_tags = self._membership.me, self._pending_tags, None
-        changed = pending is not None and pending != self._membership.tags.of(me)
+        changed = pending is not None and pending != self._membership.tags.tags_of(me)
         if pending is not None and changed and me.state is State.ALIVE:
             self._membership.retag(pending)
 
@@ -76,14 +78,14 @@ class TagSync:
 
     def fetch(self, now: int) -> None:
         """Schedule requests for any missing tags."""
-        if self._membership.tags.lacking and "fetch tags" not in self._timers:
+        if self._membership.tags.missing and "fetch tags" not in self._timers:
             max_jitter = len(self._membership) * JITTER_PER_MEMBER_NS
             self._timers.set(
                 "fetch tags", now + self._random.randrange(max_jitter), self._send_requests
             )
 
     def _send_requests(self, now: int) -> None:
-        missing = self._membership.tags.lacking
+        missing = self._membership.tags.missing
         due = [name for name, entry in missing.items() if entry.due <= now]
         # Start with the most overdue requests, so that unobtainable tags cannot starve the rest.
         for name in sorted(due, key=lambda name: missing[name].due)[:MAX_BATCH_REQUESTS]:
@@ -94,7 +96,7 @@ class TagSync:
                 else self._random.choice(self._membership.others())
             )
             if target is not None:
-                self._outbox.send_message(target, TagsWanted(name, entry.hash))
+                self._outbox.send_message(target, TagsRequest(name, entry.hash))
             entry.due = now + (
                 self._timing.pull_timeout
                 << min(entry.attempts // ATTEMPTS_PER_BACKOFF_STEP, MAX_BACKOFF_STEPS)
@@ -106,7 +108,7 @@ class TagSync:
                 "fetch tags", max(soonest, now + self._timing.pull_delay), self._send_requests
             )
 
-    def on_tags_wanted(self, request: TagsWanted, sender: str) -> None:
+    def on_tags_request(self, request: TagsRequest, sender: str) -> None:
         """Send the requested tags to the advertised address of `sender`.
 
         The source address is ignored, so that a replayed request cannot reflect traffic at a third
@@ -115,10 +117,10 @@ class TagSync:
         requester = self._membership.get(sender)
         tags = self._membership.tags.lookup(request.name, request.hash)
         if requester is not None and tags:
-            self._outbox.send_message(requester, TagsOf(request.name, tags))
+            self._outbox.send_message(requester, TagsResponse(request.name, tags))
 
 
-def encoded(tags: Mapping[str, str]) -> TagPairs:
+def encode_tags(tags: Mapping[str, str]) -> TagPairs:
     """Return `tags` as sorted key-value pairs.
 
     Raises:

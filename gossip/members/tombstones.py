@@ -6,7 +6,7 @@ from collections import OrderedDict
 
 from coterie.gossip.member import Claim
 
-TOMBSTONES_MAX = 32768
+MAX_TOMBSTONES = 32768
 """Maximum number of tombstones: four times the table size. The oldest is evicted first."""
 
 
@@ -16,7 +16,7 @@ class Tombstones:
     def __init__(self) -> None:
         self._last: OrderedDict[tuple[str, bytes], tuple[int, int]] = OrderedDict()
 
-    def of(self, claim: Claim) -> tuple[int, int] | None:
+    def last_version(self, claim: Claim) -> tuple[int, int] | None:
         """Return the last epoch and incarnation of the member in `claim`, if it has been reaped."""
         return self._last.get((claim.name, claim.key))
 
@@ -24,7 +24,7 @@ class Tombstones:
         """Add a tombstone for a reaped member. `gone` is the member's last claim."""
         self._last.pop((gone.name, gone.key), None)
         self._last[gone.name, gone.key] = gone.order[:2]
-        if len(self._last) > TOMBSTONES_MAX:
+        if len(self._last) > MAX_TOMBSTONES:
             self._last.popitem(last=False)
 
     def discard(self, claim: Claim) -> None:

@@ -22,29 +22,29 @@ from coterie.gossip.effects import (
     UserEvent,
     UserEventsLost,
 )
-from coterie.gossip.peer_context import Shared
-from coterie.gossip.rpc import Calls
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Rpc
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.query_filter import Where
 from coterie.gossip.wire.user_messages import (
     MAX_DIRECT_PAYLOAD,
     MAX_LARGE_PAYLOAD,
     MAX_RELAYS,
-    MAX_TIMEOUT,
+    MAX_TIMEOUT_MS,
     MAX_TOPIC_BYTES,
-    Answer,
-    Answered,
-    Begins,
     Broadcast,
-    Call,
-    Called,
+    BurstAck,
     Event,
-    Heads,
-    Lacking,
-    Part,
+    EventNack,
+    EventPart,
+    HighWaterMarks,
     Query,
-    Reply,
-    Taken,
+    QueryResponse,
+    QueryResponseAck,
+    RpcPoll,
+    RpcRequest,
+    RpcResponse,
+    StreamStart,
     UserMessage,
     is_topic,
 )
@@ -56,14 +56,14 @@ from .queries import Queries
 class Messaging:
     """Owns the components for broadcasts, queries and RPCs, and routes messages to them."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: PeerContext) -> None:
         self._membership = shared.membership
         self._outbox = shared.outbox
         self.broadcasts = Broadcasts(shared, deliver=self._deliver, on_lost=self._on_lost)
-        self.calls = Calls(shared)
+        self.rpc = Rpc(shared)
         self.queries = Queries(
             shared,
-            self.calls,
+            self.rpc,
             emit=self._emit,
             decode=self._decode_payload,
             counts=self.broadcasts.counts,
@@ -90,9 +90,9 @@ class Messaging:
         """Implement `Peer.query`."""
         _check_topic(topic)
         milliseconds = timeout // MILLISECOND
-        if not 1 <= milliseconds <= MAX_TIMEOUT:
+        if not 1 <= milliseconds <= MAX_TIMEOUT_MS:
             raise ValueError(
-                f"query timeout must be between 1 ms and {MAX_TIMEOUT // 1000} s, "
+                f"query timeout must be between 1 ms and {MAX_TIMEOUT_MS // 1000} s, "
                 f"got {milliseconds} ms"
             )
         if type(relays) is not int or not 0 <= relays <= MAX_RELAYS:
@@ -126,7 +126,7 @@ class Messaging:
     # Incoming messages.
 
     def on_message(self, message: UserMessage, sender: str, epoch: int, now: int) -> None:
-        if isinstance(message, Broadcast | Query | Part):
+        if isinstance(message, Broadcast | Query | EventPart):
             self.broadcasts.on_event(message, sender, now)
             return
         known = self._membership.get(sender)
@@ -134,19 +134,19 @@ class Messaging:
             # All remaining message types are accepted only from known members.
             return
         match message:
-            case Heads():
+            case HighWaterMarks():
                 self.broadcasts.on_high_water_marks(message, sender, now)
-            case Lacking():
+            case EventNack():
                 self.broadcasts.on_event_nack(message, known)
-            case Begins():
+            case StreamStart():
                 self.broadcasts.on_stream_start(message, sender, now)
-            case Taken():
+            case BurstAck():
                 self.broadcasts.on_burst_ack(message, sender, now)
-            case Call() | Called() | Reply():
-                self.calls.take(message, known, now)
-            case Answer():
+            case RpcRequest() | RpcPoll() | RpcResponse():
+                self.rpc.on_message(message, known, now)
+            case QueryResponse():
                 self.queries.on_response(message, known)
-            case Answered():
+            case QueryResponseAck():
                 self.queries.on_response_ack(message, known)
 
     def on_member_event(self, event: MemberEvent) -> None:
@@ -191,7 +191,7 @@ class Messaging:
     def check(self) -> None:
         self.broadcasts.check()
         self.queries.check()
-        self.calls.check()
+        self.rpc.check()
 
 
 def _check_topic(topic: str) -> None:

@@ -14,11 +14,11 @@ receiver: right after the last event that was sent before the origin learned of 
 member thus gets no events from before it joined, and existing members get every event. A receiver
 has to request its starting point, unless it receives event number 1.
 
-*Repair.* Members advertise the highest sequence number of each origin in a `Heads` message. The
-message is sent with exponential backoff after each event, to members that recover from a suspicion
-or failure, and occasionally with an `Ack` for as long as the member runs. A member that detects a
-gap requests the missing events (see `gap_repair.py`). Events that no member has retained are
-reported as lost.
+*Repair.* Members advertise the highest sequence number of each origin in a `HighWaterMarks`
+message. The message is sent with exponential backoff after each event, to members that recover from
+a suspicion or failure, and occasionally with an `Ack` for as long as the member runs. A member that
+detects a gap requests the missing events (see `gap_repair.py`). Events that no member has retained
+are reported as lost.
 
 Retained events, buffered events, pending requests and the size of a repair response are all
 bounded.
@@ -32,17 +32,17 @@ from typing import Any
 
 from coterie.gossip.member import Claim
 from coterie.gossip.outbox import FRAME_BYTES
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.wire.user_messages import (
     MAX_EVENT_BYTES,
     MAX_HEADS,
-    Begins,
+    BurstAck,
     Event,
-    Heads,
-    Lacking,
-    Numbered,
-    Part,
-    Taken,
+    EventNack,
+    EventPart,
+    HighWaterMarks,
+    SequencedMessage,
+    StreamStart,
     decode_numbered,
     encode_event,
     encode_user,
@@ -50,10 +50,10 @@ from coterie.gossip.wire.user_messages import (
 
 from .bursts import STEP_INTERVAL_NS, Bursts
 from .event_stream import EventStream
-from .gap_repair import MAX_EVENTS_PER_NACK, Repair
+from .gap_repair import MAX_EVENTS_PER_NACK, GapRepair
 from .reassembly import Reassembler
 
-BURST = 1024
+MAX_EVENTS_IN_FLIGHT = 1024
 """Maximum number of local events in flight. An event is in flight for a gossip interval, or until
 the slowest burst receiver acknowledges it. A stream retains more events than this, so any event of
 a burst can still be repaired.
@@ -63,28 +63,29 @@ MAX_BYTES_IN_FLIGHT = 384 * 1024
 """Maximum size of the events in flight, not counting the last event. A stream retains more."""
 
 TICK_ROUNDS = 13
-"""Number of times that `Heads` is sent after an event. The delay doubles each time. With a gossip
-interval of 0.2 s, the rounds start after 25 ms and span more than three minutes.
+"""Number of times that `HighWaterMarks` is sent after an event. The delay doubles each time. With a
+gossip interval of 0.2 s, the rounds start after 25 ms and span more than three minutes.
 """
 
 PIGGYBACK_PERIOD = 8
-"""Once any event has been seen, every Nth `Ack` on average carries `Heads`. An event held by a
-single member then reaches the whole cluster in about 30 s, at a cost of 4 to 75 bytes per second.
+"""Once any event has been seen, every Nth `Ack` on average carries `HighWaterMarks`. An event held
+by a single member then reaches the whole cluster in about 30 s, at a cost of 4 to 75 bytes per
+second.
 """
 
-MAX_KEPT_BYTES = 4 * 1024 * 1024
+MAX_RETAINED_EVENT_BYTES = 4 * 1024 * 1024
 """Maximum total size of the events retained for remote origins. The events of the least recently
 active origin are evicted first.
 """
 
-MAX_EARLY = 64
+MAX_UNKNOWN_ORIGIN_EVENTS = 64
 """Maximum number of events buffered until a claim about their unknown origin arrives."""
 
-REPAIR_DATAGRAMS = 32
-"""Maximum number of datagrams in response to a `Lacking` message: one per requested event."""
+MAX_REPAIR_DATAGRAMS = 32
+"""Maximum number of datagrams in response to a `EventNack` message: one per requested event."""
 
 RECOVERY_SENDERS = 8
-"""Average number of members, cluster-wide, that send `Heads` to a recovered member."""
+"""Average number of members, cluster-wide, that send `HighWaterMarks` to a recovered member."""
 
 BURST_ACK_TICKS = 4
 """Number of ticks after the last event of a burst in which an ack is sent to the origin. The ack is
@@ -111,7 +112,7 @@ class Broadcasts:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         *,
         deliver: Callable[[Event, int], None],
         on_lost: Callable[[str, int], None],
@@ -126,36 +127,38 @@ class Broadcasts:
         self.counts: Counter[str] = Counter()
         self._own = EventStream(self._membership.me.epoch, next=1)
         self._bursts = Bursts(shared, lambda: self._own)
-        self._assembly = Reassembler(
+        self._reassembler = Reassembler(
             on_lost=lambda origin: self._report_lost(origin, 1), counts=self.counts
         )
-        self._young: deque[tuple[int, int, int]] = deque()
+        self._in_flight: deque[tuple[int, int, int]] = deque()
         """The creation time, sequence number and size of each local event in flight."""
         self._in_flight_bytes = 0
-        self._bases: dict[str, tuple[int, int]] = {}
+        self._stream_starts: dict[str, tuple[int, int]] = {}
         """For each member, its epoch and the last local sequence number when the epoch was first
         seen.
         """
         self._streams: OrderedDict[str, EventStream] = OrderedDict()
-        self._kept_bytes = 0
-        self._repair = Repair(shared, self._streams, self._give_up)
-        self._early: OrderedDict[tuple[str, int, int], tuple[Numbered, str]] = OrderedDict()
-        self._takes: dict[str, int] = {}
+        self._retained_bytes = 0
+        self._repair = GapRepair(shared, self._streams, self._give_up)
+        self._unknown_origin_events: OrderedDict[
+            tuple[str, int, int], tuple[SequencedMessage, str]
+        ] = OrderedDict()
+        self._burst_acks_due: dict[str, int] = {}
         """The number of acks still to be sent to each origin of a burst."""
         self._rounds = TICK_ROUNDS
         self._next_tick_at = 0
 
     # Local events.
 
-    def wait(self, now: int) -> int:
+    def time_until_capacity(self, now: int) -> int:
         """Return the nanoseconds until the next event can be published, or 0 if there is
         capacity.
         """
-        in_flight, interval = self._young, self._timing.gossip_interval
+        in_flight, interval = self._in_flight, self._timing.gossip_interval
         acked = self._bursts.acked_through(now)
         while in_flight and in_flight[0][0] <= now - interval and in_flight[0][1] <= acked:
             self._in_flight_bytes -= in_flight.popleft()[2]
-        if len(in_flight) < BURST and self._in_flight_bytes < MAX_BYTES_IN_FLIGHT:
+        if len(in_flight) < MAX_EVENTS_IN_FLIGHT and self._in_flight_bytes < MAX_BYTES_IN_FLIGHT:
             return 0
         return max(in_flight[0][0] + interval - now, STEP_INTERVAL_NS)
 
@@ -175,8 +178,10 @@ class Broadcasts:
         Raises:
             TooManyEvents: The limit on events in flight has been reached.
         """
-        if self.wait(now):
-            raise TooManyEvents(f"cannot publish: too many events are in flight (limit: {BURST})")
+        if self.time_until_capacity(now):
+            raise TooManyEvents(
+                f"cannot publish: too many events are in flight (limit: {MAX_EVENTS_IN_FLIGHT})"
+            )
         me = self._membership.me
         self._renumber(me.epoch, now)
         own = self._own
@@ -185,7 +190,7 @@ class Broadcasts:
         on_numbered(event, now)
         for number, frame in enumerate(frames, first):
             own.retain(number, frame)
-            self._young.append((now, number, len(frame)))
+            self._in_flight.append((now, number, len(frame)))
             self._in_flight_bytes += len(frame)
         own.highest = event.sequence
         own.next = event.sequence + 1
@@ -196,7 +201,7 @@ class Broadcasts:
             self._restart_ticks(now)
         else:
             self._bursts.on_sent_individually(first)
-            self._pass_on(frames[0], (), now)
+            self._gossip(frames[0], (), now)
         self._deliver(event, now)
         return event.sequence
 
@@ -207,12 +212,12 @@ class Broadcasts:
         have ignored all events sent under the old epoch.
         """
         if self._own.epoch != epoch:
-            self._bases = {
-                name: (member_epoch, 0) for name, (member_epoch, _) in self._bases.items()
+            self._stream_starts = {
+                name: (member_epoch, 0) for name, (member_epoch, _) in self._stream_starts.items()
             }
             self._resend_from(1, now)
 
-    def renamed(self, now: int) -> None:
+    def on_renamed(self, now: int) -> None:
         """Continue the local stream under a new name.
 
         Peers have already accepted the events sent under the previous name, so the stream under the
@@ -221,8 +226,10 @@ class Broadcasts:
         own, first = self._own, self._bursts.sent + 1
         if first in own.retained:
             unsent = decode_numbered(own.retained[first])
-            first -= unsent.place if isinstance(unsent, Part) else 0
-        self._bases = {name: (epoch, first - 1) for name, (epoch, _) in self._bases.items()}
+            first -= unsent.part_index if isinstance(unsent, EventPart) else 0
+        self._stream_starts = {
+            name: (epoch, first - 1) for name, (epoch, _) in self._stream_starts.items()
+        }
         self._resend_from(first, now)
 
     def _resend_from(self, first: int, now: int) -> None:
@@ -241,7 +248,7 @@ class Broadcasts:
 
     # Dissemination.
 
-    def _pass_on(self, frame: bytes, exclude: Collection[str], now: int) -> None:
+    def _gossip(self, frame: bytes, exclude: Collection[str], now: int) -> None:
         """Send an event to a few random members not in `exclude`, and queue it for piggybacking."""
         others = [other for other in self._membership.others() if other.name not in exclude]
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
@@ -273,7 +280,9 @@ class Broadcasts:
         self._timers.set("events", due, self._tick)
 
     def _tick(self, now: int) -> None:
-        """Gossip queued events, send `Heads` to a random member, and acknowledge bursts."""
+        """Gossip queued events, send `HighWaterMarks` to a random member, and acknowledge
+        bursts.
+        """
         self._renumber(self._membership.me.epoch, now)
         others, transmit_queue = self._membership.others(), self._outbox.transmit_queue
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
@@ -283,11 +292,11 @@ class Broadcasts:
             for _ in range(MAX_BACKLOG_DATAGRAMS):
                 if transmit_queue.frames:
                     self._outbox.send(other)
-        for name, remaining in list(self._takes.items()):
+        for name, remaining in list(self._burst_acks_due.items()):
             self._send_burst_ack(name)
-            self._takes[name] = remaining - 1
+            self._burst_acks_due[name] = remaining - 1
             if remaining == 1:
-                del self._takes[name]
+                del self._burst_acks_due[name]
         self._rounds += 1
         if self._rounds < TICK_ROUNDS or (transmit_queue.frames and others):
             self._schedule_tick(now + self._tick_interval())
@@ -297,15 +306,17 @@ class Broadcasts:
         origin, stream = self._membership.get(name), self._streams.get(name)
         if origin is not None and stream is not None and (stream.next or 1) > 1:
             assert stream.next is not None
-            self._outbox.send(origin, encode_user(Taken(stream.epoch, stream.next - 1)))
+            self._outbox.send(origin, encode_user(BurstAck(stream.epoch, stream.next - 1)))
 
-    def on_burst_ack(self, ack: Taken, sender: str, now: int) -> None:
+    def on_burst_ack(self, ack: BurstAck, sender: str, now: int) -> None:
         """Handle a cumulative ack for local events from `sender`."""
         if ack.boot == self._own.epoch:
             self._bursts.on_burst_ack(sender, min(ack.sequence, self._bursts.sent), now)
 
     def _encode_high_water_marks(self) -> bytes:
-        """Encode `Heads` for the local stream, the most recent origins and a sample of the rest."""
+        """Encode `HighWaterMarks` for the local stream, the most recent origins and a sample of the
+        rest.
+        """
         marks: list[tuple[str, int, int]] = []
         if self._bursts.sent:
             marks.append((self._membership.me.name, self._own.epoch, self._bursts.sent))
@@ -319,28 +330,28 @@ class Broadcasts:
             highest_held = max([(stream.next or 1) - 1, *stream.waiting])
             if highest_held:
                 marks.append((name, stream.epoch, highest_held))
-        return encode_user(Heads(tuple(marks)))
+        return encode_user(HighWaterMarks(tuple(marks)))
 
-    def riding(self) -> bytes | None:
-        """Return a `Heads` frame to piggyback on an `Ack`, or None most of the time."""
+    def piggyback(self) -> bytes | None:
+        """Return a `HighWaterMarks` frame to piggyback on an `Ack`, or None most of the time."""
         if not (self._own.highest or self._streams) or self._random.randrange(PIGGYBACK_PERIOD):
             return None
         return self._encode_high_water_marks()
 
     # Remote events.
 
-    def on_event(self, event: Numbered, sender: str, now: int) -> None:
+    def on_event(self, event: SequencedMessage, sender: str, now: int) -> None:
         """Handle a received event: forward it if it is new, and deliver the events now in order."""
         if event.origin == self._membership.me.name:
             return
-        if isinstance(event, Part) and not event.is_possible:
+        if isinstance(event, EventPart) and not event.is_possible:
             self.counts["malformed"] += 1
             return
         known = self._membership.get(event.origin)
         if known is None or known.epoch < event.boot:
-            self._early[event[:3]] = (event, sender)
-            if len(self._early) > MAX_EARLY:
-                self._early.popitem(last=False)
+            self._unknown_origin_events[event[:3]] = (event, sender)
+            if len(self._unknown_origin_events) > MAX_UNKNOWN_ORIGIN_EVENTS:
+                self._unknown_origin_events.popitem(last=False)
                 self.counts["of strangers"] += 1
             return
         stream = self._stream(known, event.boot)
@@ -366,13 +377,13 @@ class Broadcasts:
         if repaired:
             # A repaired event is old and has already spread, so it is not forwarded.
             self.counts["repaired"] += 1
-            self._takes[event.origin] = BURST_ACK_TICKS
-        elif isinstance(event, Part) or stream.is_burst(now // self._timing.gossip_interval):
+            self._burst_acks_due[event.origin] = BURST_ACK_TICKS
+        elif isinstance(event, EventPart) or stream.is_burst(now // self._timing.gossip_interval):
             if sender == event.origin:
-                self._takes[sender] = BURST_ACK_TICKS
+                self._burst_acks_due[sender] = BURST_ACK_TICKS
             self._restart_ticks(now)
         else:
-            self._pass_on(frame, (event.origin, sender), now)
+            self._gossip(frame, (event.origin, sender), now)
         self._advance(event.origin, stream, sender, now)
         if repaired and (not stream.has_gaps or event.sequence % MAX_EVENTS_PER_NACK == 0):
             # The origin may be blocked on this ack.
@@ -386,38 +397,38 @@ class Broadcasts:
         if origin.epoch != epoch or (stream is not None and stream.epoch > epoch):
             return None
         if stream is None or stream.epoch < epoch:
-            self._kept_bytes -= stream.retained_bytes if stream is not None else 0
+            self._retained_bytes -= stream.retained_bytes if stream is not None else 0
             self._repair.stop(origin.name)
-            self._assembly.drop(origin.name)
+            self._reassembler.drop(origin.name)
             stream = self._streams[origin.name] = EventStream(epoch)
             self._prune()
         return stream
 
     def _account_retained(self, origin: str, added_bytes: int) -> None:
         self._streams.move_to_end(origin)
-        self._kept_bytes += added_bytes
+        self._retained_bytes += added_bytes
         for stream in self._streams.values():
-            if self._kept_bytes <= MAX_KEPT_BYTES:
+            if self._retained_bytes <= MAX_RETAINED_EVENT_BYTES:
                 break
-            self._kept_bytes -= stream.retained_bytes
+            self._retained_bytes -= stream.retained_bytes
             stream.retained.clear()
             stream.retained_bytes = 0
 
     def _advance(self, origin: str, stream: EventStream, source: str, now: int) -> None:
         """Deliver the events that are in order, and request repair of any remaining gap."""
         for numbered in stream.ready():
-            event = self._assembly.add(numbered)
+            event = self._reassembler.add(numbered)
             if event is not None:
                 self.counts["received"] += 1
                 self._deliver(event, now)
         if stream.has_gaps:
-            self._repair.lack(origin, stream, source, now)
+            self._repair.request_missing(origin, stream, source, now)
         else:
             self._repair.stop(origin)
 
     # Repair.
 
-    def on_high_water_marks(self, marks: Heads, sender: str, now: int) -> None:
+    def on_high_water_marks(self, marks: HighWaterMarks, sender: str, now: int) -> None:
         """Compare a peer's highest sequence numbers with the local streams, and repair any gaps."""
         for origin, epoch, sequence in marks.heads:
             known = self._membership.get(origin)
@@ -429,7 +440,7 @@ class Broadcasts:
             # A gap is not tracked if the repair table was full when the gap appeared.
             if sequence > stream.highest or (stream.has_gaps and origin not in self._repair):
                 stream.observe(sequence)
-                self._repair.lack(origin, stream, sender, now)
+                self._repair.request_missing(origin, stream, sender, now)
 
     def _give_up(self, origin: str, stream: EventStream, source: str, now: int) -> None:
         """Skip the missing events after a repair timeout, and deliver the buffered events."""
@@ -440,14 +451,14 @@ class Broadcasts:
         """Skip missing events, and report them as lost."""
         missed = stream.skip(to)
         if missed:
-            self._assembly.drop(origin)
+            self._reassembler.drop(origin)
             self._report_lost(origin, missed)
 
     def _report_lost(self, origin: str, missed: int) -> None:
         self.counts["lost"] += missed
         self._on_lost(origin, missed)
 
-    def on_event_nack(self, nack: Lacking, requester: Claim) -> None:
+    def on_event_nack(self, nack: EventNack, requester: Claim) -> None:
         """Retransmit the requested events that are still retained."""
         if nack.origin == self._membership.me.name:
             stream: EventStream | None = self._own
@@ -457,12 +468,12 @@ class Broadcasts:
             return
         frames: list[bytes] = []
         if stream is self._own:
-            epoch, base = self._bases.get(requester.name, (requester.epoch, stream.highest))
+            epoch, base = self._stream_starts.get(requester.name, (requester.epoch, stream.highest))
             first_owed = (base if epoch == requester.epoch else stream.highest) + 1
             first_retained = next(iter(stream.retained), stream.highest + 1)
             if not nack.numbers or nack.numbers[0] < first_retained:
                 frames.append(
-                    encode_user(Begins(nack.origin, nack.boot, first_owed, first_retained))
+                    encode_user(StreamStart(nack.origin, nack.boot, first_owed, first_retained))
                 )
         frames += [stream.retained[number] for number in nack.numbers if number in stream.retained]
         self._send_packed(requester, frames)
@@ -475,14 +486,14 @@ class Broadcasts:
             if size + len(frame) > capacity:
                 self._outbox.send(to, *batch)
                 batch, size, sent = [], 0, sent + 1
-                if sent == REPAIR_DATAGRAMS:
+                if sent == MAX_REPAIR_DATAGRAMS:
                     return
             batch.append(frame)
             size += len(frame)
         if batch:
             self._outbox.send(to, *batch)
 
-    def on_stream_start(self, start: Begins, sender: str, now: int) -> None:
+    def on_stream_start(self, start: StreamStart, sender: str, now: int) -> None:
         """Apply the origin's starting point for this member, and skip events no longer retained."""
         stream = self._streams.get(start.origin)
         if sender != start.origin or stream is None or stream.epoch != start.boot:
@@ -503,23 +514,25 @@ class Broadcasts:
         events.
         """
         # A member that rejoins in the same epoch keeps its starting point.
-        if self._bases.get(name, (None, 0))[0] != epoch:
-            self._bases[name] = (epoch, self._own.highest)
-        if len(self._bases) > 2 * len(self._membership) + 16:
+        if self._stream_starts.get(name, (None, 0))[0] != epoch:
+            self._stream_starts[name] = (epoch, self._own.highest)
+        if len(self._stream_starts) > 2 * len(self._membership) + 16:
             known = self._membership.get
-            self._bases = {other: base for other, base in self._bases.items() if known(other)}
-        if self._early:
+            self._stream_starts = {
+                other: base for other, base in self._stream_starts.items() if known(other)
+            }
+        if self._unknown_origin_events:
             # A deadline of 0 makes the timer fire on the next wake-up.
             self._timers.set("strangers", 0, self._retry_unknown_origins)
 
     def _retry_unknown_origins(self, now: int) -> None:
         """Process the buffered events whose origins were unknown on arrival."""
-        waiting, self._early = self._early, OrderedDict()
+        waiting, self._unknown_origin_events = self._unknown_origin_events, OrderedDict()
         for event, sender in waiting.values():
             self.on_event(event, sender, now)
 
     def on_recovered(self, name: str) -> None:
-        """Send `Heads` to a recovered member, which may have missed events."""
+        """Send `HighWaterMarks` to a recovered member, which may have missed events."""
         member = self._membership.get(name)
         if member is None or not (self._own.highest or self._streams):
             return
@@ -531,16 +544,20 @@ class Broadcasts:
         """Drop the streams of reaped origins once enough of them have accumulated."""
         if len(self._streams) > 2 * len(self._membership) + 16:
             for name in [name for name in self._streams if self._membership.get(name) is None]:
-                self._kept_bytes -= self._streams.pop(name).retained_bytes
+                self._retained_bytes -= self._streams.pop(name).retained_bytes
                 self._repair.stop(name)
-                self._assembly.drop(name)
+                self._reassembler.drop(name)
 
     def check(self) -> None:
         for stream in self._streams.values():
             stream.check()
         retained = sum(stream.retained_bytes for stream in self._streams.values())
-        assert retained == self._kept_bytes <= MAX_KEPT_BYTES, "invalid count of retained bytes"
+        assert retained == self._retained_bytes <= MAX_RETAINED_EVENT_BYTES, (
+            "invalid count of retained bytes"
+        )
         self._repair.check()
-        self._assembly.check()
+        self._reassembler.check()
         self._bursts.check()
-        assert len(self._early) <= MAX_EARLY, "too many events from unknown origins"
+        assert len(self._unknown_origin_events) <= MAX_UNKNOWN_ORIGIN_EVENTS, (
+            "too many events from unknown origins"
+        )

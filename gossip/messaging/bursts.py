@@ -3,11 +3,12 @@
 A single event is gossiped from member to member, which is fast and tolerates loss. For a rapid
 series of events, or the parts of a large event, gossip would send each member several copies of
 everything. The origin therefore sends such a *burst* directly, with as many events per datagram as
-fit. The burst goes to all members, or to `DIRECT` members in a large cluster. Receivers do not
-forward bursts. The remaining members discover the events through `Heads` and request them.
+fit. The burst goes to all members, or to `MAX_BURST_RECEIVERS` members in a large cluster.
+Receivers do not forward bursts. The remaining members discover the events through `HighWaterMarks`
+and request them.
 
 Flow control keeps a burst from filling a receiver's socket buffer, which probes share. Receivers
-send cumulative acks (`Taken`), and the origin limits the number of unacknowledged datagrams. A
+send cumulative acks (`BurstAck`), and the origin limits the number of unacknowledged datagrams. A
 receiver that is short of CPU time thus slows down the origin, for up to `BURST_ACK_TIMEOUT_NS`,
 instead of losing events.
 """
@@ -19,7 +20,7 @@ from collections.abc import Callable
 
 from coterie.gossip.member import Claim
 from coterie.gossip.outbox import FRAME_BYTES
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .event_stream import EventStream
@@ -29,7 +30,7 @@ STEP_INTERVAL_NS = 5 * MILLISECOND
 are batched.
 """
 
-DIRECT = 12
+MAX_BURST_RECEIVERS = 12
 """Maximum number of members that receive a burst directly. The rest fetch the events from them."""
 
 MAX_DATAGRAMS_PER_RECEIVER = 24
@@ -43,7 +44,7 @@ MAX_DATAGRAMS_PER_STEP = 96
 MAX_CATCH_UP_STEPS = 3
 """Maximum number of missed steps to make up for when the timer fires late on a busy host."""
 
-MAX_AHEAD = 128
+MAX_UNACKED_DATAGRAMS = 128
 """Maximum number of unacknowledged datagrams. A typical receive buffer holds this many and still
 has space for probes.
 """
@@ -57,18 +58,18 @@ failed member. After the timeout, the receiver may lose events.
 class Bursts:
     """Sends the unsent events of the local stream, which is returned by `own`."""
 
-    def __init__(self, shared: Shared, own: Callable[[], EventStream]) -> None:
+    def __init__(self, shared: PeerContext, own: Callable[[], EventStream]) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(Bursts)
         self._random = shared.random.stream("bursts")
         self._outbox = shared.outbox
         self._own = own
         self._receivers: dict[str, None] = {}
-        self._taken: dict[str, tuple[int, int]] = {}
+        self._receiver_acks: dict[str, tuple[int, int]] = {}
         """The highest sequence number acknowledged by each receiver, and when it last advanced."""
         self._due = 0
         """Scheduled time of the next step."""
-        self._ahead: deque[int] = deque()
+        self._unacked_datagrams: deque[int] = deque()
         """The last sequence number in each datagram that some receiver has not acknowledged."""
         self.sent = 0
         """The highest sequence number sent so far."""
@@ -84,23 +85,27 @@ class Bursts:
         """
         cutoff = now - BURST_ACK_TIMEOUT_NS
         return min(
-            (sequence for sequence, updated_at in self._taken.values() if updated_at > cutoff),
+            (
+                sequence
+                for sequence, updated_at in self._receiver_acks.values()
+                if updated_at > cutoff
+            ),
             default=self.sent,
         )
 
     def on_burst_ack(self, name: str, sequence: int, now: int) -> None:
         """Record that receiver `name` has all events up to and including `sequence`."""
-        if name in self._taken and sequence > self._taken[name][0]:
-            self._taken[name] = (sequence, now)
+        if name in self._receiver_acks and sequence > self._receiver_acks[name][0]:
+            self._receiver_acks[name] = (sequence, now)
 
     def on_sent_individually(self, sequence: int) -> None:
         """Record that event `sequence` was gossiped instead of being sent in a burst.
 
         Such events are never acknowledged, so up-to-date receivers are assumed to have the event.
         """
-        for name, (acked, updated_at) in self._taken.items():
+        for name, (acked, updated_at) in self._receiver_acks.items():
             if acked == sequence - 1:
-                self._taken[name] = (sequence, updated_at)
+                self._receiver_acks[name] = (sequence, updated_at)
         self.sent = sequence
 
     def send(self, now: int) -> None:
@@ -115,27 +120,29 @@ class Bursts:
             return
         receivers = self._choose_receivers()
         lagging = {
-            name: progress for name, progress in self._taken.items() if progress[0] < self.sent
+            name: progress
+            for name, progress in self._receiver_acks.items()
+            if progress[0] < self.sent
         }
-        self._taken = {
+        self._receiver_acks = {
             member.name: lagging.get(member.name, (self.sent, now)) for member in receivers
         }
         if not receivers:
             self.sent = self._own().highest
             return
         acked = self.acked_through(now)
-        while self._ahead and self._ahead[0] <= acked:
-            self._ahead.popleft()
+        while self._unacked_datagrams and self._unacked_datagrams[0] <= acked:
+            self._unacked_datagrams.popleft()
         steps = 1 + min(MAX_CATCH_UP_STEPS, (now - self._due) // STEP_INTERVAL_NS)
         budget = min(
             steps * min(MAX_DATAGRAMS_PER_RECEIVER, MAX_DATAGRAMS_PER_STEP // len(receivers)),
-            MAX_AHEAD - len(self._ahead),
+            MAX_UNACKED_DATAGRAMS - len(self._unacked_datagrams),
         )
         for _ in range(budget):
             batch = self._next_batch()
             if not batch:
                 break
-            self._ahead.append(self.sent)
+            self._unacked_datagrams.append(self.sent)
             for receiver in receivers:
                 self._outbox.send(receiver, *batch)
         self._due = now + STEP_INTERVAL_NS
@@ -147,11 +154,11 @@ class Bursts:
         The subset stays the same from step to step, so that its members receive the complete burst.
         """
         others = self._membership.others()
-        if len(others) <= DIRECT:
+        if len(others) <= MAX_BURST_RECEIVERS:
             return others
         chosen = [other for other in others if other.name in self._receivers]
-        if len(chosen) <= DIRECT // 2:
-            chosen = self._random.sample(others, DIRECT)
+        if len(chosen) <= MAX_BURST_RECEIVERS // 2:
+            chosen = self._random.sample(others, MAX_BURST_RECEIVERS)
             self._receivers = dict.fromkeys(other.name for other in chosen)
         return chosen
 

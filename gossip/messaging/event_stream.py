@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from sortedcontainers import SortedDict
 
-from coterie.gossip.wire.user_messages import Numbered, Part
+from coterie.gossip.wire.user_messages import EventPart, SequencedMessage
 
 MAX_STREAM_EVENTS = 2048
 """Maximum number of retained events per origin. This exceeds the origin's in-flight limit."""
@@ -23,7 +23,7 @@ MAX_STREAM_EVENTS = 2048
 MAX_STREAM_BYTES = 512 * 1024
 """Maximum size of the retained events per origin. This exceeds the origin's in-flight limit."""
 
-MAX_WAITING = 256
+MAX_WAITING_EVENTS = 256
 """Maximum number of out-of-order events buffered per origin: enough for three maximum-size
 events.
 """
@@ -45,7 +45,7 @@ class EventStream:
     """The highest sequence number known to exist."""
     retained: SortedDict[int, bytes] = field(default_factory=SortedDict)
     retained_bytes: int = 0
-    waiting: dict[int, Numbered] = field(default_factory=dict)
+    waiting: dict[int, SequencedMessage] = field(default_factory=dict)
     _interval: int = 0
     """Index of the last gossip interval in which an event arrived."""
     _arrivals: tuple[int, int] = (0, 0)
@@ -75,10 +75,10 @@ class EventStream:
         self._arrivals = current + 1, previous
         return current >= BURST_THRESHOLD or previous > BURST_THRESHOLD
 
-    def add(self, event: Numbered, frame: bytes) -> bool:
+    def add(self, event: SequencedMessage, frame: bytes) -> bool:
         """Buffer a new event. Return False if the buffer is full of earlier events."""
-        self.observe(event.last if isinstance(event, Part) else event.sequence)
-        if event.sequence != self.next and len(self.waiting) >= MAX_WAITING:
+        self.observe(event.last if isinstance(event, EventPart) else event.sequence)
+        if event.sequence != self.next and len(self.waiting) >= MAX_WAITING_EVENTS:
             furthest = max(self.waiting)
             if event.sequence > furthest:
                 return False
@@ -105,7 +105,7 @@ class EventStream:
                 number: event for number, event in self.waiting.items() if number >= sequence
             }
 
-    def ready(self) -> Iterator[Numbered]:
+    def ready(self) -> Iterator[SequencedMessage]:
         """Remove and yield the events that are deliverable, in order."""
         while self.next is not None and self.next in self.waiting:
             event = self.waiting.pop(self.next)
@@ -139,6 +139,6 @@ class EventStream:
         assert self.retained_bytes == sum(map(len, self.retained.values())), (
             "invalid count of retained bytes"
         )
-        assert len(self.waiting) <= MAX_WAITING, "too many buffered events"
+        assert len(self.waiting) <= MAX_WAITING_EVENTS, "too many buffered events"
         assert self.next is None or self.next not in self.waiting, "undelivered in-order event"
         assert self.next is None or self.next <= self.highest + 1, "delivered past the last event"

@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from coterie.gossip.member import Claim
-from coterie.gossip.peer_context import Shared
-from coterie.gossip.wire.user_messages import Lacking, encode_user
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.wire.user_messages import EventNack, encode_user
 
 from .event_stream import EventStream
 
@@ -46,7 +46,7 @@ class Gap:
     requested: tuple[int, ...] = ()
 
 
-class Repair:
+class GapRepair:
     """Requests the events missing from `streams`.
 
     `on_timeout(origin, stream, source, now)` is called when a repair is abandoned.
@@ -54,13 +54,13 @@ class Repair:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         streams: Mapping[str, EventStream],
         on_timeout: Callable[[str, EventStream, str, int], None],
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers.scope(Repair)
+        self._timers = shared.timers.scope(GapRepair)
         self._random = shared.random.stream("repair")
         self._outbox = shared.outbox
         self._streams = streams
@@ -78,7 +78,7 @@ class Repair:
         gap = self._gaps.get(origin)
         return gap is not None and sequence in gap.requested
 
-    def lack(self, origin: str, stream: EventStream, source: str, now: int) -> None:
+    def request_missing(self, origin: str, stream: EventStream, source: str, now: int) -> None:
         """Schedule a request for the missing events of `origin`, after a short reordering delay."""
         gap, lowest_missing = self._gaps.get(origin), stream.next or 0
         interval = self._timing.gossip_interval
@@ -119,7 +119,7 @@ class Repair:
             target = self._choose_target(origin, stream, gap)
             if target is not None:
                 gap.requested = stream.missing(MAX_EVENTS_PER_NACK)
-                frame = encode_user(Lacking(origin, stream.epoch, gap.requested))
+                frame = encode_user(EventNack(origin, stream.epoch, gap.requested))
                 self._outbox.send(target, frame)
             gap.attempts += 1
             gap.due = now + self._timing.gossip_interval

@@ -6,10 +6,10 @@ exists. The requester can therefore finish as soon as all live members have resp
 waiting for the timeout.
 
 A response goes directly to the requester, and additionally through the number of relays that the
-query specifies. The response is retransmitted until the requester acknowledges it (`Answered`), the
-query expires or the retry limit is reached. Retransmissions use at least one relay, so a response
-survives both packet loss and a one-way link failure. A relay forwards a response only from its
-author and only to a live member, which prevents amplification.
+query specifies. The response is retransmitted until the requester acknowledges it
+(`QueryResponseAck`), the query expires or the retry limit is reached. Retransmissions use at least
+one relay, so a response survives both packet loss and a one-way link failure. A relay forwards a
+response only from its author and only to a live member, which prevents amplification.
 
 A *direct* query, which names its targets, is sent to each target as an RPC (see `gossip/rpc.py`).
 Uninvolved members see no traffic, and both the request and the responses may be large.
@@ -28,29 +28,29 @@ import msgpack
 from coterie.gossip import rpc
 from coterie.gossip.effects import QueryAnswered, QueryAsked, QueryDone, QueryId, UserEffect
 from coterie.gossip.member import Claim, public_key
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.query_filter import Where
 from coterie.gossip.wire.user_messages import (
     MAX_DIRECT_PAYLOAD,
     MAX_PAYLOAD,
     MAX_SEQUENCE,
-    Answer,
-    Answered,
     Query,
+    QueryResponse,
+    QueryResponseAck,
     encode_user,
     is_topic,
 )
 
 from .broadcasts import TooManyEvents
 
-MAX_OPEN = 64
+MAX_OPEN_QUERIES = 64
 """Maximum number of open local queries."""
 
-MAX_ASKED = 512
+MAX_INCOMING_QUERIES = 512
 """Maximum number of queries awaiting the application's response. The oldest is evicted first."""
 
-MAX_UNACKED = 512
+MAX_UNACKED_RESPONSES = 512
 """Maximum number of unacknowledged responses. The oldest is evicted first."""
 
 MAX_RESPONSE_ATTEMPTS = 6
@@ -61,7 +61,7 @@ quarter of a gossip interval to eight intervals.
 
 QUERY_RPC_KIND = 1
 
-FIRST_CALL = 2**62
+MIN_DIRECT_QUERY_NUMBER = 2**62
 """Direct queries are numbered above this value, counting down. Events are numbered below it."""
 
 
@@ -82,7 +82,7 @@ class IncomingQuery:
 
     deadline: int
     relays: int = 0
-    respond: rpc.Answer | None = None
+    respond: rpc.Responder | None = None
     """Sends the RPC response, if the query arrived as an RPC."""
     is_direct: bool = False
 
@@ -107,8 +107,8 @@ class Queries:
 
     def __init__(
         self,
-        shared: Shared,
-        rpc_endpoint: rpc.Calls,
+        shared: PeerContext,
+        rpc_endpoint: rpc.Rpc,
         *,
         emit: Callable[[UserEffect], None],
         decode: Callable[[bytes], tuple[Any] | None],
@@ -128,16 +128,16 @@ class Queries:
         """Open queries by number. A process never reuses a number, even if its epoch changes."""
         self._number = MAX_SEQUENCE
         """The number of the last direct query. Direct queries count down, while events count up."""
-        self._asked: OrderedDict[QueryId, IncomingQuery] = OrderedDict()
+        self._incoming: OrderedDict[QueryId, IncomingQuery] = OrderedDict()
         self._unacked: OrderedDict[QueryId, UnackedResponse] = OrderedDict()
 
     # Sending queries.
 
     def check_capacity(self) -> None:
         """Raise `TooManyEvents` if the limit on open queries has been reached."""
-        if len(self._open) >= MAX_OPEN:
+        if len(self._open) >= MAX_OPEN_QUERIES:
             raise TooManyEvents(
-                f"cannot send query: {MAX_OPEN} queries are open, which is the limit"
+                f"cannot send query: {MAX_OPEN_QUERIES} queries are open, which is the limit"
             )
 
     def on_publish(self, query: Query, now: int) -> None:
@@ -145,7 +145,7 @@ class Queries:
         me, query_filter = self._membership.me, query.where
         members = [me, *self._membership.others()]
         tags = self._membership.tags
-        expected = [c.name for c in members if query_filter.selects(c.name, dict(tags.of(c)))]
+        expected = [c.name for c in members if query_filter.selects(c.name, dict(tags.tags_of(c)))]
         self._begin(query.sequence, expected, now + query.timeout * MILLISECOND)
 
     def _begin(self, number: int, expected: Iterable[str], deadline: int) -> OpenQuery:
@@ -162,7 +162,7 @@ class Queries:
         if not where.names or where.conditions:
             return False
         known = map(self._membership.get, where.names)
-        return all(claim is None or public_key(claim.more) for claim in known)
+        return all(claim is None or public_key(claim.extensions) for claim in known)
 
     def send_direct(
         self, names: Iterable[str], topic: str, payload: bytes, deadline: int, now: int
@@ -194,7 +194,7 @@ class Queries:
     def _on_rpc_response(self, number: int, name: str, body: bytes | None, _: int) -> None:
         if body is not None:
             me = self._membership.me
-            self._take(Answer(me.name, me.epoch, number, name, body or None))
+            self._accept_response(QueryResponse(me.name, me.epoch, number, name, body or None))
 
     def _close(self, number: int) -> None:
         silent = tuple(self._open[number].expected)
@@ -209,7 +209,7 @@ class Queries:
             for rpc_id in open_query.rpc_ids:
                 self._rpc.cancel(rpc_id)
 
-    def _take(self, response: Answer) -> None:
+    def _accept_response(self, response: QueryResponse) -> None:
         """Record a response to a local query and deliver it, unless it is late or a duplicate."""
         open_query = self._open.get(response.sequence)
         if open_query is None:
@@ -227,9 +227,9 @@ class Queries:
         if value is not None:
             self._counts["answers"] += 1
             self._emit(QueryAnswered(response.sequence, response.responder, value[0]))
-        self._look(response.sequence, open_query)
+        self._close_if_complete(response.sequence, open_query)
 
-    def _look(self, number: int, open_query: OpenQuery) -> None:
+    def _close_if_complete(self, number: int, open_query: OpenQuery) -> None:
         """Close the query if no live member still owes a response."""
         known = map(self._membership.get, open_query.expected)
         if not any(claim is not None and claim.state.running for claim in known):
@@ -238,20 +238,20 @@ class Queries:
     def close_completed(self) -> None:
         """Close every query for which no live member still owes a response."""
         for number, open_query in list(self._open.items()):
-            self._look(number, open_query)
+            self._close_if_complete(number, open_query)
 
     # Responding to queries.
 
     def on_query(self, query: Query, now: int) -> None:
         """Deliver a broadcast query to the application if its filter selects this member."""
         me = self._membership.me
-        if query.where.selects(me.name, dict(self._membership.tags.of(me))):
+        if query.where.selects(me.name, dict(self._membership.tags.tags_of(me))):
             query_id = QueryId(query.origin, query.boot, query.sequence)
             incoming = IncomingQuery(now + query.timeout * MILLISECOND, query.relays)
             self._deliver(query_id, query.topic, query.payload, incoming, now)
 
     def _on_rpc_request(
-        self, caller: Claim, body: bytes, deadline: int, respond: rpc.Answer, now: int
+        self, caller: Claim, body: bytes, deadline: int, respond: rpc.Responder, now: int
     ) -> None:
         """Deliver a direct query to the application."""
         try:
@@ -274,15 +274,15 @@ class Queries:
             self._counts["malformed"] += 1
             return
         self._counts["queries received"] += 1
-        self._asked[query_id] = incoming
-        if len(self._asked) > MAX_ASKED:
-            self._asked.popitem(last=False)
+        self._incoming[query_id] = incoming
+        if len(self._incoming) > MAX_INCOMING_QUERIES:
+            self._incoming.popitem(last=False)
             self._counts["queries given up"] += 1
         self._emit(QueryAsked(query_id, topic, value[0], incoming.deadline - now))
 
     def max_response_bytes(self, query_id: QueryId) -> int:
         """Return the maximum encoded size of a response to `query_id`."""
-        incoming = self._asked.get(query_id)
+        incoming = self._incoming.get(query_id)
         return MAX_DIRECT_PAYLOAD if incoming is not None and incoming.is_direct else MAX_PAYLOAD
 
     def answer(self, query_id: QueryId, payload: bytes | None, now: int) -> bool:
@@ -290,7 +290,7 @@ class Queries:
 
         Return False if the query has expired or has already been answered.
         """
-        incoming = self._asked.pop(query_id, None)
+        incoming = self._incoming.pop(query_id, None)
         if incoming is None or incoming.deadline <= now:
             self._counts["late answers"] += 1
             return False
@@ -298,14 +298,14 @@ class Queries:
             incoming.respond(payload or b"", now)
             return True
         me = self._membership.me
-        response = Answer(*query_id, me.name, payload)
+        response = QueryResponse(*query_id, me.name, payload)
         if query_id.asker == me.name:
-            self._take(response)
+            self._accept_response(response)
             return True
         self._unacked[query_id] = unacked = UnackedResponse(
             encode_user(response), incoming.relays, incoming.deadline, now
         )
-        if len(self._unacked) > MAX_UNACKED:
+        if len(self._unacked) > MAX_UNACKED_RESPONSES:
             self._unacked.popitem(last=False)
             self._counts["answers given up"] += 1
         self._send(query_id, unacked, now)
@@ -340,7 +340,7 @@ class Queries:
 
     # Receiving and relaying responses.
 
-    def on_response(self, response: Answer, sender: Claim) -> None:
+    def on_response(self, response: QueryResponse, sender: Claim) -> None:
         """Accept a response to a local query, or relay the response to its requester."""
         me = self._membership.me
         if response.asker != me.name:
@@ -350,19 +350,19 @@ class Queries:
         if response.boot != me.epoch or self._membership.get(response.responder) is None:
             self._counts["stray answers"] += 1
             return
-        self._take(response)
+        self._accept_response(response)
         # Send the ack back through the sender, because a relay may be the only working path.
-        ack = Answered(response.asker, response.boot, response.sequence, response.responder)
+        ack = QueryResponseAck(response.asker, response.boot, response.sequence, response.responder)
         self._outbox.send(sender, encode_user(ack))
 
-    def on_response_ack(self, ack: Answered, sender: Claim) -> None:
+    def on_response_ack(self, ack: QueryResponseAck, sender: Claim) -> None:
         """Stop retransmitting an acknowledged response, or relay the ack to the responder."""
         if ack.responder == self._membership.me.name:
             self._unacked.pop(QueryId(ack.asker, ack.boot, ack.sequence), None)
         elif sender.name == ack.asker:
             self._relay(ack, ack.responder, None)
 
-    def _relay(self, message: Answer | Answered, to: str, epoch: int | None) -> None:
+    def _relay(self, message: QueryResponse | QueryResponseAck, to: str, epoch: int | None) -> None:
         """Forward `message` to member `to`, if the member is live and matches any given `epoch`."""
         known = self._membership.get(to)
         if known is not None and known.state.running and epoch in (None, known.epoch):
@@ -370,9 +370,9 @@ class Queries:
             self._outbox.send(known, encode_user(message))
 
     def check(self) -> None:
-        assert len(self._open) <= MAX_OPEN, "too many open queries"
-        assert len(self._asked) <= MAX_ASKED, "too many incoming queries"
-        assert len(self._unacked) <= MAX_UNACKED, "too many unacknowledged responses"
+        assert len(self._open) <= MAX_OPEN_QUERIES, "too many open queries"
+        assert len(self._incoming) <= MAX_INCOMING_QUERIES, "too many incoming queries"
+        assert len(self._unacked) <= MAX_UNACKED_RESPONSES, "too many unacknowledged responses"
         assert not self._unacked or "answers" in self._timers, "retransmit timer is not set"
         for number in self._open:
             assert ("query", number) in self._timers, "open query has no timeout"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 
-from coterie.gossip.wire.user_messages import Event, Numbered, Part, join_parts
+from coterie.gossip.wire.user_messages import Event, EventPart, SequencedMessage, join_parts
 
-MAX_BEGUN = 256
+MAX_PARTIAL_EVENTS = 256
 """Maximum number of partially received events, about 17 MiB in total. The event with the least
 recent progress is evicted first, and reported as lost.
 """
@@ -22,31 +22,31 @@ class Reassembler:
     def __init__(self, *, on_lost: Callable[[str], None], counts: Counter[str]) -> None:
         self._on_lost = on_lost
         self._counts = counts
-        self.begun: OrderedDict[str, list[Part]] = OrderedDict()
+        self.partial_events: OrderedDict[str, list[EventPart]] = OrderedDict()
 
-    def add(self, event: Numbered) -> Event | None:
+    def add(self, event: SequencedMessage) -> Event | None:
         """Add the next event or part from an origin, and return the event if it is complete.
 
         Return None while parts are outstanding, or if the first parts of the event were lost.
         """
-        parts = self.begun.pop(event.origin, [])
-        if not isinstance(event, Part):
+        parts = self.partial_events.pop(event.origin, [])
+        if not isinstance(event, EventPart):
             return event
-        if event.place != len(parts) or (parts and parts[0].last != event.last):
+        if event.part_index != len(parts) or (parts and parts[0].last != event.last):
             return None
         parts.append(event)
-        if event.place + 1 == event.total:
+        if event.part_index + 1 == event.total:
             complete = join_parts(event, b"".join([part.data for part in parts]))
             self._counts["malformed" if complete is None else "in parts"] += 1
             return complete
-        self.begun[event.origin] = parts
-        if len(self.begun) > MAX_BEGUN:
-            self._on_lost(self.begun.popitem(last=False)[0])
+        self.partial_events[event.origin] = parts
+        if len(self.partial_events) > MAX_PARTIAL_EVENTS:
+            self._on_lost(self.partial_events.popitem(last=False)[0])
         return None
 
     def drop(self, origin: str) -> None:
         """Discard the partial event from `origin`, if any."""
-        self.begun.pop(origin, None)
+        self.partial_events.pop(origin, None)
 
     def check(self) -> None:
-        assert len(self.begun) <= MAX_BEGUN, "too many partial events"
+        assert len(self.partial_events) <= MAX_PARTIAL_EVENTS, "too many partial events"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from sortedcontainers import SortedDict
 
-MAX_QUEUED = 512
+MAX_QUEUED_EVENTS = 512
 """Maximum number of queued events: roughly what eight origins may send simultaneously."""
 
 
@@ -34,7 +34,7 @@ class TransmitQueue:
         """Queue an event that has already been sent `transmits` times."""
         self._sequence += 1
         self.frames[transmits, self._sequence] = frame
-        if len(self.frames) > MAX_QUEUED:
+        if len(self.frames) > MAX_QUEUED_EVENTS:
             self.frames.popitem()
             self.dropped += 1
 

@@ -48,7 +48,7 @@ class CoordinateClient:
         self._membership = membership
         self._vivaldi = membership.vivaldi
         self._known = self._vivaldi.others
-        self._told: dict[str, int] = {}
+        self._sent_revisions: dict[str, int] = {}
         self._published = self._vivaldi.coordinate
         self._frame = encode_position(self._published)
         self._revision = 0
@@ -67,7 +67,7 @@ class CoordinateClient:
     def piggyback(self, name: str) -> bytes | None:
         """Return a coordinate frame to piggyback on an ack to `name`, or None most of the time."""
         self._acks += 1
-        if self._told.get(name) != self._revision:
+        if self._sent_revisions.get(name) != self._revision:
             return self._frame_for(name)
         if self._acks >= self._resend_at:
             # Republish the unchanged coordinate, in case an ack was lost.
@@ -79,7 +79,7 @@ class CoordinateClient:
         return encode_position(self._published, *reading)
 
     def _frame_for(self, name: str) -> bytes | None:
-        # Only live members are sent the coordinate, so the member table bounds `_told`.
+        # Only live members are sent the coordinate, so the member table bounds `_sent_revisions`.
         other = self._membership.get(name)
         if self._next_allowed_ack > self._acks or other is None or not other.state.running:
             return None
@@ -90,7 +90,7 @@ class CoordinateClient:
             )
             + ACKS_PER_COORDINATE
         )
-        self._told[name] = self._revision
+        self._sent_revisions[name] = self._revision
         self._resend_at += RESEND_ACKS_PER_MEMBER
         return self._frame
 
@@ -100,7 +100,7 @@ class CoordinateClient:
         if known is not None and known.state.running:
             self._known[name] = message.coordinate
 
-    def measured(self, name: str, rtt: float) -> None:
+    def on_rtt_sample(self, name: str, rtt: float) -> None:
         """Update the local coordinate from a round trip of `rtt` seconds to member `name`."""
         other = self._known.get(name)
         self._measurements += 1
@@ -137,7 +137,7 @@ class CoordinateClient:
 
         A restarted member may have moved, and no longer has the local coordinate.
         """
-        self._told.pop(name, None)
+        self._sent_revisions.pop(name, None)
         self._vivaldi.forget(name)
 
     def _publish(self) -> None:
@@ -147,19 +147,19 @@ class CoordinateClient:
         self._resend_at = self._acks
 
     def check(self) -> None:
-        assert self._vivaldi.coordinate.sound, f"{self._vivaldi.coordinate} is out of bounds"
-        for names in (self._known, self._told):
+        assert self._vivaldi.coordinate.is_valid, f"{self._vivaldi.coordinate} is out of bounds"
+        for names in (self._known, self._sent_revisions):
             assert all(map(self._membership.get, names)), "coordinate state for an unknown member"
 
 
 def _moved_significantly(old: Coordinate, new: Coordinate) -> bool:
     """Return whether the change from `old` to `new` is large enough to publish."""
     move = (
-        dist(old.place, new.place)
+        dist(old.position, new.position)
         + abs(old.height - new.height)
         + abs(old.adjustment - new.adjustment)
     )
-    from_origin = hypot(*new.place) + new.height
+    from_origin = hypot(*new.position) + new.height
     return (
         move > max(MIN_MOVE_SECONDS, MIN_RELATIVE_CHANGE * from_origin)
         or abs(old.error - new.error) > MIN_RELATIVE_CHANGE

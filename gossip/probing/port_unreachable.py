@@ -24,13 +24,13 @@ visible in every datagram, but the following 16 bytes of ciphertext are not. Lin
 over IPv4 and 1184 bytes over IPv6.
 """
 
-MAX_PROBES = 64
+MAX_RECORDED_PROBES = 64
 """Maximum number of recorded probes: about a minute of regular probes, or a burst of relayed
 probes. An error arrives within a round trip, so older probes are not worth retaining.
 """
 
 
-class Refusals:
+class PortUnreachableMatcher:
     """Matches ICMP errors to recent probes, at most once each. Mismatches are counted in
     `drops`.
     """
@@ -40,13 +40,13 @@ class Refusals:
         self._sent: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
         """The datagram and sequence number of each recent probe, keyed by the datagram's prefix."""
 
-    def probed(self, datagram: bytes, sequence: int) -> None:
+    def record_probe(self, datagram: bytes, sequence: int) -> None:
         """Record that `datagram` carries the probe `sequence`."""
         self._sent[datagram[:MIN_QUOTED_BYTES]] = (datagram, sequence)
-        if len(self._sent) > MAX_PROBES:
+        if len(self._sent) > MAX_RECORDED_PROBES:
             self._sent.popitem(last=False)
 
-    def refused(self, quoted: bytes) -> int | None:
+    def match_probe(self, quoted: bytes) -> int | None:
         """Return the sequence number of the probe that starts with `quoted`, or None if unknown."""
         sent = (
             self._sent.get(quoted[:MIN_QUOTED_BYTES]) if len(quoted) >= MIN_QUOTED_BYTES else None

@@ -39,7 +39,7 @@ class ProbeOrder:
         self._ring: list[str] = []
         self._waiting: list[str] = []
 
-    def catch_up(self, number: int) -> None:
+    def observe_round(self, number: int) -> None:
         """Advance to the round `number` received from a peer, if it is later than the local
         round.
         """

@@ -26,11 +26,11 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from coterie.gossip.member import ALIVE, LEFT, Claim, Recipient, replica_name
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import (
-    NOT_TO_BE_DONE,
+    NO_PROBE_SEQUENCE,
     Nack,
     ProbeRequest,
     encode,
@@ -38,13 +38,13 @@ from coterie.gossip.wire.messages import (
     new_probe,
 )
 
-from .port_unreachable import Refusals
+from .port_unreachable import PortUnreachableMatcher
 from .probe_order import ProbeOrder
 
-MAX_RELAYED = 1024
+MAX_RELAYED_PROBES = 1024
 """Maximum number of probes in flight on behalf of peers. The oldest is evicted first."""
 
-MAX_EXTRA = 32
+MAX_EXTRA_PROBES = 32
 """No extra probe is sent while this many probes are pending. The limit keeps an isolated member
 from probing the whole cluster simultaneously.
 """
@@ -72,7 +72,7 @@ interval. This leaves enough time for relays that use a similar timeout.
 
 
 @dataclass(slots=True)
-class Pending:
+class PendingProbe:
     """A periodic or extra probe that has been neither acknowledged nor concluded."""
 
     sequence: int
@@ -111,36 +111,37 @@ class Prober:
 
     def __init__(
         self,
-        shared: Shared,
-        refusals: Refusals,
+        shared: PeerContext,
+        unreachable_matcher: PortUnreachableMatcher,
         *,
-        data: Callable[[], bytes],
-        measured: Callable[[str, float], None],
-        repeat: Callable[[Claim], None],
-        ask: Callable[[str], Sequence[bytes]] = lambda _: (),
+        data_hash: Callable[[], bytes],
+        on_rtt_sample: Callable[[str, float], None],
+        send_to_other_address: Callable[[Claim], None],
+        extra_frames: Callable[[str], Sequence[bytes]] = lambda _: (),
     ) -> None:
         """Create the prober.
 
         Args:
-            refusals: Records each probe, so that ICMP errors can be matched to it.
-            data: Returns the hash of the replicated data, which every probe carries.
-            measured: Called with a member's name and each round-trip time in seconds.
-            repeat: Called after an important probe, to send a copy to the target's other address.
-            ask: Returns additional frames to send with a probe of the named member.
+            unreachable_matcher: Records each probe, so that ICMP errors can be matched to it.
+            data_hash: Returns the hash of the replicated data, which every probe carries.
+            on_rtt_sample: Called with a member's name and each round-trip time in seconds.
+            send_to_other_address: Called after an important probe, to send a copy to the target's
+                other address.
+            extra_frames: Returns additional frames to send with a probe of the named member.
         """
-        self._extra_frames = ask
+        self._extra_frames = extra_frames
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Prober)
         self._random = shared.random.stream("prober")
         self._outbox = shared.outbox
         self._health = self._membership.health
-        self._refusals = refusals
-        self._data_hash = data
-        self._on_rtt_sample = measured
-        self._send_to_other_address = repeat
+        self._unreachable_matcher = unreachable_matcher
+        self._data_hash = data_hash
+        self._on_rtt_sample = on_rtt_sample
+        self._send_to_other_address = send_to_other_address
         self._sequence = self._random.getrandbits(32)
-        self._pending: dict[int, Pending] = {}
+        self._pending: dict[int, PendingProbe] = {}
         self._due = 0
         self._last_search_at = -self._timing.probe_interval
         self._relayed: OrderedDict[int, RelayedProbe] = OrderedDict()
@@ -185,14 +186,14 @@ class Prober:
             # Include the accusation, so that the suspect can refute (Lifeguard's buddy system).
             frames = (encode_claims([encode_claim(target)]), *frames)
         datagram = self._outbox.send(target, *frames, probe)
-        self._refusals.probed(datagram, sequence)
+        self._unreachable_matcher.record_probe(datagram, sequence)
 
     # Periodic probes.
 
     def _tick(self, now: int) -> None:
         for pending in [*self._pending.values()]:
             if pending.due <= now:
-                self._judge_probe(pending, now)
+                self._conclude_probe(pending, now)
         interval = self._timing.probe_interval
         self._health.late(self._due, now, interval)
         factor = self._health.factor
@@ -204,15 +205,15 @@ class Prober:
             return
         timeout = self._membership.rtt.timeout(target.name) * factor
         due = min(self._due, now + PROBE_DEADLINE_TIMEOUTS * timeout)
-        self._begin_probe(Pending(self.next_sequence(), target, now, timeout, due=due))
+        self._begin_probe(PendingProbe(self.next_sequence(), target, now, timeout, due=due))
 
-    def _begin_probe(self, pending: Pending) -> None:
+    def _begin_probe(self, pending: PendingProbe) -> None:
         self._pending[pending.sequence] = pending
         self._set_timer(pending, pending.sent + pending.timeout, self._probe_indirectly)
         self.send_probe(pending.sequence, pending.target, *self._extra_frames(pending.target.name))
 
     def _set_timer(
-        self, pending: Pending, due: int, callback: Callable[[Pending, int], None]
+        self, pending: PendingProbe, due: int, callback: Callable[[PendingProbe, int], None]
     ) -> None:
         """Schedule `callback` as the next phase of the `pending` probe."""
         self._timers.set(("pending", pending.sequence), due, partial(callback, pending))
@@ -232,7 +233,7 @@ class Prober:
                     # The ack comes from a restarted process, not from the process that was probed.
                     return None
                 sent = pending.sent if sequence == pending.sequence else pending.retry[1]
-                self._membership.rtt.note(sender, now - sent)
+                self._membership.rtt.record(sender, now - sent)
                 self._membership.rtt.latest[sender] = sent
                 self._on_rtt_sample(sender, (now - sent) / SECOND)
                 self.unreached.pop(sender, None)
@@ -243,7 +244,7 @@ class Prober:
             else:
                 return None
             if not pending.extra:
-                self._health.better()
+                self._health.record_success()
         elif sequence in self._relayed:
             target = self._relayed[sequence].target
             if (sender, epoch) == (target.name, target.epoch):
@@ -259,18 +260,18 @@ class Prober:
             self._suspect_probes.pop(sequence, None)
         return None
 
-    def _find_pending(self, sequence: int) -> Pending | None:
+    def _find_pending(self, sequence: int) -> PendingProbe | None:
         """Return the pending probe whose first attempt or retry has the given `sequence` number."""
         if sequence in self._pending:
             return self._pending[sequence]
         return next((probe for probe in self._pending.values() if probe.retry[0] == sequence), None)
 
-    def _end_probe(self, pending: Pending, outcome: str) -> None:
+    def _end_probe(self, pending: PendingProbe, outcome: str) -> None:
         self.outcomes[outcome] += 1
         del self._pending[pending.sequence]
         self._timers.stop(("pending", pending.sequence))
 
-    def _probe_indirectly(self, pending: Pending, now: int) -> None:
+    def _probe_indirectly(self, pending: PendingProbe, now: int) -> None:
         """Start the indirect probes and retry the direct probe, after a timeout or an ICMP
         error.
         """
@@ -285,22 +286,22 @@ class Prober:
             self._send_to_other_address(pending.target)
         self._send_probe_requests(pending, self._choose_relays(pending.target.name))
 
-    def _send_probe_requests(self, pending: Pending, relays: list[Claim]) -> None:
+    def _send_probe_requests(self, pending: PendingProbe, relays: list[Claim]) -> None:
         request = ProbeRequest(pending.sequence, pending.target.name, pending.target.epoch)
         for claim in relays:
             pending.relays[claim.name] = claim.epoch
             self._outbox.send_message(claim, request)
 
-    def _replace_relays(self, pending: Pending, now: int) -> None:
+    def _replace_relays(self, pending: PendingProbe, now: int) -> None:
         """Replace the relays that have not responded, and probe them too.
 
         By now, every healthy relay should have sent an ack or a nack.
         """
         if now >= pending.due:
-            self._judge_probe(pending, now)
+            self._conclude_probe(pending, now)
             return
-        self._set_timer(pending, pending.due, self._judge_probe)
-        if not self._timing.witnesses or self._health.behind:
+        self._set_timer(pending, pending.due, self._conclude_probe)
+        if not self._timing.witnesses or self._health.lagging_at:
             return
         unresponsive = [name for name in pending.relays if name not in pending.nacks]
         substitutes = self._sample_members(
@@ -345,7 +346,7 @@ class Prober:
                 pending.nacks[sender] = nack
                 if self._timing.witnesses and len(pending.nacks) == len(pending.relays):
                     # Every relay has sent a nack, so there is no reason to wait for the deadline.
-                    self._judge_probe(pending, now)
+                    self._conclude_probe(pending, now)
             return
         suspect = self._suspect_probes.get(nack.sequence)
         if suspect is not None and sender != suspect.name:
@@ -355,7 +356,7 @@ class Prober:
         refused = bool(nack.refused)
         self._membership.apply_signed_nack(suspect, witness, nack.proof, now, refused=refused)
 
-    def refused(self, sequence: int, now: int) -> None:
+    def on_port_unreachable(self, sequence: int, now: int) -> None:
         """Handle an ICMP port unreachable error for the probe `sequence`."""
         if not self._timing.refusals:
             return
@@ -370,18 +371,18 @@ class Prober:
         elif sequence in self._suspect_probes:
             self._membership.accuse(self._suspect_probes[sequence], now, refused=True)
 
-    def ended(self, replica: str, now: int) -> None:
+    def on_process_exited(self, replica: str, now: int) -> None:
         """Handle a report from the operating system that the local process of `replica` has exited.
 
         The report counts as a port unreachable error. The suspicion then waits only for witnesses.
         """
         for claim in (*self._membership.others(), *self._membership.failed()):
-            if replica_name(claim.more) == replica:
+            if replica_name(claim.extensions) == replica:
                 self._membership.accuse(claim, now, refused=True)
                 self._probe_suspect(claim.name, now)
                 self._membership.suspicions.mark_exited(claim.name, now)
 
-    def _judge_probe(self, pending: Pending, now: int) -> None:
+    def _conclude_probe(self, pending: PendingProbe, now: int) -> None:
         """Accuse the target of an unacknowledged probe, unless the local timer fired late."""
         late = self._health.late(pending.due, now, pending.due - pending.sent)
         self._end_probe(pending, "void" if late else "unanswered")
@@ -399,7 +400,7 @@ class Prober:
                 self._apply_signed_nack(known, witness, nack, now)
             self._probe_suspect(known.name, now)
 
-    def _lower_health(self, pending: Pending) -> None:
+    def _lower_health(self, pending: PendingProbe) -> None:
         """Lower local health for missing nacks, which suggest a local problem.
 
         A relay is excused if its own liveness is in doubt. If no relay responded at all, the local
@@ -412,9 +413,9 @@ class Prober:
         if self._timing.witnesses:
             missing = [name for name in missing if self._seems_alive(name)]
         if not self._timing.late or pending.nacks:
-            self._health.worse(len(missing) if pending.relays else 1)
+            self._health.penalize(len(missing) if pending.relays else 1)
         elif not self._health.score and (missing or not pending.relays):
-            self._health.worse()
+            self._health.penalize()
 
     def _seems_alive(self, name: str) -> bool:
         """Return whether member `name` is alive and has no pending probe."""
@@ -431,14 +432,14 @@ class Prober:
 
         An `unresponsive` target has already missed a timeout, so indirect probes start immediately.
         """
-        if len(self._pending) >= MAX_EXTRA or self._is_probed(target.name):
+        if len(self._pending) >= MAX_EXTRA_PROBES or self._is_probed(target.name):
             return
         timeout = self._membership.rtt.timeout(target.name) * self._health.factor
         sent = now - timeout if unresponsive else now
         due = sent + min(self._timing.probe_interval, PROBE_DEADLINE_TIMEOUTS * timeout)
         # Always leave the relays a full timeout.
         due = max(due, now + self._membership.rtt.timeout(target.name))
-        pending = Pending(self.next_sequence(), target, sent, timeout, due=due, extra=True)
+        pending = PendingProbe(self.next_sequence(), target, sent, timeout, due=due, extra=True)
         if unresponsive:
             self._pending[pending.sequence] = pending
             self._probe_indirectly(pending, now)
@@ -459,7 +460,7 @@ class Prober:
 
         As a result, every failed member is probed by its nearest live predecessor in the ring.
         """
-        if self._health.behind:
+        if self._health.lagging_at:
             return
         targets = [claim for claim in self.probe_order.ring() if claim.state is ALIVE][:count]
         for claim in targets:
@@ -488,15 +489,15 @@ class Prober:
         delay = min(interval, self._timing.gossip_interval * (2 + rounds) // 2)
         next_round = partial(self._probe_suspect, name, rounds=rounds + 1)
         self._timers.set(("suspect", name), now + delay, next_round)
-        self.send_probe(self.number_for(suspect), suspect)
+        self.send_probe(self.track_suspect_probe(suspect), suspect)
         self._send_to_other_address(suspect)
         if rounds < MAX_WITNESS_ROUNDS and len(suspicion.accusers) <= self._timing.confirmations:
             accusers = tuple(suspicion.accusers)
             for claim in self._sample_members(self._timing.witnesses, name, accusers):
-                request = ProbeRequest(self.number_for(suspect), name, suspect.epoch)
+                request = ProbeRequest(self.track_suspect_probe(suspect), name, suspect.epoch)
                 self._outbox.send_about(claim, suspect, request)
 
-    def number_for(self, suspect: Claim) -> int:
+    def track_suspect_probe(self, suspect: Claim) -> int:
         """Allocate a sequence number for a probe of `suspect`, and track the probe.
 
         The number may be used for a direct probe, a request to a witness, or a join request to a
@@ -518,7 +519,7 @@ class Prober:
         """
         target = self._membership.get(request.target)
         if target is None:
-            departed = self._membership.recalled.get(request.target)
+            departed = self._membership.restored_claims.get(request.target)
             if departed is not None and departed.state is LEFT:
                 self._outbox.send_claim(origin, departed)
             return
@@ -526,13 +527,13 @@ class Prober:
         if is_outdated or target.name == self._membership.me.name:
             self._outbox.send_claim(origin, target)
             return
-        if request.sequence == NOT_TO_BE_DONE:
+        if request.sequence == NO_PROBE_SEQUENCE:
             return
         sequence = self.next_sequence()
         # As in Lifeguard, send the nack after 80% of the timeout.
         wait = 4 * self._membership.rtt.timeout(target.name) // 5
         self._relayed[sequence] = RelayedProbe(origin, request.sequence, target, now + wait)
-        if len(self._relayed) > MAX_RELAYED:
+        if len(self._relayed) > MAX_RELAYED_PROBES:
             self._timers.stop(("relay", self._relayed.popitem(last=False)[0]))
         self._timers.set(
             ("relay", sequence), now + wait, lambda now: self._relay_expired(sequence, wait, now)

@@ -24,14 +24,14 @@ from heapq import nsmallest
 from typing import NamedTuple
 
 from coterie.crdt import CrdtError
-from coterie.crdt.expiry import TTL_MAX
+from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.values import Value, pack, unpack
-from coterie.gossip.cluster_clock import CommonClock
+from coterie.gossip.cluster_clock import ClusterClock
 from coterie.gossip.identity import directory_id
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import LEFT, Claim, has_disk, has_unsent
 from coterie.gossip.members.membership import MAX_MEMBERS
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -62,9 +62,9 @@ class Absences:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         maps: InternalMaps,
-        clock: CommonClock,
+        clock: ClusterClock,
         persistence: Persistence,
     ) -> None:
         self._shared = shared
@@ -97,7 +97,7 @@ class Absences:
                 self._record(directory, absence, is_saved=True)
         for claim in self._membership.absent():
             known = self._known.get(directory_id(claim.key))
-            if has_disk(claim.more) and (known is None or known.epoch < claim.epoch):
+            if has_disk(claim.extensions) and (known is None or known.epoch < claim.epoch):
                 self._record(directory_id(claim.key), self._absence_of(claim), is_saved=True)
         self._shared.work.add("absences")
 
@@ -145,7 +145,7 @@ class Absences:
         claim, previous = self._membership.get(name), self._present.pop(name, None)
         if previous is not None and (claim is None or claim.key != previous.key):
             self._on_absent(previous, was_running=True)
-        if claim is None or claim is self._membership.me or not has_disk(claim.more):
+        if claim is None or claim is self._membership.me or not has_disk(claim.extensions):
             return
         if not claim.state.running:
             self._on_absent(claim, was_running=previous is not None)
@@ -167,7 +167,7 @@ class Absences:
             self._record(directory, absence)
 
     def _absence_of(self, claim: Claim) -> Absence:
-        is_released = claim.state is LEFT and not claim.accuser and not has_unsent(claim.more)
+        is_released = claim.state is LEFT and not claim.accuser and not has_unsent(claim.extensions)
         since = self._clock() // MILLISECOND
         is_confirmed = self._clock.is_confirmed
         return Absence(claim.epoch, is_released, claim.incarnation, is_confirmed, since, claim.name)
@@ -213,7 +213,7 @@ class Absences:
         versions = (_parse(value) for _, value in self._map.versions(directory))
         return max(filter(None, versions), default=None)
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """Process the map entries that have changed."""
         running = self._running() if self._unread else set()
         for directory in [*self._unread]:
@@ -264,7 +264,7 @@ class Absences:
         self._write(directory_id(me.key), self._absence_of(me)._replace(is_released=True))
 
     def _write(self, directory: str, absence: Absence) -> None:
-        self._map.keep(directory, [*absence], ttl=min(self._horizon / SECOND, TTL_MAX))
+        self._map.keep(directory, [*absence], ttl=min(self._horizon / SECOND, MAX_TTL_SECONDS))
 
 
 def _parse(value: Value) -> Absence | None:

@@ -17,14 +17,14 @@ from collections.abc import Callable
 from coterie.crdt import CausalContext, CrdtError, Store
 from coterie.crdt.codec import baseline_of, encode
 from coterie.crdt.fragment import Fragment
-from coterie.crdt.store import WIDE
+from coterie.crdt.store import MAX_CONTEXT_WIDTH
 from coterie.crdt.store_format import STORE, decode_fragment
 from coterie.gossip.member import Claim
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import BaselineOf, BaselineWanted
+from coterie.gossip.wire.messages import BaselineRequest, BaselineResponse
 
-WAITING = 256
+MAX_DEFERRED_MESSAGES = 256
 """Maximum number of messages waiting for a baseline. Updates in evicted messages are pulled
 later.
 """
@@ -33,7 +33,7 @@ later.
 class Baselines:
     """Fetches, serves and advances the baseline of the local store."""
 
-    def __init__(self, shared: Shared, store: Store) -> None:
+    def __init__(self, shared: PeerContext, store: Store) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
         self._timers = shared.timers.scope(Baselines)
@@ -42,7 +42,7 @@ class Baselines:
         self._waiting: list[tuple[bytes, str, Callable[[int], None]]] = []
         """The baseline ID, sender and handler of each deferred message."""
 
-    def holds_back(
+    def defer_if_unknown(
         self, data: bytes, sender: Claim | None, handle: Callable[[int], None], now: int
     ) -> bool:
         """Defer a message if its baseline is unknown, and return whether the message must wait.
@@ -55,20 +55,23 @@ class Baselines:
             return False
         if sender is None:
             return True
-        self._waiting = [*self._waiting[-WAITING + 1 :], (baseline_id, sender.name, handle)]
+        self._waiting = [
+            *self._waiting[-MAX_DEFERRED_MESSAGES + 1 :],
+            (baseline_id, sender.name, handle),
+        ]
         if ("baseline", sender.name) not in self._timers:
             self._request(sender, baseline_id, now)
         return True
 
     def _request(self, sender: Claim, baseline_id: bytes, now: int) -> None:
         self._outbox.send_message(
-            sender, BaselineWanted(baseline_id, self._store.context.baseline.id)
+            sender, BaselineRequest(baseline_id, self._store.context.baseline.id)
         )
         # This timer does nothing when it fires. It only limits the rate of requests to `sender`.
         retry_at = now + self._timing.pull_timeout
         self._timers.set(("baseline", sender.name), retry_at, lambda _: None)
 
-    def on_wanted(self, message: BaselineWanted, sender: Claim) -> None:
+    def on_baseline_request(self, message: BaselineRequest, sender: Claim) -> None:
         """Send the requested baseline, relative to the requester's own baseline if possible."""
         known = self._store.baselines
         if message.id not in known:
@@ -79,9 +82,9 @@ class Baselines:
             if dots.covers(requester_dots):
                 dots, since = CausalContext(dots.beyond(requester_dots)), message.known
         data = encode(STORE, Fragment({}, dots))
-        self._outbox.send_message(sender, BaselineOf(message.id, since, data))
+        self._outbox.send_message(sender, BaselineResponse(message.id, since, data))
 
-    def on_baseline(self, message: BaselineOf, sender: str, now: int) -> None:
+    def on_baseline(self, message: BaselineResponse, sender: str, now: int) -> None:
         """Store a received baseline, and handle the messages that were waiting for it."""
         known = self._store.baselines
         if message.since and message.since not in known:
@@ -120,7 +123,9 @@ class Baselines:
         # The member with the lowest name has a lower threshold, so that normally no other member
         # creates a competing baseline.
         threshold = (
-            WIDE if self._membership.me.name < min(running, default="\U0010ffff") else 2 * WIDE
+            MAX_CONTEXT_WIDTH
+            if self._membership.me.name < min(running, default="\U0010ffff")
+            else 2 * MAX_CONTEXT_WIDTH
         )
         if store.context.width > threshold + len(running) + 1:
             store.stand_on(store.context.as_baseline())

@@ -25,13 +25,13 @@ from contextlib import suppress
 from itertools import islice
 
 from coterie.crdt import BoundedCounter, CrdtError, Store
-from coterie.crdt.expiry import TTL_MAX
+from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, replica_name
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-LOOKED_AT = 64
+MAX_SCANNED_VALUES_PER_SLICE = 64
 """Maximum number of values to scan in one slice, which takes about a millisecond."""
 
 SCAN_INTERVAL_NS = 10 * MILLISECOND
@@ -40,12 +40,12 @@ MAX_BLOCKING_SCAN_VALUES = 4096
 """Maximum number of values to scan when the result is needed immediately."""
 
 
-class Rights:
+class CounterRights:
     """Hands off this member's rights, and takes the rights of the replicas it is heir to."""
 
-    def __init__(self, shared: Shared, store: Store, maps: InternalMaps) -> None:
+    def __init__(self, shared: PeerContext, store: Store, maps: InternalMaps) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Rights)
+        self._timers = shared.timers.scope(CounterRights)
         self._work = shared.work
         self._horizon = shared.timing.horizon
         self._store = store
@@ -81,11 +81,11 @@ class Rights:
             True for _ in counters
         )
 
-    def give(self) -> None:
+    def hand_off_to_any(self) -> None:
         """Transfer all rights to another member without its consent, and stop inheriting."""
-        self.pass_on(None, self._membership.others())
+        self.hand_off(None, self._membership.others())
 
-    def pass_on(self, successor: Claim | None, others: Sequence[Claim]) -> bool:
+    def hand_off(self, successor: Claim | None, others: Sequence[Claim]) -> bool:
         """Transfer all rights to `successor`, or else to one of `others`, and stop inheriting.
 
         Returns:
@@ -97,8 +97,8 @@ class Rights:
         self._has_handed_off, self._scan, self._store.changed_rights = True, None, None
         if successor is None or not self.has_counters():
             return False
-        ttl = min(self._horizon / SECOND, TTL_MAX)
-        self._map.keep(self._store.replica, replica_name(successor.more), ttl)
+        ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
+        self._map.keep(self._store.replica, replica_name(successor.extensions), ttl)
         return True
 
     def give_back(self, original: Claim) -> None:
@@ -108,9 +108,9 @@ class Rights:
         self._transfer_all(original)
 
     def _transfer_all(self, recipient: Claim) -> None:
-        if not recipient.more or self._store.frozen:
+        if not recipient.extensions or self._store.frozen:
             return
-        self._recipient = replica_name(recipient.more)
+        self._recipient = replica_name(recipient.extensions)
         counters = (each for each in self._store.every(BoundedCounter) if each is not None)
         with self._store.unlimited():
             for counter in islice(counters, MAX_BLOCKING_SCAN_VALUES):
@@ -129,8 +129,8 @@ class Rights:
 
     def take_from(self, gone: Claim) -> None:
         """Become the heir of a member that an operator has forced to leave."""
-        if gone.more:
-            self._adopted[replica_name(gone.more)] = gone.key
+        if gone.extensions:
+            self._adopted[replica_name(gone.extensions)] = gone.key
             self._update_inherited()
 
     def member_changed(self, name: str) -> None:
@@ -173,7 +173,7 @@ class Rights:
             self._scan = self._store.every(BoundedCounter)
             self._work.add("rights")
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """Process the map entries that have changed, and take any newly arrived rights."""
         if self._unread:
             self._read_heirs()
@@ -202,9 +202,9 @@ class Rights:
         # The application may be suspended inside a batch, and sorting all keys in a single slice
         # would take too long.
         if not store.in_batch and not store.order.advance():
-            counters = [*islice(self._scan or (), LOOKED_AT)]
-            is_scanned = len(counters) < LOOKED_AT
-            while store.changed_rights and len(counters) < 2 * LOOKED_AT:
+            counters = [*islice(self._scan or (), MAX_SCANNED_VALUES_PER_SLICE)]
+            is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
+            while store.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:
                 prefix, _ = store.changed_rights.popitem()
                 counters.append(
                     BoundedCounter.over(store, prefix, (BoundedCounter.KIND, len(prefix)))
@@ -225,7 +225,7 @@ class Rights:
 
     # Queries.
 
-    def are_left(self) -> bool:
+    def has_orphaned_rights(self) -> bool:
         """Return True if an unlisted replica has rights, or if there are too many values to
         check.
         """
@@ -240,8 +240,8 @@ class Rights:
         me, other = self._membership.me, self._membership.get(name)
         if name == me.name:
             return self._store.replica
-        if other is not None and other.state.running and other.more:
-            return replica_name(other.more)
+        if other is not None and other.state.running and other.extensions:
+            return replica_name(other.extensions)
         if name == self._recipient or name in self._listed() or self._store.context.last(name):
             # For backward compatibility, applications may also name a replica directly.
             return name
@@ -250,7 +250,11 @@ class Rights:
     def _listed(self) -> dict[str, None]:
         """Return the replicas of the members that are listed and did not leave."""
         claims = (self._membership.me, *self._membership.claims())
-        return {replica_name(c.more): None for c in claims if c.more and c.state is not State.LEFT}
+        return {
+            replica_name(c.extensions): None
+            for c in claims
+            if c.extensions and c.state is not State.LEFT
+        }
 
     def _unlisted_in(self, counter: BoundedCounter) -> list[str]:
         listed = self._listed()

@@ -17,17 +17,17 @@ from collections.abc import Callable
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.context import Dot
-from coterie.crdt.expiry import TENTH
+from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.fragment import Payload
-from coterie.crdt.values import END_BYTES, ENDING, Timed
-from coterie.gossip.cluster_clock import STEP, CommonClock
+from coterie.crdt.values import EXPIRING_TYPES, EXPIRY_BYTES, Expiring
+from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-ENDED_AT_ONCE = 500
+MAX_EXPIRED_KEYS_PER_SLICE = 500
 """Maximum number of keys to process in one slice, which takes a few milliseconds."""
 
-KEEP = 60 * SECOND
+EXPIRED_RETENTION_NS = 60 * SECOND
 """How long an expired write is retained for members that may be missing it.
 
 This equals the maximum drift of a clock that other members follow. Afterwards, only the write's dot
@@ -42,18 +42,18 @@ CORRECTION_DELAY_NS = 3 * SECOND
 still contradict the new time.
 """
 
-OVERDUE_THRESHOLD_NS = 2 * STEP
+OVERDUE_THRESHOLD_NS = 2 * MIN_CLOCK_STEP_NS
 """An entry that arrives expired by more than this may come from a writer whose clock is behind."""
 
-OVERDUE_GRACE = 10 * SECOND
+OVERDUE_GRACE_NS = 10 * SECOND
 """How long the writer of an overdue entry has to check its clock and correct the entry."""
 
 
-class Endings:
+class EntryExpiry:
     """Hides and drops the expired entries of the local store."""
 
-    def __init__(self, timers: Timers, store: Store, clock: CommonClock) -> None:
-        self._timers = timers.scope(Endings)
+    def __init__(self, timers: Timers, store: Store, clock: ClusterClock) -> None:
+        self._timers = timers.scope(EntryExpiry)
         self._store = store
         self._clock = clock
         self._changes = clock.changes
@@ -67,7 +67,7 @@ class Endings:
         """The writes made before the last start or host sleep. The clock may have been set since,
         so they are not dropped until the clock is trusted.
         """
-        self._written: list[bytes] = []
+        self._keys_to_correct: list[bytes] = []
         """Keys whose expiry times may need to be corrected."""
         self._slept_after = 0
         """The last update of this process before its host slept. The uptime may have been wrong
@@ -79,7 +79,7 @@ class Endings:
         self._announced = clock.changes
         self.on_clock_change: Callable[[int], None] = lambda _: None
 
-    def plan(self, now: int) -> None:
+    def reschedule(self, now: int) -> None:
         """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
         ends = self._store.ends
         if now >= self._next_clock_check:
@@ -98,7 +98,7 @@ class Endings:
                 if (ends.next or 0) < min(
                     self._clock() - OVERDUE_THRESHOLD_NS, self._scheduled_expiry or MAX_TIMESTAMP
                 ):
-                    self._grace_until = now + OVERDUE_GRACE
+                    self._grace_until = now + OVERDUE_GRACE_NS
                 self._set_timer(now)
 
     def _on_clock_step(self, now: int) -> None:
@@ -107,7 +107,7 @@ class Endings:
         if any(change.slept for change in self._changes):
             self._untrusted_writes = self._store.context.copy()
             self._slept_after = self._untrusted_writes.last(self._store.replica)
-        self._timers.set("expire", now + MILLISECOND, self._end)
+        self._timers.set("expire", now + MILLISECOND, self._expire_slice)
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 
     def _set_timer(self, now: int) -> None:
@@ -118,22 +118,22 @@ class Endings:
         delays += [self._kept[0][0] - now] if self._kept else []
         # Wait at least a millisecond, so that other work gets a turn.
         if delays:
-            self._timers.set("expire", now + max(MILLISECOND, min(delays)), self._end)
+            self._timers.set("expire", now + max(MILLISECOND, min(delays)), self._expire_slice)
 
-    def _end(self, now: int) -> None:
+    def _expire_slice(self, now: int) -> None:
         self._clock()
-        # After a host sleep, this timer may fire before `plan` has noticed the clock change.
+        # After a host sleep, this timer may fire before `reschedule` has noticed the clock change.
         if self._clock.changes is not self._changes:
             self._on_clock_step(now)
             return
         store = self._store
-        store.ends.hide(ENDED_AT_ONCE)
+        store.ends.hide(MAX_EXPIRED_KEYS_PER_SLICE)
         # Drop nothing until the writer of an entry has had time to correct its expiry.
         bounds = (0, 0) if "correct" in self._timers else self._lower_bounds()
-        for _ in range(min(ENDED_AT_ONCE, len(store.ended))):
+        for _ in range(min(MAX_EXPIRED_KEYS_PER_SLICE, len(store.ended))):
             key, _ = store.ended.popitem()
             self._drop(key, (0, 0) if now < self._grace_until else bounds, now, at_once=False)
-        for _ in range(ENDED_AT_ONCE):
+        for _ in range(MAX_EXPIRED_KEYS_PER_SLICE):
             if not self._kept or self._kept[0][0] > now:
                 break
             self._drop(self._kept.popleft()[1], bounds, now, at_once=True)
@@ -156,7 +156,7 @@ class Endings:
         This process keeps its own writes consistent with its time, even if that time is wrong. The
         writes in `_untrusted_writes` may expire later than either result says.
         """
-        if self._untrusted_writes and self._clock.is_sure:
+        if self._untrusted_writes and self._clock.is_trusted:
             self._untrusted_writes = CausalContext()
         return self._clock.certain(), self._clock.confirmed()
 
@@ -167,7 +167,7 @@ class Endings:
         if not store.drop_ended(
             key, at_once=at_once, certain=certain, doubted=self._untrusted_writes
         ):
-            self._kept.append((now + KEEP, key))
+            self._kept.append((now + EXPIRED_RETENTION_NS, key))
 
     # Correcting local writes made under a wrong clock.
 
@@ -175,7 +175,7 @@ class Endings:
         """Start correcting the expiry of the writes that this process made before a clock step."""
         self._needs_confirmation = False
         if self._clock.changes:
-            self._written = list({**self._store.ends.at, **self._store.ends.hidden})
+            self._keys_to_correct = list({**self._store.ends.at, **self._store.ends.hidden})
             self._correct(now)
 
     def correction(self, write: Dot) -> int:
@@ -201,18 +201,20 @@ class Endings:
             return
         if not store.in_batch:
             writes: list[tuple[bytes, Payload, int]] = []
-            for key in self._written[-ENDED_AT_ONCE:]:
+            for key in self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]:
                 stamp, replica, counter, payload = (*store.entries.get(key, ()), NO_WRITE)[0]
                 offset = self.correction((replica, counter))
-                if offset and type(payload) in ENDING:
-                    expires_at = max(0, payload.end + offset // TENTH)
+                if offset and type(payload) in EXPIRING_TYPES:
+                    expires_at = max(0, payload.end + offset // EXPIRY_UNIT_NS)
                     store.will_end(key, expires_at)
-                    writes.append((key, Timed.of(expires_at, payload.data[END_BYTES:]), stamp))
-            del self._written[-ENDED_AT_ONCE:]
+                    writes.append(
+                        (key, Expiring.of(expires_at, payload.data[EXPIRY_BYTES:]), stamp)
+                    )
+            del self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]
             if writes:
                 with store.unlimited():
                     store.change(writes, ())
-        if self._written:
+        if self._keys_to_correct:
             self._timers.set("correct", now + MILLISECOND, self._correct)
         elif not self._needs_confirmation:
             self._clock.corrected_at = self._clock.uptime

@@ -41,15 +41,15 @@ from coterie.crdt.values import Value, pack
 from coterie.gossip.identity import directory_id
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, has_disk, replica_name
-from coterie.gossip.peer_context import Shared
-from coterie.gossip.rpc import Answer, Calls
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 REQUEST_RPC, CONFIRM_RPC = 4, 5
 
 YES = b"\x01"
 
-LANE_TIMEOUT = SECOND // 2
+LANE_TIMEOUT_NS = SECOND // 2
 """Maximum time by which waiting for a lane delays readiness or application startup."""
 
 REQUEST_TIMEOUT_NS = 5 * SECOND
@@ -92,10 +92,10 @@ class Lanes:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         store: Store,
         maps: InternalMaps,
-        calls: Calls,
+        calls: Rpc,
         *,
         flush: Callable[[int], None],
         when_saved: Callable[[Callable[[int], None], int], None],
@@ -122,7 +122,7 @@ class Lanes:
         self._unchecked: dict[str, None] = {}
         """Lanes whose records have changed, or name this process while it is still catching up."""
         self._claims: dict[str, PendingClaim] = {}
-        self._requests: deque[tuple[Claim, int, Answer]] = deque()
+        self._requests: deque[tuple[Claim, int, Responder]] = deque()
         """Pending lane requests from other members, each with its deadline."""
         self._is_caught_up = False
         """Whether this process has the cluster's data, which it needs before claiming lanes."""
@@ -210,13 +210,13 @@ class Lanes:
         self._disown(lane)
         self._write(lane, record)
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """Act on changed records, serve requests, and collect tombstones."""
         self._check_ownership()
         if not self._maps.is_open:
             # The application is suspended inside a batch, so retry later.
             if self._store.in_batch:
-                self._timers.set("retry", now + RETRY_INTERVAL_NS, self.settle)
+                self._timers.set("retry", now + RETRY_INTERVAL_NS, self.run_pending)
             return
         self._serve(now)
         self._request_lane(now)
@@ -232,7 +232,7 @@ class Lanes:
                 for key in keys:
                     del tombstones[lane][key]
                 if tombstones[lane]:
-                    self._timers.set("retry", now + MILLISECOND, self.settle)
+                    self._timers.set("retry", now + MILLISECOND, self.run_pending)
                 else:
                     del tombstones[lane]
 
@@ -246,9 +246,9 @@ class Lanes:
         """
         if not self._is_caught_up:
             self._is_caught_up = self.is_acquiring = True
-            self.settle(now)
+            self.run_pending(now)
             if self.is_acquiring:
-                self._timers.set("acquired", now + LANE_TIMEOUT, self._stop_waiting)
+                self._timers.set("acquired", now + LANE_TIMEOUT_NS, self._stop_waiting)
         return self.is_acquiring
 
     def _stop_waiting(self, _: int) -> None:
@@ -276,7 +276,7 @@ class Lanes:
         elif keeper is self._membership.me:
             self._claim_one(now)
         else:
-            self._asked.add(replica_name(keeper.more))
+            self._asked.add(replica_name(keeper.extensions))
             self._is_requesting = True
             self._calls.call(
                 keeper, REQUEST_RPC, b"", now + REQUEST_TIMEOUT_NS, now, self._on_response
@@ -286,7 +286,7 @@ class Lanes:
         self._is_requesting = False
         # The record was pushed before the response, but may have been lost and need to be pulled.
         if body == YES:
-            self._timers.set("granted", now + REQUEST_TIMEOUT_NS, self.settle)
+            self._timers.set("granted", now + REQUEST_TIMEOUT_NS, self.run_pending)
         self._work.add("lanes")
 
     def _next_keeper(self) -> Claim | None:
@@ -298,15 +298,17 @@ class Lanes:
         # Request spare lanes only during startup. Afterwards, the next member to start needs them
         # more.
         if self.is_acquiring:
-            running = {replica_name(other.more): other for other in self._membership.others()}
+            running = {replica_name(other.extensions): other for other in self._membership.others()}
             spare = (record.owner for record in self._records.values() if record.is_spare)
             keepers = [running[owner] for owner in spare if owner in running] + keepers
-        return next((each for each in keepers if replica_name(each.more) not in self._asked), None)
+        return next(
+            (each for each in keepers if replica_name(each.extensions) not in self._asked), None
+        )
 
     def _directories(self) -> dict[str, Claim]:
         """Return the running members that have a data directory, by directory."""
         claims = (*self._membership.others(), self._membership.me)
-        return {directory_id(claim.key): claim for claim in claims if has_disk(claim.more)}
+        return {directory_id(claim.key): claim for claim in claims if has_disk(claim.extensions)}
 
     def _claimable(self) -> list[str]:
         """Return the parked lanes whose acceptors are all running, most acceptors first."""
@@ -318,9 +320,9 @@ class Lanes:
     # Serving lane requests.
 
     def _on_request(
-        self, caller: Claim, _: bytes, deadline: int, respond: Answer, now: int
+        self, caller: Claim, _: bytes, deadline: int, respond: Responder, now: int
     ) -> None:
-        if self._maps.leaves:
+        if self._maps.is_leaving:
             respond(b"", now)
         else:
             self._requests.append((caller, deadline, respond))
@@ -332,7 +334,9 @@ class Lanes:
             caller, deadline, respond = self._requests[0]
             lane = self._spare()
             if now < deadline and lane is not None:
-                self._hand_off(lane, LaneRecord(replica_name(caller.more), (), is_spare=False))
+                self._hand_off(
+                    lane, LaneRecord(replica_name(caller.extensions), (), is_spare=False)
+                )
                 self._flush(now)
                 respond(YES, now)
             elif now < deadline and self._claim_for_requests(now):
@@ -363,7 +367,7 @@ class Lanes:
             pass
         return len(self._claims) + len(self._unchecked.keys() - self._claims.keys()) > own
 
-    def pass_on(self, successor: Claim | None, recent: Iterable[str]) -> None:
+    def hand_off_all(self, successor: Claim | None, recent: Iterable[str]) -> None:
         """Hand all lanes to `successor`, or park them, because this member stops.
 
         Args:
@@ -374,10 +378,10 @@ class Lanes:
         me, lanes = self._membership.me, [*self._owned]
         if self._writer.lane == self._created == self._writer.used:
             lanes.append(self._created)
-        own = [directory_id(me.key)] if has_disk(me.more) else []
+        own = [directory_id(me.key)] if has_disk(me.extensions) else []
         # A lane that goes to a member without a disk is lost when the whole cluster stops.
-        if successor is not None and (has_disk(successor.more) or not own):
-            record = LaneRecord(replica_name(successor.more), (), is_spare=True)
+        if successor is not None and (has_disk(successor.extensions) or not own):
+            record = LaneRecord(replica_name(successor.extensions), (), is_spare=True)
         else:
             acceptors = dict.fromkeys([*own, *sorted(self._directories()), *sorted(recent)])
             record = LaneRecord("", tuple(acceptors), is_spare=False)
@@ -414,11 +418,11 @@ class Lanes:
             self._calls.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT_NS, now, respond)
 
     def _on_confirm(
-        self, _caller: Claim, body: bytes, _deadline: int, respond: Answer, now: int
+        self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
     ) -> None:
         """Confirm a claim once it is persisted locally as the only version of its record."""
         me, lane = self._membership.me, body.partition(b"\0")[0].decode(errors="replace")
-        versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.more) else []
+        versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.extensions) else []
         if [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions] == [body]:
             self._when_saved(partial(respond, YES), now)
         else:

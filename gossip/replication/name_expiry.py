@@ -14,10 +14,10 @@ from coterie.crdt import CrdtError, LWWMap, Store
 from coterie.crdt.context import Dot
 from coterie.crdt.keys import encode_key
 from coterie.crdt.store import INTERNAL
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .expiry import OVERDUE_GRACE, OVERDUE_THRESHOLD_NS, Endings
+from .expiry import OVERDUE_GRACE_NS, OVERDUE_THRESHOLD_NS, EntryExpiry
 
 DEADLINES_MAP = INTERNAL + "ends"
 """Name of the internal map of deadlines, which are in milliseconds since the Unix epoch."""
@@ -32,16 +32,16 @@ MAX_CHECK_INTERVAL_NS = 10 * SECOND
 """Maximum interval between checks, because the wall clock may be set at any time."""
 
 
-class NameEndings:
+class NameExpiry:
     """Drops names whose deadlines have passed."""
 
-    def __init__(self, shared: Shared, store: Store, expiry: Endings) -> None:
+    def __init__(self, shared: PeerContext, store: Store, expiry: EntryExpiry) -> None:
         self._expiry = expiry
-        expiry.on_clock_change = self.look
+        expiry.on_clock_change = self.drop_expired_names
         self._not_before: dict[Dot, int] = {}
         """For each expiry, the earliest time at which this member acts on it."""
         self._membership = shared.membership
-        self._timers = shared.timers.scope(NameEndings)
+        self._timers = shared.timers.scope(NameExpiry)
         self._store = store
 
     def set(self, name: str, after: int | None) -> None:
@@ -66,19 +66,19 @@ class NameEndings:
         if name in deadlines:
             del deadlines[name]
 
-    def look(self, now: int) -> None:
+    def drop_expired_names(self, now: int) -> None:
         """Drop the expired names, and set the timer for the next deadline."""
         store, me = self._store, self._membership.me.name
         # Looking up names requires all keys to be sorted.
         if store.order.advance():
-            self._timers.set("check", now + RETRY_INTERVAL_NS, self.look)
+            self._timers.set("check", now + RETRY_INTERVAL_NS, self.drop_expired_names)
             return
         deadlines = store.open(DEADLINES_MAP, LWWMap)
         if store.frozen or not len(deadlines):
             self._not_before = {}
             return
         if store.in_batch:
-            self._timers.set("check", now + RETRY_INTERVAL_NS, self.look)
+            self._timers.set("check", now + RETRY_INTERVAL_NS, self.drop_expired_names)
             return
         self.correct_writes()
         is_first = all(me < other.name for other in self._membership.others())
@@ -93,7 +93,7 @@ class NameEndings:
                 deadline < cluster_time - OVERDUE_THRESHOLD_NS and write[0] != store.replica
             )
             not_before = self._not_before[write] = known.get(
-                write, now + OVERDUE_GRACE * is_overdue
+                write, now + OVERDUE_GRACE_NS * is_overdue
             )
             remaining = max(deadline + grace - cluster_time, not_before - now)
             if remaining > 0 or not self._expiry.has_expired(deadline + grace, write):
@@ -103,12 +103,13 @@ class NameEndings:
                 with suppress(KeyError, CrdtError):
                     store.drop(str(name))
                 del deadlines[name]
-        self._timers.set("check", now + wait, self.look)
+        self._timers.set("check", now + wait, self.drop_expired_names)
 
     def correct_writes(self) -> None:
         """Correct the expiry times that this process set before a clock step."""
         store = self._store
-        # `_not_before` lists every deadline, because `set` is always followed by `look`.
+        # `_not_before` lists every deadline, because `set` is always followed by
+        # `drop_expired_names`.
         if store.in_batch or not self._not_before:
             return
         deadlines = store.open(DEADLINES_MAP, LWWMap)

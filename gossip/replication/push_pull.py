@@ -14,7 +14,7 @@ replication traffic at all.
 
 If the missing updates have already been truncated from the log, the member falls back to range sync
 (`range_sync_client.py`). Correctness rests on the join in `coterie.crdt.kernel`; see also
-`docs/architecture.md`.
+`docs/explanation/replication.md`.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from enum import IntEnum
 from hashlib import blake2b
 
 from coterie.crdt import CausalContext, CrdtError, Store
-from coterie.crdt.batch import Missing, needed
+from coterie.crdt.batch import Missing, required_dots
 from coterie.crdt.context import Span
 from coterie.crdt.fragment import Fragment
 from coterie.gossip.member import Claim
 from coterie.gossip.members.reconnect import Reconnect
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import HASH_BYTES, Compare, Delta, Fetch, Pull
+from coterie.gossip.wire.messages import HASH_BYTES, Delta, Pull, RangeHashRequest, RangeRequest
 
 from .absences import Absences
 from .baselines import Baselines
-from .expiry import Endings
+from .expiry import EntryExpiry
 from .flow_control import INITIAL_WINDOW_DATAGRAMS, MAX_WINDOW_DATAGRAMS, next_window
-from .name_expiry import NameEndings
-from .range_sync_client import Comparisons
-from .range_sync_server import Differences
+from .name_expiry import NameExpiry
+from .range_sync_client import RangeSyncClient
+from .range_sync_server import RangeSyncServer
 from .stability import Stability
 
 CONTEXT_HASH_BYTES = 6
@@ -51,12 +51,12 @@ day, two different contexts collide once in 700,000 years.
 NOT_HASHED = bytes(HASH_BYTES - CONTEXT_HASH_BYTES)
 """Placeholder for the leaf digest until all leaves have been hashed."""
 
-REPAIR_AFTER = 10 * SECOND
+REPAIR_DELAY_NS = 10 * SECOND
 """How long two members with equal causal contexts must hold different data before a repair starts.
 This is longer than any transient difference can last.
 """
 
-DIRECT_DATAGRAMS = 1024
+MAX_DIRECT_PUSH_DATAGRAMS = 1024
 """Maximum number of datagrams in a push to all members.
 
 Sending this many takes about 20 ms, which is too short to count as a stall of this process. A
@@ -69,7 +69,7 @@ PUSH_DELAY_PER_DATAGRAM_NS = MILLISECOND // 20
 writes continuously half of its time for other work.
 """
 
-PUSH_DATAGRAMS = 16
+MAX_PUSH_DATAGRAMS = 16
 """Maximum number of datagrams per recipient in a push. Receivers pull the rest at their own
 pace.
 """
@@ -80,7 +80,7 @@ busiest member. Older numbers are accepted, because otherwise a single forged pu
 number would lock out the real member forever.
 """
 
-PRUNED = 1000
+MAX_PRUNED_KEYS_PER_SLICE = 1000
 """Maximum number of per-key contexts to prune in one slice, which takes a few milliseconds."""
 
 MAX_BUFFERED_FRAGMENTS = 64
@@ -115,12 +115,12 @@ class Replication:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         store: Store,
         reconnect: Reconnect,
         expected: Callable[[], Collection[str]],
         absences: Absences,
-        endings: Endings,
+        endings: EntryExpiry,
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
@@ -133,13 +133,13 @@ class Replication:
         """The keys for the next push, each with the dots it covers."""
         self._next_push = 0
         """Earliest time of the next push."""
-        self._seen: dict[str, CausalContext] = {}
+        self._member_contexts: dict[str, CausalContext] = {}
         """The latest known causal context of each member."""
         self._waiting: list[tuple[Fragment, bool]] = []
         """Fragments that depend on a missing batch, each with a flag for whether to forward it."""
-        self._behind: dict[str, CausalContext | None] = {}
+        self._pull_candidates: dict[str, CausalContext | None] = {}
         """Members that may have updates missing here, each with its causal context if known."""
-        self._answered: dict[str, tuple[int, int]] = {}
+        self._latest_sessions: dict[str, tuple[int, int]] = {}
         """The epoch and the latest session number of each requester, for replay protection."""
         self._session = self._random.getrandbits(32)
         self._pull_source: str | None = None
@@ -156,23 +156,25 @@ class Replication:
         such report.
         """
         self._reported_repairs = 0
-        self._warnings = shared.troubles
+        self._warnings = shared.warnings
         self._work = shared.work
         self._cached_context: tuple[int, CausalContext] = (-1, CausalContext())
         self.baselines = Baselines(shared, store)
         self.stability = Stability(
             shared, store, reconnect, expected, absences, self._on_log_truncated
         )
-        self.name_endings = NameEndings(shared, store, endings)
-        self.comparisons = Comparisons(shared, store, self._next_session, self._on_range_sync_done)
-        self.differences = Differences(shared, store)
+        self.name_expiry = NameExpiry(shared, store, endings)
+        self.range_sync_client = RangeSyncClient(
+            shared, store, self._next_session, self._on_range_sync_done
+        )
+        self.range_sync_server = RangeSyncServer(shared, store)
 
     def _on_log_truncated(self, now: int) -> None:
         """Garbage-collect the state that grows with the number of restarts."""
         self.baselines.maybe_rebase()
         if self._store.lanes is not None and self._store.lanes.tombstones:
             self._work.add("lanes")
-        self.name_endings.look(now)
+        self.name_expiry.drop_expired_names(now)
 
     # The hash piggybacked on probes.
 
@@ -190,11 +192,11 @@ class Replication:
     # Push.
 
     @property
-    def has_to_push(self) -> bool:
+    def has_unpushed_writes(self) -> bool:
         """Whether any local writes are waiting for the next push."""
         return bool(self._unpushed or self._store.unsent)
 
-    def gather(self, now: int) -> None:
+    def queue_local_writes(self, now: int) -> None:
         """Queue new local writes, and push them immediately unless the last push was too recent."""
         for key, covered in self._store.take_unsent().items():
             self._queue(key, covered, now)
@@ -205,7 +207,7 @@ class Replication:
 
     def flush(self, now: int) -> None:
         """Push all local writes immediately."""
-        self.gather(now)
+        self.queue_local_writes(now)
         self.push(now)
 
     def _queue(self, key: bytes, covered: tuple[Span, ...], now: int) -> None:
@@ -227,12 +229,12 @@ class Replication:
         others = self._membership.others()
         if not keys or not others:
             return
-        if any(member.name not in self._seen for member in others):
-            self._store.batches.doubt()
-        fragments, _ = self._encode_fragments(keys, PUSH_DATAGRAMS)
+        if any(member.name not in self._member_contexts for member in others):
+            self._store.batches.relist_truncated()
+        fragments, _ = self._encode_fragments(keys, MAX_PUSH_DATAGRAMS)
         datagrams = sum(1 + len(fragment) // self._datagram_bytes for fragment in fragments)
         fanout = self._timing.gossip_fanout
-        to_all = len(others) <= fanout or len(others) * datagrams <= DIRECT_DATAGRAMS
+        to_all = len(others) <= fanout or len(others) * datagrams <= MAX_DIRECT_PUSH_DATAGRAMS
         if not to_all:
             others = self._random.sample(others, fanout)
         end = DeltaEnd.DONE if to_all else DeltaEnd.PARTIAL
@@ -279,17 +281,17 @@ class Replication:
         """
         store = self._store
         if store.comparer.progress is not None:
-            self.comparisons.resume(name, now)
+            self.range_sync_client.resume(name, now)
         if (
             remote_hash != local_hash
             and remote_hash[:CONTEXT_HASH_BYTES] != local_hash[:CONTEXT_HASH_BYTES]
         ):
-            self._fall_behind(name, None, now)
+            self._schedule_pull(name, None, now)
             return
         if self._cached_context[0] != store.version:
             self._cached_context = store.version, store.context.copy()
-        if self._seen.get(name) is not self._cached_context[1]:
-            self._note(name, epoch, self._cached_context[1], now)
+        if self._member_contexts.get(name) is not self._cached_context[1]:
+            self._record_context(name, epoch, self._cached_context[1], now)
         elif store.log or store.unlogged:
             self.stability.schedule_truncation(now)
         if remote_hash == local_hash or NOT_HASHED in (
@@ -300,12 +302,12 @@ class Replication:
         version, since = self._mismatch
         if version != self._store.version:
             self._mismatch = self._store.version, now
-        elif now - since >= REPAIR_AFTER and (member := self._membership.get(name)) is not None:
-            self.comparisons.repair(member, now)
+        elif now - since >= REPAIR_DELAY_NS and (member := self._membership.get(name)) is not None:
+            self.range_sync_client.repair(member, now)
 
-    def _fall_behind(self, name: str, context: CausalContext | None, now: int) -> None:
+    def _schedule_pull(self, name: str, context: CausalContext | None, now: int) -> None:
         """Schedule a pull, because member `name` may have updates that are missing here."""
-        self._behind[name] = context
+        self._pull_candidates[name] = context
         if self._pull_source is None and "pull" not in self._timers:
             delay = 0 if self._pull_immediately else self._timing.pull_delay
             self._timers.set("pull", now + delay, self._catch_up)
@@ -314,7 +316,7 @@ class Replication:
         """Pull from the first member that is still ahead, now that pushes have had time to
         arrive.
         """
-        candidates, self._behind = self._behind, {}
+        candidates, self._pull_candidates = self._pull_candidates, {}
         for name, context in candidates.items():
             if context is None or not self._store.context.covers(context):
                 member = self._membership.get(name)
@@ -322,7 +324,7 @@ class Replication:
                     continue
                 # The chunked message in flight may contain everything that is missing.
                 if self._outbox.chunks.is_arriving(name):
-                    self._behind = candidates
+                    self._pull_candidates = candidates
                     self._timers.set("pull", now + self._timing.pull_timeout, self._catch_up)
                 else:
                     self._window = INITIAL_WINDOW_DATAGRAMS
@@ -346,13 +348,13 @@ class Replication:
         """
         member = self._membership.get(name)
         if self._store.comparer.repaired > self._reported_repairs and member is not None:
-            self._warnings.tell("repaired", now, member.address, member.name)
+            self._warnings.warn("repaired", now, member.address, member.name)
         self._reported_repairs = self._store.comparer.repaired
         self._to_prune = list(self._store.extra)
         self._prune(now)
         if context is None or not self._store.context.covers(context):
             self._pull_immediately = True
-            self._fall_behind(name, context, now)
+            self._schedule_pull(name, context, now)
 
     def _on_pull_timeout(self, now: int) -> None:
         """Handle a timeout while waiting for the next datagram of a pull response.
@@ -369,7 +371,7 @@ class Replication:
         if self._pull_made_progress and member is not None and member.state.running:
             self._window = next_window(lossless=False)
             self._pull(member, now)
-        elif self._behind:
+        elif self._pull_candidates:
             self._catch_up(now)
 
     def on_pull(self, pull: Pull, sender: Claim, now: int) -> bool:
@@ -385,7 +387,7 @@ class Replication:
         # A pull without a session is meant to get a single datagram, so it needs no replay check.
         if pull.session and self._is_replay(sender, pull.session):
             return False
-        remote_context = self.learn(sender.name, sender.epoch, pull.context, now)
+        remote_context = self.receive_context(sender.name, sender.epoch, pull.context, now)
         needs_range_sync = self._store.is_behind(remote_context)
         missing = (
             Missing({}, more=False) if needs_range_sync else self._store.missing(remote_context)
@@ -394,7 +396,9 @@ class Replication:
             missing.keys, max(1, min(MAX_WINDOW_DATAGRAMS, pull.window))
         )
         is_split = missing.more or not all_sent or len(fragments) > 1
-        if is_split and not remote_context.covers(needed(self._store.batches.unclear())):
+        if is_split and not remote_context.covers(
+            required_dots(self._store.batches.global_dependencies())
+        ):
             # The receiver would reject every fragment, because each depends on batches in the rest.
             fragments, needs_range_sync = self._encode_fragments({}, 1)[0], True
         if not pull.session and len(fragments[0]) > self._datagram_bytes:
@@ -411,20 +415,22 @@ class Replication:
         return True
 
     def _is_replay(self, sender: Claim, session: int) -> bool:
-        epoch, latest = self._answered.get(sender.name, (sender.epoch, 0))
+        epoch, latest = self._latest_sessions.get(sender.name, (sender.epoch, 0))
         if epoch == sender.epoch and latest - REPLAY_WINDOW_SESSIONS < session <= latest:
             return True
-        self._answered[sender.name] = (sender.epoch, session)
+        self._latest_sessions[sender.name] = (sender.epoch, session)
         return False
 
-    def on_compare(self, request: Compare | Fetch, sender: Claim, now: int) -> bool:
+    def on_range_sync_request(
+        self, request: RangeHashRequest | RangeRequest, sender: Claim, now: int
+    ) -> bool:
         """Pass a range sync request to the server. Return False if the request is a replay."""
         if self._is_replay(sender, request.session):
             return False
-        if isinstance(request, Compare):
-            self.differences.on_compare(request, sender.name, now)
+        if isinstance(request, RangeHashRequest):
+            self.range_sync_server.on_compare(request, sender.name, now)
         else:
-            self.differences.on_fetch(request, sender.name, now)
+            self.range_sync_server.on_fetch(request, sender.name, now)
         return True
 
     def on_delta(self, delta: Delta, sender: str, epoch: int, now: int) -> None:
@@ -445,7 +451,7 @@ class Replication:
                     ]
             elif self._merge(current, now, forward=forward):
                 pending, self._waiting = pending + self._waiting, []
-        self._note(sender, epoch, fragment.known, now)
+        self._record_context(sender, epoch, fragment.known, now)
         if delta.session == self._session and self._pull_source == sender:
             self._advance_pull(delta.end, now)
 
@@ -453,7 +459,7 @@ class Replication:
         """Merge `fragment` into the store, and return whether it contained new updates."""
         seen = self._store.context.copy()
         self._store.join(fragment)
-        for key, events in fragment.events():
+        for key, events in fragment.covered_by_key():
             if forward or key in self._unpushed:
                 new_dots = tuple(CausalContext(events).beyond(seen))
                 if new_dots:
@@ -474,11 +480,11 @@ class Replication:
             self._prune(now)
         member = self._membership.get(name) if name is not None else None
         if end == DeltaEnd.NEEDS_RANGE_SYNC and member is not None:
-            self.comparisons.begin(member, now)
+            self.range_sync_client.begin(member, now)
         elif end == DeltaEnd.MORE_AVAILABLE and member is not None:
             self._window = next_window(lossless=True)
             self._pull(member, now)
-        elif self._behind:
+        elif self._pull_candidates:
             self._catch_up(now)
 
     def _prune(self, now: int) -> None:
@@ -486,8 +492,8 @@ class Replication:
 
         After the first pull every key has such a context, so the work is done in slices.
         """
-        self._store.prune(self._to_prune[-PRUNED:])
-        del self._to_prune[-PRUNED:]
+        self._store.prune(self._to_prune[-MAX_PRUNED_KEYS_PER_SLICE:])
+        del self._to_prune[-MAX_PRUNED_KEYS_PER_SLICE:]
         if self._to_prune:
             self._timers.set("prune", now + 1, self._prune)
 
@@ -504,15 +510,15 @@ class Replication:
 
     # Replication progress of other members.
 
-    def learn(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
+    def receive_context(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
         """Decode, record and return the causal context sent by member `name`. Schedule a pull if
         the member is ahead.
         """
         remote_context = self._decode(context).known
-        self._note(name, epoch, remote_context, now)
+        self._record_context(name, epoch, remote_context, now)
         return remote_context
 
-    def _note(self, name: str, epoch: int, context: CausalContext, now: int) -> None:
+    def _record_context(self, name: str, epoch: int, context: CausalContext, now: int) -> None:
         """Record the causal context of member `name`, if `epoch` is its current epoch. A restarted
         member may have lost data, so a context is valid for a single epoch only.
         """
@@ -520,24 +526,26 @@ class Replication:
         if member is None or member.epoch != epoch:
             # Ignoring unknown senders bounds this state by the size of the member table.
             return
-        known = self._seen.get(name)
+        known = self._member_contexts.get(name)
         if known is None:
-            self._store.batches.doubt()
+            self._store.batches.relist_truncated()
         if known is None or context.covers(known):
-            self._seen[name] = context
+            self._member_contexts[name] = context
             self.stability.record_context(name, context, now)
         if not self._store.context.covers(context):
-            self._fall_behind(name, context, now)
+            self._schedule_pull(name, context, now)
 
     def seen_by(self, name: str) -> CausalContext | None:
         """Return the latest known causal context of member `name`, or None."""
-        return self._seen.get(name)
+        return self._member_contexts.get(name)
 
     def held_by(self, context: CausalContext) -> tuple[str, ...]:
         """Return the other live members known to have every update in `context`."""
         others = (member.name for member in self._membership.others())
         return tuple(
-            name for name in others if name in self._seen and self._seen[name].covers(context)
+            name
+            for name in others
+            if name in self._member_contexts and self._member_contexts[name].covers(context)
         )
 
     def is_held_by_all(self, now: int) -> bool:
@@ -548,7 +556,7 @@ class Replication:
         is_complete = len(self.held_by(context)) == len(self._membership.others())
         return is_complete and not self.stability.is_waiting(now)
 
-    def solicit(self, now: int) -> None:
+    def request_acks(self, now: int) -> None:
         """Push all queued writes and request acknowledgements.
 
         Every member not yet known to hold all local data is sent a pull without a session, and
@@ -562,10 +570,10 @@ class Replication:
 
     def forget(self, name: str) -> None:
         """Discard all state about a member that is gone or has restarted."""
-        self._seen.pop(name, None)
-        self._behind.pop(name, None)
-        self._answered.pop(name, None)
+        self._member_contexts.pop(name, None)
+        self._pull_candidates.pop(name, None)
+        self._latest_sessions.pop(name, None)
         self.stability.forget(name)
         self.baselines.forget(name)
-        self.comparisons.forget(name)
-        self.differences.forget(name)
+        self.range_sync_client.forget(name)
+        self.range_sync_server.forget(name)

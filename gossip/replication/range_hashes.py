@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from coterie.crdt import Store
 from coterie.crdt.range_sync import Range
 
-STEP_KEYS = 8192
+MAX_HASHED_KEYS_PER_SLICE = 8192
 """Maximum number of keys to hash in one slice, which takes a few milliseconds."""
 
 
@@ -32,7 +32,9 @@ class RangeHashes:
         if done == len(self.ends):
             return False
         low = self.ends[done - 1] if done else b""
-        self.hashes += self._store.hashes.range_hashes(low, self.ends[done:], STEP_KEYS)
+        self.hashes += self._store.hashes.range_hashes(
+            low, self.ends[done:], MAX_HASHED_KEYS_PER_SLICE
+        )
         return len(self.hashes) < len(self.ends)
 
     def ranges(self) -> Iterator[Range]:

@@ -4,10 +4,11 @@ A member needs range sync when it is missing updates that have been truncated fr
 happens to a new member, and to a member that was away for so long that the cluster stopped waiting
 for it. The protocol takes a few round trips and transfers little more than the differences:
 
-1. The client sends a hash of each key range (`Compare`), and the server reports which ranges match
-   (`Compared`). A client with few leaves skips this step.
-2. For the remaining ranges, the client sends a short hash of each leaf (`Fetch`), and the server
-   responds with the leaves the client is missing (`Section`), a window of datagrams at a time.
+1. The client sends a hash of each key range (`RangeHashRequest`), and the server reports which
+   ranges match (`RangeHashResponse`). A client with few leaves skips this step.
+2. For the remaining ranges, the client sends a short hash of each leaf (`RangeRequest`), and the
+   server responds with the leaves the client is missing (`RangeData`), a window of datagrams at a
+   time.
 
 Updates made during the sync are still in the logs, and are pulled afterwards.
 `coterie.crdt.range_sync` explains why the result is exact. The responding side is in
@@ -28,37 +29,44 @@ from itertools import compress, islice
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, CrdtError, Store
-from coterie.crdt.batch import BYTES_MAX, needed
+from coterie.crdt.batch import MAX_BATCH_BYTES, required_dots
 from coterie.crdt.fragment import Entry, Fragment
-from coterie.crdt.keys import between
-from coterie.crdt.range_sync import Comparison, Range
+from coterie.crdt.keys import shortest_separator
+from coterie.crdt.range_sync import Range, RangeSyncProgress
 from coterie.gossip.member import Claim
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.key_ranges import pack_bounds
-from coterie.gossip.wire.messages import HASH_BYTES, RANGES, Compare, Compared, Fetch, Section
+from coterie.gossip.wire.messages import (
+    HASH_BYTES,
+    MAX_RANGES_PER_MESSAGE,
+    RangeData,
+    RangeHashRequest,
+    RangeHashResponse,
+    RangeRequest,
+)
 
 from .flow_control import INITIAL_WINDOW_DATAGRAMS, next_window
-from .range_hashes import STEP_KEYS, RangeHashes
+from .range_hashes import MAX_HASHED_KEYS_PER_SLICE, RangeHashes
 from .range_sync_server import leaf_hash, unpack_bits
 
-RANGE_KEYS = 48
-"""Number of leaves per range, unless this would yield more than `RANGES` ranges. If one leaf in a
-thousand differs, range hashes and leaf hashes then cost about the same.
+KEYS_PER_RANGE = 48
+"""Number of leaves per range, unless this would yield more than `MAX_RANGES_PER_MESSAGE` ranges. If
+one leaf in a thousand differs, range hashes and leaf hashes then cost about the same.
 """
 
-FEW_KEYS = 1024
+MAX_KEYS_WITHOUT_RANGE_HASHES = 1024
 """Maximum number of leaves for which range hashes are skipped. The hashes of this many leaves fit
 in a few datagrams.
 """
 
-FETCHED_KEYS = 5120
+MAX_FETCH_KEYS = 5120
 """Maximum number of leaf hashes in a request. They take about as many datagrams as the initial
 window.
 """
 
-MAX_BUFFERED_BYTES = BYTES_MAX
+MAX_BUFFERED_BYTES = MAX_BATCH_BYTES
 """Maximum number of bytes to buffer for an atomic merge, equal to the size limit of a batch.
 
 Merging this much blocks the member for a few tenths of a second, which the failure detector
@@ -70,7 +78,7 @@ MAX_SYNC_ATTEMPTS = 5
 
 
 class RequestedRange(NamedTuple):
-    """A range in the pending `Fetch` request."""
+    """A range in the pending `RangeRequest` request."""
 
     low: bytes
     high: bytes | None
@@ -78,7 +86,7 @@ class RequestedRange(NamedTuple):
     """The key, live writes and transmitted hash of each local leaf in the range."""
 
 
-class Agreed(NamedTuple):
+class MatchingRanges(NamedTuple):
     """The ranges whose hashes matched the server's."""
 
     seen: Fragment
@@ -89,7 +97,7 @@ class Agreed(NamedTuple):
     """The ranges with their hashes, in reverse key order."""
 
 
-class Comparisons:
+class RangeSyncClient:
     """Runs range syncs against other members, one at a time.
 
     Args:
@@ -101,14 +109,14 @@ class Comparisons:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         store: Store,
         session: Callable[[], int],
         on_done: Callable[[str, CausalContext | None, int], None],
     ) -> None:
         self._membership = shared.membership
         self._timing = shared.timing
-        self._timers = shared.timers.scope(Comparisons)
+        self._timers = shared.timers.scope(RangeSyncClient)
         self._outbox = shared.outbox
         self._store = store
         self._next_session = session
@@ -119,19 +127,19 @@ class Comparisons:
         """The local range hashes, until the server reports which ranges match. None if the store
         has too few leaves to need them.
         """
-        self._matching: Agreed | None = None
+        self._matching: MatchingRanges | None = None
         """Matching ranges that must be rechecked, because the store changed after hashing."""
         self._asked: list[RequestedRange] = []
         self._window = INITIAL_WINDOW_DATAGRAMS
-        self._max_fetch_keys = FETCHED_KEYS
+        self._max_fetch_keys = MAX_FETCH_KEYS
         """Maximum number of leaf hashes in the next request. It shrinks when a response does not
         cover all requested ranges.
         """
         self._needs_range_hashes = False
-        self._kept: list[tuple[Range, Fragment]] | None = None
+        self._buffered_ranges: list[tuple[Range, Fragment]] | None = None
         """Received ranges waiting to be merged, or None if ranges are merged on arrival."""
         self._buffered_bytes = self._round = 0
-        self._progress = Comparison()
+        self._progress = RangeSyncProgress()
         """Progress of the current sync, including the buffered ranges."""
         self._server_context: CausalContext | None = None
         """The causal context in the server's latest response."""
@@ -155,26 +163,30 @@ class Comparisons:
     def _begin_round(self) -> None:
         self._store.comparer.begin()
         self._reset()
-        self._kept, self._buffered_bytes = [], 0
+        self._buffered_ranges, self._buffered_bytes = [], 0
         self._round += 1
 
     def _reset(self) -> None:
-        self._progress, self._matching, self._hashes = Comparison(), None, None
+        self._progress, self._matching, self._hashes = RangeSyncProgress(), None, None
         # Ignore any late datagrams of the previous response.
         self._session = None
-        self._needs_range_hashes = len(self._store.entries) > FEW_KEYS
-        self._max_fetch_keys = FETCHED_KEYS
+        self._needs_range_hashes = len(self._store.entries) > MAX_KEYS_WITHOUT_RANGE_HASHES
+        self._max_fetch_keys = MAX_FETCH_KEYS
 
     def repair(self, server: Claim, now: int) -> None:
         """Fetch the leaves that differ on `server` even though both causal contexts are equal."""
         if self._server is None and self._store.comparer.progress is None:
             self._store.comparer.begin(repairs=True)
             self._reset()
-            self._server, self._kept, self._window = server.name, None, INITIAL_WINDOW_DATAGRAMS
+            self._server, self._buffered_ranges, self._window = (
+                server.name,
+                None,
+                INITIAL_WINDOW_DATAGRAMS,
+            )
             self._send_next_request(now)
 
     @property
-    def busy(self) -> bool:
+    def is_syncing(self) -> bool:
         return self._server is not None
 
     def occupy(self, source: str) -> bool:
@@ -183,7 +195,7 @@ class Comparisons:
         Returns:
             False if a sync is already in progress.
         """
-        if self.busy:
+        if self.is_syncing:
             return False
         # The previous sync may have left its timer running.
         self._timers.stop("compare")
@@ -212,14 +224,14 @@ class Comparisons:
         elif self._store.comparer.progress is None or self._progress.is_complete:
             self._server = None
             self._on_done(server.name, self._server_context, now)
-        elif self._store.comparer.here is None and self._store.hashes.prepare():
+        elif self._store.comparer.newcomer_keys is None and self._store.hashes.prepare():
             self._timers.set("compare", now + MILLISECOND, self._send_next_request)
         elif self._needs_range_hashes:
             self._compare(server, now)
         else:
             self._fetch(server, now)
 
-    def _send(self, server: Claim, request: Compare | Fetch, now: int) -> None:
+    def _send(self, server: Claim, request: RangeHashRequest | RangeRequest, now: int) -> None:
         self._outbox.send_message(server, request)
         self._timers.set("compare", now + self._timing.pull_timeout, self._on_timeout)
 
@@ -236,7 +248,7 @@ class Comparisons:
     def _compare(self, server: Claim, now: int) -> None:
         """Hash the next slice of keys, and send the range hashes once all are computed."""
         if self._hashes is None:
-            ends = [*self._store.order.bounds(RANGE_KEYS, RANGES), b""]
+            ends = [*self._store.order.bounds(KEYS_PER_RANGE, MAX_RANGES_PER_MESSAGE), b""]
             self._hashes = RangeHashes(self._store, ends)
         if self._hashes.advance():
             self._timers.set("compare", now + MILLISECOND, self._send_next_request)
@@ -244,9 +256,11 @@ class Comparisons:
         self._session = self._next_session()
         # A range that is too large to hash in one step has no hash, and counts as different.
         hashes = b"".join(each or b"\xff" * HASH_BYTES for each in self._hashes.hashes)
-        self._send(server, Compare(self._session, pack_bounds(self._hashes.ends), hashes), now)
+        self._send(
+            server, RangeHashRequest(self._session, pack_bounds(self._hashes.ends), hashes), now
+        )
 
-    def on_compared(self, compared: Compared, sender: str, now: int) -> None:
+    def on_compared(self, compared: RangeHashResponse, sender: str, now: int) -> None:
         """Handle the server's report of which ranges match."""
         ours = self._hashes
         if (compared.session, sender) != (self._session, self._server) or ours is None:
@@ -254,7 +268,7 @@ class Comparisons:
         same = unpack_bits(compared.same, len(ours.ends))
         seen = self._decode(compared.context)
         ranges = list(compress(zip(ours.ranges(), ours.hashes, strict=True), same))
-        self._matching = Agreed(seen, ours.version, ranges[::-1])
+        self._matching = MatchingRanges(seen, ours.version, ranges[::-1])
         self._hashes, self._needs_range_hashes, self._session = None, False, None
         self._window = next_window(lossless=True)
         self._accept_matching_ranges(now)
@@ -268,14 +282,14 @@ class Comparisons:
         if store.version == version and not store.extra:
             same = [range_ for range_, _ in unchecked]
             unchecked.clear()
-        size = max(RANGE_KEYS, len(store.entries) // RANGES)
-        for _ in range(min(len(unchecked), 1 + STEP_KEYS // size)):
+        size = max(KEYS_PER_RANGE, len(store.entries) // MAX_RANGES_PER_MESSAGE)
+        for _ in range(min(len(unchecked), 1 + MAX_HASHED_KEYS_PER_SLICE // size)):
             (low, high), digest = unchecked.pop()
-            if store.hashes.range_hashes(low, [high or b""], STEP_KEYS) == [digest]:
+            if store.hashes.range_hashes(low, [high or b""], MAX_HASHED_KEYS_PER_SLICE) == [digest]:
                 same.append((low, high))
         if same and store.comparer.progress is not None:
-            self._progress = self._progress.joined(same, seen.known)
-            store.comparer.agree(same, seen.known)
+            self._progress = self._progress.with_ranges(same, seen.known)
+            store.comparer.mark_equal(same, seen.known)
             self._merge_buffered(seen)
         if unchecked:
             self._timers.set("compare", now + MILLISECOND, self._accept_matching_ranges)
@@ -287,23 +301,27 @@ class Comparisons:
 
     def _fetch(self, server: Claim, now: int) -> None:
         """Request the missing leaves of the next ranges."""
-        self._asked = list(islice(self._next_ranges(), RANGES))
+        self._asked = list(islice(self._next_ranges(), MAX_RANGES_PER_MESSAGE))
         self._session = self._next_session()
         bounds = pack_bounds([bound or b"" for each in self._asked for bound in each[:2]])
         counts = bytes(len(requested.leaves) for requested in self._asked)
         hashes = b"".join(digest for requested in self._asked for _, _, digest in requested.leaves)
-        self._send(server, Fetch(self._session, self._window, bounds, counts, hashes), now)
+        self._send(server, RangeRequest(self._session, self._window, bounds, counts, hashes), now)
 
     def _next_ranges(self) -> Iterator[RequestedRange]:
-        """Yield the next unfinished ranges, split so that each has at most `RANGE_KEYS` leaves."""
+        """Yield the next unfinished ranges, split so that each has at most `KEYS_PER_RANGE`
+        leaves.
+        """
         entries, scanned = self._store.entries, 0
         for start, high in self._progress.gaps():
             low = start
             leaves: list[tuple[bytes, Entry, bytes]] = []
             previous_key = b""
             for key, digest in self._store.comparer.leaf_hashes(low, high):
-                if previous_key and (scanned >= self._max_fetch_keys or len(leaves) == RANGE_KEYS):
-                    end = between(previous_key, key)
+                if previous_key and (
+                    scanned >= self._max_fetch_keys or len(leaves) == KEYS_PER_RANGE
+                ):
+                    end = shortest_separator(previous_key, key)
                     yield RequestedRange(low, end, leaves)
                     low, leaves = end, []
                     if scanned >= self._max_fetch_keys:
@@ -316,54 +334,54 @@ class Comparisons:
             if scanned >= self._max_fetch_keys:
                 return
 
-    def on_section(self, section: Section, sender: str, now: int) -> None:
+    def on_section(self, section: RangeData, sender: str, now: int) -> None:
         """Merge or buffer the server's data for a key range."""
         store = self._store
         is_expected = (section.session, sender) == (self._session, self._server)
         if not is_expected or store.comparer.progress is None:
             return
         span, fragment = self._expand_section(section)
-        self._progress = self._progress.joined((span,), fragment.known)
+        self._progress = self._progress.with_ranges((span,), fragment.known)
         gap = next(self._progress.gaps(), None)
-        if self._kept is None:
+        if self._buffered_ranges is None:
             store.comparer.join_range(span, fragment)
         else:
-            self._kept.append((span, fragment))
+            self._buffered_ranges.append((span, fragment))
             self._buffered_bytes += len(section.fragment)
         self._merge_buffered(fragment)
         if section.end:
             lossless = gap is None or (span[1] is not None and gap[0] >= span[1])
             self._window = next_window(lossless=lossless)
-            self._max_fetch_keys = FETCHED_KEYS
-            if section.high or section.place + 1 < len(self._asked):
+            self._max_fetch_keys = MAX_FETCH_KEYS
+            if section.high or section.range_index + 1 < len(self._asked):
                 served_keys = sum(
-                    len(requested.leaves) for requested in self._asked[: section.place + 1]
+                    len(requested.leaves) for requested in self._asked[: section.range_index + 1]
                 )
-                self._max_fetch_keys = min(FETCHED_KEYS, max(RANGE_KEYS, 2 * served_keys))
+                self._max_fetch_keys = min(MAX_FETCH_KEYS, max(KEYS_PER_RANGE, 2 * served_keys))
             self._send_next_request(now)
         else:
             self._timers.set("compare", now + self._timing.pull_timeout, self._on_timeout)
 
-    def _expand_section(self, section: Section) -> tuple[Range, Fragment]:
+    def _expand_section(self, section: RangeData) -> tuple[Range, Fragment]:
         """Validate `section`, and return its key range with the server's full contents of the
         range.
 
         The server omits the leaves that both sides have. They are filled in from the snapshot taken
         when the request was sent.
         """
-        if section.place >= len(self._asked):
+        if section.range_index >= len(self._asked):
             raise Dropped("malformed")
-        requested = self._asked[section.place]
+        requested = self._asked[section.range_index]
         fragment = self._decode(section.fragment)
         low, high = section.low or requested.low, section.high or requested.high
-        bounds = Comparison(done=((low, high),))
+        bounds = RangeSyncProgress(done=((low, high),))
         if low < requested.low or (high is None) > (requested.high is None):
             raise Dropped("malformed")
         if high is not None and (
             high <= low or (requested.high is not None and high > requested.high)
         ):
             raise Dropped("malformed")
-        keys = (*fragment.entries, *fragment.marks)
+        keys = (*fragment.entries, *fragment.key_contexts)
         if keys and not (bounds.covers(min(keys)) and bounds.covers(max(keys))):
             raise Dropped("malformed")
         same = unpack_bits(section.same, len(requested.leaves))
@@ -385,18 +403,20 @@ class Comparisons:
     def _merge_buffered(self, latest: Fragment) -> None:
         """Merge the buffered ranges once the sync is complete or the buffer is full."""
         done, known = self._progress.is_complete, self._progress.known
-        if not done and (self._kept is None or self._buffered_bytes < MAX_BUFFERED_BYTES):
+        if not done and (
+            self._buffered_ranges is None or self._buffered_bytes < MAX_BUFFERED_BYTES
+        ):
             return
-        has_all_batches = known is not None and known.covers(needed(latest.batches))
+        has_all_batches = known is not None and known.covers(required_dots(latest.batches))
         if (
             done
             and not has_all_batches
-            and self._kept is not None
+            and self._buffered_ranges is not None
             and self._round < MAX_SYNC_ATTEMPTS
         ):
             self._begin_round()
             return
-        buffered, self._kept = self._kept or (), None
+        buffered, self._buffered_ranges = self._buffered_ranges or (), None
         for span, fragment in buffered:
             # A duplicate section may be left over after the sync has completed.
             if self._store.comparer.progress is not None:
@@ -405,5 +425,5 @@ class Comparisons:
         # missing them.
         if done and known is not None:
             self._store.batches.learn(
-                batch for batch in latest.batches if known.covers(needed((batch,)))
+                batch for batch in latest.batches if known.covers(required_dots((batch,)))
             )

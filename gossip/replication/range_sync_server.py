@@ -14,29 +14,29 @@ from typing import NamedTuple
 from coterie.crdt import Store
 from coterie.crdt.leaf_hashes import HASH_BITS
 from coterie.gossip.member import Claim
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.key_ranges import unpack_bounds
 from coterie.gossip.wire.messages import (
     HASH_BYTES,
     LEAF_BYTES,
-    LEAVES,
-    RANGES,
-    Compare,
-    Compared,
-    Fetch,
-    Section,
+    MAX_LEAVES_PER_MESSAGE,
+    MAX_RANGES_PER_MESSAGE,
+    RangeData,
+    RangeHashRequest,
+    RangeHashResponse,
+    RangeRequest,
     encode,
 )
 
 from .flow_control import MAX_WINDOW_DATAGRAMS
-from .range_hashes import STEP_KEYS, RangeHashes
+from .range_hashes import MAX_HASHED_KEYS_PER_SLICE, RangeHashes
 
-ANSWER_KEYS = 2048
+MAX_RESPONSE_KEYS = 2048
 """Maximum number of leaves in a response. Encoding them takes a few milliseconds."""
 
-BULK_KEYS = 512
+MIN_BULK_KEYS = 512
 """Minimum number of missing leaves for which a range is sent in sections larger than a datagram.
 The overhead of a section equals the cost of fifty leaves, on both sides.
 """
@@ -46,7 +46,7 @@ SECTION_OVERHEAD_BYTES = 100
 
 
 class PendingCompare(NamedTuple):
-    """A `Compare` request whose ranges are still being hashed."""
+    """A `RangeHashRequest` request whose ranges are still being hashed."""
 
     session: int
     ranges: RangeHashes
@@ -55,7 +55,7 @@ class PendingCompare(NamedTuple):
 
 
 class FetchRange(NamedTuple):
-    """A range in a `Fetch` request."""
+    """A range in a `RangeRequest` request."""
 
     low: bytes
     high: bytes
@@ -65,34 +65,34 @@ class FetchRange(NamedTuple):
 
 
 class PendingFetch(NamedTuple):
-    """A `Fetch` request that has not been served yet."""
+    """A `RangeRequest` request that has not been served yet."""
 
     session: int
     window: int
     ranges: list[FetchRange]
 
 
-class Differences:
+class RangeSyncServer:
     """Serves the range sync requests of other members."""
 
-    def __init__(self, shared: Shared, store: Store) -> None:
+    def __init__(self, shared: PeerContext, store: Store) -> None:
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Differences)
+        self._timers = shared.timers.scope(RangeSyncServer)
         self._outbox = shared.outbox
         self._store = store
         self._waiting: dict[str, PendingCompare | PendingFetch] = {}
         """The latest unserved request of each client."""
-        self._shipped: dict[str, range] = {}
+        self._transfer_ids: dict[str, range] = {}
         """The IDs of the chunked messages in the latest response to each client."""
 
     def forget(self, name: str) -> None:
         """Discard all state about a client that is gone or has restarted."""
         self._waiting.pop(name, None)
-        self._shipped.pop(name, None)
+        self._transfer_ids.pop(name, None)
 
-    def on_compare(self, compare: Compare, sender: str, now: int) -> None:
+    def on_compare(self, compare: RangeHashRequest, sender: str, now: int) -> None:
         """Queue a request to report which of the client's range hashes match."""
-        ends, hashes = unpack_bounds(compare.ends, RANGES), compare.hashes
+        ends, hashes = unpack_bounds(compare.ends, MAX_RANGES_PER_MESSAGE), compare.hashes
         if not ends or ends[-1] or len(hashes) != HASH_BYTES * len(ends):
             raise Dropped("malformed")
         client_hashes = [hashes[at : at + HASH_BYTES] for at in range(0, len(hashes), HASH_BYTES)]
@@ -100,7 +100,7 @@ class Differences:
         self._waiting[sender] = PendingCompare(compare.session, ranges, client_hashes, context)
         self._serve_next(now)
 
-    def on_fetch(self, fetch: Fetch, sender: str, now: int) -> None:
+    def on_fetch(self, fetch: RangeRequest, sender: str, now: int) -> None:
         """Queue a request for the leaves that the client is missing."""
         self._waiting[sender] = PendingFetch(fetch.session, fetch.window, _parse_ranges(fetch))
         self._serve_next(now)
@@ -119,22 +119,22 @@ class Differences:
                 self._waiting[name] = request
             else:
                 same = list(map(eq, request.ranges.hashes, request.client_hashes))
-                response = Compared(request.session, pack_bits(same), request.context)
+                response = RangeHashResponse(request.session, pack_bits(same), request.context)
                 self._outbox.send_message(client, response)
         if self._waiting:
             self._timers.set("serve", now + MILLISECOND, self._serve_next)
 
-    def _replace_response(self, client: Claim, sections: list[Section], now: int) -> None:
+    def _replace_response(self, client: Claim, sections: list[RangeData], now: int) -> None:
         """Send a response, and free the previous response, which is obsolete and may be large."""
         chunks = self._outbox.chunks
-        for number in self._shipped.get(client.name, ()):
+        for number in self._transfer_ids.get(client.name, ()):
             chunks.forget(number)
         before = chunks.number
         self._send(client, sections)
-        self._shipped[client.name] = range(before + 1, chunks.number + 1)
-        chunks.forget_soon(now)
+        self._transfer_ids[client.name] = range(before + 1, chunks.number + 1)
+        chunks.schedule_eviction(now)
 
-    def _send(self, client: Claim, sections: list[Section]) -> None:
+    def _send(self, client: Claim, sections: list[RangeData]) -> None:
         """Pack `sections` into as few datagrams as possible and send them."""
         frames: list[bytes] = []
         free_bytes = self._outbox.room
@@ -147,32 +147,32 @@ class Differences:
             free_bytes -= len(frame)
         self._outbox.send(client, *frames)
 
-    def _build_sections(self, request: PendingFetch) -> list[Section]:
+    def _build_sections(self, request: PendingFetch) -> list[RangeData]:
         """Build the response to `request`, with as many missing leaves as the limits allow."""
         store, empty_fragment = self._store, self._store.outline()
         section_bytes = max(self._outbox.room - SECTION_OVERHEAD_BYTES, 4 * len(empty_fragment))
         budget_bytes = min(MAX_WINDOW_DATAGRAMS, request.window) * self._outbox.room
         scanned, sent = 0, 0
-        sections: list[Section] = []
+        sections: list[RangeData] = []
         for index, (low, high, client_hashes) in enumerate(request.ranges):
-            if scanned == STEP_KEYS or sent == ANSWER_KEYS:
+            if scanned == MAX_HASHED_KEYS_PER_SLICE or sent == MAX_RESPONSE_KEYS:
                 break
             same, keys, stop = [False] * len(client_hashes), list[bytes](), high
             # A client with no leaves in the range, such as a new member, needs every key.
             if not client_hashes:
-                limit = min(STEP_KEYS - scanned, ANSWER_KEYS - sent)
+                limit = min(MAX_HASHED_KEYS_PER_SLICE - scanned, MAX_RESPONSE_KEYS - sent)
                 keys = list(islice(store.hashes.range_keys(low, high or None), limit + 1))
                 if len(keys) > limit:
                     stop = keys.pop()
                 scanned, sent = scanned + len(keys), sent + len(keys)
             for key, digest in store.hashes.leaf_hashes(low, high or None) if client_hashes else ():
-                if scanned == STEP_KEYS or sent == ANSWER_KEYS:
+                if scanned == MAX_HASHED_KEYS_PER_SLICE or sent == MAX_RESPONSE_KEYS:
                     stop = key
                     break
                 scanned += 1
                 leaf_index = (
                     client_hashes.get(leaf_hash(digest))
-                    if store.hashes.is_told_by_hash(key)
+                    if store.hashes.is_described_by_hash(key)
                     else None
                 )
                 if leaf_index is None:
@@ -180,7 +180,9 @@ class Differences:
                     sent += 1
                 else:
                     same[leaf_index] = True
-            section = Section(request.session, 0, index, b"", b"", pack_bits(same), empty_fragment)
+            section = RangeData(
+                request.session, 0, index, b"", b"", pack_bits(same), empty_fragment
+            )
             if not keys:
                 sections.append(section._replace(high=b"" if stop == high else stop))
                 budget_bytes -= SECTION_OVERHEAD_BYTES + len(empty_fragment)
@@ -188,7 +190,7 @@ class Differences:
             # If many leaves are missing, send the range as a single chunked message, which the
             # client downloads at its own pace.
             fragment_bytes = (
-                max(section_bytes, budget_bytes) if len(keys) >= BULK_KEYS else section_bytes
+                max(section_bytes, budget_bytes) if len(keys) >= MIN_BULK_KEYS else section_bytes
             )
             for included, fragment in store.fragments(
                 dict.fromkeys(keys, ()), fragment_bytes, compared=True
@@ -229,11 +231,11 @@ def unpack_bits(data: bytes, count: int) -> list[bool]:
     return [bool(number >> at & 1) for at in range(count)]
 
 
-def _parse_ranges(fetch: Fetch) -> list[FetchRange]:
+def _parse_ranges(fetch: RangeRequest) -> list[FetchRange]:
     """Return the ranges of an untrusted request. Raise `Dropped` if it is malformed."""
-    bounds = unpack_bounds(fetch.bounds, 2 * RANGES)
+    bounds = unpack_bounds(fetch.bounds, 2 * MAX_RANGES_PER_MESSAGE)
     lows, highs, counts = bounds[::2], bounds[1::2], fetch.counts
-    if not 0 < len(lows) == len(highs) == len(counts) or sum(counts) > LEAVES:
+    if not 0 < len(lows) == len(highs) == len(counts) or sum(counts) > MAX_LEAVES_PER_MESSAGE:
         raise Dropped("malformed")
     if any(map(ge, lows, highs[:-1])) or (highs[-1] and lows[-1] >= highs[-1]):
         raise Dropped("malformed")

@@ -12,16 +12,16 @@ from coterie.crdt import Store
 from coterie.crdt.fragment import Fragment
 from coterie.crdt.range_sync import Range
 
-from .range_sync_client import Comparisons
+from .range_sync_client import RangeSyncClient
 
 BACKUP_SOURCE = ""
 """Stands in for the name of the range sync server. No member has an empty name."""
 
 
-class WholeState:
+class BackupRestore:
     """A restore in progress."""
 
-    def __init__(self, store: Store, range_sync: Comparisons) -> None:
+    def __init__(self, store: Store, range_sync: RangeSyncClient) -> None:
         self._store = store
         self._range_sync = range_sync
 
@@ -31,7 +31,7 @@ class WholeState:
         """
         return self._range_sync.occupy(BACKUP_SOURCE)
 
-    def join(self, ranges: Iterator[tuple[Range, Fragment]]) -> bool:
+    def merge_next_range(self, ranges: Iterator[tuple[Range, Fragment]]) -> bool:
         """Merge the next key range, or return False if `ranges` is exhausted."""
         for span, fragment in ranges:
             if not span[0]:

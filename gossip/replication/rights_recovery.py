@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from coterie.gossip.clone_detection import Copies
+from coterie.gossip.clone_detection import CloneDetector
 from coterie.gossip.member import State
 from coterie.gossip.members.quorum import Quorum
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
-from coterie.gossip.replication.counter_rights import SCAN_INTERVAL_NS, Rights
+from coterie.gossip.replication.counter_rights import SCAN_INTERVAL_NS, CounterRights
 from coterie.gossip.replication.stability import Stability
 
 
@@ -16,13 +16,13 @@ class RightsRecovery:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         *,
         persistence: Persistence,
-        rights: Rights,
+        rights: CounterRights,
         stability: Stability,
         quorum: Quorum,
-        copies: Copies,
+        copies: CloneDetector,
         shares_directory: bool,
     ) -> None:
         self._membership = shared.membership
@@ -51,7 +51,7 @@ class RightsRecovery:
         its rights are taken only when no expected member is missing.
         """
         previous, own = self._persistence.former_replicas(), list[str]()
-        retry_at = self._clone_detector.in_doubt_until
+        retry_at = self._clone_detector.undecided_until
         if now >= retry_at:
             own = [replica for replica, name in previous.items() if self._is_ours(name)]
             retry_at = now + self._timing.probe_interval

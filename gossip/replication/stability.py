@@ -16,12 +16,12 @@ from collections.abc import Callable, Collection
 
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.members.reconnect import Reconnect
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .absences import Absences
 
-ENDED_FOR = 600 * SECOND
+EXITED_MEMBER_WAIT_NS = 600 * SECOND
 """How long to wait for a failed member without a data directory whose process appears to have
 exited. A firewall that rejects datagrams looks the same, and the member behind it may be alive.
 """
@@ -45,7 +45,7 @@ class Stability:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         store: Store,
         reconnect: Reconnect,
         expected: Callable[[], Collection[str]],
@@ -62,9 +62,9 @@ class Stability:
         self._on_truncated = on_truncated
         self._seen: dict[str, CausalContext] = {}
         """The latest context of each member."""
-        self._settling: dict[str, CausalContext] = {}
+        self._uncovered_contexts: dict[str, CausalContext] = {}
         """An earlier context of each member, retained until the local context covers it."""
-        self._settled: dict[str, CausalContext] = {}
+        self._covered_contexts: dict[str, CausalContext] = {}
         """The latest context of each member that the local context has covered."""
         self._away_since: dict[str, int] = {}
         """When each absent member was first found to be absent."""
@@ -95,7 +95,7 @@ class Stability:
         """Discard the contexts of a member that has left, or has restarted and may have lost
         data.
         """
-        for known in (self._seen, self._settling, self._settled):
+        for known in (self._seen, self._uncovered_contexts, self._covered_contexts):
             known.pop(name, None)
 
     def is_waiting(self, now: int) -> bool:
@@ -132,7 +132,7 @@ class Stability:
         for name in running:
             if name in self._given_up:
                 del self._given_up[name]
-                self._store.batches.doubt()
+                self._store.batches.relist_truncated()
         away = self._absent_members({*running, self._membership.me.name}, now)
         if is_log_too_long:
             self._given_up |= dict.fromkeys(sorted(away))
@@ -160,7 +160,7 @@ class Stability:
         for name, since in self._away_since.items():
             if now - since >= self._timing.horizon:
                 self._given_up[name] = None
-            if name in expected or now - since < ENDED_FOR:
+            if name in expected or now - since < EXITED_MEMBER_WAIT_NS:
                 away.add(name)
         return away
 
@@ -171,9 +171,9 @@ class Stability:
         context is therefore retained until the local context has caught up with it.
         """
         latest = self._seen.get(name)
-        candidate = self._settling.get(name, latest)
+        candidate = self._uncovered_contexts.get(name, latest)
         if candidate is not None and latest is not None:
             if self._store.context.covers(candidate):
-                self._settled[name], candidate = candidate, latest
-            self._settling[name] = candidate
-        return self._settled.get(name)
+                self._covered_contexts[name], candidate = candidate, latest
+            self._uncovered_contexts[name] = candidate
+        return self._covered_contexts.get(name)

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from functools import partial
 
 from coterie.gossip.member import ALIVE, Claim, has_disk
-from coterie.gossip.peer_context import Shared
-from coterie.gossip.rpc import Answer, Calls
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND
 
 RPC_KIND = 3
@@ -36,8 +36,8 @@ class Succession:
 
     def __init__(
         self,
-        shared: Shared,
-        calls: Calls,
+        shared: PeerContext,
+        calls: Rpc,
         is_needed: Callable[[], bool],
         is_inheriting: Callable[[], bool],
     ) -> None:
@@ -59,9 +59,9 @@ class Succession:
         self._deadline: int | None = None
         self._on_progress: Callable[[int], None] | None = None
 
-    def find(self, now: int, then: Callable[[int], None]) -> bool:
-        """Return True if the search is over. Otherwise continue searching, and call `then` when the
-        caller should check again.
+    def find(self, now: int, on_progress: Callable[[int], None]) -> bool:
+        """Return True if the search is over. Otherwise continue searching, and call `on_progress`
+        when the caller should check again.
         """
         if self._deadline is None:
             self._deadline = now + self._timeout
@@ -72,7 +72,7 @@ class Succession:
             self._offer(self._deadline, now)
         if not is_inheriting and (self.successor is not None or not self._pending):
             return True
-        self._on_progress = then
+        self._on_progress = on_progress
         self._timers.set(
             "poll", now + POLL_INTERVAL_NS if is_inheriting else self._deadline, self._wake
         )
@@ -104,8 +104,8 @@ class Succession:
     def _offer(self, deadline: int, now: int) -> None:
         """Send offers to the next members, preferring members with a data directory."""
         others = [other for other in self._membership.others() if other.name not in self._asked]
-        if any(has_disk(other.more) for other in others):
-            others = [other for other in others if has_disk(other.more)]
+        if any(has_disk(other.extensions) for other in others):
+            others = [other for other in others if has_disk(other.extensions)]
         others.sort(key=lambda other: (other.state is not ALIVE, other.name))
         for other in others[:CONCURRENT_OFFERS]:
             self._asked[other.name] = None
@@ -127,7 +127,9 @@ class Succession:
         if on_progress is not None:
             on_progress(now)
 
-    def _on_offer(self, caller: Claim, _: bytes, deadline: int, respond: Answer, now: int) -> None:
+    def _on_offer(
+        self, caller: Claim, _: bytes, deadline: int, respond: Responder, now: int
+    ) -> None:
         self._expects_inheritance(now)
         if not self.is_leaving:
             self._accepted[caller.name] = caller.epoch, deadline + self._timeout

@@ -25,13 +25,13 @@ from typing import Any, NamedTuple
 import msgpack
 
 from coterie.crdt import HybridClock, Store
-from coterie.crdt.values import DELETED, ENDING, Timed, Value, pack, unpack
+from coterie.crdt.values import DELETED, EXPIRING_TYPES, Expiring, Value, pack, unpack
 from coterie.gossip.member import Claim
-from coterie.gossip.peer_context import Shared
-from coterie.gossip.rpc import Answer, Calls
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .rebalancing import Shards
+from .rebalancing import ShardReplicas
 
 PUT, REPLICATE, READ, LIST = 4, 5, 6, 7
 """Request types: execute a write, store a replicated entry, read entries, and list all entries of a
@@ -41,7 +41,7 @@ map in given shards.
 STORED, SUPERSEDED, STORE_FULL = 1, 2, 3
 """The outcomes of a write."""
 
-INCOMPLETE_ABSENT, INCOMPLETE_FOUND, ABSENT_OR_FOUND, OWN = 0, 1, 2, 3
+INCOMPLETE_ABSENT, INCOMPLETE_FOUND, AUTHORITATIVE, HAS_OWN_WRITES = 0, 1, 2, 3
 """How authoritative a read response is, in increasing order.
 
 The first two come from an incomplete replica, without and with a value. The third comes from a
@@ -59,13 +59,13 @@ READ_RETRY_PERIOD_NS = SECOND
 complete.
 """
 
-LATE = 5 * SECOND
+MAX_WRITE_AGE_NS = 5 * SECOND
 """Maximum age of a write's timestamp. Older writes are rejected as superseded."""
 
 MAX_LIST_RESPONSE_BYTES = 2**20
 """A list response includes no further shards once it exceeds this size."""
 
-OWN_MAX = 20
+MAX_TRACKED_OWN_WRITES = 20
 """How many of its own writes to each shard a member remembers, for read-your-writes consistency."""
 
 
@@ -73,7 +73,7 @@ class Unreachable(Exception):  # noqa: N818  # passed to a callback, never raise
     """No complete replica was reachable, or too few members confirmed a write."""
 
 
-class Refused(Exception):  # noqa: N818  # passed to a callback, never raised
+class ShardStoreFull(Exception):  # noqa: N818  # passed to a callback, never raised
     """A member rejected a write because its store is full."""
 
 
@@ -104,7 +104,7 @@ class ReplicationJob:
     dot: tuple[str, int]
     need: int
     until: int
-    respond: Answer | None
+    respond: Responder | None
     confirmed: set[str] = field(default_factory=set)
     asked: set[str] = field(default_factory=set)
 
@@ -116,7 +116,7 @@ class ShardListing(NamedTuple):
     """Keys and encoded values, in key order."""
 
 
-class Found(NamedTuple):
+class ShardReadResult(NamedTuple):
     """A replica's response to the read of a key."""
 
     kind: int
@@ -127,10 +127,10 @@ class Found(NamedTuple):
     """The expiry time in tenths of a second since the Unix epoch, or 0 if the entry has no TTL."""
 
 
-NO_REPLICA = Found(INCOMPLETE_ABSENT, 0, None)
+NO_REPLICA = ShardReadResult(INCOMPLETE_ABSENT, 0, None)
 
 
-Place = tuple[int, bytes]
+ShardKey = tuple[int, bytes]
 """A shard number and a key, or a key prefix when listing."""
 
 
@@ -140,16 +140,16 @@ class PendingRead:
 
     request_type: int
     """`READ` or `LIST`."""
-    unresolved: dict[Place, list[str]]
+    unresolved: dict[ShardKey, list[str]]
     """The unresolved keys, each with the members already queried."""
     until: int
-    done: Callable[[dict[Place, Any], int], None]
+    done: Callable[[dict[ShardKey, Any], int], None]
     retry_until: int = 0
-    best: dict[Place, Any] = field(default_factory=dict)
+    best: dict[ShardKey, Any] = field(default_factory=dict)
     pending_responses: int = 0
 
 
-class Requests:
+class ShardCoordinator:
     """Coordinates the local application's reads and writes, and serves remote coordinators.
 
     Args:
@@ -158,22 +158,22 @@ class Requests:
 
     def __init__(
         self,
-        shared: Shared,
-        shards: Shards,
-        calls: Calls,
+        shared: PeerContext,
+        shards: ShardReplicas,
+        calls: Rpc,
         store: Store,
         when_saved: Callable[[Callable[[int], None], int], None],
     ) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Requests)
+        self._timers = shared.timers.scope(ShardCoordinator)
         self._shards = shards
         self._calls = calls
         self._store = store
         self._clock: HybridClock = store.clock
         self._when_saved = when_saved
         self._number = 0
-        self._own: dict[int, dict[tuple[str, int], None]] = {}
+        self._own_writes: dict[int, dict[tuple[str, int], None]] = {}
         """The dots of the local application's latest acknowledged writes, by shard."""
         shards.requests |= {
             PUT: self._on_put,
@@ -253,7 +253,7 @@ class Requests:
         placement = self._shards.placement
         order = placement.order(write.shard) if self.is_ready else []
         if now >= write.until:
-            has_capacity = any(part.weight for part in placement.parts.values())
+            has_capacity = any(part.weight for part in placement.statuses.values())
             if has_capacity:
                 reason = "too few members confirmed the write before the timeout"
             else:
@@ -283,32 +283,34 @@ class Requests:
         if response is None:
             self._attempt_write(write, now)
         elif response[0] == STORED:
-            own = self._own.setdefault(write.shard, {})
+            own = self._own_writes.setdefault(write.shard, {})
             own[str(response[1]), int(response[2])] = None
-            if len(own) > OWN_MAX:
+            if len(own) > MAX_TRACKED_OWN_WRITES:
                 del own[next(iter(own))]
             self._finish_write(write, None, now)
         elif response[0] == SUPERSEDED:
             write.stamp = self._clock.tick(int(response[1]))
             self._attempt_write(write, now)
         else:
-            self._finish_write(write, Refused(str(response[1])), now)
+            self._finish_write(write, ShardStoreFull(str(response[1])), now)
 
     def _finish_write(self, write: PendingWrite, error: Exception | None, now: int) -> None:
         done, write.done = write.done, None
         if done is not None:
             done(error, now)
 
-    def _on_put(self, _: Claim, request: list[Any], until: int, respond: Answer, now: int) -> None:
+    def _on_put(
+        self, _: Claim, request: list[Any], until: int, respond: Responder, now: int
+    ) -> None:
         """Execute a write idempotently, and start replicating it."""
         shard_id, key, data, end, stamp, need = request
-        payload: Any = DELETED if not data else Timed.of(end, data) if end else unpack(data)
+        payload: Any = DELETED if not data else Expiring.of(end, data) if end else unpack(data)
         shard = self._shards.copy(shard_id).shard
-        last, _held = shard.held(key)
+        last, _held = shard.lookup(key)
         if stamp == last and shard.payload(key) == payload:
             # This is a retry of a write that has already been applied.
             pass
-        elif stamp <= last or stamp < self._clock.wall() - LATE:
+        elif stamp <= last or stamp < self._clock.wall() - MAX_WRITE_AGE_NS:
             respond(msgpack.packb([SUPERSEDED, max(last, self._clock.wall())]), now)
             return
         elif reason := self._capacity_error(payload, shard.payload(key)):
@@ -318,7 +320,7 @@ class Requests:
             shard.write(key, payload, stamp)
             self._shards.mark_changed(shard_id, [key])
         job = ReplicationJob(shard_id, key, shard.last_dot(key), need, until, respond)
-        self._spread(job, now)
+        self._replicate(job, now)
         self._when_saved(partial(self._count_ack, job, self._membership.me.name), now)
 
     def _capacity_error(self, payload: Any, previous: Any) -> str:
@@ -330,13 +332,15 @@ class Requests:
             return ""
         return "" if len(pack(payload)) <= len(pack(previous)) else reason
 
-    def _spread(self, job: ReplicationJob, now: int) -> None:
+    def _replicate(self, job: ReplicationJob, now: int) -> None:
         """Send a write to all complete replicas and enough further members, until they confirm."""
         if job.respond is None or now >= job.until or job.shard not in self._shards.copies:
             return
         me, placement = self._membership.me.name, self._shards.placement
         contacted = {me, *job.asked}
-        complete = [name for name in placement.whole_at(job.shard) if name not in contacted]
+        complete = [
+            name for name in placement.complete_replica_members(job.shard) if name not in contacted
+        ]
         order = [n for n in placement.order(job.shard) if n not in contacted and n not in complete]
         shortfall = job.need - len({*job.confirmed, me}) - len(complete)
         chosen = complete + order[: max(0, shortfall)]
@@ -351,7 +355,7 @@ class Requests:
                 now,
             )
         if len(job.confirmed) < job.need:
-            self._schedule(min(now + HEDGE_DELAY_NS, job.until), partial(self._spread, job))
+            self._schedule(min(now + HEDGE_DELAY_NS, job.until), partial(self._replicate, job))
 
     def _on_replicate_response(
         self, job: ReplicationJob, name: str, response: list[Any] | None, now: int
@@ -367,31 +371,35 @@ class Requests:
             respond(msgpack.packb([STORED, *job.dot]), now)
 
     def _on_replicate(
-        self, _: Claim, request: list[Any], __: int, respond: Answer, now: int
+        self, _: Claim, request: list[Any], __: int, respond: Responder, now: int
     ) -> None:
         """Store an entry replicated by another member, and confirm once it is on disk."""
         shard_id, data = request
-        keys = self._shards.copy(shard_id).shard.take_write(data)
+        keys = self._shards.copy(shard_id).shard.merge_write(data)
         self._shards.mark_changed(shard_id, keys)
         self._when_saved(partial(respond, msgpack.packb([])), now)
 
     # Reading.
 
-    def here(self, shard: int, key: bytes) -> Value:
+    def get_local(self, shard: int, key: bytes) -> Value:
         """Return the value of `key` in the local replica, or `DELETED` if it has no entry. Return
         None if the replica is missing, incomplete, or behind this member's own writes.
         """
-        replica, own = self._shards.copies.get(shard), self._own.get(shard)
-        if replica is None or not replica.whole or (own and not replica.shard.has_all(own)):
+        replica, own = self._shards.copies.get(shard), self._own_writes.get(shard)
+        if (
+            replica is None
+            or not replica.is_complete
+            or (own and not replica.shard.has_seen_dots(own))
+        ):
             return None
-        return replica.shard.held(key)[1]
+        return replica.shard.lookup(key)[1]
 
     def get(
         self,
         keys: Sequence[tuple[int, bytes]],
         until: int,
         now: int,
-        done: Callable[[dict[tuple[int, bytes], Found], int], None],
+        done: Callable[[dict[tuple[int, bytes], ShardReadResult], int], None],
     ) -> None:
         """Read the entries identified by `(shard, key)` pairs, and pass the results to `done`."""
         self._shards.use(now)
@@ -405,13 +413,13 @@ class Requests:
         prefix: bytes,
         until: int,
         now: int,
-        done: Callable[[dict[Place, ShardListing], int], None],
+        done: Callable[[dict[ShardKey, ShardListing], int], None],
     ) -> None:
         """List the entries in `shards` whose keys start with `prefix`, and pass the results to
         `done`. Unreachable shards are omitted from the results.
         """
         self._shards.use(now)
-        unresolved: dict[Place, list[str]] = {(shard, prefix): [] for shard in shards}
+        unresolved: dict[ShardKey, list[str]] = {(shard, prefix): [] for shard in shards}
         self._continue_read(PendingRead(LIST, unresolved, until, done), now)
 
     def _continue_read(self, read: PendingRead, now: int) -> None:
@@ -422,8 +430,8 @@ class Requests:
             )
             return
         read.retry_until = read.retry_until or min(now + READ_RETRY_PERIOD_NS, read.until)
-        by_name: dict[str, list[Place]] = {}
-        unknown = list[Place]()
+        by_name: dict[str, list[ShardKey]] = {}
+        unknown = list[ShardKey]()
         for location, asked in [*read.unresolved.items()]:
             name = self._next_member(location[0], asked) if now < read.until else None
             if name is None and now < read.retry_until and not _is_known(read, location):
@@ -445,7 +453,7 @@ class Requests:
             return
         read.pending_responses = len(by_name)
         for name, locations in by_name.items():
-            own = [[*self._own.get(shard, ())] for shard, _ in locations]
+            own = [[*self._own_writes.get(shard, ())] for shard, _ in locations]
             timeout = HEDGE_DELAY_NS if read.request_type == READ else 10 * HEDGE_DELAY_NS
             until = min(now + timeout, read.until)
             on_response = partial(self._on_read_response, read, name, locations)
@@ -459,8 +467,8 @@ class Requests:
         """
         placement, me = self._shards.placement, self._membership.me.name
         replica = self._shards.copies.get(shard)
-        first = [me] if replica is not None and replica.whole else []
-        complete, order = placement.whole_at(shard), placement.order(shard)
+        first = [me] if replica is not None and replica.is_complete else []
+        complete, order = placement.complete_replica_members(shard), placement.order(shard)
         for name in chain(first, complete, order, placement.running):
             if name not in asked:
                 return name
@@ -470,7 +478,7 @@ class Requests:
         self,
         read: PendingRead,
         name: str,
-        locations: list[Place],
+        locations: list[ShardKey],
         response: list[Any] | None,
         now: int,
     ) -> None:
@@ -484,18 +492,18 @@ class Requests:
                     read.best[location] = ShardListing([(key, value) for key, value in result])
                     del read.unresolved[location]
                 continue
-            found, best = Found(*result), read.best.get(location)
+            found, best = ShardReadResult(*result), read.best.get(location)
             if best is not None:
                 latest = max(found, best, key=lambda candidate: candidate.stamp)
                 found = latest._replace(kind=max(found.kind, best.kind))
             read.best[location] = found
-            if found.kind == OWN:
+            if found.kind == HAS_OWN_WRITES:
                 read.unresolved.pop(location, None)
         read.pending_responses -= 1
         if not read.pending_responses:
             self._continue_read(read, now)
 
-    def _on_read(self, _: Claim, request: list[Any], __: int, respond: Answer, now: int) -> None:
+    def _on_read(self, _: Claim, request: list[Any], __: int, respond: Responder, now: int) -> None:
         locations, own = request
         found = [
             self._read_local(shard_id, key, [(dot[0], dot[1]) for dot in dots])
@@ -503,11 +511,11 @@ class Requests:
         ]
         respond(msgpack.packb(found), now)
 
-    def _on_list(self, _: Claim, request: list[Any], __: int, respond: Answer, now: int) -> None:
+    def _on_list(self, _: Claim, request: list[Any], __: int, respond: Responder, now: int) -> None:
         found, size = list[Any](), 0
         for shard_id, prefix in request[0]:
             replica = self._shards.copies.get(shard_id)
-            if replica is None or not replica.whole:
+            if replica is None or not replica.is_complete:
                 found.append(None)
                 continue
             if size > MAX_LIST_RESPONSE_BYTES:
@@ -518,19 +526,23 @@ class Requests:
             size += sum(len(key) + len(value) for key, value in entries)
         respond(msgpack.packb(found), now)
 
-    def _read_local(self, shard_id: int, key: bytes, own: list[tuple[str, int]]) -> Found:
+    def _read_local(self, shard_id: int, key: bytes, own: list[tuple[str, int]]) -> ShardReadResult:
         replica = self._shards.copies.get(shard_id)
         if replica is None:
             return NO_REPLICA
-        stamp, value = replica.shard.held(key)
+        stamp, value = replica.shard.lookup(key)
         data, payload = None if value is DELETED else pack(value), replica.shard.payload(key)
-        end = payload.end if type(payload) in ENDING else 0
-        if not replica.whole:
-            return Found(INCOMPLETE_ABSENT if data is None else INCOMPLETE_FOUND, stamp, data, end)
-        return Found(OWN if replica.shard.has_all(own) else ABSENT_OR_FOUND, stamp, data, end)
+        end = payload.end if type(payload) in EXPIRING_TYPES else 0
+        if not replica.is_complete:
+            return ShardReadResult(
+                INCOMPLETE_ABSENT if data is None else INCOMPLETE_FOUND, stamp, data, end
+            )
+        return ShardReadResult(
+            HAS_OWN_WRITES if replica.shard.has_seen_dots(own) else AUTHORITATIVE, stamp, data, end
+        )
 
 
-def _is_known(read: PendingRead, location: Place) -> bool:
+def _is_known(read: PendingRead, location: ShardKey) -> bool:
     """Return whether any response so far had information about `location`."""
     best = read.best.get(location)
     return best is not None and (isinstance(best, ShardListing) or best.kind != INCOMPLETE_ABSENT)

@@ -22,7 +22,7 @@ from coterie.crdt.values import Value
 from coterie.gossip.coordination.ownership import Candidates, candidates
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, has_disk, public_key
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 
 SHARDS = 1024
 
@@ -32,7 +32,7 @@ ZONE_TAG = "zone"
 """The tag that holds a member's zone."""
 
 
-class Part(NamedTuple):
+class ShardStatus(NamedTuple):
     """The sharding status that a member announces. The field order is part of the wire format."""
 
     epoch: int
@@ -41,7 +41,7 @@ class Part(NamedTuple):
     weight: float
     """The member's relative capacity. A member with weight 0 stores no shards."""
     is_leaving: bool
-    whole: int
+    complete_shards: int
     """A bitmap of the shards for which the member has a complete replica."""
 
 
@@ -53,7 +53,7 @@ class Placement:
     """
 
     def __init__(
-        self, shared: Shared, maps: InternalMaps, missing: Callable[[], tuple[str, ...]]
+        self, shared: PeerContext, maps: InternalMaps, missing: Callable[[], tuple[str, ...]]
     ) -> None:
         self._membership = shared.membership
         self._work = shared.work
@@ -66,7 +66,7 @@ class Placement:
         """The keys of the map. They are tracked here because `len` would sort the entire store."""
         self.changes = 0
         """Incremented whenever the attributes below may have changed."""
-        self.parts: dict[str, Part] = {}
+        self.statuses: dict[str, ShardStatus] = {}
         """The status of each live participant, including this member once it participates."""
         self.running: dict[str, Claim] = {}
         """The claim of each live participant."""
@@ -80,7 +80,7 @@ class Placement:
         """A hash of the live participants. Members with equal hashes agree on all holders."""
         self._candidates: Candidates = candidates([])
         self._orders: dict[int, list[str]] = {}
-        self._meant: dict[str, int] = {}
+        self._assignments: dict[str, int] = {}
 
     def forget(self) -> None:
         """Force the next `refresh` to recompute, because a member's tags may have changed."""
@@ -94,11 +94,12 @@ class Placement:
         self._is_stale = True
         self._work.add("shards")
 
-    def publish(self, status: Part) -> None:
+    def publish(self, status: ShardStatus) -> None:
         """Announce this member's sharding status."""
-        # If the store is not writable now, `Shards.settle` notices the stale status and retries.
+        # If the store is not writable now, `ShardReplicas.run_pending` notices the stale status and
+        # retries.
         if self._maps.is_open:
-            complete = status.whole.to_bytes(SHARDS // 8, "big")
+            complete = status.complete_shards.to_bytes(SHARDS // 8, "big")
             self._map.keep(self._membership.me.name, [*status[:4], complete])
             self._is_stale = True
 
@@ -116,31 +117,34 @@ class Placement:
         self.changes += 1
         claims = {claim.name: claim for claim in (membership.me, *membership.others())}
         statuses = {name: _parse_status(self._map.get(name)) for name in sorted(claims)}
-        self.parts = {
+        self.statuses = {
             name: status
             for name, status in statuses.items()
             if status is not None and status.epoch == claims[name].epoch
         }
-        self.running = {name: claims[name] for name in self.parts}
-        self.copies = max((status.copies for status in self.parts.values()), default=1)
+        self.running = {name: claims[name] for name in self.statuses}
+        self.copies = max((status.copies for status in self.statuses.values()), default=1)
         eligible = [
-            name for name, status in self.parts.items() if status.weight and not status.is_leaving
+            name
+            for name, status in self.statuses.items()
+            if status.weight and not status.is_leaving
         ]
-        weights = [self.parts[name].weight for name in eligible]
-        tags = [dict(membership.tags.of(claims[name])) for name in eligible]
+        weights = [self.statuses[name].weight for name in eligible]
+        tags = [dict(membership.tags.tags_of(claims[name])) for name in eligible]
         zones = [each.get(ZONE_TAG, "") for each in tags]
         fresh = candidates(
             eligible, weights if len({*weights}) > 1 else (), zones if len({*zones}) > 1 else ()
         )
         # Compare everything except `unpack`, which is a new function each time.
         if fresh[:2] + fresh[3:] != self._candidates[:2] + self._candidates[3:]:
-            self._candidates, self._orders, self._meant = fresh, {}, {}
+            self._candidates, self._orders, self._assignments = fresh, {}, {}
         else:
-            self._meant = {}
+            self._assignments = {}
         epochs = [f"{name}\0{claim.epoch}" for name, claim in self.running.items()]
         self.table = blake2b("\0".join(epochs).encode(), digest_size=8).digest()
         self.was_complete = self.was_complete or all(
-            name in self.parts or not public_key(claim.more) for name, claim in claims.items()
+            name in self.statuses or not public_key(claim.extensions)
+            for name, claim in claims.items()
         )
         return True
 
@@ -158,19 +162,19 @@ class Placement:
 
     def held_by(self, name: str) -> int:
         """Return a bitmap of the shards assigned to member `name`."""
-        if not self._meant:
-            self._meant = dict.fromkeys(self.parts, 0)
+        if not self._assignments:
+            self._assignments = dict.fromkeys(self.statuses, 0)
             for shard in range(SHARDS):
                 for holder in self.holders(shard):
-                    self._meant[holder] |= 1 << shard
-        return self._meant.get(name, 0)
+                    self._assignments[holder] |= 1 << shard
+        return self._assignments.get(name, 0)
 
-    def lacking(self) -> int:
+    def under_replicated(self) -> int:
         """Return a bitmap of the under-replicated shards: a holder is suspected or has no complete
         replica.
         """
         under_replicated = 0
-        for name in self.parts:
+        for name in self.statuses:
             under_replicated |= self.held_by(name) & ~self.reliable_shards(name)
         return under_replicated
 
@@ -178,28 +182,30 @@ class Placement:
         """Return a bitmap of the complete replicas on member `name`. The bitmap is empty for a
         suspected member, which may have failed.
         """
-        return 0 if self.running[name].state is State.SUSPECT else self.parts[name].whole
+        return (
+            0 if self.running[name].state is State.SUSPECT else self.statuses[name].complete_shards
+        )
 
-    def whole_at(self, shard: int) -> Iterator[str]:
+    def complete_replica_members(self, shard: int) -> Iterator[str]:
         """Yield the members with a complete replica of `shard`, in preference order."""
         order = self.order(shard)
         for name in order:
-            if self.parts[name].whole >> shard & 1:
+            if self.statuses[name].complete_shards >> shard & 1:
                 yield name
-        for name, status in self.parts.items():
-            if status.whole >> shard & 1 and name not in order:
+        for name, status in self.statuses.items():
+            if status.complete_shards >> shard & 1 and name not in order:
                 yield name
 
-    def missing(self) -> dict[str, Part]:
+    def missing(self) -> dict[str, ShardStatus]:
         """Return the former participants that may return with their replicas. They are either not
         running, or have not yet announced their status since restarting.
         """
-        expected, found = {*self._missing()}, dict[str, Part]()
+        expected, found = {*self._missing()}, dict[str, ShardStatus]()
         for name in map(str, self._map):
             claim = self._membership.get(name)
-            if name in self.parts or (claim is not None and claim.state is State.LEFT):
+            if name in self.statuses or (claim is not None and claim.state is State.LEFT):
                 continue
-            may_return = name in expected or (claim is not None and has_disk(claim.more))
+            may_return = name in expected or (claim is not None and has_disk(claim.extensions))
             status = _parse_status(self._map.get(name)) if may_return else None
             if status is not None and status.weight:
                 found[name] = status
@@ -212,11 +218,11 @@ class Placement:
         return reduce(or_, (self._left_on_disk(name) for name in map(str, self._map)), 0)
 
     def _left_on_disk(self, name: str) -> int:
-        claim = self._membership.get(name) or self._membership.recalled.get(name)
-        if claim is None or claim.state is not State.LEFT or not has_disk(claim.more):
+        claim = self._membership.get(name) or self._membership.restored_claims.get(name)
+        if claim is None or claim.state is not State.LEFT or not has_disk(claim.extensions):
             return 0
         status = _parse_status(self._map.get(name))
-        return 0 if status is None else status.whole
+        return 0 if status is None else status.complete_shards
 
     def collect_garbage(self) -> None:
         """Delete the status of members that are unlisted or have left, unless they left replicas on
@@ -236,13 +242,13 @@ def shard_of(key: bytes) -> int:
     return int.from_bytes(blake2b(key, digest_size=2).digest(), "big") % SHARDS
 
 
-def bits(bitmap: int) -> list[int]:
+def bit_positions(bitmap: int) -> list[int]:
     """Return the positions of the set bits in `bitmap`."""
     text = bin(bitmap)[:1:-1]
     return [at for at, bit in enumerate(text) if bit == "1"]
 
 
-def _parse_status(value: Value) -> Part | None:
+def _parse_status(value: Value) -> ShardStatus | None:
     """Parse an announced status, or return None if it is missing or malformed."""
     if type(value) is not list or len(value) != 5:
         return None
@@ -251,4 +257,4 @@ def _parse_status(value: Value) -> Part | None:
     epoch, copies, weight, is_leaving, complete = value
     if not 0 < copies <= MAX_COPIES or not weight >= 0 or len(complete) != SHARDS // 8:
         return None
-    return Part(epoch, copies, weight, is_leaving, int.from_bytes(complete, "big"))
+    return ShardStatus(epoch, copies, weight, is_leaving, int.from_bytes(complete, "big"))

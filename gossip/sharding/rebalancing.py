@@ -29,14 +29,14 @@ from typing import Any, NamedTuple
 import msgpack
 
 from coterie.crdt import CrdtError, HybridClock
-from coterie.crdt.shard import CONTEXT, Shard, seen_in
+from coterie.crdt.shard import CONTEXT_RECORD_KEY, Shard, decode_summary
 from coterie.crdt.values import pack
 from coterie.gossip.member import Claim, has_disk
-from coterie.gossip.peer_context import Shared
-from coterie.gossip.rpc import Answer, Calls
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .placement import SHARDS, Part, Placement, bits
+from .placement import SHARDS, Placement, ShardStatus, bit_positions
 
 SHARD_RPC_KIND = 2
 """The RPC kind of all sharding requests."""
@@ -78,7 +78,7 @@ MAX_BLOCKED_BACKOFF_NS = 30 * SECOND
 SHARD_RPC_TIMEOUT_NS = 2 * SECOND
 """How long a round waits for a response."""
 
-MOVED_BYTES = 256 * 1024
+MAX_TRANSFER_BYTES = 256 * 1024
 """Approximate limit on the bytes transferred by a single RPC, a few milliseconds of work."""
 
 MAX_TRANSFER_SHARDS = 64
@@ -92,23 +92,23 @@ COMPLETE_MARKER_KEY = b"w"
 STATUS_GC_INTERVAL_NS = 60 * SECOND
 """Interval between checks for members that are permanently gone."""
 
-KEEP = 15 * SECOND
+TOMBSTONE_RETENTION_NS = 15 * SECOND
 """How long tombstones are retained. This is longer than any request can last."""
 
 
 @dataclass(slots=True, eq=False)
-class Copy:
+class ShardReplica:
     """This member's replica of a shard."""
 
     shard: Shard
-    whole: bool = False
+    is_complete: bool = False
     was_complete: bool = False
     """Whether the replica was ever complete, even before a restart. If so, it needs only recent
     changes.
     """
     completed_alone: bool = False
     """Whether the replica is complete only because there were no other members."""
-    gives_up: bool = False
+    is_handing_off: bool = False
     """Whether the replica is being handed off, because this member is no longer a holder."""
     holder_since: int = 0
     """When this member became a holder."""
@@ -117,8 +117,8 @@ class Copy:
     """The version at which all complete replicas matched, and the participant hash at the time."""
     compare_at: int = 0
     deferral: tuple[int, bytes] = 0, b""
-    """The time until which catch-up is deferred, and the `Shards._membership_key` for which this
-    deferral is valid.
+    """The time until which catch-up is deferred, and the `ShardReplicas._membership_key` for which
+    this deferral is valid.
     """
     is_blocked: bool = False
     """Whether the replica is waiting for a missing member."""
@@ -186,7 +186,7 @@ class Move(NamedTuple):
     """The member's causal context for a push, or None for a fetch."""
 
 
-class Shards:
+class ShardReplicas:
     """The shard replicas stored on this member.
 
     Args:
@@ -195,9 +195,9 @@ class Shards:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: PeerContext,
         placement: Placement,
-        calls: Calls,
+        calls: Rpc,
         replica: str,
         clock: HybridClock,
         *,
@@ -206,7 +206,7 @@ class Shards:
     ) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(Shards)
+        self._timers = shared.timers.scope(ShardReplicas)
         self._move_after = shared.timing.move_after
         self._calls = calls
         self._replica = replica
@@ -214,12 +214,12 @@ class Shards:
         """The number of replicas this process has created."""
         self._clock = clock
         self._save = save
-        self._has_disk = has_disk(shared.membership.me.more)
+        self._has_disk = has_disk(shared.membership.me.extensions)
         self._drops = drops
         calls.handlers[SHARD_RPC_KIND] = self._on_request
         self.placement = placement
-        self.copies: dict[int, Copy] = {}
-        self.requests: dict[int, Callable[[Claim, list[Any], int, Answer, int], None]] = {}
+        self.copies: dict[int, ShardReplica] = {}
+        self.requests: dict[int, Callable[[Claim, list[Any], int, Responder, int], None]] = {}
         """The handlers for request types that are not part of a round."""
         self.settings = 2, 1.0
         """The configured replication factor and this member's weight."""
@@ -254,22 +254,24 @@ class Shards:
             self._publish()
             self._timers.set("shards", now, self._begin_round)
 
-    def settle(self, now: int) -> None:
+    def run_pending(self, now: int) -> None:
         """React to a change in the announced statuses or the member table."""
         if not self._is_published and self.placement.is_used and self._shared.readiness.ready:
             self.use(now)
         if self._is_published and self.placement.refresh():
-            status = self.placement.parts.get(self._membership.me.name)
+            status = self.placement.statuses.get(self._membership.me.name)
             # This member was renamed, or another member deleted its status.
             if status is None or status != self._status():
                 self._publish()
             # A leaving member is waiting for the handoff, so start the next round early.
-            if any(status.is_leaving for status in self.placement.parts.values()):
+            if any(status.is_leaving for status in self.placement.statuses.values()):
                 self._timers.set("shards", now + HANDOFF_ROUND_DELAY_NS, self._begin_round)
 
-    def _status(self) -> Part:
-        complete = sum(1 << shard_id for shard_id, replica in self.copies.items() if replica.whole)
-        return Part(self._membership.me.epoch, *self.settings, self._is_leaving, complete)
+    def _status(self) -> ShardStatus:
+        complete = sum(
+            1 << shard_id for shard_id, replica in self.copies.items() if replica.is_complete
+        )
+        return ShardStatus(self._membership.me.epoch, *self.settings, self._is_leaving, complete)
 
     def _publish(self) -> None:
         self.placement.publish(self._status())
@@ -290,7 +292,7 @@ class Shards:
         on_done, self._on_handed_off = self._on_handed_off, None
         self._timers.stop("handoff deadline")
         if any(self._is_last_replica(shard_id) for shard_id in self.copies):
-            self._shared.troubles.tell("last holder", now)
+            self._shared.warnings.warn("last holder", now)
         if on_done is not None:
             on_done(now)
 
@@ -298,7 +300,7 @@ class Shards:
         """Return whether this member has the only replica that keeps a shard's entries
         reachable.
         """
-        me, complete = self._membership.me.name, self.placement.whole_at(shard_id)
+        me, complete = self._membership.me.name, self.placement.complete_replica_members(shard_id)
         return self.copies[shard_id].measure()[0] > 0 and not any(name != me for name in complete)
 
     @property
@@ -306,15 +308,15 @@ class Shards:
         """The total size in bytes of the entries in all local replicas."""
         return sum(replica.measure()[1] for replica in self.copies.values())
 
-    def have_copies(self) -> bool:
+    def is_fully_replicated(self) -> bool:
         """Return whether every shard has enough complete replicas, on any members."""
         if not self._is_published:
             return True
         placement = self.placement
         placement.refresh()
-        parts = placement.parts.values()
+        parts = placement.statuses.values()
         need = min(placement.copies, sum(bool(p.weight) and not p.is_leaving for p in parts))
-        bitmaps = [placement.reliable_shards(name) for name in placement.parts]
+        bitmaps = [placement.reliable_shards(name) for name in placement.statuses]
         # `at_least[n]` is a bitmap of the shards that have at least n complete replicas.
         at_least = [(1 << SHARDS) - 1] + [0] * need
         for bitmap in bitmaps:
@@ -326,26 +328,29 @@ class Shards:
         """Return the public summary of the shards."""
         placement = self.placement
         placement.refresh()
-        complete = [replica for replica in self.copies.values() if replica.whole]
+        complete = [replica for replica in self.copies.values() if replica.is_complete]
         sizes = [replica.measure() for replica in complete]
         return ShardsView(
-            copies=placement.copies if placement.parts else self.settings[0],
+            copies=placement.copies if placement.statuses else self.settings[0],
             held=len(complete),
             entries=sum(entries for entries, _ in sizes),
             bytes=sum(size for _, size in sizes),
-            lacking=placement.lacking().bit_count(),
-            moving=sum(not replica.whole or replica.gives_up for replica in self.copies.values()),
+            lacking=placement.under_replicated().bit_count(),
+            moving=sum(
+                not replica.is_complete or replica.is_handing_off
+                for replica in self.copies.values()
+            ),
         )
 
     # Replicas.
 
-    def copy(self, shard_id: int) -> Copy:
+    def copy(self, shard_id: int) -> ShardReplica:
         """Return the local replica of a shard, creating it if necessary."""
         if _check_shard_id(shard_id) not in self.copies:
             # Use a fresh replica ID, because the new replica may not know the writes of a dropped
             # predecessor and must not reuse its dots.
             self._replicas_created += 1
-            self.copies[shard_id] = Copy(
+            self.copies[shard_id] = ShardReplica(
                 Shard(f"{self._replica}{self._replicas_created}", self._clock)
             )
         return self.copies[shard_id]
@@ -354,7 +359,7 @@ class Shards:
         """Record that `keys` have changed in a replica, and persist them."""
         replica, prefix = self.copies[shard_id], shard_id.to_bytes(2, "big")
         replica.version += 1
-        for key in (*keys, CONTEXT) if self._has_disk else ():
+        for key in (*keys, CONTEXT_RECORD_KEY) if self._has_disk else ():
             self._save(prefix + key, replica.shard.record(key))
 
     def load(self, records: dict[bytes, bytes]) -> None:
@@ -369,15 +374,15 @@ class Shards:
 
     def _set_complete(self, shard_id: int, *, complete: bool) -> None:
         replica = self.copies[shard_id]
-        replica.whole = complete
+        replica.is_complete = complete
         replica.was_complete |= complete
         self._save(shard_id.to_bytes(2, "big") + COMPLETE_MARKER_KEY, b"1" if complete else None)
 
     def _drop(self, shard_id: int) -> None:
         replica, prefix = self.copies.pop(shard_id), shard_id.to_bytes(2, "big")
-        for key in replica.shard.all():
+        for key in replica.shard.all_keys():
             self._save(prefix + key, None)
-        for key in (CONTEXT, COMPLETE_MARKER_KEY):
+        for key in (CONTEXT_RECORD_KEY, COMPLETE_MARKER_KEY):
             self._save(prefix + key, None)
 
     # Rounds.
@@ -385,7 +390,7 @@ class Shards:
     def _begin_round(self, now: int) -> None:
         """Query other members about every replica that needs catch-up, repair or handoff."""
         self._timers.set("shards", now + ROUND_INTERVAL_NS, self._begin_round)
-        self.settle(now)
+        self.run_pending(now)
         if self._round is not None and now >= self._round.until:
             self._round = None
         if now >= self._moves_until:
@@ -397,7 +402,7 @@ class Shards:
             self._next_gc_at = now + STATUS_GC_INTERVAL_NS
             self.placement.collect_garbage()
         others = [name for name in self.placement.running if name != me]
-        asked = self._to_ask(me, others, now)
+        asked = self._plan_round(me, others, now)
         if not asked:
             return
         versions = {shard_id: self.copies[shard_id].version for shard_id in asked}
@@ -421,20 +426,20 @@ class Shards:
         if not by_name:
             self._end_round(round_, now)
 
-    def _to_ask(self, me: str, others: list[str], now: int) -> dict[int, list[str]]:
+    def _plan_round(self, me: str, others: list[str], now: int) -> dict[int, list[str]]:
         """Return the members to query in this round, by shard."""
         placement, asked = self.placement, dict[int, list[str]]()
         retry_blocked = self._should_retry_blocked(now)
         membership_key = self._membership_key(placement.missing())
         held = placement.held_by(me)
-        for shard_id in bits(held):
+        for shard_id in bit_positions(held):
             replica = self.copy(shard_id)
-            replica.holder_since, replica.gives_up = replica.holder_since or now, False
+            replica.holder_since, replica.is_handing_off = replica.holder_since or now, False
             if replica.completed_alone and others:
                 replica.completed_alone = False
                 self._set_complete(shard_id, complete=False)
             deferred_until, deferred_for = replica.deferral
-            if not replica.whole:
+            if not replica.is_complete:
                 is_due = now >= deferred_until or deferred_for != membership_key
                 if is_due and (retry_blocked or not replica.is_blocked):
                     asked[shard_id] = others
@@ -444,13 +449,19 @@ class Shards:
                     asked[shard_id] = [n for n in placement.holders(shard_id) if n != me]
         for shard_id, replica in self.copies.items():
             if not held >> shard_id & 1:
-                replica.holder_since, replica.gives_up, replica.completed_alone = 0, True, False
+                replica.holder_since, replica.is_handing_off, replica.completed_alone = (
+                    0,
+                    True,
+                    False,
+                )
                 holders = placement.holders(shard_id)
-                if holders and all(placement.parts[n].whole >> shard_id & 1 for n in holders):
+                if holders and all(
+                    placement.statuses[n].complete_shards >> shard_id & 1 for n in holders
+                ):
                     asked[shard_id] = holders
         return asked
 
-    def _membership_key(self, missing: dict[str, Part]) -> bytes:
+    def _membership_key(self, missing: dict[str, ShardStatus]) -> bytes:
         """Return a key that identifies the live participants and the `missing` participants."""
         return self.placement.table + "\0".join(sorted(missing)).encode()
 
@@ -480,7 +491,7 @@ class Shards:
         latest: int = 0,
     ) -> None:
         """Send `request` to member `name`. `on_response` receives the response, or None if it is
-        missing or malformed. See `Calls.call` for `latest`.
+        missing or malformed. See `Rpc.call` for `latest`.
         """
 
         def on_body(body: bytes | None, now: int) -> None:
@@ -517,7 +528,7 @@ class Shards:
         self.placement.refresh()
         missing, left_behind = self.placement.missing(), self.placement.left_behind()
         me = self._membership.me.name
-        held, before = self.placement.held_by(me), self._status().whole
+        held, before = self.placement.held_by(me), self._status().complete_shards
         for shard_id, names in round_.asked.items():
             replica, reports = self.copies.get(shard_id), round_.reports[shard_id]
             if replica is None:
@@ -527,7 +538,7 @@ class Shards:
             replica.is_blocked = has_all and (bool(missing) or round_.has_missing_members)
             if not held >> shard_id & 1:
                 self._drop_if_handed_off(shard_id, replica, round_, names)
-            elif replica.whole:
+            elif replica.is_complete:
                 self._finish_comparison(
                     replica, round_.versions[shard_id], reports, all_responded, bool(missing)
                 )
@@ -540,11 +551,11 @@ class Shards:
                     shard_id, replica, reports, all_responded, may_bootstrap, missing, now
                 )
             for name, report in reports.items():
-                if replica.whole and report.flags & HAS_MORE:
+                if replica.is_complete and report.flags & HAS_MORE:
                     self._moves.append(Move(name, shard_id, None))
                 if report.flags & COMPLETE and not report.flags & HAS_ALL:
                     self._moves.append(Move(name, shard_id, report.seen))
-        if self._status().whole != before:
+        if self._status().complete_shards != before:
             self._publish()
         if self._on_handed_off is not None and not self.copies:
             self._finish_handoff(now)
@@ -553,11 +564,11 @@ class Shards:
     def _catch_up(
         self,
         shard_id: int,
-        replica: Copy,
+        replica: ShardReplica,
         reports: dict[str, ReplicaReport],
         all_responded: bool,
         may_bootstrap: bool,
-        missing: dict[str, Part],
+        missing: dict[str, ShardStatus],
         now: int,
     ) -> None:
         """Mark a replica as complete, or queue fetches of its missing data.
@@ -574,12 +585,12 @@ class Shards:
                 bool(report.flags & (COMPLETE | WAS_COMPLETE)) for report in reports.values()
             )
             replica_count += replica.was_complete + sum(
-                status.whole >> shard_id & 1 for status in missing.values()
+                status.complete_shards >> shard_id & 1 for status in missing.values()
             )
             delay = (
                 self._move_after if replica_count >= self.placement.copies else RECOVERY_DELAY_NS
             )
-            if any(status.is_leaving for status in self.placement.parts.values()):
+            if any(status.is_leaving for status in self.placement.statuses.values()):
                 delay = 0
             replica.deferral = replica.holder_since + delay, self._membership_key(missing)
             if now >= replica.deferral[0]:
@@ -591,7 +602,7 @@ class Shards:
             self._set_complete(shard_id, complete=True)
 
     def _drop_if_handed_off(
-        self, shard_id: int, replica: Copy, round_: Round, names: list[str]
+        self, shard_id: int, replica: ShardReplica, round_: Round, names: list[str]
     ) -> None:
         """Drop a replica once every holder has all its data and is not handing off the shard."""
         reports = round_.reports[shard_id].values()
@@ -605,7 +616,7 @@ class Shards:
 
     def _finish_comparison(
         self,
-        replica: Copy,
+        replica: ShardReplica,
         version: int,
         reports: dict[str, ReplicaReport],
         all_responded: bool,
@@ -622,10 +633,10 @@ class Shards:
             if not has_missing and replica.version == version:
                 self._purge(replica)
 
-    def _purge(self, replica: Copy) -> None:
+    def _purge(self, replica: ShardReplica) -> None:
         """Purge old tombstones and expired entries from `replica`."""
         shard_id = next(shard_id for shard_id, each in self.copies.items() if each is replica)
-        gone = replica.shard.tidy(self._clock.wall() - KEEP)
+        gone = replica.shard.collect_tombstones(self._clock.wall() - TOMBSTONE_RETENTION_NS)
         for key in gone:
             self._save(shard_id.to_bytes(2, "big") + key, None)
 
@@ -658,10 +669,10 @@ class Shards:
             return
         payload, size = list[Any](), 0
         for move in batch:
-            if size > MOVED_BYTES:
+            if size > MAX_TRANSFER_BYTES:
                 self._moves.appendleft(move)
                 continue
-            data = self.copies[move.shard].shard.lacking(seen_in(move.seen or b""))
+            data = self.copies[move.shard].shard.encode_missing(decode_summary(move.seen or b""))
             payload.append([move.shard, data])
             size += len(data)
         self.send_request(
@@ -674,7 +685,7 @@ class Shards:
 
     def _on_fetch_response(self, response: list[Any] | None, now: int) -> None:
         for shard_id, data in response or ():
-            self._take(shard_id, data)
+            self._merge_shard(shard_id, data)
         self._on_transfer_response(response, now)
 
     def _on_transfer_response(self, response: list[Any] | None, now: int) -> None:
@@ -690,19 +701,19 @@ class Shards:
         if not self._is_moving and response is not None:
             self._timers.set("shards", now + 1, self._begin_round)
 
-    def _take(self, shard_id: int, data: bytes) -> None:
+    def _merge_shard(self, shard_id: int, data: bytes) -> None:
         is_holder = self.placement.held_by(self._membership.me.name) >> shard_id & 1
         if is_holder or shard_id in self.copies:
             shard = self.copy(shard_id).shard
             before = shard.summary()
-            keys = shard.take(data)
+            keys = shard.merge_missing(data)
             if keys or shard.summary() != before:
                 self.mark_changed(shard_id, keys)
 
     # Request handlers.
 
     def _on_request(
-        self, caller: Claim, body: bytes, deadline: int, respond: Answer, now: int
+        self, caller: Claim, body: bytes, deadline: int, respond: Responder, now: int
     ) -> None:
         try:
             request_type, *arguments = _unpack_list(body)
@@ -713,7 +724,7 @@ class Shards:
                     response = self._serve_fetch(*arguments)
                 case RoundRequest.PUSH:
                     for shard_id, data in arguments[0]:
-                        self._take(_check_shard_id(shard_id), data)
+                        self._merge_shard(_check_shard_id(shard_id), data)
                     response = []
                 case _:
                     self.requests[request_type](caller, arguments, deadline, respond, now)
@@ -732,15 +743,15 @@ class Shards:
         ]
         return [bool(self.placement.missing()), self.placement.table, states]
 
-    def _report(self, replica: Copy | None, seen: bytes) -> ReplicaReport:
+    def _report(self, replica: ShardReplica | None, seen: bytes) -> ReplicaReport:
         if replica is None:
-            return ReplicaReport(HAS_ALL if not seen_in(seen) else 0, b"")
-        remote_context, shard = seen_in(seen), replica.shard
-        has_all = shard.has(remote_context)
+            return ReplicaReport(HAS_ALL if not decode_summary(seen) else 0, b"")
+        remote_context, shard = decode_summary(seen), replica.shard
+        has_all = shard.has_seen(remote_context)
         flags = (
-            COMPLETE * replica.whole
+            COMPLETE * replica.is_complete
             | WAS_COMPLETE * replica.was_complete
-            | HANDING_OFF * replica.gives_up
+            | HANDING_OFF * replica.is_handing_off
         )
         flags |= HAS_ALL * has_all | HAS_MORE * (not shard.is_seen_by(remote_context))
         return ReplicaReport(flags, b"" if has_all else shard.summary())
@@ -750,8 +761,8 @@ class Shards:
         found, size = list[Any](), 0
         for shard_id, context in zip(shard_ids, seen, strict=True):
             replica = self.copies.get(_check_shard_id(shard_id))
-            if replica is not None and size <= MOVED_BYTES:
-                found.append([shard_id, replica.shard.lacking(seen_in(context))])
+            if replica is not None and size <= MAX_TRANSFER_BYTES:
+                found.append([shard_id, replica.shard.encode_missing(decode_summary(context))])
                 size += len(found[-1][1])
         return found
 

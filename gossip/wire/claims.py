@@ -9,16 +9,16 @@ import msgpack
 
 from coterie.gossip.identity import KEY_BYTES, SIGNATURE_BYTES, is_genuine, pack_ip
 from coterie.gossip.member import (
-    HOSTS,
     MAX_INLINE_TAGS,
     MAX_INLINE_TAGS_BYTES_V2,
+    MEMBER_CACHE_SIZE,
     TAGS_HASH_BYTES,
     Address,
     Claim,
     State,
     TagPairs,
     canonical_ip,
-    tags_ride,
+    tags_fit_inline,
 )
 
 from .envelope import Dropped
@@ -29,7 +29,7 @@ _TYPES = (
 )  # fmt: skip
 
 MAX_EXTENSIONS_BYTES = 64
-"""Maximum size of `Claim.more`, so the largest claim fits in a datagram."""
+"""Maximum size of `Claim.extensions`, so the largest claim fits in a datagram."""
 
 port = integer(65535, 1)
 _inline_tags = tuple_of(pair, MAX_INLINE_TAGS)
@@ -49,7 +49,7 @@ def claim(value: Any) -> Claim:
     return _decoded(known)
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def _decoded(value: Any) -> Claim:
     """Decode and verify a claim.
 
@@ -82,7 +82,7 @@ def _tags(value: Any, tags_hash: bytes) -> TagPairs:
     if tags_hash and (value != () or len(tags_hash) != TAGS_HASH_BYTES):
         raise ValueError
     tags: TagPairs = value if value == () else _inline_tags(value)
-    if not tags_ride(tags, MAX_INLINE_TAGS_BYTES_V2):
+    if not tags_fit_inline(tags, MAX_INLINE_TAGS_BYTES_V2):
         raise ValueError
     return tags
 
@@ -93,7 +93,7 @@ def _host(value: bytes) -> str:
     return _format_ip(value)
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def _format_ip(host: bytes) -> str:
     return canonical_ip(host)
 
@@ -106,13 +106,13 @@ def decode_claim(data: bytes) -> Claim:
         raise ValueError(str(error)) from None
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def encode_claim(value: Claim) -> bytes:
     """Encode a claim for inclusion in a frame."""
     fields = (
         int(value.state), value.name, value.key, pack_ip(value.address.host), value.address.port,
         value.epoch, value.incarnation, value.tags, value.tags_hash, value.oldest, value.newest,
-        value.more, value.signature, value.accuser, value.refused, value.proof,
+        value.extensions, value.signature, value.accuser, value.refused, value.proof,
     )  # fmt: skip
     data: bytes = msgpack.packb(fields)
     return data

@@ -28,10 +28,10 @@ from hashlib import blake2b
 from .sodium import aead_decrypt, aead_encrypt, ffi
 
 # The first byte of each form.
-CALL = b"\x02"
-PAIR = b"\x03"
-INTRODUCTION = b"\x83"
-VERSIONS = frozenset(bytes([version]) for version in range(1, 16)) - {PAIR}
+JOIN_FORM = b"\x02"
+SESSION_FORM = b"\x03"
+INTRODUCTION_FORM = b"\x83"
+VERSIONS = frozenset(bytes([version]) for version in range(1, 16)) - {SESSION_FORM}
 """The first bytes reserved for join requests, in this and in other protocol versions."""
 
 NOTICE = b"\x00"
@@ -39,7 +39,7 @@ NONCE_BYTES = 24
 TAG_BYTES = 16
 KEY_BYTES = 32
 SALT_BYTES = 16
-HEAD_BYTES = len(CALL) + NONCE_BYTES
+HEAD_BYTES = len(JOIN_FORM) + NONCE_BYTES
 OVERHEAD = HEAD_BYTES + TAG_BYTES
 NOTICE_BYTES = len(NOTICE) + NONCE_BYTES + 2
 
@@ -61,13 +61,13 @@ class Dropped(Exception):  # noqa: N818  # An expected outcome, not an error.
         self.reason = reason
 
 
-UNOPENED = ("size", "version", "unopened")
+DECRYPT_FAILURE_REASONS = ("size", "version", "unopened")
 """The drop reasons that may indicate a member with a different secret or version."""
 
 _NULL = ffi.NULL
 
 
-def call_key(secret: bytes) -> bytes:
+def derive_join_key(secret: bytes) -> bytes:
     """Derive the join key from a cluster secret."""
     return blake2b(secret, digest_size=KEY_BYTES, person=b"coterie datagram").digest()
 
@@ -100,7 +100,7 @@ class Cipher:
         plain: bytes = self._bytes[: size - TAG_BYTES]
         return plain
 
-    def open_call(
+    def open_with_any_key(
         self, datagram: bytes, form: bytes, keys: Callable[[], Iterable[bytes]]
     ) -> tuple[bytes, bytes]:
         """Try each of `keys` on a datagram whose first byte must be `form`.
@@ -126,25 +126,25 @@ class Sealer:
         self,
         secret: bytes,
         entropy: Callable[[int], bytes],
-        version: bytes = CALL,
+        version: bytes = JOIN_FORM,
         transform_nonce: Callable[[bytes], bytes] = bytes,
     ) -> None:
         self._version, self._transform_nonce = version, transform_nonce
-        self._key = call_key(secret)
+        self._key = derive_join_key(secret)
         self._entropy = entropy
         self._cipher = Cipher()
 
     def seal(self, plain: bytes) -> bytes:
         """Return a datagram that contains `plain`. Raise `ValueError` if it would be too large."""
-        nonce = self._transform_nonce(drawn_nonce(self._entropy, self._key, plain, NONCE_BYTES))
+        nonce = self._transform_nonce(generate_nonce(self._entropy, self._key, plain, NONCE_BYTES))
         return self._version + nonce + self._cipher.seal(plain, self._version, nonce, self._key)
 
     def open(self, datagram: bytes) -> bytes:
         """Return the plaintext of `datagram`, or raise `Dropped`."""
-        return self._cipher.open_call(datagram, self._version, lambda: [self._key])[0]
+        return self._cipher.open_with_any_key(datagram, self._version, lambda: [self._key])[0]
 
 
-def drawn_nonce(entropy: Callable[[int], bytes], key: bytes, plain: bytes, size: int) -> bytes:
+def generate_nonce(entropy: Callable[[int], bytes], key: bytes, plain: bytes, size: int) -> bytes:
     """Generate `size` nonce bytes from fresh entropy and the plaintext.
 
     Including the plaintext prevents nonce reuse between clones of a running VM, which may generate

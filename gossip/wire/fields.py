@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from coterie.gossip.member import HOSTS, is_name
+from coterie.gossip.member import MEMBER_CACHE_SIZE, is_name
 
 U32 = 2**32 - 1
 U64 = 2**64 - 1
@@ -61,7 +61,7 @@ def name(value: Any) -> str:
     return value
 
 
-is_name_cached = lru_cache(HOSTS)(is_name)
+is_name_cached = lru_cache(MEMBER_CACHE_SIZE)(is_name)
 
 
 def tuple_of(item: Field, limit: int) -> Field:

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 import msgpack
 
-from coterie.crdt.keys import common_bytes
+from coterie.crdt.keys import common_prefix_length
 
 from .envelope import Dropped
 
-SHARED_MAX = 127
+MAX_SHARED_PREFIX_BYTES = 127
 """Maximum length of a shared prefix. This also limits how much a message expands when decoded."""
 
 
@@ -23,7 +23,7 @@ def pack_bounds(bounds: Sequence[bytes]) -> bytes:
     parts: list[int | bytes] = []
     previous = b""
     for bound in bounds:
-        shared = common_bytes(bound[:SHARED_MAX], previous)
+        shared = common_prefix_length(bound[:MAX_SHARED_PREFIX_BYTES], previous)
         parts += (shared, bound[shared:])
         previous = bound
     # The msgpack string type is one byte shorter per bound than the binary type.
@@ -42,7 +42,9 @@ def unpack_bounds(data: bytes, max_count: int) -> list[bytes]:
         if type(parts) is not list:
             raise ValueError
         for shared, rest in zip(parts[::2], parts[1::2], strict=True):
-            if type(shared) is not int or not 0 <= shared <= min(SHARED_MAX, len(previous)):
+            if type(shared) is not int or not 0 <= shared <= min(
+                MAX_SHARED_PREFIX_BYTES, len(previous)
+            ):
                 raise ValueError
             bound = previous[:shared] + rest
             if bound < previous and (bound or 2 * len(bounds) + 2 < len(parts)):

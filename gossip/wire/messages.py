@@ -9,7 +9,7 @@ and uses defaults for fields an older sender omits. It also skips and counts a m
 claim instead of dropping the datagram, because another frame in it may be the ack that prevents a
 false suspicion.
 
-`docs/wire.md` lists all kinds. A kind number is never reused.
+`docs/reference/wire-format.md` lists all kinds. A kind number is never reused.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ import msgpack
 from coterie.gossip.coordinates import Coordinate
 from coterie.gossip.identity import pack_ip
 from coterie.gossip.member import (
-    HOSTS,
     MAX_TAGS,
+    MEMBER_CACHE_SIZE,
     REPLICA_BYTES,
     TAGS_HASH_BYTES,
     Address,
@@ -57,16 +57,16 @@ from .user_messages import USER_KINDS, UserMessage
 HASH_BYTES = 8
 """The size of the hashes in probes and acks."""
 
-NOT_TO_BE_DONE = 0
+NO_PROBE_SEQUENCE = 0
 """A reserved sequence number that marks a `ProbeRequest` as a status request without a probe."""
 
-CLAIMS_MAX = 64
+MAX_CLAIMS_PER_FRAME = 64
 """Maximum number of claims in one frame."""
 
-RANGES = 4096
+MAX_RANGES_PER_MESSAGE = 4096
 """Maximum number of key ranges in one message."""
 
-LEAVES = 8192
+MAX_LEAVES_PER_MESSAGE = 8192
 """Maximum number of leaf hashes in one message."""
 
 LEAF_BYTES = 6
@@ -118,8 +118,8 @@ class ProbeRequest(NamedTuple):
     """
 
     sequence: int
-    """If this is `NOT_TO_BE_DONE`, the receiver does not probe. It only responds with a newer claim
-    about `target`, if it has one.
+    """If this is `NO_PROBE_SEQUENCE`, the receiver does not probe. It only responds with a newer
+    claim about `target`, if it has one.
     """
     target: str
     epoch: int
@@ -157,7 +157,7 @@ class Join(NamedTuple):
     """
 
     claim: Claim
-    call: int
+    request_id: int
     """An ID the response echoes."""
 
 
@@ -177,13 +177,13 @@ class Table(NamedTuple):
     """
 
     claims: tuple[Claim, ...]
-    call: int
+    request_id: int
     """The ID of the `Join` that this message responds to, or 0."""
     ignored: tuple[str, ...] = ()
     """As in `Claims`."""
 
 
-class Seen(NamedTuple):
+class ObservedAddress(NamedTuple):
     """The source address observed for a member, sent if it differs from the advertised address.
 
     The receiver adopts the address once enough members have reported it.
@@ -203,7 +203,7 @@ class AdmissionRequest(NamedTuple):
 class Admission(NamedTuple):
     """The response to an `AdmissionRequest`. See `gossip/readiness.py`."""
 
-    standing: int
+    status: int
     """The requester's `AdmissionStatus`."""
     held: bytes
     """The hash of the sender's causal context."""
@@ -211,18 +211,18 @@ class Admission(NamedTuple):
     """The sender's causal context, or empty if the receiver already has it."""
 
 
-class TagsWanted(NamedTuple):
+class TagsRequest(NamedTuple):
     """Requests the tags of a member whose claim has only their hash.
 
-    The receiver responds with `TagsOf` if it has tags with that hash.
+    The receiver responds with `TagsResponse` if it has tags with that hash.
     """
 
     name: str
     hash: bytes
 
 
-class TagsOf(NamedTuple):
-    """The response to `TagsWanted`. The tags are accepted if they match the signed hash."""
+class TagsResponse(NamedTuple):
+    """The response to `TagsRequest`. The tags are accepted if they match the signed hash."""
 
     name: str
     tags: TagPairs
@@ -256,9 +256,9 @@ class Delta(NamedTuple):
     fragment: bytes
 
 
-class Compare(NamedTuple):
+class RangeHashRequest(NamedTuple):
     """Starts a range sync with the hashes of the sender's key ranges. The response is
-    `Compared`.
+    `RangeHashResponse`.
     """
 
     session: int
@@ -270,8 +270,10 @@ class Compare(NamedTuple):
     """The hash of the sender's data in each range."""
 
 
-class Compared(NamedTuple):
-    """The response to `Compare`. The receiver requests the ranges that differ with `Fetch`."""
+class RangeHashResponse(NamedTuple):
+    """The response to `RangeHashRequest`. The receiver requests the ranges that differ with
+    `RangeRequest`.
+    """
 
     session: int
     same: bytes
@@ -280,10 +282,10 @@ class Compared(NamedTuple):
     """The sender's causal context from before it hashed the first range."""
 
 
-class Fetch(NamedTuple):
+class RangeRequest(NamedTuple):
     """Requests the data in key ranges that differ.
 
-    The receiver responds with `Section` messages in at most `window` datagrams.
+    The receiver responds with `RangeData` messages in at most `window` datagrams.
     """
 
     session: int
@@ -296,13 +298,13 @@ class Fetch(NamedTuple):
     """The hashes of those leaves, each `LEAF_BYTES` long. The response omits matching leaves."""
 
 
-class Section(NamedTuple):
-    """The sender's data in a key range or a part of it, in response to `Fetch`."""
+class RangeData(NamedTuple):
+    """The sender's data in a key range or a part of it, in response to `RangeRequest`."""
 
     session: int
     end: int
     """1 in the last message of the response, otherwise 0."""
-    place: int
+    range_index: int
     """The index of the range in the request."""
     low: bytes
     """The inclusive lower bound, or empty for the start of the range."""
@@ -316,16 +318,16 @@ class Section(NamedTuple):
     """The sender's remaining leaves."""
 
 
-class BaselineWanted(NamedTuple):
-    """Requests an unknown baseline a message refers to. The response is `BaselineOf`."""
+class BaselineRequest(NamedTuple):
+    """Requests an unknown baseline a message refers to. The response is `BaselineResponse`."""
 
     id: bytes
     known: bytes
     """The ID of a baseline the sender has. The response may be relative to it."""
 
 
-class BaselineOf(NamedTuple):
-    """The response to `BaselineWanted`, with which the receiver can decode deferred messages."""
+class BaselineResponse(NamedTuple):
+    """The response to `BaselineRequest`, with which the receiver can decode deferred messages."""
 
     id: bytes
     since: bytes
@@ -333,8 +335,8 @@ class BaselineOf(NamedTuple):
     events: bytes
 
 
-class QuotasWanted(NamedTuple):
-    """Requests quotas of the exact rate limits for one window. The response is `QuotasOf`."""
+class QuotaRequest(NamedTuple):
+    """Requests quotas of the exact rate limits for one window. The response is `QuotaResponse`."""
 
     group: bytes
     """The hash of the member names the sender expects."""
@@ -347,8 +349,8 @@ class QuotasWanted(NamedTuple):
     """The sender's wall-clock time."""
 
 
-class QuotasOf(NamedTuple):
-    """The response to `QuotasWanted`. The receiver counts the promises for each quota."""
+class QuotaResponse(NamedTuple):
+    """The response to `QuotaRequest`. The receiver counts the promises for each quota."""
 
     group: bytes
     length: int
@@ -358,10 +360,10 @@ class QuotasOf(NamedTuple):
     """The quotas the sender has promised to `replica`."""
 
 
-class ShareWanted(NamedTuple):
+class ShareRequest(NamedTuple):
     """Asks to borrow capacity after the sender has used up its share of an exact rate limit.
 
-    The receiver responds with `ShareOf`. A duplicate request gets the same response.
+    The receiver responds with `ShareResponse`. A duplicate request gets the same response.
     """
 
     replica: bytes
@@ -375,8 +377,8 @@ class ShareWanted(NamedTuple):
     n: int
 
 
-class ShareOf(NamedTuple):
-    """The response to `ShareWanted`, which grants `n` more units in the window.
+class ShareResponse(NamedTuple):
+    """The response to `ShareRequest`, which grants `n` more units in the window.
 
     The receiver counts each member's response only once.
     """
@@ -386,23 +388,23 @@ class ShareOf(NamedTuple):
     n: int
 
 
-class Piece(NamedTuple):
+class Chunk(NamedTuple):
     """One chunk of a frame that is too large for a datagram. See `gossip/chunking.py`."""
 
-    parcel: int
-    place: int
+    transfer: int
+    chunk_index: int
     total: int
     data: bytes
 
 
-class Want(NamedTuple):
+class ChunkRequest(NamedTuple):
     """Requests chunks of a transfer. They are sent only to the transfer's original destination."""
 
-    parcel: int
-    places: tuple[int, ...]
+    transfer: int
+    chunk_indexes: tuple[int, ...]
 
 
-class KeyringOf(NamedTuple):
+class KeyringUpdate(NamedTuple):
     """The sender's keyring, sent to a member with a different fingerprint.
 
     The receiver keeps the winning keyring and replies with its fingerprint.
@@ -412,7 +414,7 @@ class KeyringOf(NamedTuple):
     """The output of `Keyring.encode`."""
 
 
-class SecretOf(NamedTuple):
+class SecretId(NamedTuple):
     """Requests or reports the ID of a member's configured secret."""
 
     id: bytes
@@ -427,13 +429,13 @@ class Position(NamedTuple):
     """
 
     coordinate: Coordinate
-    question: int = 0
+    request_id: int = 0
     """In a clock request, an ID the response must echo. Otherwise 0."""
-    answer: int = 0
+    response_to: int = 0
     """In a clock response, the ID of the request. Otherwise 0."""
     wall: int = 0
     """The sender's wall-clock time."""
-    even: int = 0
+    stable_for: int = 0
     """How long the sender's clock has been stable, in nanoseconds."""
 
 
@@ -446,28 +448,28 @@ Message = (
     | Join
     | Buckets
     | Table
-    | Seen
+    | ObservedAddress
     | AdmissionRequest
     | Admission
-    | TagsWanted
-    | TagsOf
+    | TagsRequest
+    | TagsResponse
     | Pull
     | Delta
-    | Compare
-    | Compared
-    | Fetch
-    | Section
-    | BaselineWanted
-    | BaselineOf
-    | QuotasWanted
-    | QuotasOf
-    | ShareWanted
-    | ShareOf
-    | Piece
-    | Want
+    | RangeHashRequest
+    | RangeHashResponse
+    | RangeRequest
+    | RangeData
+    | BaselineRequest
+    | BaselineResponse
+    | QuotaRequest
+    | QuotaResponse
+    | ShareRequest
+    | ShareResponse
+    | Chunk
+    | ChunkRequest
     | Position
-    | KeyringOf
-    | SecretOf
+    | KeyringUpdate
+    | SecretId
     | UserMessage
 )
 
@@ -503,7 +505,8 @@ _quotas = tuple_of(integer(U32), MAX_QUOTAS)
 _pairs = tuple_of(pair, MAX_TAGS)
 
 # A new message also needs an entry in the `Message` union, a `case` in `gossip/dispatch.py` and a
-# row in `docs/wire.md`. If its response is larger than the message, add it to `_RATE_LIMITED` in
+# row in `docs/reference/wire-format.md`. If its response is larger than the message, add it to
+# `_RATE_LIMITED` in
 # `gossip/dispatch.py` too. Never reuse a kind number; 18 and 19 are retired.
 KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     1: (Probe, (u64, name, _hash, _hash, integer(U32))),
@@ -515,27 +518,27 @@ KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     7: (Table, (blob, u64)),  # Decoded by `_table`.
     8: (Pull, (u64, integer(256), blob)),
     9: (Delta, (u64, integer(3), blob)),
-    10: (Piece, (u64, integer(MAX_CHUNKS - 1), integer(MAX_CHUNKS), blob)),
-    11: (Want, (u64, tuple_of(integer(MAX_CHUNKS - 1), MAX_CHUNKS))),
+    10: (Chunk, (u64, integer(MAX_CHUNKS - 1), integer(MAX_CHUNKS), blob)),
+    11: (ChunkRequest, (u64, tuple_of(integer(MAX_CHUNKS - 1), MAX_CHUNKS))),
     12: (Nack, (u64, integer(1), blob)),
-    13: (Seen, (_ip, port)),
-    14: (TagsWanted, (name, blob_of(TAGS_HASH_BYTES))),
-    15: (TagsOf, (name, _tags)),
+    13: (ObservedAddress, (_ip, port)),
+    14: (TagsRequest, (name, blob_of(TAGS_HASH_BYTES))),
+    15: (TagsResponse, (name, _tags)),
     16: (AdmissionRequest, (_hash,)),
     17: (Admission, (integer(U32), _hash, blob)),
     30: (Position, (_coordinate, u64, u64, u64, u64)),
-    31: (BaselineWanted, (_hash, _hash)),
-    32: (BaselineOf, (_hash, blob, blob)),
-    33: (QuotasWanted, (_hash, *_window, _replica, _quotas, u64)),
-    34: (QuotasOf, (_hash, *_window, _replica, _quotas)),
-    35: (ShareWanted, (_replica, u64, blob_of(KEY_BYTES), *_window, u64, u64)),
-    36: (ShareOf, (_replica, u64, u64)),
-    37: (Compare, (u64, blob, blob)),
-    38: (Compared, (u64, blob, blob)),
-    39: (Fetch, (u64, integer(256), blob, blob, blob)),
-    40: (Section, (u64, integer(1), integer(RANGES - 1), blob, blob, blob, blob)),
-    41: (KeyringOf, (blob,)),
-    42: (SecretOf, (blob,)),
+    31: (BaselineRequest, (_hash, _hash)),
+    32: (BaselineResponse, (_hash, blob, blob)),
+    33: (QuotaRequest, (_hash, *_window, _replica, _quotas, u64)),
+    34: (QuotaResponse, (_hash, *_window, _replica, _quotas)),
+    35: (ShareRequest, (_replica, u64, blob_of(KEY_BYTES), *_window, u64, u64)),
+    36: (ShareResponse, (_replica, u64, u64)),
+    37: (RangeHashRequest, (u64, blob, blob)),
+    38: (RangeHashResponse, (u64, blob, blob)),
+    39: (RangeRequest, (u64, integer(256), blob, blob, blob)),
+    40: (RangeData, (u64, integer(1), integer(MAX_RANGES_PER_MESSAGE - 1), blob, blob, blob, blob)),
+    41: (KeyringUpdate, (blob,)),
+    42: (SecretId, (blob,)),
     **USER_KINDS,
 }
 
@@ -554,9 +557,9 @@ def encode(message: Message) -> bytes:
 _pack = msgpack.Packer().pack
 
 
-def encode_seen(address: Address) -> bytes:
-    """Encode a `Seen` frame."""
-    data: bytes = _pack((_KIND_NUMBERS[Seen], pack_ip(address.host), address.port))
+def encode_observed_address(address: Address) -> bytes:
+    """Encode a `ObservedAddress` frame."""
+    data: bytes = _pack((_KIND_NUMBERS[ObservedAddress], pack_ip(address.host), address.port))
     return data
 
 
@@ -607,7 +610,7 @@ RECIPIENT_BYTES = 5
 """Maximum size of a datagram's recipient field."""
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def name_hash(name: str) -> int:
     """Return the number that addresses the member `name`, or 0 for any member.
 
@@ -619,14 +622,14 @@ def name_hash(name: str) -> int:
     return int.from_bytes(blake2b(name.encode(), digest_size=4).digest(), "big") or 1
 
 
-@lru_cache(HOSTS)
+@lru_cache(MEMBER_CACHE_SIZE)
 def _encode_recipient(name: str) -> bytes:
     data: bytes = _pack(name_hash(name))
     return data
 
 
 @lru_cache(16)
-def encode_mark(mark: int) -> bytes:
+def encode_fingerprint(mark: int) -> bytes:
     """Encode a keyring fingerprint, which a session datagram carries in its recipient field."""
     data: bytes = _pack(mark)
     return data
@@ -667,7 +670,7 @@ def _ack(frame: Any) -> Ack:
 
 def _decode_claims(value: Any) -> tuple[tuple[Claim, ...], tuple[str, ...]]:
     """Return the valid claims of a frame, and the drop reasons of the invalid claims."""
-    if type(value) is not tuple or len(value) > CLAIMS_MAX:
+    if type(value) is not tuple or len(value) > MAX_CLAIMS_PER_FRAME:
         raise ValueError
     claims, ignored = [], []
     for part in value:
@@ -730,7 +733,7 @@ _unpack: Callable[[bytes], Any] = partial(
 """Unpacks msgpack data and rejects maps."""
 
 
-class Opened(NamedTuple):
+class DecodedDatagram(NamedTuple):
     """The decoded contents of a datagram."""
 
     sender: str
@@ -745,10 +748,10 @@ class Opened(NamedTuple):
     """The drop reasons of the frames that were skipped."""
 
 
-_new_datagram: Callable[[Any], Opened] = partial(tuple.__new__, Opened)
+_new_datagram: Callable[[Any], DecodedDatagram] = partial(tuple.__new__, DecodedDatagram)
 
 
-def decode_datagram(plain: bytes) -> Opened:
+def decode_datagram(plain: bytes) -> DecodedDatagram:
     """Decode a datagram's plaintext. Raise `Dropped` if its outer structure is malformed."""
     try:
         sender, epoch, recipient, *frames = _unpack(plain)
@@ -770,7 +773,7 @@ def decode_datagram(plain: bytes) -> Opened:
     return _new_datagram((sender, epoch, recipient, messages, ignored))
 
 
-def decode_parcel(data: bytes) -> Message:
+def decode_reassembled(data: bytes) -> Message:
     """Decode a frame that was reassembled from chunks. Raise `Dropped` if it is malformed."""
     try:
         return decode_frame(_unpack(data))

@@ -4,8 +4,8 @@ An *event* is a `Broadcast` or a `Query`. The member that creates an event is it
 numbers both types in a single sequence per epoch, and both are gossiped in the same way. In these
 messages, the field `boot` holds the origin's epoch.
 
-An event that is too large for a datagram is split into `Part` messages, each with its own sequence
-number. The event takes the number of its last part.
+An event that is too large for a datagram is split into `EventPart` messages, each with its own
+sequence number. The event takes the number of its last part.
 """
 
 from __future__ import annotations
@@ -49,19 +49,19 @@ MAX_PARTS = 80
 MAX_TOPIC_BYTES = 255
 """Maximum length of a topic, in UTF-8."""
 
-MAX_TIMEOUT = 3_600_000
+MAX_TIMEOUT_MS = 3_600_000
 """Maximum timeout of a query, in milliseconds."""
 
 MAX_RELAYS = 4
 """Maximum number of relays per response. Each relay adds a copy of every response."""
 
 MAX_HEADS = 24
-"""Maximum number of streams in one `Heads` message. Even with the longest names, this many almost
-always fit in the spare room of a datagram.
+"""Maximum number of streams in one `HighWaterMarks` message. Even with the longest names, this many
+almost always fit in the spare room of a datagram.
 """
 
 MAX_NACKED_EVENTS = 64
-"""Maximum number of events in one `Lacking` message, equal to the number that members retain."""
+"""Maximum number of events in one `EventNack` message, equal to the number that members retain."""
 
 MAX_SEQUENCE = 2**63 - 1
 """Maximum sequence number. It is unreachable in practice, and its successor still fits in 64
@@ -98,7 +98,7 @@ class Query(NamedTuple):
     where: Where
 
 
-class Part(NamedTuple):
+class EventPart(NamedTuple):
     """One of the `total` parts of an event that is too large for a datagram.
 
     Together, the parts contain the event without its first three fields. The receiver handles each
@@ -108,23 +108,23 @@ class Part(NamedTuple):
     origin: str
     boot: int
     sequence: int
-    place: int
+    part_index: int
     total: int
     data: bytes
 
     @property
     def last(self) -> int:
         """The sequence number of the last part, which is also the event's number."""
-        return self.sequence - self.place + self.total - 1
+        return self.sequence - self.part_index + self.total - 1
 
     @property
     def is_possible(self) -> bool:
         """Whether the fields are consistent with each other."""
-        return self.place < min(self.total, self.sequence) and self.last <= MAX_SEQUENCE
+        return self.part_index < min(self.total, self.sequence) and self.last <= MAX_SEQUENCE
 
 
-class Call(NamedTuple):
-    """An RPC request, retransmitted until its `Reply` arrives. See `gossip/rpc.py`.
+class RpcRequest(NamedTuple):
+    """An RPC request, retransmitted until its `RpcResponse` arrives. See `gossip/rpc.py`.
 
     The receiver executes each `number` once, and responds within `timeout` milliseconds.
     """
@@ -135,8 +135,8 @@ class Call(NamedTuple):
     body: bytes
 
 
-class Called(NamedTuple):
-    """Polls for the `Reply` to a chunked request, instead of retransmitting the request.
+class RpcPoll(NamedTuple):
+    """Polls for the `RpcResponse` to a chunked request, instead of retransmitting the request.
 
     With `has_reply` set, it acknowledges a chunked response, so the receiver can free it.
     """
@@ -145,18 +145,18 @@ class Called(NamedTuple):
     has_reply: int
 
 
-class Reply(NamedTuple):
+class RpcResponse(NamedTuple):
     """An RPC response, resent for every duplicate request or poll."""
 
     number: int
     body: bytes
 
 
-class Answer(NamedTuple):
+class QueryResponse(NamedTuple):
     """A response to a query, sent directly and through relays until it is acknowledged.
 
-    The query's origin, `asker`, acknowledges it with `Answered`. Any other receiver forwards it to
-    `asker`. `payload` is None if the responder has no handler for the topic.
+    The query's origin, `asker`, acknowledges it with `QueryResponseAck`. Any other receiver
+    forwards it to `asker`. `payload` is None if the responder has no handler for the topic.
     """
 
     asker: str
@@ -166,7 +166,7 @@ class Answer(NamedTuple):
     payload: bytes | None
 
 
-class Answered(NamedTuple):
+class QueryResponseAck(NamedTuple):
     """Acknowledges a response to a query. Any receiver other than `responder` forwards it."""
 
     asker: str
@@ -175,7 +175,7 @@ class Answered(NamedTuple):
     responder: str
 
 
-class Heads(NamedTuple):
+class HighWaterMarks(NamedTuple):
     """The latest event the sender has from each origin, as (origin, epoch, sequence number).
 
     It is sent with backoff after an event, and piggybacked on some acks. The receiver requests any
@@ -185,10 +185,10 @@ class Heads(NamedTuple):
     heads: tuple[tuple[str, int, int], ...]
 
 
-class Lacking(NamedTuple):
+class EventNack(NamedTuple):
     """Requests the retransmission of missing events. The receiver sends those that it still has.
 
-    The origin also responds with `Begins` if `numbers` is empty or the first event is gone.
+    The origin also responds with `StreamStart` if `numbers` is empty or the first event is gone.
     """
 
     origin: str
@@ -196,8 +196,8 @@ class Lacking(NamedTuple):
     numbers: tuple[int, ...]
 
 
-class Begins(NamedTuple):
-    """The origin's response to `Lacking`, which states where the receiver's stream starts.
+class StreamStart(NamedTuple):
+    """The origin's response to `EventNack`, which states where the receiver's stream starts.
 
     The receiver delivers events from `owed` onward. The origin has discarded the events before
     `kept`, so the receiver reports any of them that are still missing as lost.
@@ -209,7 +209,7 @@ class Begins(NamedTuple):
     kept: int
 
 
-class Taken(NamedTuple):
+class BurstAck(NamedTuple):
     """A cumulative acknowledgement of a burst, sent to its origin periodically.
 
     The origin uses it for flow control, so it never sends more than it can retransmit.
@@ -220,11 +220,20 @@ class Taken(NamedTuple):
 
 
 Event = Broadcast | Query
-Numbered = Broadcast | Query | Part
+SequencedMessage = Broadcast | Query | EventPart
 """A message that has its own number in the origin's sequence."""
 
 UserMessage = (
-    Numbered | Call | Called | Reply | Answer | Answered | Heads | Lacking | Begins | Taken
+    SequencedMessage
+    | RpcRequest
+    | RpcPoll
+    | RpcResponse
+    | QueryResponse
+    | QueryResponseAck
+    | HighWaterMarks
+    | EventNack
+    | StreamStart
+    | BurstAck
 )
 
 
@@ -304,21 +313,21 @@ def _numbers(value: Any) -> tuple[int, ...]:
 
 _sequence = integer(MAX_SEQUENCE, 1)
 _EVENT_ID = (name, u64, _sequence)
-_QUERY_OPTIONS = (integer(MAX_TIMEOUT), integer(MAX_RELAYS), _where)
+_QUERY_OPTIONS = (integer(MAX_TIMEOUT_MS), integer(MAX_RELAYS), _where)
 
 USER_KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     20: (Broadcast, (*_EVENT_ID, _topic, _payload)),
     21: (Query, (*_EVENT_ID, _topic, _payload, *_QUERY_OPTIONS)),
-    22: (Answer, (*_EVENT_ID, name, _optional_payload)),
-    23: (Answered, (*_EVENT_ID, name)),
-    24: (Heads, (_heads,)),
-    25: (Lacking, (name, u64, _numbers)),
-    26: (Begins, (*_EVENT_ID, _sequence)),
-    27: (Part, (*_EVENT_ID, integer(MAX_PARTS - 1), integer(MAX_PARTS, 1), _part)),
-    28: (Taken, (u64, _sequence)),
-    29: (Call, (u64, integer(255), integer(MAX_TIMEOUT), _body)),
-    43: (Called, (u64, integer(1))),
-    44: (Reply, (u64, _body)),
+    22: (QueryResponse, (*_EVENT_ID, name, _optional_payload)),
+    23: (QueryResponseAck, (*_EVENT_ID, name)),
+    24: (HighWaterMarks, (_heads,)),
+    25: (EventNack, (name, u64, _numbers)),
+    26: (StreamStart, (*_EVENT_ID, _sequence)),
+    27: (EventPart, (*_EVENT_ID, integer(MAX_PARTS - 1), integer(MAX_PARTS, 1), _part)),
+    28: (BurstAck, (u64, _sequence)),
+    29: (RpcRequest, (u64, integer(255), integer(MAX_TIMEOUT_MS), _body)),
+    43: (RpcPoll, (u64, integer(1))),
+    44: (RpcResponse, (u64, _body)),
 }
 """This module's entries in `messages.KINDS`."""
 
@@ -331,11 +340,13 @@ def encode_user(message: UserMessage) -> bytes:
     return data
 
 
-def decode_numbered(frame: bytes) -> Numbered:
+def decode_numbered(frame: bytes) -> SequencedMessage:
     """Decode an event or a part from a trusted frame this member encoded."""
     kind, *values = msgpack.unpackb(frame, use_list=False)
     message, fields = USER_KINDS[kind]
-    event: Numbered = message(*(field(value) for field, value in zip(fields, values, strict=True)))
+    event: SequencedMessage = message(
+        *(field(value) for field, value in zip(fields, values, strict=True))
+    )
     return event
 
 
@@ -361,13 +372,13 @@ def encode_event(event: Event) -> tuple[Event, list[bytes]]:
     parts = [content[at : at + PART_BYTES] for at in range(0, len(content), PART_BYTES)]
     origin, boot, first = event[:3]
     frames = [
-        encode_user(Part(origin, boot, first + index, index, len(parts), data))
+        encode_user(EventPart(origin, boot, first + index, index, len(parts), data))
         for index, data in enumerate(parts)
     ]
     return event._replace(sequence=first + len(parts) - 1), frames
 
 
-def join_parts(last: Part, content: bytes) -> Event | None:
+def join_parts(last: EventPart, content: bytes) -> Event | None:
     """Reassemble an event from its `last` part and all parts' data. Return None if malformed."""
     try:
         kind, *values = msgpack.unpackb(content, use_list=False, object_pairs_hook=reject_map)

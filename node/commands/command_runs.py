@@ -17,7 +17,7 @@ import trio
 
 from coterie.crdt.values import pack
 from coterie.gossip.wire.user_messages import MAX_PAYLOAD
-from coterie.node.commands.process_groups import reach
+from coterie.node.commands.process_groups import signal_group
 
 KILL_GRACE_SECONDS = 2.0
 """The time between SIGTERM and SIGKILL."""
@@ -65,7 +65,7 @@ class Output:
                     await trio.sleep(THROTTLE_DELAY_SECONDS)
 
 
-class Run:
+class CommandRun:
     """A single execution of a command, in its own process group."""
 
     def __init__(self, line: str, *, answers: bool) -> None:
@@ -74,21 +74,19 @@ class Run:
         self.answers = answers
         self.output = Output()
         self.errors = Output() if answers else self.output
-        self.fault = f"was ended, because the {'query is over' if answers else 'agent ends'}"
+        self.failure = f"was ended, because the {'query is over' if answers else 'agent ends'}"
         """The failure description for the log and the query's sender, or "" on success. While the
         command is running, this is the description to use if it is cancelled.
         """
         self._abort_reason = ""
         self._scope = trio.CancelScope()
 
-    def give_up(self, why: str) -> None:
+    def abort(self, why: str) -> None:
         """Terminate the command if it is still running, and record `why`."""
-        self.fault = self._abort_reason = why
+        self.failure = self._abort_reason = why
         self._scope.cancel()
 
-    async def carry_out(
-        self, environment: Mapping[str, str], payload: bytes, timeout: float
-    ) -> None:
+    async def execute(self, environment: Mapping[str, str], payload: bytes, timeout: float) -> None:
         """Run the command with `payload` on stdin, and terminate it after `timeout` seconds."""
         try:
             process = await trio.lowlevel.open_process(
@@ -101,7 +99,7 @@ class Run:
             )
         except (OSError, ValueError, RuntimeError) as error:
             # trio raises RuntimeError if it cannot start the thread that spawns the process.
-            self.fault = f"cannot be started: {_describe_spawn_error(error)}"
+            self.failure = f"cannot be started: {_describe_spawn_error(error)}"
             return
         assert process.stdin is not None
         assert process.stdout is not None
@@ -115,9 +113,9 @@ class Run:
                 nursery.cancel_scope.deadline = trio.current_time() + DRAIN_TIMEOUT_SECONDS
         finally:
             await _terminate(process)
-        if self.answers and not self.fault and len(pack(self._text)) > MAX_PAYLOAD:
+        if self.answers and not self.failure and len(pack(self._text)) > MAX_PAYLOAD:
             capacity = MAX_PAYLOAD - STRING_HEADER_BYTES
-            self.fault = (
+            self.failure = (
                 f"printed {self.output.length} bytes, and an answer has room for {capacity}"
             )
 
@@ -125,9 +123,9 @@ class Run:
         """Wait for the command to exit, and terminate it on timeout."""
         self._scope.deadline = trio.current_time() + timeout
         with self._scope:
-            self.fault = fault_of(await process.wait())
+            self.failure = describe_exit_code(await process.wait())
             return
-        self.fault = self._abort_reason or f"was ended after {timeout:g} s"
+        self.failure = self._abort_reason or f"was ended after {timeout:g} s"
         await _terminate(process)
 
     @property
@@ -137,9 +135,9 @@ class Run:
     @property
     def answer(self) -> str | dict[str, str]:
         """The command's output, or on failure a dict with `error` and the truncated `output`."""
-        if not self.fault:
+        if not self.failure:
             return self._text
-        error = {"error": f"the command {self.fault}"}
+        error = {"error": f"the command {self.failure}"}
         if not self._text:
             return error
         capacity = MAX_PAYLOAD - len(pack({**error, "output": ""})) - STRING_HEADER_BYTES
@@ -162,15 +160,15 @@ async def _terminate(process: trio.Process) -> None:
         return
     with trio.CancelScope(shield=True):
         for signum in (signal.SIGTERM, signal.SIGKILL):
-            reach(process.pid, signum)
+            signal_group(process.pid, signum)
             with trio.move_on_after(KILL_GRACE_SECONDS):
                 # There is no event for the exit of a process group, so poll.
-                while process.returncode is None or reach(process.pid):  # noqa: ASYNC110
+                while process.returncode is None or signal_group(process.pid):  # noqa: ASYNC110
                     await trio.sleep(POLL_INTERVAL_SECONDS)
                 return
 
 
-def fault_of(code: int) -> str:
+def describe_exit_code(code: int) -> str:
     """Describe an exit code. Returns "" for 0."""
     if code < 0:
         return f"was ended by signal {-code} ({signal.strsignal(-code)})"

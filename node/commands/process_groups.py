@@ -11,7 +11,7 @@ from contextlib import suppress
 POLL_INTERVAL_SECONDS = 0.02
 
 
-def reach(group: int, signum: int = 0) -> bool:
+def signal_group(group: int, signum: int = 0) -> bool:
     """Send `signum` to a process group, and return whether the group has any processes."""
     if not signum:
         # As PID 1 in a container, this process inherits orphans. Reap them, or their zombies keep
@@ -26,12 +26,12 @@ def reach(group: int, signum: int = 0) -> bool:
     return True
 
 
-def end(process: subprocess.Popen[bytes], kill_after: float) -> None:
+def terminate_group(process: subprocess.Popen[bytes], kill_after: float) -> None:
     """Send SIGTERM to the group of `process`, then SIGKILL after `kill_after` seconds."""
     for signum in (signal.SIGTERM, signal.SIGKILL):
-        if process.poll() is not None and not reach(process.pid):
+        if process.poll() is not None and not signal_group(process.pid):
             return
-        reach(process.pid, signum)
+        signal_group(process.pid, signum)
         deadline = time.monotonic() + kill_after
-        while (process.poll() is None or reach(process.pid)) and time.monotonic() < deadline:
+        while (process.poll() is None or signal_group(process.pid)) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_SECONDS)

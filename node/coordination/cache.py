@@ -25,14 +25,14 @@ from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 import trio
 
-from coterie.crdt.mutation_lock import changes
+from coterie.crdt.mutation_lock import mutator
 from coterie.gossip import Peer
-from coterie.gossip.coordination.invalidations import LIFE_MAX, Invalidations
+from coterie.gossip.coordination.invalidations import MAX_CACHE_TTL_S, Invalidations
 from coterie.gossip.internal_maps import NONE, Writes
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.coordination.presence import check_topic
 from coterie.node.errors import NodeClosed
-from coterie.node.node_lock import in_forks, reads, uninterrupted
+from coterie.node.node_lock import reads, reset_in_forked_child, uninterrupted
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -98,7 +98,7 @@ class CachedValues:
             self.reset()
             self._peer, self.now = peer, uptime
             self._invalidations = peer.invalidations(self.group, self._on_invalidation)
-            self._cleared = self._invalidations.of_all()
+            self._cleared = self._invalidations.seen_for_all_keys()
         return self._invalidations
 
     # Values.
@@ -173,7 +173,7 @@ class CachedValues:
         group.
         """
         if name is None:
-            cleared = self._invalidations.of_all()
+            cleared = self._invalidations.seen_for_all_keys()
             if not cleared <= self._cleared:
                 self._cleared = cleared
                 self.entries, self._keys, self._expiring = OrderedDict(), {}, {}
@@ -246,15 +246,17 @@ def _canonical(key: object) -> object:
 def check_ttl(ttl: float | None) -> float:
     """Validate `ttl` and return it in seconds. None stands for the maximum."""
     if ttl is None:
-        return LIFE_MAX
+        return MAX_CACHE_TTL_S
     if type(ttl) not in (int, float):
         raise TypeError(f"ttl must be a number of seconds, got {type(ttl).__name__}")
-    if not 0 < ttl <= LIFE_MAX:
-        raise ValueError(f"ttl must be more than 0 s and at most {LIFE_MAX:.0f} s, got {ttl}")
+    if not 0 < ttl <= MAX_CACHE_TTL_S:
+        raise ValueError(
+            f"ttl must be more than 0 s and at most {MAX_CACHE_TTL_S:.0f} s, got {ttl}"
+        )
     return ttl
 
 
-_all_caches = in_forks(CachedValues.reset)
+_all_caches = reset_in_forked_child(CachedValues.reset)
 """All caches. A forked child empties them, because only the parent's node receives
 invalidations.
 """
@@ -367,7 +369,7 @@ class Cache(Handle):
             missed = dict(islice(missed.items(), MAX_TRACKED_MISSES // 2, None))
         _missed.set(missed)
 
-    @changes(answer=lambda *_, **__: True)
+    @mutator(if_reentrant=lambda *_, **__: True)
     def put(self, key: Any, value: Any, ttl: float | None = None) -> bool:
         """Cache `value` in this process for at most `ttl` seconds.
 
@@ -394,7 +396,7 @@ class Cache(Handle):
 
     __delitem__ = invalidate
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def clear(self) -> None:
         """Invalidate all entries of this group at all members."""
         self._attached().clear()
@@ -453,7 +455,7 @@ class Cache(Handle):
         self._attached()
         return self.values.take_off(key, name, own_flight)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def land(self, key: Hashable, name: bytes, own_flight: Flight, ttl_seconds: float) -> None:
         """Finish a flight, and cache its result unless it failed. For internal use."""
         self._attached()
@@ -461,7 +463,7 @@ class Cache(Handle):
             self.values.store(key, name, own_flight.result(), own_flight.start, ttl_seconds)
         self.values.land(key, own_flight)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def invalidate_name(self, name: bytes) -> None:
         """Invalidate the entries whose key has the hash `name`, at all members. For internal
         use.
@@ -601,7 +603,7 @@ class MemoizedCalls:
         """
         own_flight = Flight()
         holds_lock = (
-            self._cache._door.held_by_caller
+            self._cache._lock.held_by_caller
             # A caller that holds the node's lock must not wait for another flight, which may need
             # the
             # lock. Neither may a recursive call wait for its own flight.

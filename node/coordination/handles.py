@@ -12,14 +12,14 @@ from coterie.gossip import Peer
 from coterie.node.config import Config
 from coterie.node.coordination.limiter_stats import LimiterStats
 from coterie.node.node_lock import NodeLock
-from coterie.node.system import Machine
+from coterie.node.system import System
 
 
 class HandleRuntime(Protocol):
     """The members of `runtime.Runtime` that handles use."""
 
     config: Config
-    system: Machine
+    system: System
     limiter_stats: LimiterStats
 
     @property
@@ -56,7 +56,7 @@ class Handle:
 
     def __init__(self, runtime: Callable[[], HandleRuntime]) -> None:
         self._runtime = runtime
-        self._door = runtime().lock
+        self._lock = runtime().lock
 
     def _peer(self) -> Peer:
         """Return the peer, or raise `NodeClosed` if the node is not running."""

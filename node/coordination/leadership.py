@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from coterie.gossip.coordination import elections
-from coterie.gossip.coordination.elections import LEAVES, Candidacy
+from coterie.gossip.coordination.elections import LEAVING_REASON, Candidacy
 from coterie.node.coordination.handles import HandleRuntime, HasRuntime, runtime_of
 from coterie.node.driver import clock
 from coterie.node.errors import LeadershipLost, NodeClosed
@@ -80,7 +80,7 @@ class Candidate:
         if type(name) is not str:
             raise TypeError(f"the election name must be a str, got {type(name).__name__}")
         self.majority = majority
-        self.released = False
+        self.has_resigned = False
         """Whether `resign` has been called."""
         self._on_lost, self._on_changed = lost, changed
         self._updated = trio.Event()
@@ -94,7 +94,7 @@ class Candidate:
         """Wait to be elected, and return the term. Raises `NodeClosed` if the node leaves first."""
         while True:
             candidacy, updated = self._candidacy, self._updated
-            if candidacy.over:
+            if candidacy.end_reason:
                 raise NodeClosed("the node is leaving", remedy="use another node")
             if candidacy.term is not None:
                 self._term = Term(*candidacy.term)
@@ -103,7 +103,7 @@ class Candidate:
 
     def resign(self) -> None:
         """Step down as leader, or withdraw from the election."""
-        self.released = True
+        self.has_resigned = True
         self._on_lost = lambda: None
         # A node that has left has already given up its leadership.
         with suppress(NodeClosed):
@@ -117,7 +117,7 @@ class Candidate:
     @property
     def why(self) -> str:
         """The reason why the candidacy ended, or an empty string until it has."""
-        return self._candidacy.over
+        return self._candidacy.end_reason
 
     def _notify(self) -> None:
         # This can run in any thread that changes the member table, so defer the callbacks to the
@@ -126,14 +126,14 @@ class Candidate:
         updated, self._updated = self._updated, trio.Event()
         call_soon(updated.set)
         call_soon(self._on_changed)
-        if self._candidacy.over and self._term is not None:
+        if self._candidacy.end_reason and self._term is not None:
             self._term.lose()
             call_soon(lambda: self._on_lost())  # noqa: PLW0108  # `resign` may replace it first
 
 
 def lost_error(name: str, why: str) -> LeadershipLost:
     """Return the error that ends the block of a former leader."""
-    remedy = "" if why == LEAVES else "enter it again"
+    remedy = "" if why == LEAVING_REASON else "enter it again"
     return LeadershipLost(f"the leadership {name!r} is lost", why=why, remedy=remedy)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from coterie.crdt.values import pack
 
-LIMITS = "coterie.limits"
+LIMITER_STATS_TOPIC = "coterie.limits"
 """The topic of the query that collects the statistics."""
 
 MAX_TRACKED_LIMITERS = 256
@@ -35,8 +35,8 @@ class LimiterStats:
             self._counts.pop(next(iter(self._counts)), None)
 
     def payload(self) -> list[Any]:
-        """Return the response to a `LIMITS` query: as many limiters as fit, most recently used
-        first.
+        """Return the response to a `LIMITER_STATS_TOPIC` query: as many limiters as fit, most
+        recently used first.
         """
         rows, remaining_bytes = list[Any](), MAX_RESPONSE_BYTES
         for (name, rate, per), (admitted, rejected) in reversed([*self._counts.items()]):

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.gossip import Member, Where
-from coterie.gossip.coordination.ownership import ANY, Choice
+from coterie.gossip.coordination.ownership import ANY, OwnerSelection
 from coterie.node.messaging import Selection, to_where
-from coterie.node.subscriptions import YET, Nothing, Reader
+from coterie.node.subscriptions import NO_ITEM, NoItem, Reader
 
 LOOKUPS_PER_POLL = 500
 """How many owners are looked up before other tasks get to run. This takes a few milliseconds."""
@@ -24,13 +24,13 @@ class OwnerChanged:
     owner: Member | None
 
 
-def owner_choice(where: Selection, weights: str, zones: str) -> Choice:
+def owner_choice(where: Selection, weights: str, zones: str) -> OwnerSelection:
     """Validate the arguments that select and weight the eligible owners, and combine them."""
     if type(weights) is not str or type(zones) is not str:
         raise TypeError("weights and zones must be the names of tags")
     if where is None and not weights and not zones:
         return ANY
-    return Choice(to_where(where) or Where(), weights, zones)
+    return OwnerSelection(to_where(where) or Where(), weights, zones)
 
 
 class OwnerReader(Reader[OwnerChanged]):
@@ -46,19 +46,19 @@ class OwnerReader(Reader[OwnerChanged]):
         self._delivered: dict[int, str | None] = {}
         """The name of the most recently delivered owner, by key index."""
         self._unchecked = deque(range(len(self._keys)))
-        self.news.set()
+        self.ready.set()
 
     def notice(self) -> None:
         """Recheck all keys, because the member table has changed."""
         self._unchecked = deque(range(len(self._keys)))
-        self.news.set()
+        self.ready.set()
 
-    def poll(self) -> OwnerChanged | Nothing:
+    def poll(self) -> OwnerChanged | NoItem:
         if self._closed:
             raise StopAsyncIteration
         for _ in range(LOOKUPS_PER_POLL):
             if not self._unchecked:
-                self.news.clear()
+                self.ready.clear()
                 break
             index = self._unchecked.popleft()
             owner = self._owner(self._keys[index])
@@ -66,4 +66,4 @@ class OwnerReader(Reader[OwnerChanged]):
             if index not in self._delivered or self._delivered[index] != name:
                 self._delivered[index] = name
                 return OwnerChanged(self._keys[index], owner)
-        return YET
+        return NO_ITEM

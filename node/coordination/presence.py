@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from coterie.crdt.mutation_lock import changes
+from coterie.crdt.mutation_lock import mutator
 from coterie.crdt.values import detached, element_to_key, key_to_element
 from coterie.gossip.coordination.presence import Presences
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.node_lock import reads, uninterrupted
-from coterie.node.subscriptions import Nothing, Reader, weak_callback
+from coterie.node.subscriptions import NoItem, Reader, weak_callback
 
 MAX_TOPIC_BYTES = 4096
 
@@ -62,7 +62,7 @@ class Presence(Handle):
         check_topic(topic)
         self.topic = topic
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def add(self, entry: Any, data: Any = None) -> None:
         """Add `entry` on behalf of this member.
 
@@ -76,7 +76,7 @@ class Presence(Handle):
         """
         self._peer().presences.add(self.topic, entry, data)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def remove(self, entry: Any, data: Any = None) -> None:
         """Remove a single occurrence of `entry`, preferring an occurrence that this member added.
 
@@ -87,7 +87,7 @@ class Presence(Handle):
         """
         self._peer().presences.remove(self.topic, entry, data)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def discard(self, entry: Any, data: Any = None) -> None:
         """Remove a single occurrence of `entry` like `remove`, but do nothing if it is absent."""
         presences = self._peer().presences
@@ -155,14 +155,14 @@ class PresenceReader(Reader[Arrived | Departed]):
         self._topic = topic
         self._reported: dict[bytes, None] = {}
         self._pending = {element_to_key(entry): None for entry in presences.entries(topic)}
-        self.news.set()
+        self.ready.set()
         presences.follow(topic, weak_callback(self._on_change, partial(presences.unfollow, topic)))
 
     def _on_change(self, entry: bytes) -> None:
         self._pending[entry] = None
-        self.news.set()
+        self.ready.set()
 
-    def poll(self) -> Arrived | Departed | Nothing:
+    def poll(self) -> Arrived | Departed | NoItem:
         while self._pending:
             key = next(iter(self._pending))
             del self._pending[key]

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from coterie.crdt.mutation_lock import REFUSED, changes
+from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.values import element_to_key, pack
 from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.node.coordination.handles import Handle, HandleRuntime
@@ -19,15 +19,15 @@ from coterie.node.node_lock import reads, uninterrupted
 MIN_WINDOW_SECONDS = 0.1
 """The shortest window. Counts take a few tens of milliseconds to reach the other members."""
 
-PER_MAX = 5 * 366 * 24 * 3600
+MAX_WINDOW_SECONDS = 5 * 366 * 24 * 3600
 """The longest window, in seconds. A count is retained for two windows, and for at most ten
 years.
 """
 
-KEY_MAX = 64 * 1024
+MAX_LIMITER_KEY_BYTES = 64 * 1024
 """Maximum size of a key in bytes. Only its hash is stored, so a long key costs only the hashing."""
 
-RATE_MAX = 10**12
+MAX_RATE = 10**12
 """The maximum rate. Anything higher is effectively unlimited."""
 
 
@@ -50,14 +50,14 @@ class LimiterBase(Handle):
             raise TypeError(f"the name of a limiter must be a str, got {type(name).__name__}")
         if type(rate) is not int:
             raise TypeError(f"rate must be an integer, got {rate!r}")
-        if not 1 <= rate <= RATE_MAX:
-            raise ValueError(f"rate must be from 1 to {RATE_MAX}, got {rate}")
+        if not 1 <= rate <= MAX_RATE:
+            raise ValueError(f"rate must be from 1 to {MAX_RATE}, got {rate}")
         if type(per) not in (int, float):
             raise TypeError(f"per must be a number of seconds, got {per!r}")
         # This form of the comparison also rejects NaN.
-        if not MIN_WINDOW_SECONDS <= per <= PER_MAX:
+        if not MIN_WINDOW_SECONDS <= per <= MAX_WINDOW_SECONDS:
             raise ValueError(
-                f"per must be from {MIN_WINDOW_SECONDS} to {PER_MAX} seconds, got {per}"
+                f"per must be from {MIN_WINDOW_SECONDS} to {MAX_WINDOW_SECONDS} seconds, got {per}"
             )
         super().__init__(runtime)
         self._rate = rate
@@ -73,7 +73,7 @@ class LimiterBase(Handle):
         """Return the hash under which the hits for `key` are counted."""
         hashed = self._hash.copy()
         try:
-            hashed.update(element_to_key(key, KEY_MAX))
+            hashed.update(element_to_key(key, MAX_LIMITER_KEY_BYTES))
         # Keys come from clients and may contain lone surrogates.
         except UnicodeEncodeError:
             # MessagePack never uses the byte 0xC1, so this cannot collide with a valid key.
@@ -107,7 +107,7 @@ class Limiter(LimiterBase):
     def _predict_hit(self, key: Any = "", n: int = 1) -> bool:
         return self._predict_count(key, n) <= self._rate
 
-    @changes(answer=_predict_hit)
+    @mutator(if_reentrant=_predict_hit)
     def hit(self, key: Any = "", n: int = 1) -> bool:
         """Try to consume `n` units of the quota for `key`.
 
@@ -125,7 +125,7 @@ class Limiter(LimiterBase):
     def _predict_count(self, key: Any = "", n: int = 1) -> int:
         return self._peer().counts.counted(self._hash_key(key), self._window_ns)[0] + n
 
-    @changes(answer=_predict_count)
+    @mutator(if_reentrant=_predict_count)
     def count(self, key: Any = "", n: int = 1) -> int:
         """Count `n` hits regardless of the rate, and return the total for the current window."""
         check_count(n)
@@ -143,7 +143,7 @@ class Limiter(LimiterBase):
         """Return how many more hits `key` is allowed in the current window."""
         return max(0, self._rate - self.counted(key)[0])
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def reset(self, key: Any = "") -> None:
         """Reset the count for `key`, for example after a successful login."""
         self._peer().counts.reset(self._hash_key(key), self._window_ns)
@@ -164,7 +164,7 @@ class ExactLimiterBase(LimiterBase):
             )
         super().__init__(runtime, name, rate, per)
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _take_local(self, key: Any, n: int) -> bool | None:
         """Try to use this member's own share. Returns None if quota must be borrowed."""
         check_count(n)

@@ -19,7 +19,7 @@ from threading import RLock
 from typing import Any, Final
 
 from coterie.crdt import LWWMap
-from coterie.crdt.expiry import TTL_MAX
+from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.node.durations import NS
 
 MISSING: Final = object()
@@ -216,4 +216,4 @@ def _is_number(stored: Any) -> bool:
 
 
 def _clamp_ttl(ttl: float | None) -> float | None:
-    return None if ttl is None else min(ttl, TTL_MAX)
+    return None if ttl is None else min(ttl, MAX_TTL_SECONDS)

@@ -12,24 +12,29 @@ from typing import Any, TypeVar
 import trio
 
 from coterie.crdt.errors import StoreFull
-from coterie.crdt.expiry import end_of
+from coterie.crdt.expiry import expiry_time
 from coterie.crdt.keys import MAX_KEY_BYTES, decode_key, encode_key
 from coterie.crdt.values import DELETED, detached, normalise, unpack
-from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND, Found, Refused, Requests
+from coterie.gossip.sharding.coordinator import (
+    AUTHORITATIVE,
+    ShardCoordinator,
+    ShardReadResult,
+    ShardStoreFull,
+)
 from coterie.gossip.sharding.placement import SHARDS, shard_of
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.driver import clock
 from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import CopiesUnreachable
 from coterie.node.node_lock import reads, uninterrupted
-from coterie.node.subscriptions import YET
+from coterie.node.subscriptions import NO_ITEM
 
 T = TypeVar("T")
 
-TIMEOUT = 5.0
+SHARD_TIMEOUT_SECONDS = 5.0
 """The default time for the replicas to respond, in seconds."""
 
-PAGES = [range(first, first + 32) for first in range(0, SHARDS, 32)]
+SHARD_PAGES = [range(first, first + 32) for first in range(0, SHARDS, 32)]
 """The groups of shards that are read together when a map is listed."""
 
 HASH_BYTES = 8
@@ -73,11 +78,11 @@ class ShardedMap(Handle):
             CopiesUnreachable: Too few members acknowledged the write in time.
             StoreFull: A member that stores the entry has reached its size limit.
         """
-        await self.write(key, value, ttl, TIMEOUT)
+        await self.write(key, value, ttl, SHARD_TIMEOUT_SECONDS)
 
     async def delete(self, key: Key) -> None:
         """Delete an entry, if it exists."""
-        await self.remove(key, TIMEOUT)
+        await self.remove(key, SHARD_TIMEOUT_SECONDS)
 
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it does not exist.
@@ -86,19 +91,19 @@ class ShardedMap(Handle):
             CopiesUnreachable: No member with a complete replica responded.
         """
         found = self.here(key)
-        if found is YET:
-            return (await self.fetch([key], TIMEOUT)).get(key, default)
+        if found is NO_ITEM:
+            return (await self.fetch([key], SHARD_TIMEOUT_SECONDS)).get(key, default)
         await trio.lowlevel.checkpoint()
         return default if found is DELETED else found
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Key, Any]:
         """Return the values of `keys`, omitting the keys that do not exist."""
-        return await self.fetch([*keys], TIMEOUT)
+        return await self.fetch([*keys], SHARD_TIMEOUT_SECONDS)
 
     async def items(self) -> AsyncIterator[tuple[Key, Any]]:
         """Iterate over all entries, in no particular order. Concurrent writes may be included."""
-        for page in PAGES:
-            for _, key, value in await self.listed(page, TIMEOUT):
+        for page in SHARD_PAGES:
+            for _, key, value in await self.listed(page, SHARD_TIMEOUT_SECONDS):
                 yield key, value
 
     @reads
@@ -108,17 +113,18 @@ class ShardedMap(Handle):
         """
         peer, (shard, _) = self._peer(), self._locate(key)
         peer.shards.placement.refresh()
-        names = peer.shards.placement.whole_at(shard)
+        names = peer.shards.placement.complete_replica_members(shard)
         return sorted(names, key=lambda name: name != peer.name)
 
     @reads
     def here(self, key: Key) -> Any:
         """Look up `key` in the local replica. For internal use.
 
-        Returns the value, `DELETED` if the key does not exist, or `YET` if a remote read is needed.
+        Returns the value, `DELETED` if the key does not exist, or `NO_ITEM` if a remote read is
+        needed.
         """
-        found = self._peer().sharded.here(*self._locate(key))
-        return YET if found is None else detached(found)
+        found = self._peer().sharded.get_local(*self._locate(key))
+        return NO_ITEM if found is None else detached(found)
 
     # Variants with an explicit timeout, for the threaded nodes and the agent.
 
@@ -136,13 +142,13 @@ class ShardedMap(Handle):
         if (limits := peer.store.limits) is not None and value is not DELETED:
             # Check only the sizes of the key and the value. The replicas check their own capacity.
             replace(limits, full=str).check({}, [(full, value, 0)])
-        end = 0 if ttl is None else end_of(ttl, peer.store.clock)
+        end = 0 if ttl is None else expiry_time(ttl, peer.store.clock)
         error = await self._request(
             lambda sharded, now, on_done: sharded.put(
                 shard, full, value, end, now + round(timeout * NS), now, on_done
             )
         )
-        if isinstance(error, Refused):
+        if isinstance(error, ShardStoreFull):
             raise StoreFull(str(error))
         if error is not None:
             raise CopiesUnreachable(f"{key!r} was not confirmed by enough members", why=str(error))
@@ -158,7 +164,7 @@ class ShardedMap(Handle):
         check_timeout(timeout)
         locations = {self._locate(key): key for key in keys}
         peer = self._peer()
-        found: dict[Location, Found] = await self._request(
+        found: dict[Location, ShardReadResult] = await self._request(
             lambda sharded, now, on_done: sharded.get(
                 [*locations], now + round(timeout * NS), now, on_done
             )
@@ -166,7 +172,7 @@ class ShardedMap(Handle):
         values = dict[Key, Any]()
         for location, key in locations.items():
             result = found.get(location)
-            if result is None or (result.value is None and result.kind < ABSENT_OR_FOUND):
+            if result is None or (result.value is None and result.kind < AUTHORITATIVE):
                 raise unreachable(repr(key))
             if result.value is not None:
                 values[key] = unpack(result.value)
@@ -196,7 +202,7 @@ class ShardedMap(Handle):
         ]
 
     async def _request(
-        self, send: Callable[[Requests, int, Callable[[Any, int], None]], None]
+        self, send: Callable[[ShardCoordinator, int, Callable[[Any, int], None]], None]
     ) -> Any:
         """Start a request with `send`, and return the result that it passes to its callback."""
         outcome, completed = list[Any](), trio.Event()

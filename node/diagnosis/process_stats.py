@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.gossip import Peer
 
-VITALS = "coterie.vitals"
+PROCESS_STATS_TOPIC = "coterie.vitals"
 """The topic of the query for process statistics. Its payload is padding, and the response is padded
 by the same number of bytes.
 """
@@ -21,7 +21,7 @@ MAX_PADDING_BYTES = 640
 """A response holds at most 800 bytes, and its other fields take up to 145."""
 
 
-def vitals(peer: Peer, padding: object = b"") -> dict[str, Any]:
+def collect_process_stats(peer: Peer, padding: object = b"") -> dict[str, Any]:
     """Return the wall-clock time and the counters since startup. Times are in nanoseconds."""
     statistics, late = peer.statistics(), peer.lateness
     padding_bytes = min(len(padding), MAX_PADDING_BYTES) if isinstance(padding, bytes) else 0

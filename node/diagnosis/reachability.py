@@ -9,14 +9,14 @@ from coterie.gossip import Case
 from coterie.node.durations import NS
 from coterie.node.messaging import Answers
 
-REACH = "coterie.reach"
+REACHABILITY_TOPIC = "coterie.reach"
 """The topic of the query that asks each member for the members that it cannot reach."""
 
 MAX_NAMES_BYTES = 700
 """The space for member names in a response, which must fit into one datagram."""
 
 
-def case_object(case: Case, now: int) -> dict[str, Any]:
+def suspicion_to_json(case: Case, now: int) -> dict[str, Any]:
     """Convert a suspicion record to JSON. Times are in seconds before `now`."""
     began, ended = (now - case.began) / NS, None if case.ended is None else (now - case.ended) / NS
     return {
@@ -51,8 +51,8 @@ def describe_suspicion(case: Case, now: int) -> str:
 
 
 def unreached_payload(unreached: Mapping[str, bool]) -> list[Any]:
-    """Build the response to a `REACH` query: as many unreachable members as fit, followed by the
-    number of members omitted.
+    """Build the response to a `REACHABILITY_TOPIC` query: as many unreachable members as fit,
+    followed by the number of members omitted.
     """
     rows: list[Any] = []
     remaining = MAX_NAMES_BYTES
@@ -67,7 +67,8 @@ def unreached_payload(unreached: Mapping[str, bool]) -> list[Any]:
 async def gather_reachability(
     name: str, unreached: Mapping[str, bool], answers: Answers
 ) -> dict[str, Any]:
-    """Combine this member's own `unreached` table with the `answers` to a `REACH` query.
+    """Combine this member's own `unreached` table with the `answers` to a `REACHABILITY_TOPIC`
+    query.
 
     See `Node.reachability` for the format of the result.
     """

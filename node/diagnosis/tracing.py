@@ -14,7 +14,7 @@ from typing import Any
 
 from opentelemetry import trace
 
-from coterie.node.messaging import INTERNAL, Answers
+from coterie.node.messaging import INTERNAL_TOPIC_PREFIX, Answers
 
 tracer = trace.get_tracer("coterie")
 
@@ -33,7 +33,7 @@ def trace_calls(node: Any) -> None:
                 raise
 
     async def traced_query(topic: str, *args: Any, **kwargs: Any) -> Answers:
-        if topic.startswith(INTERNAL):
+        if topic.startswith(INTERNAL_TOPIC_PREFIX):
             return await query(topic, *args, **kwargs)  # type: ignore[no-any-return]
         span = tracer.start_span(f"query {topic}")
         with trace.use_span(span):

@@ -19,9 +19,9 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urljoin, urlspl
 
 import trio
 
-from coterie.node.commands.command_runs import Run, fault_of
+from coterie.node.commands.command_runs import CommandRun, describe_exit_code
 from coterie.node.discovery.host_names import host_names
-from coterie.node.errors import leaves
+from coterie.node.errors import leaf_exceptions
 from coterie.node.redaction import SECRET_NAME, redact
 from coterie.node.service_definitions import Check
 
@@ -118,11 +118,17 @@ async def check_tcp(check: Check) -> tuple[str, str]:
 
 async def check_command(check: Check) -> tuple[str, str]:
     """Run a command. Exit status 0 is passing, 1 is a warning, and anything else is critical."""
-    run = Run(shlex.join(check.command), answers=False)
-    await run.carry_out({"COTERIE_CHECK": check.id}, b"", check.timeout)
+    run = CommandRun(shlex.join(check.command), answers=False)
+    await run.execute({"COTERIE_CHECK": check.id}, b"", check.timeout)
     printed = run.output.first[:MAX_RESPONSE_BYTES].decode(errors="replace").strip()
-    status = "warning" if run.fault == fault_of(1) else "critical" if run.fault else "passing"
-    return status, printed or (run.fault and f"the command {run.fault}")
+    status = (
+        "warning"
+        if run.failure == describe_exit_code(1)
+        else "critical"
+        if run.failure
+        else "passing"
+    )
+    return status, printed or (run.failure and f"the command {run.failure}")
 
 
 async def check_http(check: Check) -> tuple[str, str]:
@@ -297,7 +303,7 @@ async def connect_any(hosts: list[str], port: int, timeout: float) -> trio.Socke
             with trio.move_on_after(timeout):
                 return await trio.open_tcp_stream(host, port)
         except OSError as failure:
-            error = next(leaves(failure.__cause__ or failure))
+            error = next(leaf_exceptions(failure.__cause__ or failure))
     raise error
 
 

@@ -1,9 +1,9 @@
 """Schedules the health checks of this node's host and of its service instances, and records the
 results.
 
-The host is treated as an additional instance, with the id `MACHINE`. Each active check has its own
-task, so a hanging check does not delay the other checks. Only changes of status are written and
-replicated, so a thousand passing checks cost the other members nothing.
+The host is treated as an additional instance, with the id `HOST_RECORD_ID`. Each active check has
+its own task, so a hanging check does not delay the other checks. Only changes of status are written
+and replicated, so a thousand passing checks cost the other members nothing.
 
 The time of the last report to a TTL check is persisted, so that a restart does not give an
 unresponsive application more time. A report's age is measured with the uptime clock, which cannot
@@ -22,7 +22,7 @@ import trio
 from coterie.crdt import CrdtError
 from coterie.crdt.values import pack, unpack
 from coterie.gossip import Peer
-from coterie.gossip.coordination.services import MACHINE, NO_MACHINE, Found
+from coterie.gossip.coordination.services import EMPTY_HOST_RECORD, HOST_RECORD_ID, CatalogEntry
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery.instances import build_instances
 from coterie.node.durations import NS
@@ -30,7 +30,7 @@ from coterie.node.log_events import log_event
 from coterie.node.node_lock import NodeLock
 from coterie.node.redaction import redact_url_credentials
 from coterie.node.service_definitions import Check
-from coterie.node.system import Machine
+from coterie.node.system import System
 
 log = logging.getLogger("coterie")
 
@@ -107,7 +107,7 @@ class Checks:
     run.
     """
 
-    def __init__(self, peer: Peer, system: Machine, lock: NodeLock) -> None:
+    def __init__(self, peer: Peer, system: System, lock: NodeLock) -> None:
         self._peer = peer
         self._system = system
         self._uptime = system.uptime
@@ -127,8 +127,8 @@ class Checks:
         self._requests = trio.CapacityLimiter(MAX_CONCURRENT_CHECKS)
         self._commands = trio.CapacityLimiter(MAX_CONCURRENT_COMMANDS)
         known = peer.services.own()
-        if (of_machine := peer.services.get(MACHINE)) is not None:
-            known[MACHINE] = of_machine
+        if (of_machine := peer.services.get(HOST_RECORD_ID)) is not None:
+            known[HOST_RECORD_ID] = of_machine
         for instance, record in known.items():
             # A different release may have written options that this release cannot parse.
             with suppress(TypeError, ValueError):
@@ -159,7 +159,7 @@ class Checks:
         """Raise `ValueError` if a different instance already has a check with the id of `check`."""
         owner = self.owner(check.id)
         if owner not in (None, instance):
-            whose = "the machine" if owner == MACHINE else repr(owner)
+            whose = "the machine" if owner == HOST_RECORD_ID else repr(owner)
             raise ValueError(f"the check {check.id!r} already belongs to {whose}")
 
     def set(self, instance: str, checks: tuple[Check, ...]) -> None:
@@ -254,13 +254,20 @@ class Checks:
         member = member or self._peer.name
         what = f"the service {service!r} of {member!r}" if service else f"the member {member!r}"
         if member == self._peer.name:
-            record = services.get(service) if service else NO_MACHINE
-            machine = services.get(MACHINE) or NO_MACHINE
-            records = [] if record is None else [Found(service, record, member, machine)]
+            record = services.get(service) if service else EMPTY_HOST_RECORD
+            machine = services.get(HOST_RECORD_ID) or EMPTY_HOST_RECORD
+            records = [] if record is None else [CatalogEntry(service, record, member, machine)]
         elif service:
             records = [each for each in services.offered_by(member) if each.id == service]
         else:
-            records = [Found("", NO_MACHINE, member, services.machines().get(member, NO_MACHINE))]
+            records = [
+                CatalogEntry(
+                    "",
+                    EMPTY_HOST_RECORD,
+                    member,
+                    services.host_records().get(member, EMPTY_HOST_RECORD),
+                )
+            ]
         instance = next(build_instances(self._peer, records), None)
         if instance is None:
             return "critical", f"{what} does not exist"
@@ -293,7 +300,7 @@ class Checks:
         )
         if record is not None:
             at, age, uptime, boot = unpack(record)
-            if boot and boot == self._system.boot():
+            if boot and boot == self._system.boot_id():
                 active.reported_at = uptime - age
             else:
                 active.reported_before_boot, active.reported_at = at, active.reported_at - age
@@ -312,7 +319,7 @@ class Checks:
         age, at = now - active.reported_at, active.reported_before_boot
         if at is None:
             at = self._peer.store.clock.present() / NS - age
-        record = pack([at, age, now, self._system.boot()])
+        record = pack([at, age, now, self._system.boot_id()])
         self._peer.keep(REPORT_KEY_PREFIX + active.check.id.encode(), record)
 
     def report(self, check: str, status: str, output: str) -> None:
@@ -388,7 +395,9 @@ class Checks:
             active.critical_for = 0.0
         else:
             active.critical_for += observed
-        if instance != MACHINE and (active.critical_for or 0.0) >= (check.deregister or math.inf):
+        if instance != HOST_RECORD_ID and (active.critical_for or 0.0) >= (
+            check.deregister or math.inf
+        ):
             log.warning(
                 "the service %r is deregistered: %s",
                 instance,

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from coterie.gossip import Member, Peer
-from coterie.gossip.coordination.services import Found, Record, folded
+from coterie.gossip.coordination.services import CatalogEntry, ServiceRecord, fold_service_name
 from coterie.node.errors import NodeError
 from coterie.node.service_definitions import STATUSES
-from coterie.node.system import Machine
+from coterie.node.system import System
 
 CACHE_SECONDS = 1.0
 """How long a cached list may show outdated member details, such as round-trip times. Any change to
@@ -120,10 +120,10 @@ def _endpoint(instance: Instance) -> tuple[str, ...]:
     An instance without a port is never merged, and a loopback address is distinct on each host.
     """
     if not instance.port:
-        return folded(instance.name), instance.member.name, instance.id
+        return fold_service_name(instance.name), instance.member.name, instance.id
     is_loopback = instance.address in ("localhost", "::1") or instance.address.startswith("127.")
     machine = instance.member.address.host if is_loopback else ""
-    return folded(instance.name), machine, instance.address, str(instance.port)
+    return fold_service_name(instance.name), machine, instance.address, str(instance.port)
 
 
 class NoSuchService(NodeError, KeyError):  # noqa: N818  # a public name
@@ -155,7 +155,7 @@ class CachedList(NamedTuple):
 class InstanceCache:
     """Caches the instance lists of a node."""
 
-    def __init__(self, peer: Peer, system: Machine) -> None:
+    def __init__(self, peer: Peer, system: System) -> None:
         self._peer = peer
         self._uptime = system.uptime
         self._lists: dict[str, CachedList] = {}
@@ -167,14 +167,16 @@ class InstanceCache:
 
         The lists are shared, so copy them before returning them to the application.
         """
-        name = folded(name)
+        name = fold_service_name(name)
         stamp, now = self._peer.services.stamp(name), self._uptime()
         cached = self._lists.pop(name, None)
         if cached is not None and (cached.stamp != stamp or cached.expires_at < now):
             self._instance_count -= len(cached.instances)
             cached = None
         if cached is None:
-            instances = deduplicate(build_instances(self._peer, self._peer.services.found(name)))
+            instances = deduplicate(
+                build_instances(self._peer, self._peer.services.find_instances(name))
+            )
             cached = CachedList(
                 stamp, now + CACHE_SECONDS, instances, [each for each in instances if each.healthy]
             )
@@ -186,7 +188,7 @@ class InstanceCache:
         return cached
 
 
-def build_instances(peer: Peer, records: Sequence[Found]) -> Iterator[Instance]:
+def build_instances(peer: Peer, records: Sequence[CatalogEntry]) -> Iterator[Instance]:
     """Combine service `records` with the member table into instances."""
     members = {name: peer.services.member(name) for name in {found.member for found in records}}
     machines = {found.member: found.machine for found in records}
@@ -209,7 +211,7 @@ def build_instances(peer: Peer, records: Sequence[Found]) -> Iterator[Instance]:
             )
 
 
-def machine_states(machine: Record) -> tuple[CheckState, ...]:
+def machine_states(machine: ServiceRecord) -> tuple[CheckState, ...]:
     """Return the states of a host's checks. As in Consul, maintenance mode is a critical check."""
     states = [state_of(values) for values in machine.checks]
     if machine.maintenance is not None:
@@ -254,7 +256,7 @@ class LoadBalancer:
     Reference: Mitzenmacher, "The Power of Two Choices in Randomized Load Balancing" (2001).
     """
 
-    def __init__(self, system: Machine) -> None:
+    def __init__(self, system: System) -> None:
         self._system = system
         self._random = system.random()
         self._picked: dict[tuple[str, str], tuple[float, float]] = {}

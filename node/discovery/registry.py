@@ -9,10 +9,16 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from coterie.crdt import CrdtError, OverLimit
-from coterie.crdt.mutation_lock import REFUSED, changes
+from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.gossip import Member, Peer
-from coterie.gossip.coordination.services import MACHINE, NO_MACHINE, Found, Record, folded
-from coterie.gossip.coordination.services import Services as Records
+from coterie.gossip.coordination.services import (
+    EMPTY_HOST_RECORD,
+    HOST_RECORD_ID,
+    CatalogEntry,
+    ServiceRecord,
+    fold_service_name,
+)
+from coterie.gossip.coordination.services import ServiceCatalog as Records
 from coterie.node import service_definitions as definitions
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.discovery.checks import Checks
@@ -57,7 +63,7 @@ class Services(Handle):
 
     # Local services.
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def register(
         self,
         name: str,
@@ -101,7 +107,7 @@ class Services(Handle):
         )
         return self._register(definition)
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def offer(self, service: Service, *, keep_checks: bool = False) -> Instance:
         """Register an instance like `register`, from a definition that has already been parsed.
 
@@ -131,7 +137,7 @@ class Services(Handle):
             ConfigError: A service or a check cannot be registered.
         """
         peer = self._peer()
-        existing = {check.id for check in self._runtime().checks.of(MACHINE)}
+        existing = {check.id for check in self._runtime().checks.of(HOST_RECORD_ID)}
         # Remove obsolete host checks first and add new checks last, because a check id may have
         # moved between the host and a service.
         self._apply_host_checks(peer, {id_: checks[id_] for id_ in checks if id_ in existing})
@@ -140,7 +146,7 @@ class Services(Handle):
                 self._deregister(instance)
         for instance, options in services.items():
             try:
-                self._register(definitions.service_of(options, instance), settings=True)
+                self._register(definitions.parse_service(options, instance), settings=True)
             except (ValueError, CrdtError) as error:
                 raise ConfigError("services", f"{instance}: {error}") from None
         self._apply_host_checks(peer, checks)
@@ -152,17 +158,17 @@ class Services(Handle):
             return
         configured_before = record.rest.get("settings")
         others = [*checks, *(configured_before if isinstance(configured_before, list) else ())]
-        all_ = *(check for check in runner.of(MACHINE) if check.id not in others), *wanted
+        all_ = *(check for check in runner.of(HOST_RECORD_ID) if check.id not in others), *wanted
         try:
             for check in wanted:
-                runner.check_id_available(check, MACHINE)
+                runner.check_id_available(check, HOST_RECORD_ID)
             if len(all_) > definitions.MAX_CHECKS:
                 raise ValueError(
                     f"too many: there are {len(all_)}, including checks added at run time"
                 )
         except ValueError as error:
             raise ConfigError("checks", str(error)) from None
-        self._write(peer, MACHINE, record, all_, settings=[*checks])
+        self._write(peer, HOST_RECORD_ID, record, all_, settings=[*checks])
 
     def _register(self, service: Service, *, settings: bool = False) -> Instance:
         peer, runner = self._peer(), self._runtime().checks
@@ -187,7 +193,7 @@ class Services(Handle):
         record = self._write(peer, service.id, record, service.checks, settings=settings or None)
         return self._own_instance(peer, service.id, record)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def deregister(self, service: str) -> None:
         """Remove the instance with the id `service`.
 
@@ -202,7 +208,7 @@ class Services(Handle):
         self._runtime().checks.set(service, ())
         self._peer().services.delete(service)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def maintenance(self, service: str | None, reason: str | None = "") -> None:
         """Put an instance into maintenance mode, in which it counts as critical.
 
@@ -215,9 +221,9 @@ class Services(Handle):
         record = _host_record(peer) if service is None else self._own_record(peer, service)
         if reason is not None:
             definitions.check_string("the reason", reason, maximum=1024, allow_empty=True)
-        _put(peer, service or MACHINE, record._replace(maintenance=reason), always=True)
+        _put(peer, service or HOST_RECORD_ID, record._replace(maintenance=reason), always=True)
 
-    @changes(answer=REFUSED)
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def add_check(self, service: str | None, check: Mapping[str, Any]) -> str:
         """Add a health check, replacing any check with the same id, and return its id.
 
@@ -228,7 +234,7 @@ class Services(Handle):
         """
         peer, runner = self._peer(), self._runtime().checks
         if service is None:
-            instance, record = MACHINE, _host_record(peer)
+            instance, record = HOST_RECORD_ID, _host_record(peer)
             added = definitions.machine_check(check)
         else:
             instance, record = service, self._own_record(peer, service)
@@ -242,7 +248,7 @@ class Services(Handle):
         self._write(peer, instance, record, checks)
         return added.id
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def remove_check(self, check: str) -> None:
         """Remove the check with the id `check`. Raises `KeyError` if this member has no such
         check.
@@ -252,22 +258,29 @@ class Services(Handle):
         if service is None:
             raise NoSuchService(f"{peer.name!r} has no check with the id {check!r}")
         checks = tuple(each for each in runner.of(service) if each.id != check)
-        record = _host_record(peer) if service == MACHINE else self._own_record(peer, service)
+        record = (
+            _host_record(peer) if service == HOST_RECORD_ID else self._own_record(peer, service)
+        )
         self._write(peer, service, record, checks)
 
     def _write(
-        self, peer: Peer, id_: str, record: Record, checks: tuple[Check, ...], settings: Any = None
-    ) -> Record:
+        self,
+        peer: Peer,
+        id_: str,
+        record: ServiceRecord,
+        checks: tuple[Check, ...],
+        settings: Any = None,
+    ) -> ServiceRecord:
         """Store `record` with `checks`, skipping the write if nothing has changed.
 
         `settings` marks a record that comes from the node's settings. It is True for a service, and
         the list of configured check ids for the host.
         """
         runner, previous = self._runtime().checks, peer.services.get(id_)
-        rest = record.rest | {"checks": kept(checks)}
+        rest = record.rest | {"checks": persisted_options(checks)}
         if settings is not None:
             rest["settings"] = settings
-        record = record._replace(checks=states(checks, previous), rest=rest)
+        record = record._replace(checks=merge_check_states(checks, previous), rest=rest)
         if record != previous or checks != runner.of(id_):
             _put(peer, id_, record, always=settings is not None)
         runner.set(id_, checks)
@@ -278,7 +291,7 @@ class Services(Handle):
         """Return the id of the local instance that has the check with the id `check`, or None."""
         return self._runtime().checks.owner(check)
 
-    @changes(answer=None)
+    @mutator(if_reentrant=None)
     def report(self, check: str, status: str, output: str = "") -> None:
         """Report the status of a ``ttl`` check, and restart its timer.
 
@@ -326,7 +339,7 @@ class Services(Handle):
     @reads
     def machine_checks(self) -> dict[str, tuple[CheckState, ...]]:
         """Return the states of the host-level checks of all members, by member name."""
-        machines = self._peer().services.machines()
+        machines = self._peer().services.host_records()
         return {name: machine_states(machine) for name, machine in machines.items()}
 
     @reads
@@ -421,32 +434,34 @@ class Services(Handle):
         self._runtime().subscribe(reader)
         return reader
 
-    def _own_record(self, peer: Peer, service: str) -> Record:
+    def _own_record(self, peer: Peer, service: str) -> ServiceRecord:
         """Return the record of a local instance, or raise `NoSuchService`."""
-        record = peer.services.get(service) if service != MACHINE else None
+        record = peer.services.get(service) if service != HOST_RECORD_ID else None
         if record is None:
             what = f"{peer.name!r} has no service with the id {service!r}"
             raise NoSuchService(what, peer.services.member_with(service) if service else None)
         return record
 
-    def _own_instance(self, peer: Peer, instance: str, record: Record) -> Instance:
-        return next(build_instances(peer, [Found(instance, record, peer.name, _host_record(peer))]))
+    def _own_instance(self, peer: Peer, instance: str, record: ServiceRecord) -> Instance:
+        return next(
+            build_instances(peer, [CatalogEntry(instance, record, peer.name, _host_record(peer))])
+        )
 
 
-def _host_record(peer: Peer) -> Record:
+def _host_record(peer: Peer) -> ServiceRecord:
     """Return the record that holds this member's host-level checks and maintenance mode."""
-    return peer.services.get(MACHINE) or NO_MACHINE
+    return peer.services.get(HOST_RECORD_ID) or EMPTY_HOST_RECORD
 
 
-def _put(peer: Peer, instance: str, record: Record, *, always: bool = False) -> None:
+def _put(peer: Peer, instance: str, record: ServiceRecord, *, always: bool = False) -> None:
     """Write a record. The host's record is deleted instead if it is empty."""
-    if instance == MACHINE and not record.checks and record.maintenance is None:
+    if instance == HOST_RECORD_ID and not record.checks and record.maintenance is None:
         peer.services.delete(instance)
     else:
         peer.services.put(instance, record, always=always)
 
 
-def states(checks: Sequence[Check], previous: Record | None) -> list[list[str]]:
+def merge_check_states(checks: Sequence[Check], previous: ServiceRecord | None) -> list[list[str]]:
     """Return the replicated states for `checks`, preserving the status and output in `previous`."""
     by_id = {} if previous is None else {state[0]: state for state in previous.checks}
     return [
@@ -455,7 +470,7 @@ def states(checks: Sequence[Check], previous: Record | None) -> list[list[str]]:
     ]
 
 
-def kept(checks: Sequence[Check]) -> list[dict[str, Any]]:
+def persisted_options(checks: Sequence[Check]) -> list[dict[str, Any]]:
     """Return the options of `checks`, to be stored for this member's next run.
 
     Commands are never stored: other members can write to the record, and this process would then
@@ -477,11 +492,11 @@ class ServiceReader(StateReader[list[Instance]]):
         super().__init__(
             lambda: list(cache.of(name).instances), lambda state: [*map(fingerprint, state)]
         )
-        self._name = folded(name)
+        self._name = fold_service_name(name)
         services.follow(weak_callback(self._on_changed, services.unfollow))
 
     def _on_changed(self, name: str) -> None:
-        if folded(name) == self._name:
+        if fold_service_name(name) == self._name:
             self.notice()
 
 

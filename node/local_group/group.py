@@ -15,17 +15,17 @@ import trio
 
 from coterie.gossip import Address, Peer
 from coterie.gossip.identity import SEED_BYTES
-from coterie.node.config import Config, HostName, place_of
+from coterie.node.config import Config, HostName, resolve_data_dir
 from coterie.node.errors import StartError
 from coterie.node.key_derivation import cluster_key
 from coterie.node.local_group.exit_watch import ExitWatcher
 from coterie.node.local_group.runtime_dirs import directory_name
-from coterie.node.local_group.shared_data_dir import Parts
+from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.local_group.slots import Secret, Slots
-from coterie.node.local_group.well_known_port import CommonPort
+from coterie.node.local_group.well_known_port import WellKnownPort
 from coterie.node.log_events import log_event
-from coterie.node.network.addresses import text_of
-from coterie.node.network.seeds import Found
+from coterie.node.network.addresses import format_addresses
+from coterie.node.network.seeds import ResolvedSeeds
 from coterie.node.node_lock import uninterrupted
 
 log = logging.getLogger("coterie")
@@ -41,12 +41,12 @@ sooner, but uses more CPU in an idle process.
 """
 
 
-OnSeeds = Callable[[Found], object]
+OnSeeds = Callable[[ResolvedSeeds], object]
 HandOff = Callable[[Config], Awaitable[None]]
 
 
 @uninterrupted
-class Group:
+class LocalGroup:
     """Registers a node in its local group, and keeps the registration current."""
 
     def __init__(self, config: Config) -> None:
@@ -58,7 +58,7 @@ class Group:
         self._on_exit: Callable[[str], object] = lambda _: None
         self._data_dir = None
         if config.data_dir is not None:
-            self._data_dir = Parts(place_of(config.data_dir), config.disk_secrets)
+            self._data_dir = SharedDataDir(resolve_data_dir(config.data_dir), config.disk_secrets)
         self._secret: Secret | None = None
         self._written_address: Address | None = None
         self._has_warned = False
@@ -80,7 +80,7 @@ class Group:
                 self._slots.take(address, self._data_dir.take, self._data_dir.numbers())
                 # Encrypt under the startup lock, because a starting process would skip a
                 # subdirectory that is locked for encryption.
-                self._data_dir.seal()
+                self._data_dir.encrypt_orphans()
             # Read the addresses only after writing ours. If two processes start without the startup
             # lock, at least one of them then sees the other.
             self.joins = self._slots.other_addresses()
@@ -108,7 +108,7 @@ class Group:
     async def run(
         self,
         peer: Peer,
-        ports: Sequence[CommonPort],
+        ports: Sequence[WellKnownPort],
         is_alone: Callable[[], bool],
         on_seeds: OnSeeds,
         hand_off: HandOff,
@@ -133,16 +133,18 @@ class Group:
                 elif self.joins:
                     # The node has joined. Forget the addresses, because unrelated processes may
                     # reuse these ephemeral ports.
-                    on_seeds(Found([], self.joins))
+                    on_seeds(ResolvedSeeds([], self.joins))
                     self.joins = []
 
-    async def _recover_orphans(self, shared_dir: Parts, peer: Peer, hand_off: HandOff) -> None:
+    async def _recover_orphans(
+        self, shared_dir: SharedDataDir, peer: Peer, hand_off: HandOff
+    ) -> None:
         """Recover the data that exists only in orphaned subdirectories."""
 
         async def run(number: int) -> None:
             member = Config(
                 name=HostName.own().numbered(number),
-                bind=text_of(self._config.bind_addresses, port=0),
+                bind=format_addresses(self._config.bind_addresses, port=0),
                 join=[str(peer.address)],
                 secret=self._config.secret or (self._secret and self._secret.text),
                 cluster=self._cluster,
@@ -186,9 +188,9 @@ class Group:
         members = {member.address for member in peer.members()}
         gone = [address for address in self.joins if address not in found]
         self.joins = [address for address in found if address not in members]
-        on_seeds(Found(self.joins, gone))
+        on_seeds(ResolvedSeeds(self.joins, gone))
 
-    def show(self, peer: Peer, on_exit: Callable[[str], object]) -> None:
+    def start_exit_watch(self, peer: Peer, on_exit: Callable[[str], object]) -> None:
         """Set up exit detection. Call this before other members learn about this node.
 
         `on_exit` receives the replica ID of each process in the group that is killed.
@@ -196,7 +198,7 @@ class Group:
         self._on_exit = on_exit
         self._exit_watcher.create_pipes(peer.store.replica)
 
-    def look(self) -> None:
+    def rescan_processes(self) -> None:
         """Rescan for new processes. Call this when the member table changes."""
         self._exit_watcher.rescan()
 

@@ -23,7 +23,13 @@ from coterie.node.errors import NodeError
 from coterie.node.local_group.slots import LockDirectory, file_fingerprint
 from coterie.node.log_events import log_event
 from coterie.node.node_lock import uninterrupted
-from coterie.node.storage.disk import FILE, WAL_FILE, is_used, read_records, unsealed
+from coterie.node.storage.disk import (
+    DATABASE_FILE,
+    WAL_FILE,
+    find_unencrypted,
+    is_directory_in_use,
+    read_records,
+)
 
 log = logging.getLogger("coterie")
 
@@ -46,7 +52,7 @@ RunMember = Callable[[int], Awaitable[None]]
 
 
 @uninterrupted
-class Parts:
+class SharedDataDir:
     """One process's view of a shared data directory."""
 
     def __init__(self, directory: Path, secrets: Sequence[bytes] = ()) -> None:
@@ -65,7 +71,7 @@ class Parts:
             if not self._locks.lock(f"{number}.lock"):
                 return False
             # A node without an application may be using the subdirectory without its lock file.
-            if is_used(self.path(number)):
+            if is_directory_in_use(self.path(number)):
                 self._locks.release(f"{number}.lock")
                 return False
         self._number = number
@@ -79,7 +85,7 @@ class Parts:
         """
         return self._directory / str(number) if number else self._directory
 
-    def seal(self) -> None:
+    def encrypt_orphans(self) -> None:
         """Encrypt the orphaned subdirectories. This process's own `Disk` encrypts its subdirectory.
 
         Raises `StartError` before changing anything if the key of any subdirectory is missing, even
@@ -89,7 +95,7 @@ class Parts:
         with suppress(OSError):  # `Disk` reports problems with the directory.
             names = sorted(path.name for path in self._directory.iterdir())
         subdirs = [self._directory / name for name in names if SUBDIR_PATTERN.fullmatch(name)]
-        for subdir in unsealed([self._directory, *subdirs], self._secrets):
+        for subdir in find_unencrypted([self._directory, *subdirs], self._secrets):
             if subdir != self.path(self._number):
                 self._encrypt(subdir)
 
@@ -137,7 +143,7 @@ class Parts:
         with suppress(OSError):  # `Disk` reports problems with the directory.
             names = [path.name for path in self._directory.iterdir()]
         numbers = [0, *sorted(int(name) for name in names if name.isdecimal())]
-        return [n for n in numbers if n != self._number and (self.path(n) / FILE).exists()]
+        return [n for n in numbers if n != self._number and (self.path(n) / DATABASE_FILE).exists()]
 
     async def _recover_orphan(self, number: int, context: GetContext, run: RunMember) -> None:
         subdir, lock = self.path(number), f"{number}.lock"
@@ -175,7 +181,7 @@ class Parts:
 
 def _database_fingerprint(subdir: Path) -> object:
     """Return a value that changes with every write to the database in `subdir`."""
-    return file_fingerprint(subdir / FILE), file_fingerprint(subdir / WAL_FILE)
+    return file_fingerprint(subdir / DATABASE_FILE), file_fingerprint(subdir / WAL_FILE)
 
 
 def _inspect(subdir: Path, secrets: Sequence[bytes]) -> tuple[CausalContext, bool] | None:

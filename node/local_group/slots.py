@@ -32,7 +32,7 @@ from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.node.errors import StartError
 from coterie.node.key_derivation import as_key, new_secret
 from coterie.node.local_group.runtime_dirs import group_directories, login_directory, make_private
-from coterie.node.node_lock import in_forks, uninterrupted
+from coterie.node.node_lock import reset_in_forked_child, uninterrupted
 
 STARTUP_LOCK_TIMEOUT_SECONDS = 1.0
 """How long to wait for the startup lock. It is normally held for about a millisecond, so a timeout
@@ -312,7 +312,7 @@ class Slots:
         self.number = 0
 
 
-_directories = in_forks(LockDirectory.detach_after_fork)
+_directories = reset_in_forked_child(LockDirectory.detach_after_fork)
 
 
 def _private_opener(path: str, flags: int) -> int:

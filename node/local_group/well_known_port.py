@@ -20,7 +20,7 @@ from hashlib import blake2b
 import trio
 
 from coterie.gossip import Address, Peer
-from coterie.gossip.members.reconnect import CommonPorts
+from coterie.gossip.members.reconnect import WellKnownPorts
 from coterie.node.errors import StartError
 from coterie.node.local_group.slots import Slots, network_namespace
 from coterie.node.log_events import log_event
@@ -28,11 +28,11 @@ from coterie.node.network.addresses import GOSSIP_PORT, split_join
 from coterie.node.network.udp import (
     allow_takeover,
     bind,
-    is_everywhere,
     is_local,
     is_loopback,
+    is_wildcard_address,
 )
-from coterie.node.node_lock import in_forks
+from coterie.node.node_lock import reset_in_forked_child
 
 log = logging.getLogger("coterie")
 
@@ -51,7 +51,7 @@ APPLICATION_PORTS = range(20_000, 30_000)
 OnDatagram = Callable[[socket.socket, bytes, Address], None]
 
 
-def common_ports(cluster: str, join: Sequence[str] = ()) -> CommonPorts:
+def well_known_ports(cluster: str, join: Sequence[str] = ()) -> WellKnownPorts:
     """Return the default port and the application's own port.
 
     The application's port is derived from `cluster`, unless all addresses in `join` specify the
@@ -59,20 +59,20 @@ def common_ports(cluster: str, join: Sequence[str] = ()) -> CommonPorts:
     """
     seed_ports = {split_join(address)[1] for address in join}
     if len(seed_ports) == 1 and not seed_ports & {0, GOSSIP_PORT}:
-        return CommonPorts(GOSSIP_PORT, seed_ports.pop())
+        return WellKnownPorts(GOSSIP_PORT, seed_ports.pop())
     text = cluster.encode(errors="surrogatepass")
     number = int.from_bytes(blake2b(text, digest_size=8, person=b"coterie port").digest(), "big")
-    return CommonPorts(GOSSIP_PORT, APPLICATION_PORTS[number % len(APPLICATION_PORTS)])
+    return WellKnownPorts(GOSSIP_PORT, APPLICATION_PORTS[number % len(APPLICATION_PORTS)])
 
 
-class CommonPort:
+class WellKnownPort:
     """Listens on one well-known port whenever no other member of the group does."""
 
     def __init__(
         self,
         bound: Address,
         peer: Peer,
-        ports: CommonPorts,
+        ports: WellKnownPorts,
         port: int,
         on_datagram: OnDatagram,
         on_open: Callable[[int], None],
@@ -94,7 +94,7 @@ class CommonPort:
         """Acquire the port as soon as it is free, and serve it until cancelled."""
         name = (
             network_namespace()
-            if self._port == self._ports.usual
+            if self._port == self._ports.default_port
             else f"{self._port}-{network_namespace()}"
         )
         # A file lock has no event to wait on.
@@ -146,7 +146,7 @@ class CommonPort:
         If binding the wildcard address fails, try the advertised address: an agent that listens
         only on loopback leaves the port free on all other addresses.
         """
-        is_wildcard, advertised = is_everywhere(self._bound_at), self._peer.address
+        is_wildcard, advertised = is_wildcard_address(self._bound_at), self._peer.address
         try:
             sock = bind(self._bound_at._replace(port=self._port))
         except StartError:
@@ -154,7 +154,9 @@ class CommonPort:
                 with suppress(StartError):
                     return bind(advertised._replace(port=self._port))
             raise
-        return allow_takeover(sock) if is_wildcard and self._port == self._ports.usual else sock
+        return (
+            allow_takeover(sock) if is_wildcard and self._port == self._ports.default_port else sock
+        )
 
     def _is_held_by_member(self) -> bool:
         """Return whether the port belongs to a local member of this cluster, such as an agent."""
@@ -162,7 +164,7 @@ class CommonPort:
         return any(at.port == self._port and is_local(at.host) for at in addresses)
 
     def _log_port_taken(self, error: StartError) -> None:
-        if self._port == self._ports.usual:
+        if self._port == self._ports.default_port:
             text = (
                 "%s (%s): agents and earlier releases can join this application on this host only"
                 " if their `join` specifies port %d"
@@ -171,7 +173,7 @@ class CommonPort:
                 text,
                 error.what,
                 error.why,
-                self._ports.own,
+                self._ports.app_port,
                 extra=log_event("port.shared", "what", "reason", "port"),
             )
         else:
@@ -192,5 +194,5 @@ def _try_lock_port(slots: Slots, name: str) -> bool:
     return False
 
 
-_sockets = in_forks(socket.socket.close)
+_sockets = reset_in_forked_child(socket.socket.close)
 """Closed in forked children, so that the port becomes free when the parent exits."""

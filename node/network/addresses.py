@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from coterie.gossip import Address
-from coterie.node.errors import ConfigError, NotYetError
+from coterie.node.errors import ConfigError, TransientConfigError
 from coterie.node.network import udp
 
 GOSSIP_PORT = udp.GOSSIP_PORT
@@ -22,7 +22,7 @@ CONSUL_PORT = 8500
 DEFAULT_PORTS = {"http": HTTP_PORT, "health": HEALTH_PORT, "dns": DNS_PORT, "consul": CONSUL_PORT}
 """The default port of each setting that does not default to the gossip port."""
 
-FILE = "file://"
+SEED_FILE_PREFIX = "file://"
 """The prefix of a seed file, which has one address per line."""
 
 SRV_PREFIX = "dns+srv://"
@@ -57,14 +57,14 @@ def split_address(
     found = ADDRESS_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
     port = int(found["port"] or default_port) if found else -1
     literal = found and (found["bracketed"] or found["v6"])
-    is_bad_literal = literal and not (":" in literal and udp.is_number(literal))
+    is_bad_literal = literal and not (":" in literal and udp.is_ip_address(literal))
     if found is None or port > 65535 or is_bad_literal:
         bad_char = re.search(r"""["'/\\@]""", str(text))
         why = f"it contains a {bad_char[0]}" if bad_char else ""
         remedy = f"use an address such as 127.0.0.1:{default_port or GOSSIP_PORT}"
         raise ConfigError(setting, f"{text!r} is not host:port", why=why, remedy=remedy)
     host = literal or found["host"]
-    if literal and ("%" in literal or udp.is_scoped(literal)) and not scoped:
+    if literal and ("%" in literal or udp.is_link_local(literal)) and not scoped:
         why = "it is valid on only one network interface"
         remedy = "use an address outside fe80::/10 and without %"
         raise ConfigError(setting, f"{text!r} is link-local", why=why, remedy=remedy)
@@ -112,7 +112,7 @@ def parse_bind(text: object, default_port: int = GOSSIP_PORT) -> tuple[Address, 
     """
     parts = text.split(",") if isinstance(text, str) else [text]
     found = [address for part in parts for address in _parse_bind_item(part, default_port)]
-    wildcards = [address for address in found if udp.is_everywhere(address)]
+    wildcards = [address for address in found if udp.is_wildcard_address(address)]
     # The IPv6 wildcard is dual-stack, so it also covers the IPv4 wildcard.
     if len(wildcards) == len(found) > 1:
         found = [address for address in wildcards if ":" in address.host][:1]
@@ -123,22 +123,26 @@ def parse_bind(text: object, default_port: int = GOSSIP_PORT) -> tuple[Address, 
 def _parse_bind_item(text: object, default_port: int) -> list[Address]:
     host, port = split_address("bind", text, default_port, scoped=True)
     host = "127.0.0.1" if host == "localhost" else host
-    if udp.is_number(host):
-        if udp.is_scoped(host) and "%" not in host:
-            remedy = f"add the network interface: [{host}%{(udp.cards() or ['eth0'])[-1]}]"
+    if udp.is_ip_address(host):
+        if udp.is_link_local(host) and "%" not in host:
+            remedy = (
+                f"add the network interface: [{host}%{(udp.interface_names() or ['eth0'])[-1]}]"
+            )
             raise ConfigError("bind", f"{text!r} is link-local", remedy=remedy)
         return [Address(host, port)]
-    if host not in udp.cards():
+    if host not in udp.interface_names():
         _parse_ip(
-            "bind", host, remedy=f"use an IP address or an interface: {', '.join(udp.cards())}"
+            "bind",
+            host,
+            remedy=f"use an IP address or an interface: {', '.join(udp.interface_names())}",
         )
-    hosts = udp.of_card(host)
-    global_v6 = [each for each in hosts if ":" in each and not udp.is_scoped(each)]
+    hosts = udp.interface_addresses(host)
+    global_v6 = [each for each in hosts if ":" in each and not udp.is_link_local(each)]
     # Prefer one IPv4 and one global IPv6 address, and fall back to a link-local address.
     chosen = [each for each in hosts if ":" not in each][:1] + global_v6[:1] or hosts[:1]
     if not chosen:
-        raise NotYetError("bind", f"the network interface {host!r} has no address")
-    return [Address(f"{each}%{host}" if udp.is_scoped(each) else each, port) for each in chosen]
+        raise TransientConfigError("bind", f"the network interface {host!r} has no address")
+    return [Address(f"{each}%{host}" if udp.is_link_local(each) else each, port) for each in chosen]
 
 
 def parse_advertise(text: object) -> tuple[Address, ...]:
@@ -146,7 +150,7 @@ def parse_advertise(text: object) -> tuple[Address, ...]:
     parts = text.split(",") if isinstance(text, str) else [text]
     found = [parse_address("advertise", part, 0) for part in parts]
     for address in found:
-        if udp.is_everywhere(address) or ipaddress.ip_address(address.host).is_multicast:
+        if udp.is_wildcard_address(address) or ipaddress.ip_address(address.host).is_multicast:
             why = "other members send to this address"
             raise ConfigError("advertise", f"{text!r} is not a unicast address", why=why)
     _check_families("advertise", text, found)
@@ -159,16 +163,16 @@ def _check_families(setting: str, text: object, found: Sequence[Address]) -> Non
         raise ConfigError(setting, f"{text!r} has two addresses of the same family", remedy=remedy)
 
 
-def text_of(addresses: Sequence[Address], port: int | None = None) -> str:
+def format_addresses(addresses: Sequence[Address], port: int | None = None) -> str:
     """Format `addresses` in the syntax of `parse_bind`, optionally with a different `port`."""
     return ",".join(
         str(address if port is None else address._replace(port=port)) for address in addresses
     )
 
 
-def is_this_machine(host: str) -> bool:
+def is_localhost(host: str) -> bool:
     """Return whether `host` is ``localhost`` or a loopback address."""
-    return host == "localhost" or (udp.is_number(host) and udp.is_loopback(host))
+    return host == "localhost" or (udp.is_ip_address(host) and udp.is_loopback(host))
 
 
 def checked_join(join: object) -> tuple[str, ...]:
@@ -187,7 +191,7 @@ def checked_join(join: object) -> tuple[str, ...]:
         )
     for address in join:
         host, port = split_join(address)
-        if port == 0 and not host.startswith((FILE, SRV_PREFIX)):
+        if port == 0 and not host.startswith((SEED_FILE_PREFIX, SRV_PREFIX)):
             raise ConfigError("join", f"{address!r} has port 0, which is not a valid destination")
     return tuple(join)
 
@@ -199,9 +203,9 @@ def split_join(text: object) -> tuple[str, int]:
     port 0.
     """
     address = text.strip() if isinstance(text, str) else text
-    if isinstance(address, str) and address.startswith(FILE):
-        if not address.startswith(f"{FILE}/"):
-            remedy = f"use a path such as {FILE}/etc/coterie/members"
+    if isinstance(address, str) and address.startswith(SEED_FILE_PREFIX):
+        if not address.startswith(f"{SEED_FILE_PREFIX}/"):
+            remedy = f"use a path such as {SEED_FILE_PREFIX}/etc/coterie/members"
             raise ConfigError("join", f"{text!r} is not an absolute path", remedy=remedy)
         return address, 0
     if isinstance(address, str) and address.startswith(SRV_PREFIX):
@@ -214,7 +218,7 @@ def split_join(text: object) -> tuple[str, int]:
 
 def _checked_srv(address: str) -> str:
     name = address.removeprefix(SRV_PREFIX)
-    if udp.is_number(name) or not re.fullmatch(r"[^\s:/\\@\[\]\"',]+", name):
+    if udp.is_ip_address(name) or not re.fullmatch(r"[^\s:/\\@\[\]\"',]+", name):
         why = "the SRV records provide the ports" if ":" in name else ""
         remedy = f"use a name such as {SRV_PREFIX}_coterie._udp.example.com"
         raise ConfigError("join", f"{address!r} is not a DNS name", why=why, remedy=remedy)

@@ -46,7 +46,7 @@ MAX_ERRORS_PER_READ = 1024
 """Roughly the number of errors that fit into the receive buffer."""
 
 
-class Errors(NamedTuple):
+class IcmpErrors(NamedTuple):
     """The errors drained by one call to `read`."""
 
     refused: list[bytes]
@@ -66,9 +66,9 @@ def enable(sock: socket.socket) -> None:
                 sock.setsockopt(socket.IPPROTO_IPV6, IPV6_RECVERR, 1)
 
 
-def read(*socks: socket.socket) -> Errors:
+def read(*socks: socket.socket) -> IcmpErrors:
     """Drain the error queues of `socks` without blocking."""
-    errors = Errors([], Counter())
+    errors = IcmpErrors([], Counter())
     for sock in socks if AVAILABLE else ():
         for _ in range(MAX_ERRORS_PER_READ):
             try:
@@ -84,14 +84,14 @@ def read(*socks: socket.socket) -> Errors:
     return errors
 
 
-def _classify(quoted: bytes, data: bytes, errors: Errors) -> None:
+def _classify(quoted: bytes, data: bytes, errors: IcmpErrors) -> None:
     number, origin, *_ = EXTENDED_ERROR.unpack_from(data)
     if number == errno.ECONNREFUSED and origin in (ORIGIN_ICMP, ORIGIN_ICMP6):
         errors.refused.append(quoted)
     else:
-        errors.others[name_of(number)] += 1
+        errors.others[errno_name(number)] += 1
 
 
-def name_of(number: int | None) -> str:
+def errno_name(number: int | None) -> str:
     """Return the symbolic name of an errno value, for use as a counter label."""
     return errno.errorcode.get(number or 0, "other")

@@ -16,7 +16,12 @@ import trio
 from coterie.gossip import Address
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
-from coterie.node.network.addresses import FILE, MAX_JOIN_ADDRESSES, SRV_PREFIX, split_join
+from coterie.node.network.addresses import (
+    MAX_JOIN_ADDRESSES,
+    SEED_FILE_PREFIX,
+    SRV_PREFIX,
+    split_join,
+)
 
 log = logging.getLogger("coterie")
 
@@ -74,7 +79,7 @@ class JoinFile:
     async def look_up(self) -> list[Address]:
         """Return the addresses of all lines, in order. Raises `OSError` if the file is unusable."""
         endpoints = await trio.to_thread.run_sync(
-            lines_of, self._name, abandon_on_cancel=True, limiter=self._limiter
+            read_seed_file, self._name, abandon_on_cancel=True, limiter=self._limiter
         )
         resolved, errors = await resolve_all(endpoints, self._resolve, RESOLVE_TIMEOUT_SECONDS)
         for endpoint in errors.keys() - self._errors:
@@ -94,12 +99,12 @@ class JoinFile:
         return [address for addresses in self._addresses.values() for address in addresses]
 
 
-def lines_of(file: str) -> list[Endpoint]:
+def read_seed_file(file: str) -> list[Endpoint]:
     """Parse a seed file into endpoints. Raises `OSError` if the file is unusable.
 
     Errors give line numbers but never contents, in case the path points to the wrong file.
     """
-    path = Path(file.removeprefix(FILE))
+    path = Path(file.removeprefix(SEED_FILE_PREFIX))
     if path.exists() and not path.is_file():
         raise OSError("it is not a regular file")
     with path.open("rb") as opened:

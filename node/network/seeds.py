@@ -23,9 +23,9 @@ import trio
 from coterie.gossip import Address
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
-from coterie.node.network.addresses import FILE, SRV_PREFIX, checked_join, split_join
+from coterie.node.network.addresses import SEED_FILE_PREFIX, SRV_PREFIX, checked_join, split_join
 from coterie.node.network.join_files import Endpoint, JoinFile, resolve_all
-from coterie.node.network.udp import canonical_ip, is_number, is_scoped, plain
+from coterie.node.network.udp import canonical_ip, is_ip_address, is_link_local, unmap_address
 
 log = logging.getLogger("coterie")
 
@@ -47,7 +47,7 @@ MAX_ADDRESSES_PER_NAME = 64
 MAX_CONCURRENT_LOOKUPS = 32
 
 
-class Found(NamedTuple):
+class ResolvedSeeds(NamedTuple):
     """The result of resolving the seeds."""
 
     addresses: list[Address]
@@ -64,9 +64,9 @@ class Seeds:
         self._resolver = Resolver()
         endpoints = [split_join(text) for text in texts]
         self._usable: dict[Endpoint, list[Address]] = {endpoint: [] for endpoint in endpoints}
-        self._errors = {endpoint: "" for endpoint in endpoints if not is_number(endpoint[0])}
+        self._errors = {endpoint: "" for endpoint in endpoints if not is_ip_address(endpoint[0])}
         """The last error of each seed that needs resolving, or "" after a successful lookup."""
-        self.unheard = set(self._errors)
+        self.never_resolved = set(self._errors)
         """The names that have never resolved, and so may stand for undiscovered members."""
         self._known: list[Address] = []
         self._resolved: dict[Endpoint, list[Address]] = {}
@@ -84,13 +84,13 @@ class Seeds:
         names = [endpoint for endpoint in self._errors if endpoint[0] != socket.gethostname()]
         return not all(self._usable[endpoint] for endpoint in names)
 
-    async def look_up(self) -> Found:
+    async def look_up(self) -> ResolvedSeeds:
         """Resolve all seeds concurrently. Failures are logged, not raised."""
         await self._refresh(self._usable, STARTUP_TIMEOUT_SECONDS)
         return self._diff()
 
-    async def look_on(
-        self, is_alone: Callable[[], bool], on_change: Callable[[Found], object]
+    async def refresh_forever(
+        self, is_alone: Callable[[], bool], on_change: Callable[[ResolvedSeeds], object]
     ) -> None:
         """Re-resolve the names forever, and call `on_change` for each change.
 
@@ -101,7 +101,10 @@ class Seeds:
                 nursery.start_soon(self._refresh_periodically, endpoint, is_alone, on_change)
 
     async def _refresh_periodically(
-        self, endpoint: Endpoint, is_alone: Callable[[], bool], on_change: Callable[[Found], object]
+        self,
+        endpoint: Endpoint,
+        is_alone: Callable[[], bool],
+        on_change: Callable[[ResolvedSeeds], object],
     ) -> None:
         while True:
             if not self._resolver.is_busy(endpoint[0]):
@@ -114,11 +117,11 @@ class Seeds:
             if found.addresses != known:
                 on_change(found)
 
-    def _diff(self) -> Found:
+    def _diff(self) -> ResolvedSeeds:
         before = self._known
         after = list(dict.fromkeys(at for usable in self._usable.values() for at in usable))
         self._known = after
-        return Found(after, [address for address in before if address not in after])
+        return ResolvedSeeds(after, [address for address in before if address not in after])
 
     async def _refresh(self, endpoints: Collection[Endpoint], timeout: float) -> None:
         found, errors = await resolve_all(endpoints, self._resolver.resolve, timeout)
@@ -127,9 +130,11 @@ class Seeds:
                 self._resolved[endpoint] = found[endpoint]
                 usable = [at for at in found[endpoint] if self._is_usable(at)]
                 self._usable[endpoint] = usable[:MAX_ADDRESSES_PER_NAME]
-                self.unheard.discard(endpoint)
+                self.never_resolved.discard(endpoint)
             message, previous = errors.get(endpoint, ""), self._errors.get(endpoint, "")
-            if message and (not previous or (endpoint[0].startswith(FILE) and message != previous)):
+            if message and (
+                not previous or (endpoint[0].startswith(SEED_FILE_PREFIX) and message != previous)
+            ):
                 log.warning(
                     "cannot resolve %s, will retry: %s",
                     endpoint[0],
@@ -146,7 +151,7 @@ class Seeds:
         time. Seed files are rejected, because `texts` may come from an HTTP client.
         """
         endpoints = [split_join(text) for text in checked_join(texts)]
-        if any(host.startswith(FILE) for host, _ in endpoints):
+        if any(host.startswith(SEED_FILE_PREFIX) for host, _ in endpoints):
             why = "clients could use it to read any file"
             raise ConfigError("join", "a seed file is allowed only in the settings", why=why)
         found, errors = await resolve_all(endpoints, self._resolver.resolve, JOIN_TIMEOUT_SECONDS)
@@ -179,10 +184,10 @@ class Resolver:
 
     async def resolve(self, host: str, port: int) -> list[Address]:
         """Return all addresses of `host`, in order. Raises `OSError` if it cannot be resolved."""
-        if is_number(host):
+        if is_ip_address(host):
             await trio.lowlevel.checkpoint()
-            return [Address(plain(canonical_ip(host)), port)]
-        if host.startswith(FILE):
+            return [Address(unmap_address(canonical_ip(host)), port)]
+        if host.startswith(SEED_FILE_PREFIX):
             if host not in self._files:
                 self._files[host] = JoinFile(host, self.resolve)
             return await self._files[host].look_up()
@@ -217,7 +222,7 @@ class Resolver:
         try:
             answers = await self._getaddrinfo(host)
             hosts = dict.fromkeys(str(at[0]).partition("%")[0] for *_, at in answers)
-            lookup.hosts = [canonical_ip(host) for host in hosts if not is_scoped(host)]
+            lookup.hosts = [canonical_ip(host) for host in hosts if not is_link_local(host)]
             if hosts and not lookup.hosts:
                 raise OSError(f"{host} has link-local addresses only")
         except UnicodeError:

@@ -57,7 +57,7 @@ class DualStackSocket(socket.socket):
 
     def recvfrom(self, bufsize: int, flags: int = 0) -> tuple[bytes, Any]:
         data, source = super().recvfrom(bufsize, flags)
-        return data, (plain(source[0]), *source[1:])
+        return data, (unmap_address(source[0]), *source[1:])
 
     # The overload with flags is never used.
     def sendto(  # type: ignore[override]
@@ -100,14 +100,14 @@ class TwoSockets:
             part.close()
 
 
-def parts_of(sock: Any) -> tuple[socket.socket, ...]:
+def underlying_sockets(sock: Any) -> tuple[socket.socket, ...]:
     """Return the OS sockets underlying `sock`. A simulated socket has none."""
     if isinstance(sock, TwoSockets):
         return sock.parts
     return (sock,) if isinstance(sock, socket.socket) else ()
 
 
-def plain(host: str) -> str:
+def unmap_address(host: str) -> str:
     """Strip the IPv4-mapped prefix or the zone from an address that the kernel returned."""
     return host.removeprefix(IPV4_MAPPED_PREFIX) if "." in host else host.partition("%")[0]
 
@@ -193,7 +193,7 @@ def _supports_takeover(address: Address) -> bool:
 def _open(address: Address) -> socket.socket:
     if ":" not in address.host:
         return socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    if not is_everywhere(address):
+    if not is_wildcard_address(address):
         return socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     sock = DualStackSocket(socket.AF_INET6, socket.SOCK_DGRAM)
     # Some systems do not support dual-stack sockets.
@@ -202,7 +202,7 @@ def _open(address: Address) -> socket.socket:
     return sock
 
 
-def advertised(bound: Address, seeds: Iterable[Address] = ()) -> str:
+def choose_advertised_host(bound: Address, seeds: Iterable[Address] = ()) -> str:
     """Return the host address to advertise for a socket at `bound` that joins through `seeds`.
 
     For a wildcard socket, this is a guess. In order of preference, it is a local address that is
@@ -210,10 +210,10 @@ def advertised(bound: Address, seeds: Iterable[Address] = ()) -> str:
     route, or the address of any interface. Loopback is the last resort, because other hosts cannot
     reach it.
     """
-    if not is_everywhere(bound):
-        return plain(bound.host)
+    if not is_wildcard_address(bound):
+        return unmap_address(bound.host)
     seeds = [to for to in seeds if can_send(bound, to)]
-    seeds = [to for to in seeds if not (is_loopback(to.host) or is_everywhere(to))]
+    seeds = [to for to in seeds if not (is_loopback(to.host) or is_wildcard_address(to))]
     local_seeds = [to.host for to in seeds if to.port == bound.port and is_local(to.host)]
     outside = (
         host for host in DOCUMENTATION_ADDRESSES if can_send(bound, Address(host, DISCARD_PORT))
@@ -223,7 +223,7 @@ def advertised(bound: Address, seeds: Iterable[Address] = ()) -> str:
         host for host in all_interface_addresses() if can_send(bound, Address(host, DISCARD_PORT))
     )
     for host in chain(local_seeds, sources, fallbacks):
-        if host and not is_loopback(host) and not is_scoped(host):
+        if host and not is_loopback(host) and not is_link_local(host):
             return host
     return "::1" if ":" in bound.host else "127.0.0.1"
 
@@ -237,25 +237,25 @@ def other_family(bound: Address, first: Address) -> Address | None:
         return None
     outside = next(host for host in DOCUMENTATION_ADDRESSES if (":" in host) != (":" in first.host))
     host = source_address_for(outside)
-    if host is None or is_loopback(host) or is_scoped(host):
+    if host is None or is_loopback(host) or is_link_local(host):
         return None
     return Address(host, first.port)
 
 
 def all_interface_addresses() -> Iterator[str]:
     """Yield the addresses of all network interfaces, IPv6 first. Yields nothing except on Linux."""
-    found = [host for interface in cards() for host in of_card(interface)]
+    found = [host for interface in interface_names() for host in interface_addresses(interface)]
     yield from sorted(found, key=lambda host: ":" not in host)
 
 
-def cards() -> list[str]:
+def interface_names() -> list[str]:
     """Return the names of this host's network interfaces."""
     with suppress(OSError):
         return [name for _, name in socket.if_nameindex()]
     return []
 
 
-def of_card(interface: str) -> list[str]:
+def interface_addresses(interface: str) -> list[str]:
     """Return the addresses of `interface`, IPv6 first. The list is empty except on Linux."""
     found: list[str] = []
     with suppress(OSError), Path("/proc/net/if_inet6").open() as file:
@@ -286,12 +286,12 @@ def source_address_for(host: str) -> str | None:
 
 def can_send(bound: Address, to: Address) -> bool:
     """Return whether a socket at `bound` can send to the address family and scope of `to`."""
-    if is_scoped(to.host) and not is_scoped(bound.host):
+    if is_link_local(to.host) and not is_link_local(bound.host):
         return False
     return (":" in bound.host) == (":" in to.host) or bound.host == "::"
 
 
-def is_number(host: str) -> bool:
+def is_ip_address(host: str) -> bool:
     """Return whether `host` is an IP address rather than a name."""
     try:
         ipaddress.ip_address(host)
@@ -300,7 +300,7 @@ def is_number(host: str) -> bool:
     return True
 
 
-def is_everywhere(bound: Address) -> bool:
+def is_wildcard_address(bound: Address) -> bool:
     """Return whether `bound` is a wildcard address."""
     return ipaddress.ip_address(bound.host).is_unspecified
 
@@ -309,7 +309,7 @@ def is_loopback(host: str) -> bool:
     return ipaddress.ip_address(host).is_loopback
 
 
-def is_scoped(host: str) -> bool:
+def is_link_local(host: str) -> bool:
     """Return whether `host` is IPv6 link-local, and so ambiguous without an interface."""
     ip = ipaddress.ip_address(host)
     return ip.version == 6 and ip.is_link_local

@@ -11,7 +11,7 @@ from coterie.node.errors import NodeError
 ACL_ATTRIBUTE = "system.posix_acl_access"
 
 
-class WholeFile:
+class AtomicFile:
     """A file that appears under its final name only when complete.
 
     Until `finish` is called, the data is in a temporary file in the same directory, readable only
@@ -35,7 +35,7 @@ class WholeFile:
     def write(self, data: bytes) -> None:
         self._file.write(data)
 
-    def resemble(self, previous: os.stat_result | None, mode: int) -> None:
+    def copy_permissions(self, previous: os.stat_result | None, mode: int) -> None:
         """Set `mode`, and copy the owner and ACL of the file being replaced, whose status is
         `previous`. Raises `OSError` if the current user is not permitted to.
         """

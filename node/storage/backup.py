@@ -27,18 +27,18 @@ from typing import Any, BinaryIO, NamedTuple
 import trio
 
 from coterie.crdt import CrdtError
-from coterie.crdt.backup import Backup, Undelete, ranges, without
+from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
 from coterie.crdt.codec import encode
 from coterie.crdt.context import CausalContext
-from coterie.crdt.fragment import NOTHING, Entry, Fragment
+from coterie.crdt.fragment import EMPTY_CONTEXT, Entry, Fragment
 from coterie.crdt.range_sync import Range
 from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import STORE
-from coterie.crdt.values import Timed
+from coterie.crdt.values import Expiring
 from coterie.gossip.peer import Peer
 from coterie.node.errors import BackupError
 from coterie.node.pickle_policy import is_unpickled
-from coterie.node.storage.atomic_file import WholeFile
+from coterie.node.storage.atomic_file import AtomicFile
 
 FORMAT_VERSION = 1
 """The version of the file format. Other versions are rejected, since their chunks may differ."""
@@ -60,7 +60,7 @@ MAX_CONTEXT_GAPS = 1000
 bytes to every data message until some member fills it.
 """
 
-TRUSTING = "call `Node.restore` in a program that trusts the file"
+TRUSTED_RESTORE_HINT = "call `Node.restore` in a program that trusts the file"
 
 
 class Restored(NamedTuple):
@@ -156,7 +156,7 @@ def _damaged(why: str) -> BackupError:
     return BackupError("the backup is damaged", why=why, remedy="use another backup")
 
 
-async def contents(peer: Peer, observers: set[Any], key: bytes) -> AsyncGenerator[bytes, None]:
+async def stream_backup(peer: Peer, observers: set[Any], key: bytes) -> AsyncGenerator[bytes, None]:
     """Yield the blocks of a backup of `peer`, with a MAC if `key` is not empty.
 
     The backup is a consistent snapshot of some point in time after the call. It is built
@@ -171,7 +171,7 @@ async def contents(peer: Peer, observers: set[Any], key: bytes) -> AsyncGenerato
     finally:
         observers.discard(backup)
     block = bytearray()
-    for frame in encode_backup(backup.pieces(), key):
+    for frame in encode_backup(backup.chunks(), key):
         block += frame
         if len(block) >= BLOCK_BYTES:
             yield bytes(block)
@@ -184,7 +184,7 @@ async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]
     """Write `blocks` to `path` atomically."""
     # The application's blocking calls may exhaust trio's default limiter.
     in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
-    file = WholeFile(path)
+    file = AtomicFile(path)
     try:
         async with aclosing(blocks):
             async for block in blocks:
@@ -194,7 +194,7 @@ async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]
         file.discard()
 
 
-async def join(
+async def restore_backup(
     peer: Peer,
     file: BinaryIO,
     clock: Callable[[], int],
@@ -237,17 +237,19 @@ async def join(
     # The dots of skipped values stay out of the causal context, so other members can still deliver
     # the values. If the original cluster is gone, the gaps could never be filled.
     if is_gone:
-        dots = NOTHING
+        dots = EMPTY_CONTEXT
     elif sum(1 for _ in dots.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
         raise BackupError(
             "cannot restore this untrusted backup",
             why=f"it has {left_out} values that would be unpickled, and no MAC from this cluster",
-            remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTING}",
+            remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTED_RESTORE_HINT}",
         )
 
     def fragments() -> Iterator[tuple[Range, Fragment]]:
         all_ranges = ranges(read_chunks(file))
-        return without(all_ranges, _is_unpickled, dots, peer.store) if left_out else all_ranges
+        return (
+            exclude_leaves(all_ranges, _is_unpickled, dots, peer.store) if left_out else all_ranges
+        )
 
     state = peer.whole_state()
     while not state.begin():
@@ -255,7 +257,7 @@ async def join(
         on_progress()
     try:
         pending = fragments()
-        while state.join(pending):
+        while state.merge_next_range(pending):
             on_progress()
             await trio.lowlevel.checkpoint()
     finally:
@@ -276,7 +278,7 @@ async def join(
 def _is_unpickled(leaf: bytes, entry: Entry) -> bool:
     """Return whether an adapter would unpickle any of the writes in `entry`."""
     for _, _, _, payload in entry:
-        value = payload.value if type(payload) is Timed else payload
+        value = payload.value if type(payload) is Expiring else payload
         if type(value) is bytes and is_unpickled(parse_key(leaf)[0], value):
             return True
     return False

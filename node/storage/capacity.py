@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 
 from coterie.crdt import Store
-from coterie.crdt.write_limits import Limits
+from coterie.crdt.write_limits import WriteLimits
 from coterie.node.config import Config
 from coterie.node.log_events import log_event
 from coterie.node.storage.disk import Disk
@@ -17,9 +17,9 @@ WARNING_THRESHOLD = 0.8
 """The fraction of a limit at which a warning is logged."""
 
 
-def limits_of(
+def build_write_limits(
     config: Config, store: Store, disk: Disk | None, sharded: Callable[[], int] = lambda: 0
-) -> Limits | None:
+) -> WriteLimits | None:
     """Return the write limits that `config` sets for `store`, or None if it sets none.
 
     `sharded` returns the size of this node's sharded map entries, which count toward the memory
@@ -32,7 +32,7 @@ def limits_of(
     def full() -> str:
         """Return the reason why this node is full, or "" if it is not."""
         sizes = [("memory_limit", store.hashes.measure() + sharded(), config.memory_limit)]
-        sizes += [("disk_limit", disk.used, config.disk_limit)] if disk is not None else []
+        sizes += [("disk_limit", disk.used_bytes, config.disk_limit)] if disk is not None else []
         for field, size, limit in sizes:
             if not isinstance(limit, int) or size < WARNING_THRESHOLD * limit:
                 warned.pop(field, None)
@@ -51,4 +51,4 @@ def limits_of(
         return ""
 
     # `Config` has already converted the sizes to integers.
-    return Limits(key=config.max_key, value=config.max_value, full=full)  # type: ignore[arg-type]
+    return WriteLimits(key=config.max_key, value=config.max_value, full=full)  # type: ignore[arg-type]

@@ -23,7 +23,7 @@ from operator import itemgetter
 from typing import NamedTuple, Self
 from zlib import crc32
 
-RECORD = b"\0sum"
+CHECKSUM_KEY = b"\0sum"
 """The key of the record that stores the checksum. The checksum does not cover this record."""
 
 EPOCH_KEY = b"e"

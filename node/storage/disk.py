@@ -39,7 +39,7 @@ from coterie.gossip.statistics import Histogram
 from coterie.node.durations import NS
 from coterie.node.errors import DiskError, StartError
 from coterie.node.log_events import log_event
-from coterie.node.node_lock import in_forks, uninterrupted
+from coterie.node.node_lock import reset_in_forked_child, uninterrupted
 from coterie.node.storage import checksum
 from coterie.node.storage.checksum import Checksum, TornCopyError
 from coterie.node.storage.encryption import DiskKey, MissingKeyError, find_key
@@ -58,7 +58,12 @@ log = logging.getLogger("coterie")
 
 T = TypeVar("T")
 
-FILE, WAL_FILE, JOURNAL_FILE, LOCK = "state.db", "state.db-wal", "state.db-journal", "state.lock"
+DATABASE_FILE, WAL_FILE, JOURNAL_FILE, LOCK_FILE = (
+    "state.db",
+    "state.db-wal",
+    "state.db-journal",
+    "state.lock",
+)
 SHM_FILE = "state.db-shm"
 
 SIZE_PRAGMAS = ("page_count", "freelist_count", "page_size")
@@ -73,7 +78,7 @@ WAL_MISSING_MESSAGE = (
     " unless another program has checkpointed them into state.db"
 )
 
-FORMER = "state-0.1.0.db"
+LEGACY_DATABASE_FILE = "state-0.1.0.db"
 """A copy of the database as release 0.1.0 left it, kept to allow a downgrade."""
 
 SCRUB_DELAY_SECONDS = 30.0
@@ -119,7 +124,7 @@ class Disk:
         """
         self._keys = [*map(DiskKey, secrets)]
         self._pending: dict[bytes, bytes | None] = {}
-        self.given = 0
+        self.save_count = 0
         """The number of calls to `save` so far."""
         self._saved = 0
         self._failure: BaseException | None = None
@@ -130,7 +135,7 @@ class Disk:
         self._limiter = trio.CapacityLimiter(1)
         self._exit_stack = ExitStack()
         self._is_in_use = False
-        self.used = 0
+        self.used_bytes = 0
         """The size of the database in bytes, excluding free pages."""
         self.commits = Histogram()
         """The latencies of transactions."""
@@ -151,25 +156,25 @@ class Disk:
         """Open the database and return all of its records."""
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._lock = self._exit_stack.enter_context(lock_file(directory / LOCK))
+            self._lock = self._exit_stack.enter_context(lock_file(directory / LOCK_FILE))
             # Check the key before connecting. Closing a connection checkpoints the WAL, and a start
             # with the wrong key must not modify any file.
             find_key(_read_header(directory)[1], self._keys)
             has_wal = _check_wal(directory)
             make_private(directory)
-            path = (directory / FILE).absolute()
+            path = (directory / DATABASE_FILE).absolute()
             self._exit_stack.callback(_open_databases.discard, path)
             _open_databases.add(path)
             self._database = sqlite3.connect(
-                directory / FILE, timeout=0, isolation_level=None, check_same_thread=False
+                directory / DATABASE_FILE, timeout=0, isolation_level=None, check_same_thread=False
             )
             self._exit_stack.callback(self._unmark_and_close)
-            self._legacy_path = directory / FORMER
+            self._legacy_path = directory / LEGACY_DATABASE_FILE
             variables = self._database.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
             # Each row binds two variables: its key and its value.
             self._max_rows = min(MAX_ROWS_PER_STATEMENT, variables // 2)
             _disks.add(self)
-            records = self._read(file_id_of(directory / FILE))
+            records = self._read(file_id_of(directory / DATABASE_FILE))
             self._is_in_use = records.pop(IN_USE_KEY, None) is not None
             if self._is_in_use and not has_wal:
                 log.warning(
@@ -178,7 +183,7 @@ class Disk:
                     extra=log_event("data.log_missing", "path"),
                 )
             self._mark_in_use()
-            files = (directory.absolute() / name for name in (FILE, WAL_FILE))
+            files = (directory.absolute() / name for name in (DATABASE_FILE, WAL_FILE))
             self._files = {path: file_id_of(path) for path in files}
         except (OSError, sqlite3.Error) as error:
             raise _start_error(directory, error) from None
@@ -235,7 +240,9 @@ class Disk:
         """Preserve a database from release 0.1.0 or earlier, which cannot read the new format."""
         execute, path = self._database.execute, self._legacy_path
         has_records = execute("SELECT 1 FROM records LIMIT 1").fetchone()
-        has_checksum = execute("SELECT 1 FROM records WHERE key = ?", (checksum.RECORD,)).fetchone()
+        has_checksum = execute(
+            "SELECT 1 FROM records WHERE key = ?", (checksum.CHECKSUM_KEY,)
+        ).fetchone()
         if has_records and not has_checksum and not path.exists():
             os.close(_private_opener(str(path), os.O_RDWR | os.O_CREAT))
             execute("VACUUM INTO ?", (str(path),))
@@ -243,7 +250,7 @@ class Disk:
     def save(self, records: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Queue `records` to be committed atomically. A value of None deletes its key."""
         self._pending.update(records)
-        self.given += 1
+        self.save_count += 1
         self._has_pending.set()
 
     def has_saved(self, count: int) -> bool:
@@ -270,7 +277,7 @@ class Disk:
         This method only waits. `run` does the writing, so that an error stops the node even if no
         task is waiting here.
         """
-        target = self.given
+        target = self.save_count
         while not self.has_saved(target):
             if self._failure is not None:
                 raise self._failure
@@ -334,7 +341,7 @@ class Disk:
         return ""
 
     async def _save_waiting(self) -> None:
-        pending, given = self._pending, self.given
+        pending, given = self._pending, self.save_count
         try:
             self._pending = {}
             if pending:
@@ -389,14 +396,14 @@ class Disk:
                     records.get(checksum.EPOCH_KEY) or before.epoch,
                     self._startup_checksum.file_id,
                 )
-                upserts[checksum.RECORD] = updated.encode()
+                upserts[checksum.CHECKSUM_KEY] = updated.encode()
                 for keys in batches(deletes, self._max_rows):
                     execute(f"{DELETE} ({', '.join('?' * len(keys))})", keys)
                 for batch in batches([*upserts.items()], self._max_rows):
                     execute(f"{INSERT} {', '.join(['(?, ?)'] * len(batch))}", list(chain(*batch)))
             self._check_files()
             pages, free, size = (execute(f"PRAGMA {name}").fetchone()[0] for name in SIZE_PRAGMAS)
-            self.used = (pages - free) * size
+            self.used_bytes = (pages - free) * size
         except (OSError, sqlite3.Error) as error:
             what = "the state cannot be saved"
             raise DiskError(what, why=str(error), remedy=_remedy_for(error)) from None
@@ -408,9 +415,9 @@ class Disk:
         last transaction was committed.
         """
         select = "SELECT key, value FROM records WHERE key IN (?, ?)"
-        found = dict(self._database.execute(select, (checksum.RECORD, checksum.EPOCH_KEY)))
-        if checksum.RECORD in found:
-            saved = Checksum.decode(found[checksum.RECORD])
+        found = dict(self._database.execute(select, (checksum.CHECKSUM_KEY, checksum.EPOCH_KEY)))
+        if checksum.CHECKSUM_KEY in found:
+            saved = Checksum.decode(found[checksum.CHECKSUM_KEY])
             # The epochs differ if a release without checksums has used the database since.
             if saved.epoch == found.get(checksum.EPOCH_KEY, b""):
                 return saved
@@ -458,7 +465,7 @@ _open_databases: set[Path] = set()
 descriptor of such a file would drop SQLite's POSIX locks.
 """
 
-_disks = in_forks(Disk.detach_after_fork)
+_disks = reset_in_forked_child(Disk.detach_after_fork)
 _held_during_fork: list[threading.Lock] = []
 
 
@@ -498,7 +505,7 @@ def is_locked(file: IO[bytes]) -> bool:
     return True
 
 
-def unsealed(directories: Iterable[Path], secrets: Sequence[bytes]) -> list[Path]:
+def find_unencrypted(directories: Iterable[Path], secrets: Sequence[bytes]) -> list[Path]:
     """Return the `directories` whose database is not yet fully encrypted with the first secret.
 
     Raises `StartError` if any database needs a key that is not in `secrets`, even if `secrets` is
@@ -511,7 +518,7 @@ def unsealed(directories: Iterable[Path], secrets: Sequence[bytes]) -> list[Path
             find_key(key_id, keys)
         except MissingKeyError as error:
             raise _start_error(directory, error) from None
-        if keys and (key_id != keys[0].id or has_remnants) and (directory / FILE).exists():
+        if keys and (key_id != keys[0].id or has_remnants) and (directory / DATABASE_FILE).exists():
             found.append(directory)
     return found
 
@@ -522,7 +529,7 @@ def _read_header(directory: Path) -> tuple[int, int]:
     Returns zeros if they are unknown. See `encryption_migration.py` for their meaning.
     """
     try:
-        path = (directory / FILE).absolute()
+        path = (directory / DATABASE_FILE).absolute()
         if path in _open_databases:
             return 0, 0
         with open(path, "rb") as file:
@@ -536,10 +543,10 @@ def _check_wal(directory: Path) -> bool:
     """Return whether the WAL exists. Raises `TornCopyError` for a WAL without a database, which
     SQLite would delete.
     """
-    database, wal = directory / FILE, directory / WAL_FILE
+    database, wal = directory / DATABASE_FILE, directory / WAL_FILE
     has_wal = wal.exists()
     if has_wal and wal.stat().st_size and not (database.exists() and database.stat().st_size):
-        raise TornCopyError(f"{WAL_FILE} exists, but {FILE} is missing")
+        raise TornCopyError(f"{WAL_FILE} exists, but {DATABASE_FILE} is missing")
     return has_wal
 
 
@@ -548,14 +555,14 @@ def read_records(directory: Path, secrets: Sequence[bytes] = ()) -> dict[bytes, 
 
     Like opening a `Disk`, this encrypts the records with the first of `secrets`.
     """
-    keys, path = [*map(DiskKey, secrets)], directory / FILE
+    keys, path = [*map(DiskKey, secrets)], directory / DATABASE_FILE
     try:
         with (
-            lock_file(directory / LOCK),
+            lock_file(directory / LOCK_FILE),
             closing(sqlite3.connect(path, isolation_level=None)) as database,
         ):
             find_key(stored_key_id(database), keys)
-            encrypt_legacy_database(directory / FORMER, keys)
+            encrypt_legacy_database(directory / LEGACY_DATABASE_FILE, keys)
             records, _ = read_and_migrate(database, file_id_of(path), keys)
             if records.pop(IN_USE_KEY, None) is not None:
                 # Closing the connection checkpoints the WAL, so the marker no longer applies.
@@ -565,10 +572,10 @@ def read_records(directory: Path, secrets: Sequence[bytes] = ()) -> dict[bytes, 
         return None
 
 
-def is_used(directory: Path) -> bool:
+def is_directory_in_use(directory: Path) -> bool:
     """Return whether another process has the database in `directory` open."""
     try:
-        lock_file(directory / LOCK).close()
+        lock_file(directory / LOCK_FILE).close()
     except BlockingIOError:
         return True
     except OSError:
@@ -587,8 +594,8 @@ def make_private(directory: Path) -> None:
 
     SQLite would create the database world-readable, and it gives the WAL the same mode.
     """
-    os.close(_private_opener(str(directory / FILE), os.O_RDWR | os.O_CREAT))
-    for name in (FILE, WAL_FILE, JOURNAL_FILE, SHM_FILE, LOCK, FORMER):
+    os.close(_private_opener(str(directory / DATABASE_FILE), os.O_RDWR | os.O_CREAT))
+    for name in (DATABASE_FILE, WAL_FILE, JOURNAL_FILE, SHM_FILE, LOCK_FILE, LEGACY_DATABASE_FILE):
         # Files that belong to another user cannot be changed.
         with suppress(FileNotFoundError, PermissionError):
             path = directory / name

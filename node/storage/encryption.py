@@ -18,7 +18,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 
-from coterie.gossip.wire.envelope import NONCE_BYTES, TAG_BYTES, drawn_nonce
+from coterie.gossip.wire.envelope import NONCE_BYTES, TAG_BYTES, generate_nonce
 from coterie.gossip.wire.sodium import ffi, secretbox_decrypt, secretbox_encrypt
 from coterie.node.key_derivation import KEY_BYTES, cluster_key
 
@@ -68,7 +68,7 @@ class DiskKey:
                 rows[row_key.digest()] = None
                 continue
             plaintext = len(key).to_bytes(LENGTH_BYTES, "big") + key + value
-            nonce = drawn_nonce(os.urandom, self._key, plaintext, NONCE_BYTES)
+            nonce = generate_nonce(os.urandom, self._key, plaintext, NONCE_BYTES)
             size = len(plaintext) + TAG_BYTES
             buffer = self._buffer_for(size)
             secretbox_encrypt(buffer, plaintext, len(plaintext), nonce, self._key)

@@ -73,7 +73,10 @@ def _reencrypt(
     rows = key.seal({name: value for name, value in records.items() if name != IN_USE_KEY})
     total = checksum.sum_encrypted([value for value in rows.values() if value])
     updated = Checksum(total, b"", file_id)
-    metadata: list[tuple[object, object]] = [DOWNGRADE_GUARD, (checksum.RECORD, updated.encode())]
+    metadata: list[tuple[object, object]] = [
+        DOWNGRADE_GUARD,
+        (checksum.CHECKSUM_KEY, updated.encode()),
+    ]
     if IN_USE_KEY in records:
         metadata.append((IN_USE_KEY, b""))
     execute("PRAGMA secure_delete=ON")

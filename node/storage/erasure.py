@@ -22,7 +22,7 @@ from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")
 
-ERASED = "coterie.erased"
+ERASURE_TOPIC = "coterie.erased"
 """The topic of the query that asks members to confirm an erasure."""
 
 POLL_INTERVAL_SECONDS = 0.1
@@ -42,7 +42,7 @@ class Erasure:
     """The names of the members that have not confirmed the erasure, including failed members."""
 
 
-async def is_gone(
+async def wait_until_erased(
     store: Store, disk: Disk | None, save: Callable[[], None], seen: Any, purge: Callable[[], None]
 ) -> bool:
     """Wait until this member has no trace of the data that was removed up to the `mark` in `seen`.

@@ -67,13 +67,13 @@ def read_verified(
         records = dict(database.execute("SELECT key, value FROM records ORDER BY key"))
         if {*map(type, records), *map(type, records.values())} - {bytes}:
             raise sqlite3.DatabaseError("a record has a key or value that is not bytes")
-        stored, in_use = records.pop(checksum.RECORD, None), records.pop(IN_USE_KEY, None)
+        stored, in_use = records.pop(checksum.CHECKSUM_KEY, None), records.pop(IN_USE_KEY, None)
         epoch = records.get(checksum.EPOCH_KEY, b"")
         actual = Checksum(checksum.sum_records(records), epoch, file_id)
     else:
         select = "SELECT key, value FROM records WHERE key IN (?, ?)"
-        metadata = dict(database.execute(select, (checksum.RECORD, IN_USE_KEY)))
-        stored, in_use = metadata.get(checksum.RECORD), metadata.get(IN_USE_KEY)
+        metadata = dict(database.execute(select, (checksum.CHECKSUM_KEY, IN_USE_KEY)))
+        stored, in_use = metadata.get(checksum.CHECKSUM_KEY), metadata.get(IN_USE_KEY)
         records, total = _decrypt_all(database, key)
         actual = Checksum(total, b"", file_id)
     if in_use is not None:

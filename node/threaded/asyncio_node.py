@@ -19,16 +19,16 @@ from coterie.node.coordination.leadership import Candidate, Term, lost_error
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
 from coterie.node.coordination.rate_limiters import ExactLimiterBase
-from coterie.node.coordination.sharded import PAGES, TIMEOUT, Key, ShardedMap
+from coterie.node.coordination.sharded import SHARD_PAGES, SHARD_TIMEOUT_SECONDS, Key, ShardedMap
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
 from coterie.node.errors import NodeClosed, NodeError
-from coterie.node.keyring import CONFIRMED, Secret
+from coterie.node.keyring import CONFIRM_TIMEOUT_SECONDS, Secret
 from coterie.node.messaging import Answerer, Broadcast, Question, Selection
 from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock
-from coterie.node.subscriptions import YET, Change, Lagged, Reader
-from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, broadcast_at_once
+from coterie.node.subscriptions import NO_ITEM, Change, Lagged, Reader
+from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, try_broadcast
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -124,15 +124,15 @@ class AsyncioNode(ThreadedNodeBase):
 
     def watch(self, prefix: str = "", *, since: str | None = None) -> AsyncioWatch:
         """Iterate over changes to the values whose names start with `prefix`. See `Node.watch`."""
-        return AsyncioWatch(self._door, self._door.call(self._node.watch, prefix, since=since))
+        return AsyncioWatch(self._lock, self._lock.call(self._node.watch, prefix, since=since))
 
     def events(self) -> AsyncioReader[MemberEvent | Lagged]:
         """Iterate over membership events. See `Node.events`."""
-        return AsyncioReader(self._door, self._door.call(self._node.events))
+        return AsyncioReader(self._lock, self._lock.call(self._node.events))
 
     def quorum_changes(self) -> AsyncioReader[QuorumView]:
         """Iterate over the states of the quorum view. See `Node.quorum_changes`."""
-        return AsyncioReader(self._door, self._door.call(self._node.quorum_changes))
+        return AsyncioReader(self._lock, self._lock.call(self._node.quorum_changes))
 
     # Coordination.
 
@@ -144,8 +144,8 @@ class AsyncioNode(ThreadedNodeBase):
         self, keys: Iterable[Any], *, where: Selection = None, weights: str = ""
     ) -> AsyncioReader[OwnerChanged]:
         """Iterate over the owners of `keys` as they change. See `Node.owner_changes`."""
-        reader = self._door.call(self._node.owner_changes, keys, where=where, weights=weights)
-        return AsyncioReader(self._door, reader)
+        reader = self._lock.call(self._node.owner_changes, keys, where=where, weights=weights)
+        return AsyncioReader(self._lock, reader)
 
     @asynccontextmanager
     async def leadership(self, name: str, *, majority: bool = False) -> AsyncIterator[Term]:
@@ -206,14 +206,14 @@ class AsyncioNode(ThreadedNodeBase):
 
     async def broadcast(self, topic: str, payload: Any = None) -> None:
         """Send a user event to all members. See `Node.broadcast`."""
-        if broadcast_at_once(self, topic, payload):
+        if try_broadcast(self, topic, payload):
             await asyncio.sleep(0)
         else:
             await self._wait(partial(self._node.broadcast, topic, payload))
 
     def broadcasts(self, topic: str | None = None) -> AsyncioReader[Broadcast | Lagged]:
         """Iterate over the user events of `topic`, or of all topics. See `Node.broadcasts`."""
-        return AsyncioReader(self._door, self._door.call(self._node.broadcasts, topic))
+        return AsyncioReader(self._lock, self._lock.call(self._node.broadcasts, topic))
 
     async def query(
         self,
@@ -228,7 +228,7 @@ class AsyncioNode(ThreadedNodeBase):
         send = partial(
             self._node.query, topic, payload, timeout=timeout, where=where, relays=relays
         )
-        return AsyncioAnswers(self._door, await self._wait(send))
+        return AsyncioAnswers(self._lock, await self._wait(send))
 
     def answer(self, topic: str, function: Answerer | None) -> None:
         """Set the handler for queries about `topic`, or pass None to remove it.
@@ -283,7 +283,7 @@ class AsyncioReader(Generic[T]):
     """
 
     def __init__(self, lock: SharedNodeLock, reader: Reader[T]) -> None:
-        self._door = lock
+        self._lock = lock
         self._reader = reader
 
     def __aiter__(self) -> Self:
@@ -300,13 +300,13 @@ class AsyncioReader(Generic[T]):
                 with suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(ready.set)
 
-            item = self._door.read(Reader.poll_or_call, self._reader, (wake,))
-            if item is not YET:
+            item = self._lock.read(Reader.poll_or_call, self._reader, (wake,))
+            if item is not NO_ITEM:
                 return item  # type: ignore[no-any-return]
             try:
                 await ready.wait()
             finally:
-                self._door.call(self._reader.news.remove_callback, wake)
+                self._lock.call(self._reader.ready.remove_callback, wake)
 
 
 class AsyncioExactLimiter(ExactLimiterBase):
@@ -327,13 +327,13 @@ class AsyncioExactLimiter(ExactLimiterBase):
 class AsyncioPresence(Presence):
     """The presence set of a topic. See `Presence`."""
 
-    _door: SharedNodeLock
+    _lock: SharedNodeLock
 
     def watch(self) -> AsyncioReader[Arrived | Departed]:  # type: ignore[override]
         """Iterate over arrivals and departures, starting with the current entries, until the node
         leaves.
         """
-        return AsyncioReader(self._door, super().watch())
+        return AsyncioReader(self._lock, super().watch())
 
 
 class AsyncioShardedMap:
@@ -346,29 +346,31 @@ class AsyncioShardedMap:
 
     async def put(self, key: Key, value: Any, ttl: float | None = None) -> None:
         """Set an entry. See `ShardedMap.put`."""
-        await self._owner._wait(partial(self._map.write, key, value, ttl, TIMEOUT))
+        await self._owner._wait(partial(self._map.write, key, value, ttl, SHARD_TIMEOUT_SECONDS))
 
     async def delete(self, key: Key) -> None:
         """Delete an entry, if it exists."""
-        await self._owner._wait(partial(self._map.remove, key, TIMEOUT))
+        await self._owner._wait(partial(self._map.remove, key, SHARD_TIMEOUT_SECONDS))
 
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. See `ShardedMap.get`."""
         found = self._map.here(key)
-        if found is YET:
-            found = (await self.get_many([key])).get(key, YET)
+        if found is NO_ITEM:
+            found = (await self.get_many([key])).get(key, NO_ITEM)
         else:
             await asyncio.sleep(0)
-        return default if found is YET or found is DELETED else found
+        return default if found is NO_ITEM or found is DELETED else found
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Key, Any]:
         """Return the values of `keys`, omitting the keys that do not exist."""
-        return await self._owner._wait(partial(self._map.fetch, [*keys], TIMEOUT))
+        return await self._owner._wait(partial(self._map.fetch, [*keys], SHARD_TIMEOUT_SECONDS))
 
     async def items(self) -> AsyncIterator[tuple[Key, Any]]:
         """Iterate over all entries, in no particular order."""
-        for page in PAGES:
-            for _, key, value in await self._owner._wait(partial(self._map.listed, page, TIMEOUT)):
+        for page in SHARD_PAGES:
+            for _, key, value in await self._owner._wait(
+                partial(self._map.listed, page, SHARD_TIMEOUT_SECONDS)
+            ):
                 yield key, value
 
     def holders(self, key: Key) -> list[str]:
@@ -386,7 +388,7 @@ class AsyncioKeys:
         """Return the valid secrets."""
         return await self._owner._wait(self._owner._node.keys.list)
 
-    async def add(self, secret: str | bytes, *, timeout: float = CONFIRMED) -> str:
+    async def add(self, secret: str | bytes, *, timeout: float = CONFIRM_TIMEOUT_SECONDS) -> str:
         """Add `secret` to the keyring, and return its id. See `Keys.add`."""
         return await self._owner._wait(partial(self._owner._node.keys.add, secret, timeout=timeout))
 
@@ -395,7 +397,7 @@ class AsyncioKeys:
         id: str,  # noqa: A002
         force: bool = False,
         *,
-        timeout: float = CONFIRMED,
+        timeout: float = CONFIRM_TIMEOUT_SECONDS,
     ) -> None:
         """Remove a secret from the keyring. See `Keys.remove`."""
         remove = self._owner._node.keys.remove
@@ -405,13 +407,13 @@ class AsyncioKeys:
 class AsyncioServices(Services):
     """The service registry. See `Services`."""
 
-    _door: SharedNodeLock
+    _lock: SharedNodeLock
 
     def watch(self, name: str) -> AsyncioReader[list[Instance]]:  # type: ignore[override]
         """Iterate over the instance list of the service `name` as it changes. See
         `Services.watch`.
         """
-        return AsyncioReader(self._door, super().watch(name))
+        return AsyncioReader(self._lock, super().watch(name))
 
 
 class AsyncioWatch(WatchMixin, AsyncioReader[Change]):

@@ -41,7 +41,7 @@ def locked(
 
     @wraps(method)
     def call(self: ThreadedNodeBase, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._door.call(method, self._node, *args, **kwargs)
+        return self._lock.call(method, self._node, *args, **kwargs)
 
     return call
 
@@ -57,8 +57,8 @@ class ThreadedNodeBase(NamedValues):
     def __init__(self, config: Config) -> None:
         process.reject_green_threads()
         self.config = checked_config(config, type(self).__name__)
-        self._door = SharedNodeLock()
-        self._use_runtime(ThreadedRuntime(config, self.START, self._door))
+        self._lock = SharedNodeLock()
+        self._use_runtime(ThreadedRuntime(config, self.START, self._lock))
         self._thread: NodeThread | None = None
         self.tags = Tags(lambda: self._runtime)
         """This member's tags: a mutable mapping that all other members can see."""
@@ -74,7 +74,7 @@ class ThreadedNodeBase(NamedValues):
         """
         process.reject_duplicate_node(self)
         # If several threads start the node concurrently, the first thread wins.
-        with self._door.mutex:
+        with self._lock.mutex:
             if self._is_thread_alive:
                 why = "a node can only be restarted after it has stopped"
                 what = f"the node {self.name!r} is already running"
@@ -95,7 +95,7 @@ class ThreadedNodeBase(NamedValues):
     def _require_thread(self) -> NodeThread:
         if self._thread is None:
             # In a forked child, taking the lock either raises or starts the child's own node.
-            with self._door.caller_lock:
+            with self._lock.caller_lock:
                 pass
         if self._thread is None:
             raise NodeClosed("the node was not started", remedy=self.START)
@@ -151,19 +151,19 @@ class ThreadedNodeBase(NamedValues):
     @property
     def quorum(self) -> QuorumView:
         """Whether this member sees a majority of the expected members. See `Node.quorum`."""
-        with self._door.held():
+        with self._lock.held():
             return self._node.quorum
 
     @property
     def readiness(self) -> Readiness:
         """Whether this node is ready to serve, and if not, the reason. See `Node.readiness`."""
-        with self._door.held():
+        with self._lock.held():
             return self._node.readiness
 
     def open_value(self, name: str, kind: type[T]) -> T:
         """Return the live replicated value `name`. Raises `CrdtError` if it has another type."""
         # This is on the path of most reads and writes, so it inlines `SharedNodeLock.call`.
-        lock = self._door
+        lock = self._lock
         queued = lock.node_thread_active and lock.wait_for_node_thread()
         with lock.caller_lock:
             if queued:
@@ -176,7 +176,7 @@ class ThreadedNodeBase(NamedValues):
         The node and all other threads that use it are blocked until the block ends, so keep it
         short.
         """
-        return threaded_batch(self._door, lambda: self._runtime.active_peer().store)
+        return threaded_batch(self._lock, lambda: self._runtime.active_peer().store)
 
     owner = locked(Node.owner)
     owners = locked(Node.owners)
@@ -187,7 +187,7 @@ class ThreadedNodeBase(NamedValues):
         """Return the `keys` that this member owns. See `Node.mine`."""
         remaining, mine = iter(keys), list[K]()
         while chunk := list(islice(remaining, OWNER_LOOKUPS_PER_LOCK)):
-            mine += self._door.call(self._node.mine, chunk, where=where, weights=weights)
+            mine += self._lock.call(self._node.mine, chunk, where=where, weights=weights)
         return mine
 
     def limiter(self, name: str, *, rate: int, per: float) -> Limiter:
@@ -208,9 +208,9 @@ class ThreadedNodeBase(NamedValues):
         Raises:
             KeyError: `name` does not exist.
         """
-        while self._door.call(self._runtime.drop_slice, name):
+        while self._lock.call(self._runtime.drop_slice, name):
             pass
-        self._door.call(self._node.drop, name)
+        self._lock.call(self._node.drop, name)
 
     expire = locked(Node.expire)
     members = locked(Node.members)
@@ -223,7 +223,7 @@ class ThreadedNodeBase(NamedValues):
 
     def why(self, name: str) -> list[dict[str, Any]]:
         """Return the known suspicions of the member `name`, newest first. See `Node.why`."""
-        with self._door.held():
+        with self._lock.held():
             self._runtime.active_peer()
             return self._node.why(name)
 
@@ -236,7 +236,7 @@ OWNER_LOOKUPS_PER_LOCK = 256
 
 
 @locked
-def broadcast_at_once(node: Node, topic: str, payload: Any) -> bool:
+def try_broadcast(node: Node, topic: str, payload: Any) -> bool:
     """Send an event from the calling thread if flow control allows it, and return whether it did.
 
     This spares a thread that sends many events from waiting for the node's thread each time.
@@ -255,7 +255,7 @@ def listen(
     events.
 
     The subscription lasts as long as the caller keeps the returned listener. `on_event` must not
-    block or raise. It can send events with `say`.
+    block or raise. It can send events with `broadcast_from_listener`.
     """
     listener = BroadcastListener(topic, on_event)
     runtime = runtime_of(node)
@@ -265,24 +265,24 @@ def listen(
     return listener
 
 
-def say(node: ThreadedNodeBase, topic: str, payload: Any) -> None:
+def broadcast_from_listener(node: ThreadedNodeBase, topic: str, payload: Any) -> None:
     """Send an event from a listener's callback, as soon as flow control allows it."""
     with suppress(NodeClosed):
-        if not broadcast_at_once(node, topic, payload):
+        if not try_broadcast(node, topic, payload):
             runtime_of(node).messaging.broadcast_soon(topic, payload)
 
 
 class WatchMixin:
     """The properties of `Watcher`, for the iterators of the threaded nodes."""
 
-    _door: SharedNodeLock
+    _lock: SharedNodeLock
     _reader: Reader[Any]
 
     @property
     def position(self) -> str:
         """A token with which `watch(since=…)` resumes from here."""
         assert isinstance(self._reader, Watcher)
-        with self._door.held():
+        with self._lock.held():
             return self._reader.position
 
     @property
@@ -291,7 +291,7 @@ class WatchMixin:
         had.
         """
         assert isinstance(self._reader, Watcher)
-        with self._door.held():
+        with self._lock.held():
             return self._reader.caught_up
 
 

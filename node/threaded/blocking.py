@@ -24,17 +24,17 @@ from coterie.node.coordination.leadership import Candidate, Term
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
 from coterie.node.coordination.rate_limiters import ExactLimiterBase
-from coterie.node.coordination.sharded import PAGES, TIMEOUT, Key, ShardedMap
+from coterie.node.coordination.sharded import SHARD_PAGES, SHARD_TIMEOUT_SECONDS, Key, ShardedMap
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
 from coterie.node.errors import CallTimeout, ForkedError, NodeClosed, NodeError
-from coterie.node.keyring import CONFIRMED, Secret
+from coterie.node.keyring import CONFIRM_TIMEOUT_SECONDS, Secret
 from coterie.node.messaging import Answerer, Broadcast, Question, Selection
 from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.real_clock import monotonic
-from coterie.node.subscriptions import YET, Change, Lagged, Nothing, Reader
-from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, broadcast_at_once
+from coterie.node.subscriptions import NO_ITEM, Change, Lagged, NoItem, Reader
+from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, try_broadcast
 from coterie.node.threaded.forks import Siblings
 from coterie.node.threaded.process import leave_at_exit
 
@@ -133,7 +133,7 @@ class BlockingNode(ThreadedNodeBase):
             self._runtime.successor_in_child(self.config)
             # Switch runtimes now, because a call binds to the node before it takes the lock.
         )
-        self._door.start_on_first_call(partial(self._rejoin, Lock()))
+        self._lock.start_on_first_call(partial(self._rejoin, Lock()))
         # Register now, so that a grandchild that is forked before this process has rejoined is
         # handled too.
         leave_at_exit(self)
@@ -152,7 +152,7 @@ class BlockingNode(ThreadedNodeBase):
         """
         time.sleep(REJOIN_DELAY_SECONDS)
         try:
-            with self._door.caller_lock:
+            with self._lock.caller_lock:
                 pass
         except Exception:
             log.exception("cannot start the node of this forked process")
@@ -166,7 +166,7 @@ class BlockingNode(ThreadedNodeBase):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._thread is not None:
-            if self._door.held_by_caller and not self._thread.exited.done():
+            if self._lock.held_by_caller and not self._thread.exited.done():
                 raise nested_call_error()
             self._thread.stop()
             self._thread.exited.result()
@@ -215,16 +215,16 @@ class BlockingNode(ThreadedNodeBase):
         self, prefix: str = "", *, since: str | None = None, timeout: float | None = None
     ) -> BlockingWatch:
         """Iterate over changes to the values whose names start with `prefix`. See `Node.watch`."""
-        reader = self._door.call(self._node.watch, prefix, since=since)
-        return BlockingWatch(self._door, reader, timeout)
+        reader = self._lock.call(self._node.watch, prefix, since=since)
+        return BlockingWatch(self._lock, reader, timeout)
 
     def events(self, *, timeout: float | None = None) -> BlockingReader[MemberEvent | Lagged]:
         """Iterate over membership events. See `Node.events`."""
-        return BlockingReader(self._door, self._door.call(self._node.events), timeout)
+        return BlockingReader(self._lock, self._lock.call(self._node.events), timeout)
 
     def quorum_changes(self, *, timeout: float | None = None) -> BlockingReader[QuorumView]:
         """Iterate over the states of the quorum view. See `Node.quorum_changes`."""
-        return BlockingReader(self._door, self._door.call(self._node.quorum_changes), timeout)
+        return BlockingReader(self._lock, self._lock.call(self._node.quorum_changes), timeout)
 
     # Coordination.
 
@@ -241,8 +241,8 @@ class BlockingNode(ThreadedNodeBase):
         timeout: float | None = None,
     ) -> BlockingReader[OwnerChanged]:
         """Iterate over the owners of `keys` as they change. See `Node.owner_changes`."""
-        reader = self._door.call(self._node.owner_changes, keys, where=where, weights=weights)
-        return BlockingReader(self._door, reader, timeout)
+        reader = self._lock.call(self._node.owner_changes, keys, where=where, weights=weights)
+        return BlockingReader(self._lock, reader, timeout)
 
     @contextmanager
     def leadership(
@@ -288,14 +288,14 @@ class BlockingNode(ThreadedNodeBase):
 
     def broadcast(self, topic: str, payload: Any = None, *, timeout: float | None = None) -> None:
         """Send a user event to all members. See `Node.broadcast`."""
-        if not broadcast_at_once(self, topic, payload):
+        if not try_broadcast(self, topic, payload):
             self._wait(partial(self._node.broadcast, topic, payload), timeout)
 
     def broadcasts(
         self, topic: str | None = None, *, timeout: float | None = None
     ) -> BlockingReader[Broadcast | Lagged]:
         """Iterate over the user events of `topic`, or of all topics. See `Node.broadcasts`."""
-        return BlockingReader(self._door, self._door.call(self._node.broadcasts, topic), timeout)
+        return BlockingReader(self._lock, self._lock.call(self._node.broadcasts, topic), timeout)
 
     def query(
         self,
@@ -310,7 +310,7 @@ class BlockingNode(ThreadedNodeBase):
         send = partial(
             self._node.query, topic, payload, timeout=timeout, where=where, relays=relays
         )
-        return BlockingAnswers(self._door, self._wait(send))
+        return BlockingAnswers(self._lock, self._wait(send))
 
     def answer(self, topic: str, function: Answerer | None) -> None:
         """Set the handler for queries about `topic`, or pass None to remove it.
@@ -372,7 +372,7 @@ class BlockingReader(Generic[T]):
     def __init__(
         self, lock: SharedNodeLock, reader: Reader[T], timeout: float | None = None
     ) -> None:
-        self._door = lock
+        self._lock = lock
         self._reader = reader
         self._timeout = timeout
         self._pid = os.getpid()
@@ -405,20 +405,22 @@ class BlockingReader(Generic[T]):
             # `get`.
             wakeups = SimpleQueue[None]()
             wake = partial(wakeups.put, None)
-            item = self._door.read(type(self)._poll, self, (wake,))
-            if item is not YET:
+            item = self._lock.read(type(self)._poll, self, (wake,))
+            if item is not NO_ITEM:
                 return item  # type: ignore[no-any-return]
             try:
-                if self._door.held_by_caller:
+                if self._lock.held_by_caller:
                     raise nested_call_error()
                 wakeups.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
             except Empty:
                 raise CallTimeout(f"no item arrived within {timeout} s") from None
             finally:
-                self._door.call(self._reader.news.remove_callback, wake)
+                self._lock.call(self._reader.ready.remove_callback, wake)
 
-    def _poll(self, wake: Callable[[], object]) -> T | Nothing:
-        """Return the next item, or return `YET` and call `wake` when an item may be available."""
+    def _poll(self, wake: Callable[[], object]) -> T | NoItem:
+        """Return the next item, or return `NO_ITEM` and call `wake` when an item may be
+        available.
+        """
         if self._pid != os.getpid():
             why = "its items are delivered to the parent process"
             what = "cannot use this iterator after a fork"
@@ -446,7 +448,7 @@ class BlockingExactLimiter(ExactLimiterBase):
 class BlockingPresence(Presence):
     """The presence set of a topic. See `Presence`."""
 
-    _door: SharedNodeLock
+    _lock: SharedNodeLock
 
     def watch(  # type: ignore[override]  # returns a blocking iterator
         self, *, timeout: float | None = None
@@ -454,7 +456,7 @@ class BlockingPresence(Presence):
         """Iterate over arrivals and departures, starting with the current entries, until the node
         leaves.
         """
-        return BlockingReader(self._door, super().watch(), timeout)
+        return BlockingReader(self._lock, super().watch(), timeout)
 
 
 class BlockingShardedMap:
@@ -466,12 +468,17 @@ class BlockingShardedMap:
         self.name = name
 
     def put(
-        self, key: Key, value: Any, ttl: float | None = None, *, timeout: float = TIMEOUT
+        self,
+        key: Key,
+        value: Any,
+        ttl: float | None = None,
+        *,
+        timeout: float = SHARD_TIMEOUT_SECONDS,
     ) -> None:
         """Set an entry. See `ShardedMap.put`."""
         self._owner._wait(partial(self._map.write, key, value, ttl, timeout))
 
-    def delete(self, key: Key, *, timeout: float = TIMEOUT) -> None:
+    def delete(self, key: Key, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> None:
         """Delete an entry, if it exists."""
         self._owner._wait(partial(self._map.remove, key, timeout))
 
@@ -480,28 +487,30 @@ class BlockingShardedMap:
         key: Key,
         default: Any = None,
         *,
-        timeout: float = TIMEOUT,
+        timeout: float = SHARD_TIMEOUT_SECONDS,
         ends: dict[Key, float] | None = None,
     ) -> Any:
         """Return the value of `key`, or `default`. See `ShardedMap.get`.
 
         If `ends` is given and the entry has a TTL, `ends[key]` is set to its remaining seconds.
         """
-        found = self._map.here(key) if ends is None else YET
-        if found is YET:
+        found = self._map.here(key) if ends is None else NO_ITEM
+        if found is NO_ITEM:
             fetch = partial(self._map.fetch, [key], timeout, ends)
-            found = self._owner._wait(fetch).get(key, YET)
-        return default if found is YET or found is DELETED else found
+            found = self._owner._wait(fetch).get(key, NO_ITEM)
+        return default if found is NO_ITEM or found is DELETED else found
 
-    def get_many(self, keys: Iterable[Key], *, timeout: float = TIMEOUT) -> dict[Key, Any]:
+    def get_many(
+        self, keys: Iterable[Key], *, timeout: float = SHARD_TIMEOUT_SECONDS
+    ) -> dict[Key, Any]:
         """Return the values of `keys`, omitting the keys that do not exist."""
         return self._owner._wait(partial(self._map.fetch, [*keys], timeout))
 
-    def items(self, *, timeout: float = TIMEOUT) -> Iterator[tuple[Key, Any]]:
+    def items(self, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> Iterator[tuple[Key, Any]]:
         """Iterate over all entries, in no particular order. `timeout` applies to each page of
         entries.
         """
-        for page in PAGES:
+        for page in SHARD_PAGES:
             for _, key, value in self._owner._wait(partial(self._map.listed, page, timeout)):
                 yield key, value
 
@@ -520,7 +529,7 @@ class BlockingKeys:
         """Return the valid secrets."""
         return self._owner._wait(self._owner._node.keys.list)
 
-    def add(self, secret: str | bytes, *, timeout: float = CONFIRMED) -> str:
+    def add(self, secret: str | bytes, *, timeout: float = CONFIRM_TIMEOUT_SECONDS) -> str:
         """Add `secret` to the keyring, and return its id. See `Keys.add`."""
         return self._owner._wait(partial(self._owner._node.keys.add, secret, timeout=timeout))
 
@@ -529,7 +538,7 @@ class BlockingKeys:
         id: str,  # noqa: A002
         force: bool = False,
         *,
-        timeout: float = CONFIRMED,
+        timeout: float = CONFIRM_TIMEOUT_SECONDS,
     ) -> None:
         """Remove a secret from the keyring. See `Keys.remove`."""
         remove = self._owner._node.keys.remove
@@ -539,7 +548,7 @@ class BlockingKeys:
 class BlockingServices(Services):
     """The service registry. See `Services`."""
 
-    _door: SharedNodeLock
+    _lock: SharedNodeLock
 
     def watch(  # type: ignore[override]  # returns a blocking iterator
         self, name: str, *, timeout: float | None = None
@@ -547,7 +556,7 @@ class BlockingServices(Services):
         """Iterate over the instance list of the service `name` as it changes. See
         `Services.watch`.
         """
-        return BlockingReader(self._door, super().watch(name), timeout)
+        return BlockingReader(self._lock, super().watch(name), timeout)
 
 
 class BlockingWatch(WatchMixin, BlockingReader[Change]):

@@ -10,7 +10,7 @@ from dataclasses import replace
 from weakref import finalize
 
 from coterie.gossip import Address, auto_naming
-from coterie.node.config import Config, HostName, place_of
+from coterie.node.config import Config, HostName, resolve_data_dir
 
 FORK_NUMBER_LIMIT = 10_000
 """The exclusive upper bound on fork numbers. A process that finds no free number uses its process
@@ -46,11 +46,13 @@ class Siblings:
             return parent
         root = self._root_config = self._root_config or parent
         number = self._claim_number()
-        name = auto_naming.numbered(root.name, number)
+        name = auto_naming.numbered_name(root.name, number)
         if isinstance(root.name, HostName):
             name = HostName(name)
         bind = str(Address(root.bind_address.host, 0))
-        directory = None if root.data_dir is None else place_of(root.data_dir) / f"fork-{number}"
+        directory = (
+            None if root.data_dir is None else resolve_data_dir(root.data_dir) / f"fork-{number}"
+        )
         join = [*root.join] if address is None else [str(address), *root.join]
         return replace(root, name=name, bind=bind, data_dir=directory, join=join, advertise=None)
 

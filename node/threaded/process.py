@@ -15,9 +15,9 @@ from typing import Any
 from weakref import WeakSet
 
 from coterie.node import node_lock  # noqa: F401  # its fork handlers must be registered first
-from coterie.node.config import Config, HostName, place_of
+from coterie.node.config import Config, HostName, resolve_data_dir
 from coterie.node.errors import NodeError, StartError
-from coterie.node.network.addresses import is_this_machine, split_join
+from coterie.node.network.addresses import is_localhost, split_join
 from coterie.node.private_apis import forget_idle_worker_threads
 from coterie.node.real_clock import monotonic
 from coterie.node.threaded.log_thread import log_thread
@@ -54,7 +54,7 @@ def _conflict(config: Config, other: Any) -> str:
     """Describe how a node with `config` would conflict with `other`, or return an empty string."""
     existing = other.config
     directories = {
-        each.data_dir and place_of(each.data_dir).resolve() for each in (config, existing)
+        each.data_dir and resolve_data_dir(each.data_dir).resolve() for each in (config, existing)
     }
     has_subdirectory = config.application is not None and existing.application is not None
     if config.data_dir is not None and len(directories) == 1 and not has_subdirectory:
@@ -85,7 +85,7 @@ def _same_cluster(config: Config, other: Any) -> bool:
 def _normalize_address(join: str) -> tuple[str, int]:
     """Split a join address into host and port, mapping all names of this host to 127.0.0.1."""
     host, port = split_join(join)
-    return ("127.0.0.1" if is_this_machine(host) else host), port
+    return ("127.0.0.1" if is_localhost(host) else host), port
 
 
 def leave_at_exit(node: object) -> None:

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from coterie.sim.canaries import planted
 from coterie.sim.plans.plan import Plan
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 
 MAX_CONCURRENT_PROCESSES = 2
 PROCESS_TIMEOUT_SECONDS = 300.0
@@ -113,7 +113,7 @@ def main(canary: str) -> None:
     """Run the plans from standard input and print their hashes (child process entry point)."""
     with planted(canary):
         for data in json.load(sys.stdin):
-            print(play(Plan.from_data(data)).trace_hash)
+            print(run_plan(Plan.from_data(data)).trace_hash)
 
 
 def _spawn(variant: Variant, canary: str) -> subprocess.Popen[str]:

@@ -24,11 +24,11 @@ from coterie.gossip.wire.messages import Message
 from coterie.sim.environment.disk import Health
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.faults import Faults
-from coterie.sim.environment.network import PARTITION
+from coterie.sim.environment.network import PARTITION_CUT_NAME
 from coterie.sim.environment.trace import Kind, Record
 from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.plans.plan import Plan
-from coterie.sim.plans.runner import Outcome, play
+from coterie.sim.plans.runner import Outcome, run_plan
 from coterie.sim.plans.workload import Workload
 from coterie.sim.simulation import Simulation
 
@@ -102,7 +102,7 @@ def report(plan: Plan, command: str, *, workload: bool = False) -> tuple[Outcome
         if workload:
             Workload(sim)
 
-    outcome = play(plan, keep=True, begin=begin)
+    outcome = run_plan(plan, keep=True, begin=begin)
     data = run_metadata(outcome, command) | {"digests": sampler.digests}
     return outcome, page(
         data | diagram_data(outcome.simulation.log, outcome.simulation.wiretap, plan, data["end"])
@@ -300,18 +300,18 @@ def describe_message(message: Message) -> str:
     elif isinstance(message, wire.Delta):
         end = ("", ", the last", ", more to pull", ", compare all keys")[message.end]
         words = f"delta for pull {message.session}{end}" if message.session else "delta, pushed"
-    elif isinstance(message, wire.Compare):
+    elif isinstance(message, wire.RangeHashRequest):
         words = f"compare {len(message.hashes) // wire.HASH_BYTES} ranges of keys"
-    elif isinstance(message, wire.Compared):
+    elif isinstance(message, wire.RangeHashResponse):
         words = f"matching ranges in range sync {message.session}"
-    elif isinstance(message, wire.Fetch):
+    elif isinstance(message, wire.RangeRequest):
         words = f"fetch {len(message.counts)} ranges of keys"
-    elif isinstance(message, wire.Section):
+    elif isinstance(message, wire.RangeData):
         words = f"keys for range sync {message.session}{', the last' if message.end else ''}"
-    elif isinstance(message, wire.Piece):
-        words = f"chunk {message.place + 1} of {message.total}"
-    elif isinstance(message, wire.Want):
-        words = f"request {len(message.places)} chunks"
+    elif isinstance(message, wire.Chunk):
+        words = f"chunk {message.chunk_index + 1} of {message.total}"
+    elif isinstance(message, wire.ChunkRequest):
+        words = f"request {len(message.chunk_indexes)} chunks"
     return words
 
 
@@ -375,7 +375,7 @@ def cut_name(record: Record) -> str:
     """Return the name of the cut that `record` starts or ends."""
     if record.kind is Kind.CUT:
         return str(literal_eval(record.payload.decode())[0])
-    return record.payload.decode() if record.kind is Kind.MEND else PARTITION
+    return record.payload.decode() if record.kind is Kind.MEND else PARTITION_CUT_NAME
 
 
 def sides(record: Record, nodes: int) -> list[int]:

@@ -15,7 +15,7 @@ from typing import Any
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.messages import Delta, Join, Message, Probe, ProbeRequest
 from coterie.sim.environment.event_queue import SECOND
-from coterie.sim.environment.trace import NOBODY, Kind, Record
+from coterie.sim.environment.trace import NO_INDEX, Kind, Record
 from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation
 
@@ -41,22 +41,22 @@ def failure(violation: InvariantViolation, replay: str) -> str:
     )
 
 
-def told(
+def format_timeline(
     log: Sequence[Record], wiretap: Wiretap, violation: InvariantViolation, lines: int = LINES
 ) -> list[str]:
     """Describe the last `lines` events at the nodes involved in `violation` (0 for all events)."""
-    until, reader = round(violation.time * SECOND), Reader(wiretap)
-    events = list(concerning(log, concerned(violation), until))
+    until, reader = round(violation.time * SECOND), EventFormatter(wiretap)
+    events = list(relevant_events(log, involved_nodes(violation), until))
     return [reader.sentence(record) for record in events[-lines:]]
 
 
-def concerned(violation: InvariantViolation) -> set[int]:
+def involved_nodes(violation: InvariantViolation) -> set[int]:
     """Return the indexes of the violating node and of the nodes named in the details."""
     words = f"{violation.node} {violation.detail}"
     return {int(number) for number in re.findall(r"\bn(\d+)\b", words)}
 
 
-def concerning(log: Iterable[Record], nodes: set[int], until: int) -> Iterator[Record]:
+def relevant_events(log: Iterable[Record], nodes: set[int], until: int) -> Iterator[Record]:
     """Yield the events of `nodes`, and network-wide events, up to time `until`.
 
     Only datagrams between `nodes` are included. For a single node, all its datagrams are included.
@@ -66,12 +66,12 @@ def concerning(log: Iterable[Record], nodes: set[int], until: int) -> Iterator[R
             return
         if record.kind in HIDDEN_KINDS:
             continue
-        ends = {record.node, record.peer} - {NOBODY}
+        ends = {record.node, record.peer} - {NO_INDEX}
         if not ends or ends <= nodes or (len(nodes) == 1 and ends & nodes):
             yield record
 
 
-class Reader:
+class EventFormatter:
     """Formats the events of a run as text."""
 
     def __init__(self, wiretap: Wiretap) -> None:
@@ -96,15 +96,15 @@ class Reader:
             fate = f" ({ARRIVAL_OUTCOMES[kind]})" if ARRIVAL_OUTCOMES[kind] else ""
             return f"{node} ← {peer} {self.holds(record.payload)}{fate}"
         if kind is Kind.LOSE:
-            target = "an unassigned address" if record.peer == NOBODY else peer
+            target = "an unassigned address" if record.peer == NO_INDEX else peer
             return f"{node} → {target} {self.holds(record.payload)}, lost"
         if kind is Kind.MEMBER:
             return f"{node}: {record.payload.decode()}"
-        where = "the network" if record.node == NOBODY else node
-        if record.peer != NOBODY:
+        where = "the network" if record.node == NO_INDEX else node
+        if record.peer != NO_INDEX:
             where += f" → {peer}"
-        if kind.words:
-            return f"{where}: {kind.words}"
+        if kind.description:
+            return f"{where}: {kind.description}"
         what = kind.name.lower().replace("_", " ")
         return f"{where}: {what} {_payload(record.payload)}".rstrip()
 
@@ -159,7 +159,7 @@ def around(
     log: Sequence[Record], position: int, wiretap: Wiretap, before: int = BEFORE
 ) -> list[str]:
     """Describe the event at `position`, marked with ">", and up to `before` preceding events."""
-    reader = Reader(wiretap)
+    reader = EventFormatter(wiretap)
     lines = [
         f"  {index:>8} {reader.sentence(log[index])}"
         for index in range(max(0, position - before), min(position, len(log)))

@@ -11,17 +11,17 @@ import trio
 from coterie.gossip import MemberEvent
 from coterie.node import Config, Node
 from coterie.node.config import HostName
-from coterie.node.system import place
+from coterie.node.system import install_system_factory
 from coterie.sim.app.network import Wire, reject_unsupported_faults
 from coterie.sim.app.runner import current_run, now
 from coterie.sim.app.system import AppHost, CrashedError, SimulatedMachine
-from coterie.sim.environment.event_queue import SECOND, finite, nanoseconds
-from coterie.sim.environment.host import address_of, known_by_heart, named
+from coterie.sim.environment.event_queue import SECOND, check_finite, nanoseconds
+from coterie.sim.environment.host import address_of, look_up_node, rejoin_targets
 from coterie.sim.environment.network import Faults
-from coterie.sim.environment.random_streams import derived
+from coterie.sim.environment.random_streams import derive_bytes
 from coterie.sim.environment.trace import Kind
 from coterie.sim.errors import SimError
-from coterie.sim.simulation import LOOK, Cluster, disagreeing, timed_out
+from coterie.sim.simulation import POLL_INTERVAL_NS, Cluster, find_divergent_node, timeout_error
 
 Program = Callable[[Node], Awaitable[object]]
 
@@ -73,7 +73,7 @@ class SimulatedCluster(Cluster):
         """Every membership event at every node so far: (virtual seconds, node, event)."""
 
     async def __aenter__(self) -> Self:
-        place(self._machine)
+        install_system_factory(self._machine)
         self._context = trio.open_nursery()
         self._nursery = await self._context.__aenter__()
         self._nursery.start_soon(self._wire.run)
@@ -139,7 +139,7 @@ class SimulatedCluster(Cluster):
         await host.ended.wait()
         if lose_disk:
             host.files.clear()
-        others = known_by_heart(host.index, len(self._hosts))
+        others = rejoin_targets(host.index, len(self._hosts))
         return await self._start(host, [f"n{other}" for other in others])
 
     def skew(self, name: str, seconds: float) -> None:
@@ -148,7 +148,7 @@ class SimulatedCluster(Cluster):
         The offset persists across restarts.
         """
         host = self._host(name)
-        host.skew = round(finite(seconds, "skew must be a number of seconds") * SECOND)
+        host.skew = round(check_finite(seconds, "skew must be a number of seconds") * SECOND)
         host.record(Kind.SKEW, b"%d" % host.skew)
 
     # The network.
@@ -177,8 +177,8 @@ class SimulatedCluster(Cluster):
         limit = start + nanoseconds(timeout, "timeout")
         while not predicate():
             if now() >= limit:
-                raise timed_out(timeout, now(), self.seed)
-            await trio.sleep(min(LOOK, limit - now()) / SECOND)
+                raise timeout_error(timeout, now(), self.seed)
+            await trio.sleep(min(POLL_INTERVAL_NS, limit - now()) / SECOND)
         return (now() - start) / SECOND
 
     async def converged(self, timeout: float) -> float:
@@ -196,7 +196,7 @@ class SimulatedCluster(Cluster):
         """Return whether the cluster is currently converged."""
         nodes = [host.node for host in self._hosts.values() if host.node is not None]
         running = [node for node in nodes if node.phase == "running"]
-        return disagreeing(running, alive) < 0
+        return find_divergent_node(running, alive) < 0
 
     @property
     def messages(self) -> int:
@@ -217,7 +217,7 @@ class SimulatedCluster(Cluster):
             "name": host.name,
             "bind": str(host.address),
             "join": [str(self._hosts[name].address) for name in join],
-            "secret": b64encode(derived(self.seed, "cluster secret")),
+            "secret": b64encode(derive_bytes(self.seed, "cluster secret")),
             "data_dir": host.name,
         }
         await self._nursery.start(self._run_node, host, Config(**(settings | self._settings)))
@@ -267,7 +267,7 @@ class SimulatedCluster(Cluster):
         return (here[0] if unnamed else self._host(config.name)).boot(config)
 
     def _host(self, name: str) -> AppHost:
-        return named(name, self._hosts)
+        return look_up_node(name, self._hosts)
 
     def _running(self, name: str) -> tuple[AppHost, Node]:
         host = self._host(name)

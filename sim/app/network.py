@@ -15,11 +15,11 @@ from heapq import heappop, heappush
 import trio
 
 from coterie.gossip import Address
-from coterie.node.network.error_queue import Errors
+from coterie.node.network.error_queue import IcmpErrors
 from coterie.sim.app.runner import now
 from coterie.sim.environment.event_queue import SECOND
-from coterie.sim.environment.network import QUOTED, Faults, Network
-from coterie.sim.environment.trace import NOBODY, Kind, Trace
+from coterie.sim.environment.network import ICMP_QUOTED_BYTES, Faults, Network
+from coterie.sim.environment.trace import NO_INDEX, Kind, Trace
 from coterie.sim.errors import SimError
 
 
@@ -62,13 +62,17 @@ class Wire:
     def send(self, source: int, datagram: bytes, address: Address) -> None:
         """Send a datagram, deciding immediately whether and when it will arrive."""
         self.messages += 1
-        at, target = now(), self._index.get(address, NOBODY)
-        copies = self.network.carry(source, target, datagram, at) if target != NOBODY else ()
+        at, target = now(), self._index.get(address, NO_INDEX)
+        copies = self.network.carry(source, target, datagram, at) if target != NO_INDEX else ()
         if not copies:
             self._trace.record(at, Kind.LOSE, source, target, datagram)
-            delay = None if target == NOBODY else self.network.rejected(source, target, at)
+            delay = (
+                None if target == NO_INDEX else self.network.firewall_icmp_delay(source, target, at)
+            )
             if delay is not None:
-                self._enqueue(at + delay, target, source, datagram[:QUOTED], refused=True)
+                self._enqueue(
+                    at + delay, target, source, datagram[:ICMP_QUOTED_BYTES], refused=True
+                )
         for copy in copies:
             self._enqueue(at + copy.delay, source, target, copy.datagram)
 
@@ -96,16 +100,16 @@ class Wire:
         if refused:
             if sock is not None:
                 self._trace.record(at, Kind.BOUNCE, target, source, datagram)
-                sock.bounced(datagram)
+                sock.on_refused(datagram)
             return
         kind = Kind.REFUSE if sock is None else Kind.DELIVER
         self._trace.record(at, kind, target, source, datagram)
         if sock is not None:
-            sock.arrived(datagram, self._addresses[source])
+            sock.on_datagram(datagram, self._addresses[source])
             return
-        delay = self.network.refuse(target, source, at)
+        delay = self.network.icmp_delay(target, source, at)
         if delay is not None:
-            self._enqueue(at + delay, target, source, datagram[:QUOTED], refused=True)
+            self._enqueue(at + delay, target, source, datagram[:ICMP_QUOTED_BYTES], refused=True)
 
 
 class WireSocket:
@@ -113,27 +117,27 @@ class WireSocket:
 
     def __init__(self, wire: Wire, index: int) -> None:
         self.index = index
-        self.news = trio.Event()
+        self.readable = trio.Event()
         """Set when a datagram arrives or the process must exit."""
         self._wire = wire
         self._inbox: deque[tuple[bytes, Address]] = deque()
         self._refused: list[bytes] = []
         self._closed = False
 
-    def arrived(self, datagram: bytes, source: Address) -> None:
+    def on_datagram(self, datagram: bytes, source: Address) -> None:
         """Queue a received datagram."""
         self._inbox.append((datagram, source))
-        self.news.set()
+        self.readable.set()
 
-    def bounced(self, quoted: bytes) -> None:
+    def on_refused(self, quoted: bytes) -> None:
         """Queue the quoted prefix of a refused datagram."""
         self._refused.append(quoted)
-        self.news.set()
+        self.readable.set()
 
-    def errors(self) -> Errors:
+    def errors(self) -> IcmpErrors:
         """Return and clear the refused datagrams."""
         refused, self._refused = self._refused, []
-        return Errors(refused, Counter())
+        return IcmpErrors(refused, Counter())
 
     def recvfrom(self, _: int, /) -> tuple[bytes, Address]:
         """Return the oldest queued datagram, or raise `BlockingIOError` if there is none.
@@ -145,8 +149,8 @@ class WireSocket:
             raise ConnectionRefusedError
         if not self._inbox:
             # Replace the event only once it is set, so that no waiting task is stranded.
-            if self.news.is_set():
-                self.news = trio.Event()
+            if self.readable.is_set():
+                self.readable = trio.Event()
             raise BlockingIOError
         return self._inbox.popleft()
 

@@ -17,7 +17,7 @@ from trio.testing import MockClock
 
 from coterie.gossip import Address
 from coterie.sim.environment.event_queue import SECOND
-from coterie.sim.environment.random_streams import derived
+from coterie.sim.environment.random_streams import derive_bytes
 from coterie.sim.environment.trace import Record, Trace
 from coterie.sim.errors import SimError, SimTimeout
 
@@ -27,7 +27,7 @@ Ts = TypeVarTuple("Ts")
 TRIO_DETERMINISM_FLAG = "_ALLOW_DETERMINISTIC_SCHEDULING"
 TRIO_RNG_NAME = "_r"
 
-RUN_SECONDS_MAX = 3600.0
+DEFAULT_RUN_LIMIT_SECONDS = 3600.0
 """Default limit on virtual time. Without a limit, a deadlocked program would run forever."""
 
 
@@ -99,7 +99,7 @@ def run(
     main: Callable[[*Ts], Awaitable[T]],
     *arguments: *Ts,
     seed: int = 0,
-    limit: float = RUN_SECONDS_MAX,
+    limit: float = DEFAULT_RUN_LIMIT_SECONDS,
     keep: bool = False,
 ) -> Outcome[T]:
     """Run `main(*arguments)` like `trio.run`, but in virtual time and with seeded randomness.
@@ -162,8 +162,8 @@ def deterministic(seed: int) -> Iterator[None]:
     rng, gc_was_enabled = names[TRIO_RNG_NAME], gc.isenabled()
     before = names[TRIO_DETERMINISM_FLAG], rng.getstate(), random.getstate()
     names[TRIO_DETERMINISM_FLAG] = True
-    rng.seed(derived(seed, "scheduler"))
-    random.seed(derived(seed, "random"))
+    rng.seed(derive_bytes(seed, "scheduler"))
+    random.seed(derive_bytes(seed, "random"))
     gc.disable()
     try:
         yield

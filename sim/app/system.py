@@ -11,12 +11,12 @@ import trio
 from coterie.gossip import Address
 from coterie.node import Config, Node
 from coterie.node.durations import NS
-from coterie.node.network.error_queue import Errors
+from coterie.node.network.error_queue import IcmpErrors
 from coterie.node.storage.disk import Disk
-from coterie.node.system import Machine
+from coterie.node.system import System
 from coterie.sim.app.network import Wire, WireSocket
 from coterie.sim.app.runner import now
-from coterie.sim.environment.clocks import EPOCH
+from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.environment.trace import Kind, Trace
 from coterie.sim.errors import SimError
@@ -62,10 +62,10 @@ class AppHost:
         self.trace.record(now(), kind, self.index, payload=payload)
 
 
-class SimulatedMachine(Machine):
+class SimulatedMachine(System):
     """One process's interface to its host. A restarted process gets a new instance."""
 
-    tells_version_1 = False
+    may_have_v1_members = False
 
     def __init__(self, host: AppHost) -> None:
         self.over = False
@@ -81,7 +81,7 @@ class SimulatedMachine(Machine):
         self.ended.set()
         if self._socket is not None:
             self._socket.close()
-            self._socket.news.set()
+            self._socket.readable.set()
 
     def listen(self, *addresses: Address) -> tuple[Any, Address]:
         """Open the host's only socket."""
@@ -95,11 +95,11 @@ class SimulatedMachine(Machine):
     async def readable(self, sock: WireSocket) -> None:
         """Wait for a datagram. Raise `CrashedError` if the process has crashed."""
         if not self.over:
-            await sock.news.wait()
+            await sock.readable.wait()
         if self.over:
             raise CrashedError(f"{self._host.name} was crashed")
 
-    def errors(self, sock: WireSocket) -> Errors:
+    def errors(self, sock: WireSocket) -> IcmpErrors:
         """Return the datagrams refused since the last call."""
         return sock.errors()
 
@@ -114,13 +114,13 @@ class SimulatedMachine(Machine):
 
     def wall(self) -> int:
         """Return the host's wall-clock time in nanoseconds."""
-        return EPOCH + now() + self._host.skew
+        return WALL_CLOCK_START_NS + now() + self._host.skew
 
     def uptime(self) -> float:
         """Return the virtual time in seconds."""
         return now() / NS
 
-    def boot(self) -> str:
+    def boot_id(self) -> str:
         """Return an empty boot ID, so that the real host cannot affect the run."""
         return ""
 

@@ -41,9 +41,9 @@ class Canary:
     """Whether the defect is detectable only when applications write data."""
     steps: tuple[Step, ...] = field(default=())
     """The plan steps that expose the defect."""
-    leak: bool = False
+    breaks_determinism: bool = False
     """Whether the defect breaks the determinism of a run."""
-    nodes: int = 2
+    min_nodes: int = 2
     """The minimum cluster size at which the defect is detectable."""
 
     @property
@@ -52,7 +52,7 @@ class Canary:
         return self.plant.__name__.replace("_", "-")
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """A one-line description of the defect, for `--canary list`."""
         return (self.plant.__doc__ or "").partition("\n")[0]
 
@@ -78,10 +78,10 @@ _ONE_WAY_PARTITION = (
 CANARIES = {
     canary.name: canary
     for canary in (
-        Canary(protocol_defects.stale_claim, "no-return", steps=_ISOLATE_N3, nodes=4),
-        Canary(protocol_defects.second_life, "no-return", steps=_crash("n3"), nodes=4),
-        Canary(protocol_defects.lying_ack, "complete", steps=_crash("n3"), nodes=4),
-        Canary(protocol_defects.deaf, "accurate", nodes=4),
+        Canary(protocol_defects.stale_claim, "no-return", steps=_ISOLATE_N3, min_nodes=4),
+        Canary(protocol_defects.second_life, "no-return", steps=_crash("n3"), min_nodes=4),
+        Canary(protocol_defects.lying_ack, "complete", steps=_crash("n3"), min_nodes=4),
+        Canary(protocol_defects.deaf, "accurate", min_nodes=4),
         Canary(protocol_defects.chatter, "quiet"),
         Canary(protocol_defects.hoarder, "bounded"),
         Canary(protocol_defects.lost_write, "kept", workload=True),
@@ -91,9 +91,9 @@ CANARIES = {
         Canary(protocol_defects.miscount, "own-write", steps=_INCREMENTS),
         Canary(protocol_defects.plaintext, "secret", workload=True),
         Canary(protocol_defects.same_nonce, "nonce"),
-        Canary(nondeterminism.set_order, DETERMINISTIC.name, leak=True, nodes=3),
-        Canary(nondeterminism.id_order, DETERMINISTIC.name, leak=True, nodes=3),
-        Canary(nondeterminism.finaliser, DETERMINISTIC.name, leak=True),
+        Canary(nondeterminism.set_order, DETERMINISTIC.name, breaks_determinism=True, min_nodes=3),
+        Canary(nondeterminism.id_order, DETERMINISTIC.name, breaks_determinism=True, min_nodes=3),
+        Canary(nondeterminism.finaliser, DETERMINISTIC.name, breaks_determinism=True),
     )
 }
 """All canaries, by name."""

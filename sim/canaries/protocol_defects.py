@@ -12,7 +12,7 @@ from typing import Any
 from coterie.crdt import CausalContext, PNCounter, Store
 from coterie.crdt.kernel import Kernel
 from coterie.gossip.encryption import sessions
-from coterie.gossip.encryption.sessions import CHANCE_BYTES, Pair, Pairs
+from coterie.gossip.encryption.sessions import NONCE_SUFFIX_BYTES, Session, SessionTable
 from coterie.gossip.member import Claim, Recipient, State
 from coterie.gossip.members.anti_entropy import AntiEntropy
 from coterie.gossip.members.membership import Membership
@@ -27,9 +27,9 @@ def stale_claim(patch: Any) -> None:
     """Accept a claim that is older than the current claim about the same member."""
     original = Membership.apply
 
-    def apply(self: Membership, claim: Claim, now: int, *, hearsay: bool = False) -> None:
+    def apply(self: Membership, claim: Claim, now: int, *, second_hand: bool = False) -> None:
         known = self.get(claim.name)
-        genuine = not claim.accuser or self._attributable(claim, now)
+        genuine = not claim.accuser or self._is_attributable(claim, now)
         if (
             claim.name != self.me.name
             and known is not None
@@ -38,7 +38,7 @@ def stale_claim(patch: Any) -> None:
         ):
             self._accept(claim, known, now, spread=False)
         else:
-            original(self, claim, now, hearsay=hearsay)
+            original(self, claim, now, second_hand=second_hand)
 
     patch.setattr(Membership, "apply", apply)
 
@@ -92,7 +92,7 @@ def hoarder(patch: Any) -> None:
     original = AntiEntropy.on_digest
 
     def on_digest(self: AntiEntropy, reply_to: Recipient, *rest: Any) -> None:
-        self._heard[f"{reply_to.name} {len(self._heard)}"] = (b"", b"")
+        self._remote_hashes[f"{reply_to.name} {len(self._remote_hashes)}"] = (b"", b"")
         original(self, reply_to, *rest)
 
     patch.setattr(AntiEntropy, "on_digest", on_digest)
@@ -112,14 +112,14 @@ def lost_write(patch: Any) -> None:
 
 def false_receipt(patch: Any) -> None:
     """Assume that the sender of a pull or a delta has every local change."""
-    original = Replication._note
+    original = Replication._record_context
 
     def note(self: Replication, name: str, epoch: int, context: CausalContext, now: int) -> None:
         original(self, name, epoch, context, now)
-        if name in self._seen:
-            self._seen[name] = self._store.context.copy()
+        if name in self._member_contexts:
+            self._member_contexts[name] = self._store.context.copy()
 
-    patch.setattr(Replication, "_note", note)
+    patch.setattr(Replication, "_record_context", note)
 
 
 def dot_twice(patch: Any) -> None:
@@ -162,11 +162,11 @@ def plaintext(patch: Any) -> None:
 
 def same_nonce(patch: Any) -> None:
     """Encrypt all datagrams of a session with the same nonce."""
-    original = Pairs.seal
+    original = SessionTable.seal
 
-    def seal(self: Pairs, pair: Pair, plain: bytes, call_key: bytes) -> bytes:
+    def seal(self: SessionTable, pair: Session, plain: bytes, call_key: bytes) -> bytes:
         pair.sent = 0
         return original(self, pair, plain, call_key)
 
-    patch.setattr(Pairs, "seal", seal)
-    patch.setattr(sessions, "drawn_nonce", lambda *_: bytes(CHANCE_BYTES))
+    patch.setattr(SessionTable, "seal", seal)
+    patch.setattr(sessions, "generate_nonce", lambda *_: bytes(NONCE_SUFFIX_BYTES))

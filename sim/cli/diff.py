@@ -10,10 +10,10 @@ from typing import Any
 
 from coterie.sim.analysis.timeline import BEFORE, around, first_difference
 from coterie.sim.canaries import planted
-from coterie.sim.cli.sources import add_canary, named
+from coterie.sim.cli.sources import add_canary, load_seed_or_file
 from coterie.sim.errors import SimError
-from coterie.sim.plans.runner import Outcome, play
-from coterie.sim.plans.saved_plans import Saved
+from coterie.sim.plans.runner import Outcome, run_plan
+from coterie.sim.plans.saved_plans import SavedPlan
 
 
 def add(subparsers: Any) -> None:
@@ -31,7 +31,7 @@ def run(args: argparse.Namespace) -> int:
     """Run both plans and compare their logs. `--canary` applies only to B."""
     if args.before < 0:
         raise SimError(f"--before must be a non-negative integer, got {args.before}")
-    a, b = named(args.a), named(args.b)
+    a, b = load_seed_or_file(args.a), load_seed_or_file(args.b)
     one, other = run_with_log(a, a.canary), run_with_log(b, args.canary or b.canary)
     index = first_difference(one.simulation.log, other.simulation.log)
     if index is None:
@@ -49,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
     return 1
 
 
-def run_with_log(saved: Saved, canary: str) -> Outcome:
+def run_with_log(saved: SavedPlan, canary: str) -> Outcome:
     """Run a saved plan with `canary` planted, keeping the log."""
     with planted(canary):
-        return play(saved.plan, keep=True)
+        return run_plan(saved.plan, keep=True)

@@ -10,12 +10,12 @@ import json
 from traceback import print_exception
 from typing import Any
 
-from coterie.sim.analysis.timeline import LINES, failure, told
+from coterie.sim.analysis.timeline import LINES, failure, format_timeline
 from coterie.sim.canaries import planted
-from coterie.sim.cli.sources import add_source, chosen, source
+from coterie.sim.cli.sources import add_source, selected_run, source
 from coterie.sim.errors import InvariantViolation, SimError
-from coterie.sim.plans.runner import Outcome, play
-from coterie.sim.plans.saved_plans import Saved
+from coterie.sim.plans.runner import Outcome, run_plan
+from coterie.sim.plans.saved_plans import SavedPlan
 
 
 def add(subparsers: Any) -> None:
@@ -32,16 +32,16 @@ def run(args: argparse.Namespace) -> int:
     """Run the plan and report violations."""
     if args.story < 0:
         raise SimError(f"--story must be a non-negative integer, got {args.story}")
-    saved = chosen(args)
+    saved = selected_run(args)
     with planted(saved.canary):
-        outcome = play(saved.plan, keep=True)
+        outcome = run_plan(saved.plan, keep=True)
     command = f"coterie sim replay {source(args, saved.canary)}"
     show = show_json if args.output == "json" else show_text
     show(saved, outcome, command, args.story)
     return 1 if outcome.violations else 0
 
 
-def show_json(saved: Saved, outcome: Outcome, command: str, story: int) -> None:
+def show_json(saved: SavedPlan, outcome: Outcome, command: str, story: int) -> None:
     """Print one JSON object on one line."""
     result = {
         "trace_hash": outcome.trace_hash,
@@ -57,7 +57,7 @@ def show_json(saved: Saved, outcome: Outcome, command: str, story: int) -> None:
     print(json.dumps(result))
 
 
-def show_text(saved: Saved, outcome: Outcome, command: str, story: int) -> None:
+def show_text(saved: SavedPlan, outcome: Outcome, command: str, story: int) -> None:
     """Print each violation with the events before it, and compare the run with the saved one."""
     for violation in outcome.violations:
         print(failure(violation, command))
@@ -73,10 +73,10 @@ def show_text(saved: Saved, outcome: Outcome, command: str, story: int) -> None:
 
 def violation_timeline(outcome: Outcome, violation: InvariantViolation, lines: int) -> list[str]:
     """Describe the last `lines` events at the nodes involved in `violation`."""
-    return told(outcome.simulation.log, outcome.simulation.wiretap, violation, lines)
+    return format_timeline(outcome.simulation.log, outcome.simulation.wiretap, violation, lines)
 
 
-def compare_with_saved(saved: Saved, outcome: Outcome) -> str:
+def compare_with_saved(saved: SavedPlan, outcome: Outcome) -> str:
     """Describe whether the trace hash matches the saved hash."""
     if not saved.trace_hash:
         return ""

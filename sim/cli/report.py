@@ -15,10 +15,10 @@ from typing import Any
 
 from coterie.sim.canaries import canary, planted
 from coterie.sim.cli.run import NODES, SECONDS, flags, plan_from_flags
-from coterie.sim.cli.sources import add_canary, chosen
-from coterie.sim.environment.faults import ROWS
+from coterie.sim.cli.sources import add_canary, selected_run
+from coterie.sim.environment.faults import FAULT_SPECS
 from coterie.sim.errors import SimError
-from coterie.sim.plans.saved_plans import Saved
+from coterie.sim.plans.saved_plans import SavedPlan
 
 
 def add(subparsers: Any) -> None:
@@ -33,7 +33,7 @@ def add(subparsers: Any) -> None:
     parser.add_argument("--nodes", type=int, metavar="N", help=f"number of members ({NODES})")
     parser.add_argument("--seconds", type=float, metavar="S", help=f"virtual seconds ({SECONDS:g})")
     parser.add_argument("--workload", action="store_true", help="change data during the run")
-    for name in ROWS:
+    for name in FAULT_SPECS:
         words = "network fault, as in `sim run`"
         parser.add_argument(*flags(name), type=float, metavar="X", help=words)
     add_canary(parser)
@@ -66,12 +66,12 @@ def run(args: argparse.Namespace) -> int:
     return 1 if outcome.violations else 0
 
 
-def resolve_run(args: argparse.Namespace) -> tuple[Saved, bool]:
+def resolve_run(args: argparse.Namespace) -> tuple[SavedPlan, bool]:
     """Return the run that `args` describes, and whether it needs a `Workload`.
 
     Raises `SimError` if the arguments are invalid or conflict.
     """
-    flags_of_run = [getattr(args, name) for name in ("nodes", "seconds", *ROWS)]
+    flags_of_run = [getattr(args, name) for name in ("nodes", "seconds", *FAULT_SPECS)]
     plain = args.workload or any(value is not None for value in flags_of_run)
     files = [name for name in (args.file, args.scenario) if name is not None]
     if len(files) > 1 or (files and (plain or args.seed is not None)):
@@ -79,17 +79,17 @@ def resolve_run(args: argparse.Namespace) -> tuple[Saved, bool]:
     if files or (args.seed is not None and not plain):
         # `--scenario` is an alias for the positional argument.
         args.file, args.scenario = files[0] if files else None, None
-        return chosen(args), False
-    if args.canary and canary(args.canary).leak:
+        return selected_run(args), False
+    if args.canary and canary(args.canary).breaks_determinism:
         raise SimError(f"cannot report {args.canary}; use coterie sim run --canary {args.canary}")
     plan, has_workload = plan_from_flags(args)
-    return Saved(plan, canary=args.canary), has_workload
+    return SavedPlan(plan, canary=args.canary), has_workload
 
 
 def command(args: argparse.Namespace) -> str:
     """Return the command line that reproduces this run."""
     words = ["coterie", "sim", "report", *([args.file] if args.file else [])]
-    for name in ("scenario", "seed", "nodes", "seconds", *ROWS):
+    for name in ("scenario", "seed", "nodes", "seconds", *FAULT_SPECS):
         value = getattr(args, name)
         if value is not None:
             words += [f"--{name.replace('_', '-')}", str(value)]

@@ -16,11 +16,11 @@ from typing import Any
 
 from coterie.sim.analysis.determinism import differences
 from coterie.sim.canaries import CANARIES, DETERMINISTIC, canary, planted
-from coterie.sim.environment.faults import ROWS, Faults
-from coterie.sim.environment.host import how_many
+from coterie.sim.environment.faults import FAULT_SPECS, Faults
+from coterie.sim.environment.host import check_node_count
 from coterie.sim.errors import InvariantViolation, SimError
 from coterie.sim.plans.plan import Plan, PlanError
-from coterie.sim.plans.runner import Outcome, play
+from coterie.sim.plans.runner import Outcome, run_plan
 from coterie.sim.plans.saved_plans import load
 from coterie.sim.plans.workload import Workload
 from coterie.sim.simulation import Simulation
@@ -49,8 +49,8 @@ def add(subparsers: Any) -> None:
     network = run_parser.add_argument_group(
         "the network", "P is the probability for each datagram, S a time in seconds; 0 is off"
     )
-    for name, row in ROWS.items():
-        network.add_argument(*flags(name), type=float, metavar=row.unit, help=row.words)
+    for name, row in FAULT_SPECS.items():
+        network.add_argument(*flags(name), type=float, metavar=row.unit, help=row.help_text)
     run_parser.add_argument("-o", dest="output", default="table", choices=["table", "json"])
     run_parser.set_defaults(run=run)
 
@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
         with planted(args.canary):
             begin = Workload if has_workload else None
             to_end = args.scenario is None
-            outcome = play(plan, progress, before=prepare, begin=begin, to_end=to_end)
+            outcome = run_plan(plan, progress, before=prepare, begin=begin, to_end=to_end)
     finally:
         if progress is not None:
             write_status("")
@@ -102,10 +102,12 @@ def plan_from_flags(args: argparse.Namespace) -> tuple[Plan, bool]:
     """Build a plan from the flags and the canary's steps, and return whether to add a workload."""
     defect = canary(args.canary) if args.canary else None
     nodes = NODES if args.nodes is None else args.nodes
-    if defect is not None and how_many(nodes) < defect.nodes:
+    if defect is not None and check_node_count(nodes) < defect.min_nodes:
         actual = f"this run has {nodes}"
-        raise SimError(f"the canary {defect.name} needs at least {defect.nodes} nodes, {actual}")
-    given = {name: getattr(args, name) for name in ROWS}
+        raise SimError(
+            f"the canary {defect.name} needs at least {defect.min_nodes} nodes, {actual}"
+        )
+    given = {name: getattr(args, name) for name in FAULT_SPECS}
     try:
         plan = Plan(
             nodes=nodes,
@@ -122,7 +124,7 @@ def plan_from_flags(args: argparse.Namespace) -> tuple[Plan, bool]:
 
 def scenario(args: argparse.Namespace) -> Plan:
     """Load the scenario file. Only the seed can be overridden on the command line."""
-    for name in ("nodes", "seconds", "workload", *ROWS):
+    for name in ("nodes", "seconds", "workload", *FAULT_SPECS):
         if getattr(args, name) not in {None, False}:
             raise SimError(f"cannot combine --{name} with --scenario; set it in the file")
     plan = load(Path(args.scenario)).plan
@@ -132,24 +134,26 @@ def scenario(args: argparse.Namespace) -> Plan:
 def list_canaries(output: str) -> None:
     """Print every canary, with its defect and the invariant that it breaks."""
     if output == "json":
-        defects = [(name, defect.words, defect.invariant) for name, defect in CANARIES.items()]
+        defects = [
+            (name, defect.description, defect.invariant) for name, defect in CANARIES.items()
+        ]
         entries = [{"name": n, "defect": words, "invariant": i} for n, words, i in defects]
         print(json.dumps({"canaries": entries}))
         return
     width = max(map(len, CANARIES))
     for name, defect in CANARIES.items():
-        print(f"{name:{width}}  {defect.words} ({defect.invariant})")
+        print(f"{name:{width}}  {defect.description} ({defect.invariant})")
 
 
 def determinism_violations(args: argparse.Namespace, sim: Simulation) -> list[InvariantViolation]:
     """Detect a nondeterminism canary, which only shows when runs in separate processes differ."""
-    if not args.canary or not canary(args.canary).leak:
+    if not args.canary or not canary(args.canary).breaks_determinism:
         return []
     found = differences([Plan(nodes=len(sim.nodes), seconds=sim.now, seed=sim.seed)], args.canary)
     return [
         InvariantViolation(
             invariant=DETERMINISTIC.name,
-            words=DETERMINISTIC.words,
+            words=DETERMINISTIC.description,
             detail=f"{each.variant} the trace hash is {each.found}, not {each.expected}",
             node="n0",
             time=sim.now,

@@ -15,10 +15,10 @@ from typing import Any
 from coterie.sim.analysis.timeline import failure as format_failure
 from coterie.sim.canaries import planted
 from coterie.sim.cli.run import REFRESH_SECONDS, write_status
-from coterie.sim.cli.sources import add_source, chosen
+from coterie.sim.cli.sources import add_source, selected_run
 from coterie.sim.errors import SimError
-from coterie.sim.plans.runner import play
-from coterie.sim.plans.saved_plans import FOLDER, Saved, toml
+from coterie.sim.plans.runner import run_plan
+from coterie.sim.plans.saved_plans import SAVED_PLANS_DIR, SavedPlan, to_toml
 from coterie.sim.search.shrink import BUDGET_SECONDS, Shrinker, judge
 
 BAR_WIDTH_CHARS = 20
@@ -35,7 +35,9 @@ def add(subparsers: Any) -> None:
     shrink.add_argument(
         "--budget", type=float, default=BUDGET_SECONDS, metavar="SECONDS", help=text
     )
-    shrink.add_argument("--out", metavar="FILE", help=f"output file (default in {FOLDER}/)")
+    shrink.add_argument(
+        "--out", metavar="FILE", help=f"output file (default in {SAVED_PLANS_DIR}/)"
+    )
     shrink.set_defaults(run=run)
 
 
@@ -45,7 +47,7 @@ def run(args: argparse.Namespace) -> int:
         raise SimError(f"--budget must be a positive number of seconds, got {args.budget}")
     if args.out and Path(args.out).is_dir():
         raise SimError(f"cannot write {args.out}: it is a directory")
-    saved = chosen(args)
+    saved = selected_run(args)
     with planted(saved.canary):
         failure = judge(saved.invariant)(saved.plan)
         if failure is None:
@@ -63,8 +65,10 @@ def run(args: argparse.Namespace) -> int:
         shrinker.shrink()
         if on_progress is not None:
             write_status("")
-        result = Saved(shrinker.plan, failure.invariant, shrinker.failure.trace_hash, saved.canary)
-        path = Path(args.out) if args.out else FOLDER / file_name(result)
+        result = SavedPlan(
+            shrinker.plan, failure.invariant, shrinker.failure.trace_hash, saved.canary
+        )
+        path = Path(args.out) if args.out else SAVED_PLANS_DIR / file_name(result)
         save_error = ""
         # Save before printing, because a closed pipe could terminate the process.
         try:
@@ -77,7 +81,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def file_name(result: Saved) -> str:
+def file_name(result: SavedPlan) -> str:
     """Return a file name made of the canary, the invariant and the seed."""
     # The invariant name of a crash includes a function name and punctuation.
     invariant = re.sub(r"[^\w.-]+", "-", result.invariant).strip("-")
@@ -85,7 +89,7 @@ def file_name(result: Saved) -> str:
     return "-".join(part for part in parts if part) + ".json"
 
 
-def show(saved: Saved, shrinker: Shrinker, result: Saved, path: Path) -> None:
+def show(saved: SavedPlan, shrinker: Shrinker, result: SavedPlan, path: Path) -> None:
     """Print the shrunk plan, its violation and the replay command."""
     before, after = len(saved.plan.steps), len(result.plan.steps)
     rest = "" if shrinker.complete else "; the budget ran out before all candidates were tried"
@@ -93,8 +97,8 @@ def show(saved: Saved, shrinker: Shrinker, result: Saved, path: Path) -> None:
         f"# {before} steps became {after}, {saved.plan.nodes} nodes {result.plan.nodes}, "
         f"in {shrinker.tries} tries and {shrinker.seconds:.1f} s{rest}"
     )
-    print(toml(result.to_data()), end="")
-    outcome = play(result.plan)
+    print(to_toml(result.to_data()), end="")
+    outcome = run_plan(result.plan)
     for violation in outcome.violations:
         if violation.invariant == result.invariant:
             print(f"# {format_failure(violation, f'coterie sim replay {path}')}")

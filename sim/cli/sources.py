@@ -6,7 +6,7 @@ import argparse
 import re
 from pathlib import Path
 
-from coterie.sim.plans.saved_plans import Saved, load
+from coterie.sim.plans.saved_plans import SavedPlan, load
 from coterie.sim.search.swarm import draw
 
 
@@ -23,18 +23,18 @@ def add_canary(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--canary", default="", metavar="NAME", help="inject this known bug")
 
 
-def chosen(args: argparse.Namespace) -> Saved:
+def selected_run(args: argparse.Namespace) -> SavedPlan:
     """Return the run selected by `args`. `--canary` overrides the canary in the file."""
-    saved = load(Path(args.file)) if args.seed is None else Saved(draw(args.seed))
+    saved = load(Path(args.file)) if args.seed is None else SavedPlan(draw(args.seed))
     if not args.canary:
         return saved
-    known = saved if saved.canary == args.canary else Saved(saved.plan)
-    return Saved(saved.plan, known.invariant, known.trace_hash, args.canary)
+    known = saved if saved.canary == args.canary else SavedPlan(saved.plan)
+    return SavedPlan(saved.plan, known.invariant, known.trace_hash, args.canary)
 
 
-def named(word: str) -> Saved:
+def load_seed_or_file(word: str) -> SavedPlan:
     """Return the run for `word`, which is a seed if numeric and a file name otherwise."""
-    return Saved(draw(int(word))) if re.fullmatch(r"-?\d+", word) else load(Path(word))
+    return SavedPlan(draw(int(word))) if re.fullmatch(r"-?\d+", word) else load(Path(word))
 
 
 def source(args: argparse.Namespace, canary: str) -> str:

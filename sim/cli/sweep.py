@@ -22,7 +22,7 @@ from typing import Any, TextIO
 
 from coterie.sim.cli.run import REFRESH_SECONDS, write_status
 from coterie.sim.errors import SimError
-from coterie.sim.invariants.catalog import WORDS
+from coterie.sim.invariants.catalog import INVARIANT_DESCRIPTIONS
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.search.coverage import missing
 from coterie.sim.search.sweep import (
@@ -228,7 +228,7 @@ class Sweep:
             "failures": sorted(self.failures, key=lambda row: int(row["seed"])),
             "marks": dict(sorted(self.marks.items())),
             "never": missing(self.marks),
-            "checks": {name: self.checks[name] for name in sorted(WORDS)},
+            "checks": {name: self.checks[name] for name in sorted(INVARIANT_DESCRIPTIONS)},
             "exemptions": dict(sorted(self.exemptions.items())),
             "messages": self._messages,
             "virtual_seconds": round(self.virtual, 3),

@@ -14,12 +14,12 @@ from random import Random
 import msgpack
 
 from coterie.crdt import CrdtError
-from coterie.crdt.store import LacksBaseline
+from coterie.crdt.store import UnknownBaseline
 from coterie.gossip import Peer
 from coterie.gossip.identity import Identity
 from coterie.gossip.member import Claim, Destination, State
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import Delta, decode_parcel
+from coterie.gossip.wire.messages import Delta, decode_reassembled
 
 Lie = Callable[[Claim, Identity, str], Claim]
 """Builds a forged claim from the victim's record, the liar's identity and the accuser's name."""
@@ -102,10 +102,10 @@ def _mutated(frame: bytes, random: Random) -> bytes:
 
 def _is_malformed(frame: bytes, peer: Peer) -> bool:
     try:
-        message = decode_parcel(frame)
+        message = decode_reassembled(frame)
         if isinstance(message, Delta):
             peer.store.read(message.fragment)
-    except LacksBaseline:
+    except UnknownBaseline:
         return False
     except (Dropped, CrdtError):
         return True

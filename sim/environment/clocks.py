@@ -7,10 +7,10 @@ nanoseconds.
 
 from __future__ import annotations
 
-from coterie.sim.environment.event_queue import SECOND, EventQueue, finite
+from coterie.sim.environment.event_queue import SECOND, EventQueue, check_finite
 from coterie.sim.errors import SimError
 
-EPOCH = 1_893_456_000 * SECOND
+WALL_CLOCK_START_NS = 1_893_456_000 * SECOND
 """The time on a correct wall clock at the start of a run: 2030-01-01 00:00 UTC."""
 
 BILLION = 1_000_000_000
@@ -26,7 +26,7 @@ class Clocks:
         # Each clock is virtual time plus an offset, plus the drift since `_drift_since`. Earlier
         # drift is already included in the offsets.
         self._monotonic_offset = uptime
-        self._wall_offset = EPOCH
+        self._wall_offset = WALL_CLOCK_START_NS
         self._drift = 0  # Nanoseconds gained per second.
         self._drift_since = 0
         self._drifted = 0
@@ -44,7 +44,7 @@ class Clocks:
     @property
     def error(self) -> int:
         """The offset of the wall clock from the true time. Positive if the clock is ahead."""
-        return self._wall_offset - EPOCH + (self._drift and self._gain())
+        return self._wall_offset - WALL_CLOCK_START_NS + (self._drift and self._gain())
 
     @property
     def drifted(self) -> int:
@@ -68,7 +68,7 @@ class Clocks:
 
     def set_wall(self, ahead: int) -> None:
         """Set the wall clock `ahead` nanoseconds ahead of the true time."""
-        self._wall_offset = EPOCH + ahead - self._gain()
+        self._wall_offset = WALL_CLOCK_START_NS + ahead - self._gain()
 
     def set_drift(self, drift: int) -> None:
         """Make both clocks gain `drift` nanoseconds per second from now on."""
@@ -92,7 +92,7 @@ class Clocks:
 def drift(seconds_per_second: object) -> int:
     """Convert a drift rate to nanoseconds per second. Raise `SimError` if it is out of range."""
     requirement = f"drift must be between {MIN_DRIFT} and {MAX_DRIFT} seconds per second"
-    number = finite(seconds_per_second, requirement)
+    number = check_finite(seconds_per_second, requirement)
     if not MIN_DRIFT <= number <= MAX_DRIFT:
         raise SimError(f"{requirement}, got {seconds_per_second!r}")
     return round(number * BILLION)

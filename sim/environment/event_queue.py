@@ -46,17 +46,17 @@ class EventQueue:
 
 def nanoseconds(seconds: object, label: str) -> int:
     """Convert a duration to nanoseconds. Raise `SimError`, naming `label`, if it is invalid."""
-    value = finite(seconds, f"{label} must be a number of seconds")
+    value = check_finite(seconds, f"{label} must be a number of seconds")
     if value < 0:
         raise SimError(f"{label} must be a non-negative number of seconds, got {seconds!r}")
     return round(value * SECOND)
 
 
 MAX_SECONDS = 1e9
-"""The largest magnitude that `finite` accepts. As a duration, this is about thirty years."""
+"""The largest magnitude that `check_finite` accepts. As a duration, this is about thirty years."""
 
 
-def finite(value: Any, requirement: str) -> float:
+def check_finite(value: Any, requirement: str) -> float:
     """Return `value` as a float if it is a number no larger in magnitude than `MAX_SECONDS`.
 
     Otherwise raise a `SimError` whose message starts with `requirement`.

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
-from coterie.sim.environment.event_queue import finite, nanoseconds
+from coterie.sim.environment.event_queue import check_finite, nanoseconds
 from coterie.sim.errors import SimError
 
 PROBABILITY, SECONDS = "P", "S"
@@ -22,11 +22,13 @@ PROBABILITY, SECONDS = "P", "S"
 class FaultSpec(NamedTuple):
     """The metadata of a network fault."""
 
-    words: str
+    help_text: str
     """The help text of the command-line option."""
     unit: str
     mark: str
-    """The key under which `Network.befell` counts the fault. Empty if sweeps need not cover it."""
+    """The key under which `Network.fault_counts` counts the fault. Empty if sweeps need not cover
+    it.
+    """
 
 
 def fault(
@@ -51,7 +53,7 @@ def fault_specs(faults: type[Any]) -> dict[str, FaultSpec]:
 def check_probability(value: object, label: str) -> float:
     """Return `value` if it is a probability. Raise `SimError` otherwise."""
     requirement = f"{label} must be a probability between 0 and 1"
-    number = finite(value, requirement)
+    number = check_finite(value, requirement)
     if not 0 <= number <= 1:
         raise SimError(f"{requirement}, got {value!r}")
     return number
@@ -60,7 +62,7 @@ def check_probability(value: object, label: str) -> float:
 def check_non_negative(value: object, label: str) -> float:
     """Return `value` if it is a non-negative number. Raise `SimError` otherwise."""
     requirement = f"{label} must be a non-negative number"
-    number = finite(value, requirement)
+    number = check_finite(value, requirement)
     if number < 0:
         raise SimError(f"{requirement}, got {value!r}")
     return number
@@ -133,7 +135,7 @@ class Faults:
     """
 
     def __post_init__(self) -> None:
-        for name, spec in ROWS.items():
+        for name, spec in FAULT_SPECS.items():
             value = getattr(self, name)
             if spec.unit == SECONDS:
                 nanoseconds(value, name)
@@ -160,10 +162,12 @@ class Faults:
             SimError: `given` has an unknown fault name or an invalid value.
         """
         for name in given:
-            if name not in ROWS:
-                raise SimError(f"unknown link fault {name!r}; expected one of {', '.join(ROWS)}")
+            if name not in FAULT_SPECS:
+                raise SimError(
+                    f"unknown link fault {name!r}; expected one of {', '.join(FAULT_SPECS)}"
+                )
         return replace(self, **{name: value for name, value in given.items() if value is not None})
 
 
-ROWS = fault_specs(Faults)
+FAULT_SPECS = fault_specs(Faults)
 """The spec of each fault, by name, in field order."""

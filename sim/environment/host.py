@@ -11,14 +11,14 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from coterie.crdt import CausalContext, CrdtError
-from coterie.crdt.write_limits import Limits
+from coterie.crdt.write_limits import WriteLimits
 from coterie.gossip import Address, Peer, Timing, UserEffect
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.sim.environment.clocks import Clocks
 from coterie.sim.environment.disk import Disk
 from coterie.sim.environment.event_queue import SECOND, EventQueue
-from coterie.sim.environment.random_streams import derived, stream
+from coterie.sim.environment.random_streams import derive_bytes, stream
 from coterie.sim.errors import SimError
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ T = TypeVar("T")
 PORT = 7847
 """Every process binds to the default gossip port on its host."""
 
-INBOX_MAX = 256
+DEFAULT_INBOX_CAPACITY = 256
 """The number of datagrams that a socket buffers while its process is busy or paused.
 
 A default Linux receive buffer holds about this many small datagrams.
@@ -43,7 +43,7 @@ MAX_HOSTS = MAX_MEMBERS
 """The maximum size of a simulation, which is the capacity of a member table."""
 
 
-def how_many(nodes: object) -> int:
+def check_node_count(nodes: object) -> int:
     """Return `nodes` if it is a valid cluster size. Raise `SimError` otherwise."""
     # `isinstance` would also accept a bool.
     if type(nodes) is not int or nodes < 1:
@@ -59,13 +59,13 @@ def address_of(index: int) -> Address:
     return Address(f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}", PORT)
 
 
-def known_by_heart(index: int, hosts: int) -> list[int]:
+def rejoin_targets(index: int, hosts: int) -> list[int]:
     """Return the hosts through which host `index` rejoins: n0 and the next hosts in a ring."""
     ring = ((index + step) % hosts for step in range(1, JOIN_NEIGHBORS + 1))
     return [other for other in dict.fromkeys((0, *ring)) if other != index]
 
 
-def named(name: object, hosts: Mapping[str, T]) -> T:
+def look_up_node(name: object, hosts: Mapping[str, T]) -> T:
     """Return `hosts[name]`. Raise `SimError` if there is no such node."""
     if not isinstance(name, str) or name not in hosts:
         raise SimError(f"there is no node {name!r}: the nodes are n0 to n{len(hosts) - 1}")
@@ -93,18 +93,18 @@ class Host:
         """The unroutable address that the member first announces with `AddressFrom.GUESS`."""
         self.address_from = AddressFrom.SOCKET
         self.second_address: Address | None = None
-        uptime = int.from_bytes(derived(seed, self.name, "uptime", size=8)) % (1000 * SECOND)
+        uptime = int.from_bytes(derive_bytes(seed, self.name, "uptime", size=8)) % (1000 * SECOND)
         self.clocks = Clocks(queue, uptime)
         self.disk = Disk(seed, self.name)
         self.timing = timing or Timing.lan()
         self.boots = 0
         self.powered = True
-        self.seen_as = self.address
+        self.source_address = self.address
         """The source address of outgoing datagrams. Differs from `address` behind a NAT."""
-        self.service = 0
+        self.service_time_ns = 0
         """The time that the process takes to handle an event, in nanoseconds."""
-        self.inbox_capacity = INBOX_MAX
-        self.trouble = ""
+        self.inbox_capacity = DEFAULT_INBOX_CAPACITY
+        self.exit_reason = ""
         """The error that stopped the last process, or an empty string."""
         self.reset_process_state()
 
@@ -117,7 +117,7 @@ class Host:
     @property
     def is_busy(self) -> bool:
         """Whether a datagram that arrives now must wait in the inbox."""
-        return self.paused or self.service > 0 or self.busy_until is not None
+        return self.paused or self.service_time_ns > 0 or self.busy_until is not None
 
     @property
     def is_full(self) -> bool:
@@ -158,7 +158,7 @@ class Host:
         """
         self.boots += 1
         self.powered = True
-        self.trouble = ""
+        self.exit_reason = ""
         if self.disk.is_damaged and not self.diskless:
             raise CrdtError("the checksum of the records is wrong")
         self.peer = peer = Peer(
@@ -181,7 +181,7 @@ class Host:
         )
         if self.memory_limit:
             size = peer.store.hashes.measure
-            peer.store.limits = Limits(full=lambda: "full" * (size() >= self.memory_limit))
+            peer.store.limits = WriteLimits(full=lambda: "full" * (size() >= self.memory_limit))
         self.member = peer.name
         self.running = True
         return peer

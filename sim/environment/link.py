@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.faults import Faults
-from coterie.sim.environment.random_streams import derived
+from coterie.sim.environment.random_streams import derive_bytes
 
 REORDER_WINDOW_NS = SECOND // 10
 """The maximum extra delay of a reordered datagram, unless ten times the base delay is longer.
@@ -46,11 +46,11 @@ MIN_REPLAY_DELAY_MS, MAX_REPLAY_DELAY_MS = 10, 120_000
 REPLAY_REDIRECT_PROBABILITY = 0.4
 """The fraction of replays sent to a random host instead of the original recipient."""
 
-Way = tuple[int, int]
+Direction = tuple[int, int]
 """The indices of the source host and the destination host."""
 
 
-class Copy(NamedTuple):
+class Arrival(NamedTuple):
     """An arrival of a datagram: the delay in nanoseconds, and the bytes that arrive."""
 
     delay: int
@@ -101,7 +101,7 @@ class IcmpDraw(NamedTuple):
 
 
 # Every datagram needs these tuples, so bypass the constructor that NamedTuple defines in Python.
-make_arrival: Callable[[tuple[int, bytes, bool]], Copy] = partial(tuple.__new__, Copy)
+make_arrival: Callable[[tuple[int, bytes, bool]], Arrival] = partial(tuple.__new__, Arrival)
 _make_draw: Callable[[tuple[int, ...]], FaultDraw] = partial(tuple.__new__, FaultDraw)
 _make_extra_draw: Callable[[tuple[int, ...]], ExtraFaultDraw] = partial(
     tuple.__new__, ExtraFaultDraw
@@ -116,7 +116,7 @@ _ZERO_DRAW, _ZERO_EXTRA_DRAW = FaultDraw(*[0] * 7), ExtraFaultDraw(*[0] * 9)
 class Link:
     """A one-way link, with its datagram count, burst state and queue."""
 
-    def __init__(self, seed: int, direction: Way, faults: Faults) -> None:
+    def __init__(self, seed: int, direction: Direction, faults: Faults) -> None:
         self._seed = seed
         self._direction = direction
         self._datagram_count = 0
@@ -146,12 +146,12 @@ class Link:
 
     def draw_rebind(self) -> bool:
         """Return whether the sender's NAT mapping changes just before the next datagram."""
-        drawn = derived(self._seed, "nat", *self._direction, self._datagram_count, size=8)
+        drawn = derive_bytes(self._seed, "nat", *self._direction, self._datagram_count, size=8)
         return int.from_bytes(drawn, "little") < self.faults.rebind * _RANGE_64
 
     def draw_replay(self, hosts: int) -> tuple[int, int] | None:
         """Return (delay in nanoseconds, host index) if the last datagram is replayed, or None."""
-        drawn = derived(
+        drawn = derive_bytes(
             self._seed, "replay", *self._direction, self._datagram_count, size=_REPLAY_FORMAT.size
         )
         chosen, delay_draw, elsewhere, host = _REPLAY_FORMAT.unpack(drawn)
@@ -169,9 +169,9 @@ class Link:
         self,
         datagram: bytes,
         now: int,
-        recent: deque[tuple[Way, bytes]],
+        recent: deque[tuple[Direction, bytes]],
         fault_counts: Counter[str],
-    ) -> tuple[Copy, ...]:
+    ) -> tuple[Arrival, ...]:
         """Return the arrivals of the next datagram, and count its faults in `fault_counts`."""
         draw, extra = self._draw()
         if self.faults.burst:
@@ -208,7 +208,9 @@ class Link:
         """
         count, (source, destination) = self._icmp_count, self._direction
         self._icmp_count = count + 1
-        drawn = derived(self._seed, "refusal", source, destination, count, size=_ICMP_FORMAT.size)
+        drawn = derive_bytes(
+            self._seed, "refusal", source, destination, count, size=_ICMP_FORMAT.size
+        )
         draw = IcmpDraw._make(_ICMP_FORMAT.unpack(drawn))
         if draw.silent < self.faults.silent * _RANGE_32:
             fault_counts["silent"] += 1
@@ -224,10 +226,12 @@ class Link:
         self._datagram_count = count + 1
         draw, extra = _ZERO_DRAW, _ZERO_EXTRA_DRAW
         if self._needs_draw:
-            drawn = derived(self._seed, "link", source, destination, count, size=_DRAW_FORMAT.size)
+            drawn = derive_bytes(
+                self._seed, "link", source, destination, count, size=_DRAW_FORMAT.size
+            )
             draw = _make_draw(_DRAW_FORMAT.unpack(drawn))
         if self._needs_extra_draw:
-            drawn = derived(
+            drawn = derive_bytes(
                 self._seed, "link too", source, destination, count, size=_EXTRA_FORMAT.size
             )
             extra = _make_extra_draw(_EXTRA_FORMAT.unpack(drawn))
@@ -258,10 +262,10 @@ class Link:
         datagram: bytes,
         draw: FaultDraw,
         extra: ExtraFaultDraw,
-        recent: deque[tuple[Way, bytes]],
+        recent: deque[tuple[Direction, bytes]],
         fault_counts: Counter[str],
     ) -> tuple[bytes, bool]:
-        """Apply corruption faults. Return the bytes that arrive and their `Copy.is_altered`
+        """Apply corruption faults. Return the bytes that arrive and their `Arrival.is_altered`
         flag.
         """
         faults = self.faults
@@ -296,8 +300,8 @@ class Link:
         return delay
 
     def _arrivals(
-        self, first: Copy, draw: FaultDraw, fault_counts: Counter[str]
-    ) -> tuple[Copy, ...]:
+        self, first: Arrival, draw: FaultDraw, fault_counts: Counter[str]
+    ) -> tuple[Arrival, ...]:
         max_hold = max(REORDER_WINDOW_NS, 10 * self.delay)
         if draw.held < self.faults.reorder * _RANGE_64:
             fault_counts["held back"] += 1

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.environment.faults import Faults
-from coterie.sim.environment.link import Copy, Link, Way, make_arrival
+from coterie.sim.environment.link import Arrival, Direction, Link, make_arrival
 from coterie.sim.partitions import ActivePartition
 
 __all__ = ["Faults", "Network"]
@@ -20,10 +20,10 @@ __all__ = ["Faults", "Network"]
 MAX_RECENT_DATAGRAMS = 32
 """The number of recent datagrams, across all links, from which crosswiring takes its bytes."""
 
-QUOTED = 520
+ICMP_QUOTED_BYTES = 520
 """The number of bytes of a datagram that an ICMP error quotes, as on Linux with IPv4."""
 
-PARTITION = "partition"
+PARTITION_CUT_NAME = "partition"
 """The name of the cut that `Network.partition` creates or replaces."""
 
 
@@ -33,7 +33,7 @@ class Network:
     def __init__(self, hosts: int, seed: int, faults: Faults) -> None:
         self.faults = faults
         """The default faults, for links without an override."""
-        self.befell: Counter[str] = Counter()
+        self.fault_counts: Counter[str] = Counter()
         """The number of times that each fault has occurred."""
         self.cuts: dict[str, ActivePartition] = {}
         """The active cuts, by name."""
@@ -46,11 +46,13 @@ class Network:
         self._hosts = hosts
         self._seed = seed
         self._fault_free_delay = None if faults.chancy else nanoseconds(faults.delay, "delay")
-        self._links: dict[Way, Link] = {}
+        self._links: dict[Direction, Link] = {}
         self._has_crosswire = bool(faults.crosswire)
-        self._recent: deque[tuple[Way, bytes]] = deque(maxlen=MAX_RECENT_DATAGRAMS)
+        self._recent: deque[tuple[Direction, bytes]] = deque(maxlen=MAX_RECENT_DATAGRAMS)
 
-    def carry(self, source: int, destination: int, datagram: bytes, now: int = 0) -> Sequence[Copy]:
+    def carry(
+        self, source: int, destination: int, datagram: bytes, now: int = 0
+    ) -> Sequence[Arrival]:
         """Return the arrivals of a datagram sent at `now`: none, one, or two if duplicated."""
         direction = (source, destination)
         link = self._links.get(direction)
@@ -59,7 +61,7 @@ class Network:
         if self._has_crosswire:
             self._recent.append((direction, datagram))
         if self.cuts and self._is_cut(source, destination, now):
-            self.befell["cut"] += 1
+            self.fault_counts["cut"] += 1
             if link is not None:
                 link.skip()
             return ()
@@ -71,7 +73,7 @@ class Network:
             return (make_arrival((link.delay, datagram, False)),)
         if link.faults.rebind and link.draw_rebind():
             self.on_rebind(source)
-        return link.carry(datagram, now, self._recent, self.befell)
+        return link.carry(datagram, now, self._recent, self.fault_counts)
 
     def draw_replay(self, source: int, destination: int) -> tuple[int, int] | None:
         """Return (delay in nanoseconds, host index) if the link's last datagram is replayed."""
@@ -85,23 +87,23 @@ class Network:
         replay.
         """
         if self.cuts and source != destination and self._is_cut(source, destination, now):
-            self.befell["cut"] += 1
+            self.fault_counts["cut"] += 1
             return False
-        self.befell["replayed"] += 1
+        self.fault_counts["replayed"] += 1
         return True
 
-    def refuse(self, source: int, destination: int, now: int) -> int | None:
+    def icmp_delay(self, source: int, destination: int, now: int) -> int | None:
         """Return the latency of an ICMP error in nanoseconds, or None if the error is lost.
 
         ICMP errors are subject only to the firewall, cuts, loss and latency of their direction.
         """
         if self.cuts and self._is_cut(source, destination, now):
-            self.befell["refusal lost"] += 1
+            self.fault_counts["refusal lost"] += 1
             return None
         link = self._links.get((source, destination))
         if link is None and self._fault_free_delay is not None and not self.faults.silent:
             return self._fault_free_delay
-        return (link or self._link((source, destination))).draw_icmp_delay(self.befell)
+        return (link or self._link((source, destination))).draw_icmp_delay(self.fault_counts)
 
     def partition(self, groups: Sequence[Collection[int]], *, one_way: bool, now: int = 0) -> bytes:
         """Block traffic between `groups`, and return the payload for the trace record.
@@ -114,10 +116,10 @@ class Network:
         cut: dict[int, frozenset[int]] = {}
         for group in groups[:1] if one_way else (*groups, rest):
             cut |= dict.fromkeys(sorted(group), all_hosts.difference(group))
-        self.cut(PARTITION, cut, now)
+        self.cut(PARTITION_CUT_NAME, cut, now)
         return repr((groups, one_way)).encode()
 
-    def rejected(self, source: int, destination: int, now: int) -> int | None:
+    def firewall_icmp_delay(self, source: int, destination: int, now: int) -> int | None:
         """Return the nanoseconds until a firewall's ICMP error reaches `source`.
 
         Return None if the direction is not cut, or if the cut drops datagrams silently.
@@ -156,7 +158,7 @@ class Network:
         self.intact = self.intact and not (faults.bending or faults.replay)
         self._has_crosswire = self._has_crosswire or bool(faults.crosswire)
 
-    def _link(self, direction: Way) -> Link:
+    def _link(self, direction: Direction) -> Link:
         link = self._links.get(direction)
         if link is None:
             link = self._links[direction] = Link(self._seed, direction, self.faults)

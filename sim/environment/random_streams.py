@@ -11,7 +11,7 @@ from hashlib import blake2b
 from random import Random
 
 
-def derived(seed: int, *name: str | int, size: int = 32) -> bytes:
+def derive_bytes(seed: int, *name: str | int, size: int = 32) -> bytes:
     """Return `size` pseudorandom bytes (at most 64) that depend only on `seed` and `name`."""
     # No name component contains a tab, so distinct names always produce distinct paths.
     path = "\t".join(map(str, (seed, *name)))
@@ -20,4 +20,4 @@ def derived(seed: int, *name: str | int, size: int = 32) -> bytes:
 
 def stream(seed: int, *name: str | int) -> Random:
     """Return the random stream called `name`. Its `randbytes` method provides seeded entropy."""
-    return Random(derived(seed, *name))
+    return Random(derive_bytes(seed, *name))

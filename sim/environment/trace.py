@@ -13,7 +13,7 @@ from typing import NamedTuple, Self
 
 _RECORD = Struct("<qBiiI")
 
-NOBODY = -1
+NO_INDEX = -1
 """The placeholder for a missing node, peer or cause in a record."""
 
 
@@ -24,13 +24,13 @@ class Kind(IntEnum):
     followed by the record's payload.
     """
 
-    words: str
+    description: str
 
-    def __new__(cls, number: int, words: str = "") -> Self:
+    def __new__(cls, number: int, description: str = "") -> Self:
         """Create a member whose value is `number`."""
         kind = int.__new__(cls, number)
         kind._value_ = number
-        kind.words = words
+        kind.description = description
         return kind
 
     START = 1, "starts"
@@ -110,10 +110,10 @@ class Trace:
         self,
         at: int,
         kind: Kind,
-        node: int = NOBODY,
-        peer: int = NOBODY,
+        node: int = NO_INDEX,
+        peer: int = NO_INDEX,
         payload: bytes = b"",
-        cause: int = NOBODY,
+        cause: int = NO_INDEX,
     ) -> int:
         """Add an event and return its log index. `cause` is not included in the hash."""
         self._hash.update(_RECORD.pack(at, kind, node, peer, len(payload)) + payload)

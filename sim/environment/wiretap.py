@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from coterie.gossip import Peer
-from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCED_BYTES
+from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCTION_OVERHEAD
 from coterie.gossip.wire.envelope import (
     HEAD_BYTES,
-    INTRODUCTION,
-    PAIR,
+    INTRODUCTION_FORM,
+    SESSION_FORM,
     Cipher,
     Dropped,
     Sealer,
     nonce_of,
 )
-from coterie.gossip.wire.messages import Message, Opened, decode_datagram, encode
+from coterie.gossip.wire.messages import DecodedDatagram, Message, decode_datagram, encode
 
 
 class Wiretap:
@@ -28,18 +28,18 @@ class Wiretap:
     def sent(self, peer: Peer, datagram: bytes) -> None:
         """Copy the session key that `peer` used to encrypt `datagram`, if the key is new."""
         hint = nonce_of(datagram)[:HINT_BYTES]
-        if datagram[:1] in (PAIR, INTRODUCTION) and hint not in self._keys:
-            sessions = peer._channel.pairs._pairs.values()
+        if datagram[:1] in (SESSION_FORM, INTRODUCTION_FORM) and hint not in self._keys:
+            sessions = peer._channel.sessions._sessions.values()
             self._keys.update(
                 (session.hint, session.key) for session in sessions if session.hint == hint
             )
 
-    def open(self, datagram: bytes) -> Opened:
+    def open(self, datagram: bytes) -> DecodedDatagram:
         """Decrypt and decode `datagram`. Raise `Dropped` if no member encrypted it."""
         form, nonce = datagram[:1], nonce_of(datagram)
-        if form not in (PAIR, INTRODUCTION):
+        if form not in (SESSION_FORM, INTRODUCTION_FORM):
             return decode_datagram(self._sealer.open(datagram))
-        ciphertext = datagram[HEAD_BYTES + INTRODUCED_BYTES * (form == INTRODUCTION) :]
+        ciphertext = datagram[HEAD_BYTES + INTRODUCTION_OVERHEAD * (form == INTRODUCTION_FORM) :]
         key = self._keys.get(nonce[:HINT_BYTES])
         plaintext = None if key is None else self._cipher.open(ciphertext, form, nonce, key)
         if plaintext is None:
@@ -47,7 +47,7 @@ class Wiretap:
         return decode_datagram(plaintext)
 
 
-def said(peer: Peer, name: str, message: Message) -> bytes:
+def build_datagram(peer: Peer, name: str, message: Message) -> bytes:
     """Return `message` encrypted by `peer` for the known member `name`, without sending it."""
     recipient = peer._membership.get(name)
     assert recipient is not None

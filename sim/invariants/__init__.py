@@ -38,17 +38,17 @@ from coterie.sim.environment.host import Host
 from coterie.sim.invariants.broadcasts import BroadcastsChecker, QueriesChecker
 from coterie.sim.invariants.catalog import (
     INVARIANTS,
-    Broken,
     Invariant,
     Report,
     StuckError,
+    Violation,
     invariant_of,
 )
 from coterie.sim.invariants.coordination import CoordinationChecker, LimitsChecker, ServicesChecker
 from coterie.sim.invariants.data import DataChecker, is_syncing
-from coterie.sim.invariants.encryption import SealingChecker
+from coterie.sim.invariants.encryption import EncryptionChecker
 from coterie.sim.invariants.exemptions import Exemptions
-from coterie.sim.invariants.failure_detection import DeparturesChecker, VerdictsChecker
+from coterie.sim.invariants.failure_detection import DeparturesChecker, SuspicionsChecker
 from coterie.sim.invariants.keys import KeysChecker
 from coterie.sim.invariants.member_events import MemberEventsChecker
 from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
@@ -56,18 +56,18 @@ from coterie.sim.invariants.oracle import Cell, Oracle
 from coterie.sim.invariants.replays import ReplaysChecker
 from coterie.sim.invariants.sharding import ShardingChecker
 from coterie.sim.invariants.state import check_current_state
-from coterie.sim.value_paths import Place
+from coterie.sim.value_paths import ValuePath
 
 __all__ = [
     "INVARIANTS",
-    "WAKES_MAX",
-    "Broken",
+    "MAX_WAKEUPS_PER_INSTANT",
     "Checkers",
     "Invariant",
     "StuckError",
+    "Violation",
 ]
 
-WAKES_MAX = 1000
+MAX_WAKEUPS_PER_INSTANT = 1000
 """Maximum number of wake-ups within one nanosecond before a process is considered stuck. This is
 far more than any burst of local writes needs.
 """
@@ -84,19 +84,19 @@ class Checkers:
     def __init__(self, hosts: Sequence[Host] = ()) -> None:
         self._hosts = hosts
         self.report = Report()
-        self.broken = self.report.violations
+        self.violations = self.report.violations
         # By observing host: its boot, and the highest reported incarnation of each member.
         self._reported_incarnations: dict[int, tuple[int, dict[tuple[str, str], int]]] = {}
         self.exemptions = Exemptions(hosts, self.report)
         self.oracle = Oracle(hosts, self.exemptions, self.report)
-        self.channel = SealingChecker(len(hosts), self.report)
+        self.encryption = EncryptionChecker(len(hosts), self.report)
         self.replays = ReplaysChecker(self.report)
         self.keys = KeysChecker(hosts, self.report)
-        self.data = DataChecker(self.channel, self.exemptions, self.oracle, self.report)
+        self.data = DataChecker(self.encryption, self.exemptions, self.oracle, self.report)
         self.members = MembersChecker(hosts, self.report)
         self.member_events = MemberEventsChecker(self.report)
         self.records = RecordsChecker(hosts, self.report)
-        self.verdicts = VerdictsChecker(self.report)
+        self.suspicions = SuspicionsChecker(self.report)
         self.departures = DeparturesChecker(hosts, self.report)
         self.broadcasts = BroadcastsChecker(hosts, self.report, self.records.process)
         self.queries = QueriesChecker(self.report, self.records.process)
@@ -107,47 +107,47 @@ class Checkers:
 
     # Callbacks from the driver.
 
-    def booted(self, host: Host, peer: Peer, now: int) -> None:
+    def on_start(self, host: Host, peer: Peer, now: int) -> None:
         """Record the start of a process on `host`."""
-        self.channel.busy = now
-        self.departures.disturbed()
+        self.encryption.last_activity = now
+        self.departures.on_fault()
         is_copy = host.disk.is_copy and not host.diskless
         self.exemptions.on_start(host, peer, now)
         self.oracle.on_start(host, is_copy=is_copy)
         if is_copy:
-            self.services.moved(host.disk.identity)
+            self.services.on_directories_moved(host.disk.identity)
         self.data.on_start(host, peer, now)
         self.coordination.on_start(host, peer)
 
-    def ended(self, host: Host, now: int) -> None:
+    def on_exit(self, host: Host, now: int) -> None:
         """Record the exit of the process on `host`."""
-        self.channel.busy = now
+        self.encryption.last_activity = now
         self.exemptions.on_exit(host, now)
         self.data.on_exit(host, now)
         self.members.on_exit(host, now)
         self.sharding.on_exit(host, now)
 
-    def forced_out(self, member: str) -> None:
+    def on_forced_leave(self, member: str) -> None:
         """Record the forced leave or expulsion of `member` by an operator."""
         self.exemptions.on_forced_leave(member)
         self.oracle.on_rights_duplicated()
 
-    def damaged(self, leaf: bytes, name: str, key: str) -> None:
+    def on_entry_damaged(self, leaf: bytes, name: str, key: str) -> None:
         """Record the loss of a map entry from the memory of a process."""
         self.data.damaged_keys.add(leaf)
-        self.oracle.on_entry_damaged(Cell(Place("map", name), key))
+        self.oracle.on_entry_damaged(Cell(ValuePath("map", name), key))
 
-    def wrote(self, host: Host, peer: Peer, now: int) -> None:
+    def on_write(self, host: Host, peer: Peer, now: int) -> None:
         """Record the latest writes of the application on `host`."""
-        self.channel.busy = now
+        self.encryption.last_activity = now
         self.data.on_write(host, peer, now)
 
-    def stepped(self, host: Host, peer: Peer, now: int, clock: int) -> None:
+    def on_step(self, host: Host, peer: Peer, now: int, clock: int) -> None:
         """Check a process after a step, and periodically check its full state."""
         self.exemptions.on_step(host, peer, now)
         self.data.on_step(host, peer, now)
         self.records.on_step(host, peer)
-        self.verdicts.on_step(host, peer, clock)
+        self.suspicions.on_step(host, peer, clock)
         self.departures.on_step(host, peer, now, clock)
         self.member_events.on_step(host, peer, clock)
         if self.members.on_step(host, peer, now, clock):
@@ -160,13 +160,13 @@ class Checkers:
             self.services.check(host, peer, now)
             self.keys.check(host, peer, now)
 
-    def promised(self, node: str, now: int, detail: str) -> None:
+    def report_stale_read(self, node: str, now: int, detail: str) -> None:
         """Report an application's failure to read its own write."""
         self.report("own-write", node, now, detail)
 
-    def told(self, host: Host, event: MemberEvent, now: int, *, calm: bool) -> None:
+    def on_member_event(self, host: Host, event: MemberEvent, now: int, *, calm: bool) -> None:
         """Check a membership event delivered to the application on `host`."""
-        self.channel.busy = now
+        self.encryption.last_activity = now
         member = event.member
         self.report.checked("forward")
         if calm and isinstance(event, MemberFailed):
@@ -184,11 +184,11 @@ class Checkers:
         if host.peer is not None:
             self.members.on_member_event(host, host.peer, member.name, now)
             self.member_events.on_member_event(host, host.peer, event, now)
-            self.verdicts.on_member_event(host, host.peer, event, now)
+            self.suspicions.on_member_event(host, host.peer, event, now)
 
-    def heard(self, host: Host, effect: UserEffect, now: int, *, calm: bool) -> None:
+    def on_user_effect(self, host: Host, effect: UserEffect, now: int, *, calm: bool) -> None:
         """Check a delivered broadcast, loss notification, query, response or query completion."""
-        self.channel.busy = now
+        self.encryption.last_activity = now
         if isinstance(effect, UserEvent | QueryAsked):
             self.broadcasts.on_deliver(host, effect, now)
         elif isinstance(effect, UserEventsLost):
@@ -198,16 +198,16 @@ class Checkers:
         elif host.peer is not None:
             self.queries.on_query_done(host, host.peer, effect, now, calm=calm)
 
-    def stuck(self, host: Host, now: int) -> None:
+    def on_livelock(self, host: Host, now: int) -> None:
         """Report a process that keeps waking up at the same instant, and abort the run."""
-        detail = f"the process woke up {WAKES_MAX} times at the same instant"
+        detail = f"the process woke up {MAX_WAKEUPS_PER_INSTANT} times at the same instant"
         progress = invariant_of("progress")
-        self.broken.append(Broken(progress, host.name, now, detail))
+        self.violations.append(Violation(progress, host.name, now, detail))
         raise StuckError(host.name)
 
     # On-demand checks.
 
-    def waiting(self, core: Collection[str]) -> Iterator[str]:
+    def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
         """Describe the state, other than CRDT data, on which `core` has not converged yet."""
         yield from self.records.describe_divergence(core)
         yield from self.broadcasts.describe_divergence(core)
@@ -216,9 +216,9 @@ class Checkers:
         yield from self.keys.describe_divergence(core)
         yield from self.sharding.describe_divergence(core)
 
-    def examine(
+    def check_all(
         self, hosts: Sequence[Host], now: int, *, intact: bool, calm: bool = False
-    ) -> Iterator[Broken]:
+    ) -> Iterator[Violation]:
         """Yield all violations so far, followed by those in the current state of the nodes.
 
         Args:
@@ -236,7 +236,7 @@ class Checkers:
                 self.data.check_all_keys(host, host.peer, now)
                 if not is_syncing(host.peer.store):
                     self.oracle.check(host, now, everything=True)
-        yield from self.broken
+        yield from self.violations
         yield from check_current_state(hosts, now, self.report, self.data.may_differ, intact=intact)
 
     def _is_running(self, name: str) -> bool:

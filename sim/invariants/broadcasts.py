@@ -5,7 +5,7 @@ as members when it was sent. Each of these processes must deliver the event. A p
 the events of an origin in order and at most once, and must not invent any. If it skips events, it
 must have reported at least that many as lost; each lost part of a large event counts separately.
 Whether every event has arrived can only be decided after the network has healed: see
-`BroadcastsChecker.owed`.
+`BroadcastsChecker.undelivered`.
 
 A query counts as an event for the members that it targets. Each target responds at most once, and
 its response must be delivered unmodified before the query completes. A query completes when all
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from coterie.gossip import Peer, QueryAnswered, QueryAsked, QueryDone, UserEvent, UserEventsLost
 from coterie.gossip.member import State
-from coterie.gossip.messaging.queries import FIRST_CALL
+from coterie.gossip.messaging.queries import MIN_DIRECT_QUERY_NUMBER
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
@@ -78,7 +78,7 @@ class BroadcastsChecker:
         name.
         """
 
-    def said(
+    def on_send(
         self,
         host: Host,
         peer: Peer,
@@ -109,7 +109,7 @@ class BroadcastsChecker:
             and (not only or other.member in only)
         )
         # Direct queries are neither ordered nor retransmitted by gap repair.
-        if is_filtered or number > FIRST_CALL:
+        if is_filtered or number > MIN_DIRECT_QUERY_NUMBER:
             receivers = ()
         origin = host.index, host.boots
         self._sent.setdefault(origin, {})[number] = SentEvent(now, topic, payload, receivers, only)
@@ -137,7 +137,7 @@ class BroadcastsChecker:
             self._report("said", host.name, now, f"{label}, was never sent on {event.topic!r}")
         elif sent.only and host.member not in sent.only:
             self._report("said", host.name, now, f"{label}, sent only to {', '.join(sent.only)}")
-        if origin is None or number > FIRST_CALL:
+        if origin is None or number > MIN_DIRECT_QUERY_NUMBER:
             return
         deliveries = self._deliveries.setdefault(process, {}).setdefault(origin, Deliveries())
         if deliveries.name != name and deliveries.last:
@@ -162,7 +162,7 @@ class BroadcastsChecker:
         deliveries.last, deliveries.lost = max(deliveries.last, number), 0
         deliveries.numbers[number] = None
 
-    def owed(self) -> Iterator[tuple[Host, str, int, SentEvent]]:
+    def undelivered(self) -> Iterator[tuple[Host, str, int, SentEvent]]:
         """Yield the events that have been neither delivered nor reported as lost.
 
         Each item holds the receiver, the origin's name, the sequence number and the event. Events
@@ -187,7 +187,7 @@ class BroadcastsChecker:
 
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
         """Describe the undelivered events between members of `core`."""
-        for host, origin, number, sent in self.owed():
+        for host, origin, number, sent in self.undelivered():
             if host.name in core and origin in core:
                 when = f"sent at {sent.at / SECOND:.1f} s"
                 yield f"{host.name} has not received event {number} from {origin}, {when}"
@@ -197,7 +197,7 @@ class BroadcastsChecker:
         if not calm:
             return
         self._report.checks["heard"] += sum(map(len, self._sent.values()))
-        for host, origin, number, sent in self.owed():
+        for host, origin, number, sent in self.undelivered():
             if now - sent.at > MAX_CALM_LATENCY_NS:
                 age = (now - sent.at) / SECOND
                 detail = f"missing event {number} from {origin}, sent {age:.1f} s ago"
@@ -230,11 +230,11 @@ class QueriesChecker:
         self._queries: dict[tuple[int, int, int], QueryRecord] = {}
         """Queries, by host, boot and query number."""
 
-    def asked(self, host: Host, number: int, deadline: int) -> None:
+    def on_query_sent(self, host: Host, number: int, deadline: int) -> None:
         """Record a query. `deadline` is on the monotonic clock of the requesting process."""
         self._queries[host.index, host.boots, number] = QueryRecord(deadline)
 
-    def given(self, host: Host, asked: QueryAsked, answer: Any, now: int) -> None:
+    def on_response_sent(self, host: Host, asked: QueryAsked, answer: Any, now: int) -> None:
         """Record the response of an application to a query that is still open at its member."""
         source = self._process(asked.id.asker, asked.id.boot)
         query = None if source is None else self._queries.get((*source, asked.id.number))
@@ -290,7 +290,7 @@ class QueriesChecker:
             if query.is_complete or host.boots != boots or host.peer is None or host.paused:
                 continue
             overrun = host.clocks.monotonic() - query.deadline
-            if overrun > MAX_QUERY_OVERRUN_NS and not host.service and host.running:
+            if overrun > MAX_QUERY_OVERRUN_NS and not host.service_time_ns and host.running:
                 self._report(
                     "over", host.name, now, f"query {number} is {overrun / SECOND:.1f} s overdue"
                 )

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 
 class Invariant(NamedTuple):
-    """A protocol guarantee. The description in `words` is printed when it is violated."""
+    """A protocol guarantee. The description in `description` is printed when it is violated."""
 
     name: str
-    words: str
+    description: str
 
 
-class Broken(NamedTuple):
+class Violation(NamedTuple):
     """A violation of `invariant` at `node`. `at` is in nanoseconds, and `detail` describes what the
     checker observed.
     """
@@ -29,7 +29,7 @@ class Report:
     """Collects violations, and counts how often each invariant was checked or waived."""
 
     def __init__(self) -> None:
-        self.violations: list[Broken] = []
+        self.violations: list[Violation] = []
         """The violations so far. Only the first violation of each invariant at each node is
         recorded.
         """
@@ -41,7 +41,7 @@ class Report:
         """Record a violation of the invariant named `invariant`."""
         if (invariant, node) not in self._reported:
             self._reported.add((invariant, node))
-            self.violations.append(Broken(invariant_of(invariant), node, at, detail))
+            self.violations.append(Violation(invariant_of(invariant), node, at, detail))
 
     def checked(self, *invariants: str) -> None:
         """Increment the check count of each of `invariants`."""
@@ -57,7 +57,7 @@ class StuckError(Exception):
     """Aborts a run that would never finish because a process makes no progress."""
 
 
-WORDS: Mapping[str, str] = {
+INVARIANT_DESCRIPTIONS: Mapping[str, str] = {
     # The local state of a member.
     "sound": "the internal state of a running member is consistent (Peer.check)",
     "progress": "a member does not request wake-ups at the same instant forever",
@@ -145,7 +145,7 @@ WORDS: Mapping[str, str] = {
 
 def invariant_of(name: str) -> Invariant:
     """Return the invariant named `name`."""
-    return Invariant(name, WORDS[name])
+    return Invariant(name, INVARIANT_DESCRIPTIONS[name])
 
 
-INVARIANTS = tuple(map(invariant_of, WORDS))
+INVARIANTS = tuple(map(invariant_of, INVARIANT_DESCRIPTIONS))

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.coordination.elections import Candidacy, Term
-from coterie.gossip.coordination.services import Record
+from coterie.gossip.coordination.services import ServiceRecord
 from coterie.gossip.member import replica_name
 from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.sim.environment.event_queue import SECOND
@@ -60,11 +60,11 @@ class CoordinationChecker:
         """Record the replica name of a new process."""
         self._process_by_replica[peer.store.replica] = host.index, host.boots
 
-    def arrived(self, host: Host, topic: str, entry: str) -> None:
+    def on_entry_added(self, host: Host, topic: str, entry: str) -> None:
         """Record the addition of a presence entry."""
         self._entries.setdefault((host.index, host.boots), Counter())[topic, entry] += 1
 
-    def departs(self, host: Host, topic: str, entry: str) -> bool:
+    def remove_entry(self, host: Host, topic: str, entry: str) -> bool:
         """Record the removal of a presence entry. Return False if the process does not have it."""
         local_entries = self._entries.get((host.index, host.boots), Counter())
         if not local_entries[topic, entry]:
@@ -72,7 +72,7 @@ class CoordinationChecker:
         local_entries[topic, entry] -= 1
         return True
 
-    def leads(self, host: Host, peer: Peer, candidacy: Candidacy, now: int) -> None:
+    def on_elected(self, host: Host, peer: Peer, candidacy: Candidacy, now: int) -> None:
         """Check the term of a new leader."""
         term, name = candidacy.term, candidacy.name
         assert term is not None
@@ -84,7 +84,7 @@ class CoordinationChecker:
                 detail = f"{term} of {name!r} is older than {earlier}, which the leader had seen"
                 self._report("one-term", host.name, now, detail)
         self._issued_terms.setdefault(name, []).append(IssuedTerm(term, candidacy.claim))
-        seen = {replica_name(claim.more) for claim in peer._membership.others()}
+        seen = {replica_name(claim.extensions) for claim in peer._membership.others()}
         for other in self._hosts:
             store = other.peer.store if other.running and other.peer is not None else None
             if store and store.replica in seen and not store.context.covers(candidacy.claim):
@@ -103,7 +103,7 @@ class CoordinationChecker:
                 claim = peer._membership.get(member)
                 process = self._process_by_replica.get(key.partition("/")[0])
                 is_running = claim is not None and claim.state.running
-                known = replica_name(claim.more) if claim is not None else ""
+                known = replica_name(claim.extensions) if claim is not None else ""
                 if not is_running or process != self._process_by_replica.get(known):
                     detail = f"{entry!r} is visible, but its process on {member} is not running"
                     self._report("present", host.name, now, detail)
@@ -135,7 +135,7 @@ class CoordinationChecker:
         leading: dict[str, list[str]] = {}
         for host in hosts:
             for name, candidacy in self.candidacies.get((host.index, host.boots), {}).items():
-                if not candidacy.over:
+                if not candidacy.end_reason:
                     leading.setdefault(name, []).extend([host.member] if candidacy.leads else [])
         for name, leaders in sorted(leading.items()):
             if len(leaders) != 1:
@@ -163,7 +163,7 @@ class ServicesChecker:
 
     # Callbacks from the driver.
 
-    def moved(self, *directories: object) -> None:
+    def on_directories_moved(self, *directories: object) -> None:
         """Mark `directories` as copied, or moved to a different node."""
         self._moved.update(directories)
 
@@ -174,14 +174,14 @@ class ServicesChecker:
             self._report.exempt("the registration was copied or moved")
         return is_exempt
 
-    def offers(self, host: Host, peer: Peer, name: str) -> Record:
+    def register(self, host: Host, peer: Peer, name: str) -> ServiceRecord:
         """Record the registration of a service instance, and return the record to register."""
-        self.withdraws(host, peer, name)
+        self.deregister(host, peer, name)
         number = len(self._host_of) + 1
         self._host_of[number], self._directory_of[number] = host, host.disk.identity
-        return Record(name, number, "", [], {}, 1, None, [], {})
+        return ServiceRecord(name, number, "", [], {}, 1, None, [], {})
 
-    def withdraws(self, host: Host, peer: Peer, name: str) -> bool:
+    def deregister(self, host: Host, peer: Peer, name: str) -> bool:
         """Record the deregistration of a service instance. Return False if it is not registered."""
         record = peer.services.get(name)
         if record is not None:
@@ -191,7 +191,7 @@ class ServicesChecker:
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Check every service instance in the catalog of a process."""
         for name in peer.services.names():
-            for _, record, member, _ in peer.services.found(name):
+            for _, record, member, _ in peer.services.find_instances(name):
                 if self._is_exempt(record.port):
                     continue
                 self._report.checked("offered")
@@ -223,7 +223,9 @@ class ServicesChecker:
         expected = sorted(filterfalse(self._is_exempt, own))
         for name, peer in peers.items():
             services = peer.services
-            found = [each for service in services.names() for each in services.found(service)]
+            found = [
+                each for service in services.names() for each in services.find_instances(service)
+            ]
             ports = (record.port for _, record, member, _ in found if member in peers)
             seen = sorted(filterfalse(self._is_exempt, ports))
             if seen != expected:
@@ -233,11 +235,11 @@ class ServicesChecker:
 Limit = tuple[str, int]
 """The name of a rate limit, and its window length."""
 
-RATE = 10
+HITS_PER_WINDOW = 10
 """The number of hits that every simulated rate limit admits per window."""
 
 
-def key_of(name: str) -> bytes:
+def rate_limit_key(name: str) -> bytes:
     """Return the hashed key of the rate limit named `name`."""
     return blake2b(name.encode(), digest_size=KEY_BYTES).digest()
 
@@ -261,19 +263,18 @@ class LimitsChecker:
         self._approximate: dict[tuple[Limit, int], list[AdmittedHits]] = {}
         """The hits admitted by approximate limits, by limit and window."""
 
-    def admitted_exactly(self, host: Host, peer: Peer, limit: Limit, n: int, now: int) -> None:
+    def on_exact_hits(self, host: Host, peer: Peer, limit: Limit, n: int, now: int) -> None:
         """Check `n` hits admitted by an exact limit."""
         name, length = limit
         window = peer.store.clock.wall() // length
         self._exact[limit, window] += n
         self._report.checked("limited")
-        if self._exact[limit, window] > RATE:
-            detail = (
-                f"{self._exact[limit, window]} hits on {name!r} in window {window}, limit {RATE}"
-            )
+        if self._exact[limit, window] > HITS_PER_WINDOW:
+            hits = self._exact[limit, window]
+            detail = f"{hits} hits on {name!r} in window {window}, limit {HITS_PER_WINDOW}"
             self._report("limited", host.name, now, detail)
 
-    def admitted(
+    def on_approximate_hits(
         self, host: Host, peer: Peer, limit: Limit, n: int, now: int, *, calm: bool
     ) -> None:
         """Check `n` hits admitted by an approximate limit.
@@ -289,9 +290,8 @@ class LimitsChecker:
             self._report.exempt("a member with a memory limit did not publish its counts")
         if calm and peer.readiness.ready:
             self._report.checked("near")
-            if known + n > RATE:
-                detail = (
-                    f"{n} hits on {name!r} were admitted after {known} known hits, limit {RATE}"
-                )
+            if known + n > HITS_PER_WINDOW:
+                detail = f"{n} hits on {name!r} were admitted after {known} known hits"
+                detail += f", limit {HITS_PER_WINDOW}"
                 self._report("near", host.name, now, detail)
         earlier.append(AdmittedHits(now, process, n, is_published=not host.memory_limit))

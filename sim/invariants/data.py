@@ -22,20 +22,20 @@ from typing import NamedTuple
 
 from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
 from coterie.crdt.context import Dot
-from coterie.crdt.expiry import TENTH, lasting
+from coterie.crdt.expiry import EXPIRY_UNIT_NS, non_expiring
 from coterie.crdt.fragment import Entry, Write, union
 from coterie.crdt.store import parse_key
-from coterie.crdt.values import DELETED, ENDING
+from coterie.crdt.values import DELETED, EXPIRING_TYPES
 from coterie.gossip import Peer
-from coterie.sim.environment.clocks import EPOCH
+from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
-from coterie.sim.invariants.encryption import SealingChecker
+from coterie.sim.invariants.encryption import EncryptionChecker
 from coterie.sim.invariants.exemptions import DURABLE_AFTER_NS, Exemptions, Origin
 from coterie.sim.invariants.lanes import LanesChecker
 from coterie.sim.invariants.oracle import Oracle
-from coterie.sim.value_paths import Place, same
+from coterie.sim.value_paths import ValuePath, values_equal
 
 DIGEST_SAMPLING_THRESHOLD = 64
 """Controls how often digests are compared. Below this number of updates, every context is compared.
@@ -88,7 +88,7 @@ class DataChecker:
     """Checks the store of every process."""
 
     def __init__(
-        self, encryption: SealingChecker, exemptions: Exemptions, oracle: Oracle, report: Report
+        self, encryption: EncryptionChecker, exemptions: Exemptions, oracle: Oracle, report: Report
     ) -> None:
         self._encryption = encryption
         self._exemptions = exemptions
@@ -132,11 +132,11 @@ class DataChecker:
         if replica is not None:
             replica.exited_at = now
 
-    def unsafe(self, host: Host) -> None:
+    def allow_data_loss(self, host: Host) -> None:
         """Allow the next crash of `host` to lose data, because of a replaced or faulty disk."""
         self._may_lose_data[host.index] = None
 
-    def swapped(self, host: Host, other: Host) -> None:
+    def on_disks_swapped(self, host: Host, other: Host) -> None:
         """Record a disk swap. Each host must recover the durable data on its new disk."""
         replicas, pair = self._replicas, {host.index: other.index, other.index: host.index}
         replicas |= {to: replicas[index] for index, to in pair.items()}
@@ -150,7 +150,7 @@ class DataChecker:
         lost = [*durable[-1].beyond(found)] if durable else []
         self._report.checked("durable")
         if lost:
-            self._report("durable", host.name, now, f"a crash lost {self.words(lost)}")
+            self._report("durable", host.name, now, f"a crash lost {self.describe_spans(lost)}")
 
     def on_write(self, host: Host, peer: Peer, now: int) -> None:
         """Add the new local updates of a process to the model."""
@@ -211,7 +211,7 @@ class DataChecker:
         """Check every changed key, and report a shrinking causal context."""
         self._report.checked("grows")
         if not context.covers(replica.context):
-            lost = self.words([*replica.context.beyond(context)])
+            lost = self.describe_spans([*replica.context.beyond(context)])
             self._report("grows", host.name, now, f"the causal context has lost {lost}")
         for key in replica.touched:
             self._check_key(host, replica, key, context, now)
@@ -235,7 +235,7 @@ class DataChecker:
                     now,
                     f"{self.describe_dot(dot)} was never written: {write!r:.80}",
                 )
-            elif update.key != key or not same(update.write, write):
+            elif update.key != key or not values_equal(update.write, write):
                 detail = (
                     f"{self.describe_dot(dot)} is {write!r:.60} here, expected {update.write!r:.60}"
                 )
@@ -304,11 +304,13 @@ class DataChecker:
 
     def _differs_in_exempt_keys(self, store: Store, other: Mapping[bytes, Entry], now: int) -> bool:
         def visible(entries: Mapping[bytes, Entry], key: bytes) -> Entry:
-            entry = lasting(entries.get(key, ()))
+            entry = non_expiring(entries.get(key, ()))
             return entry if entry and store.schema.leaf_type(key).visible(entry) else ()
 
         keys = sorted({*store.entries, *other})
-        differing = [k for k in keys if not same(visible(store.entries, k), visible(other, k))]
+        differing = [
+            k for k in keys if not values_equal(visible(store.entries, k), visible(other, k))
+        ]
         return bool(differing) and all(self._is_exempt(key, now) for key in differing)
 
     def _would_be_visible(
@@ -379,7 +381,7 @@ class DataChecker:
 
         Senders are skipped if they have restarted since.
         """
-        seen = peer._replication._seen
+        seen = peer._replication._member_contexts
         for other in hosts if seen else ():
             context, other_peer = seen.get(other.member), other.peer
             known = peer._membership.get(other.member)
@@ -390,9 +392,8 @@ class DataChecker:
                 self._report.checked("held")
                 missing = [*context.beyond(other_peer.store.context)]
                 if missing:
-                    detail = (
-                        f"{other.name} is missing {self.words(missing)}, counted as acknowledged"
-                    )
+                    spans = self.describe_spans(missing)
+                    detail = f"{other.name} is missing {spans}, counted as acknowledged"
                     self._report("held", host.name, now, detail)
 
     # Formatting of violation details.
@@ -403,7 +404,7 @@ class DataChecker:
         key_label = "" if update is None else f" to {parse_key(update.key)[0]!r}"
         return f"update {dot[1]} of {self._replica_labels.get(dot[0], dot[0])}{key_label}"
 
-    def words(self, spans: list[tuple[str, int, int]]) -> str:
+    def describe_spans(self, spans: list[tuple[str, int, int]]) -> str:
         """Describe `spans` as the number of updates from each process."""
         counts: dict[str, int] = {}
         for replica, low, high in spans:
@@ -431,7 +432,7 @@ def is_syncing(store: Store) -> bool:
     )
 
 
-ACCOUNT = "account "
+ACCOUNT_PREFIX = "account "
 """The name prefix of the counters between which random plans transfer amounts."""
 
 LEDGER = "ledger"
@@ -460,14 +461,14 @@ class BatchesChecker:
         self._values: dict[tuple[int, int], tuple[dict[str, LWWMap], dict[str, PNCounter]]] = {}
         """The open ledger and accounts of each process, cached because opening a value is slow."""
 
-    def made(self, host: Host, store: Store, since: int) -> None:
+    def on_batch(self, host: Host, store: Store, since: int) -> None:
         """Record the local updates of `store` after the counter `since` as one batch."""
         log, last = store.log.get(store.replica, {}), store.context.last(store.replica)
         updates = [((store.replica, at), log[at]) for at in range(since + 1, last + 1)]
         if len(updates) > 1:
             self._batches.append(RecordedBatch(host.name, tuple(updates)))
 
-    def moves(self, *accounts: str) -> None:
+    def register_accounts(self, *accounts: str) -> None:
         """Register `accounts` as counters between which the plan transfers amounts."""
         self._accounts |= dict.fromkeys(accounts)
 
@@ -506,7 +507,7 @@ class BatchesChecker:
             ledger[LEDGER] = peer.open_value(LEDGER, LWWMap)
         total = sum(account.value for account in accounts.values())
         ledger_total = sum(ledger[LEDGER].values())
-        places = (Place(PNCounter.NAME, name) for name in accounts)
+        places = (ValuePath(PNCounter.NAME, name) for name in accounts)
         if ledger_total or (total and not any(map(self._oracle.may_have_lost_increments, places))):
             detail = f"the accounts add up to {total} and the ledger to {ledger_total}, expected 0"
             self._report("whole", host.name, now, detail)
@@ -518,6 +519,8 @@ def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:
     A writer whose clock is behind assigns an expiry that is too early. The writer corrects the
     entry after learning the cluster time, and the oracle checks the correction.
     """
-    if write is None or type(write[3]) not in ENDING:
+    if write is None or type(write[3]) not in EXPIRING_TYPES:
         return None
-    return int(write[3].end * TENTH) - max(store.clock.present() - now, EPOCH)
+    return int(write[3].end * EXPIRY_UNIT_NS) - max(
+        store.clock.present() - now, WALL_CLOCK_START_NS
+    )

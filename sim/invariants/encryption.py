@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.gossip import Peer
-from coterie.gossip.wire.envelope import UNOPENED, decode_notice, nonce_of
+from coterie.gossip.wire.envelope import DECRYPT_FAILURE_REASONS, decode_notice, nonce_of
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
@@ -22,16 +22,16 @@ IDLE_WINDOW_NS = 10 * SECOND
 same length of time.
 """
 
-REJECTION_REASONS = (*UNOPENED, "unpaired", "repeated")
+REJECTION_REASONS = (*DECRYPT_FAILURE_REASONS, "unpaired", "repeated")
 """The drop reasons that count as rejecting a modified datagram."""
 
-QUIET_DATAGRAMS = 4
+MAX_IDLE_DATAGRAMS_PER_INTERVAL = 4
 """Maximum average number of datagrams that an idle member sends per probe interval: a probe, an
 ack, and two more for attempts to reconnect to absent members.
 """
 
 
-class SealingChecker:
+class EncryptionChecker:
     """Checks every outgoing datagram, and the handling of every modified datagram."""
 
     def __init__(self, members: int, report: Report) -> None:
@@ -45,7 +45,7 @@ class SealingChecker:
         self._modified_received: dict[tuple[int, int], int] = {}
         self._window_start = self._sent_in_window = 0
         self._previous = b""
-        self.busy = 0
+        self.last_activity = 0
         """The time of the latest activity that justifies more than idle traffic."""
 
     def add_marker(self, value: object) -> None:
@@ -56,7 +56,7 @@ class SealingChecker:
         if len(self._markers) < MAX_MARKERS:
             self._markers[data] = None
 
-    def sent(self, host: Host, datagram: bytes, now: int, *, calm: bool) -> None:
+    def on_send(self, host: Host, datagram: bytes, now: int, *, calm: bool) -> None:
         """Check an outgoing datagram for plaintext and nonce reuse, and count it as traffic."""
         for marker in self._markers:
             if marker in datagram:
@@ -87,10 +87,14 @@ class SealingChecker:
         """Check the traffic in the past window if the cluster was idle and has had no faults."""
         assert host.peer is not None
         interval = host.peer._timing.probe_interval
-        limit = QUIET_DATAGRAMS * self._members * (1 + (now - self._window_start) // interval)
+        limit = (
+            MAX_IDLE_DATAGRAMS_PER_INTERVAL
+            * self._members
+            * (1 + (now - self._window_start) // interval)
+        )
         if (
             calm
-            and self.busy + IDLE_WINDOW_NS < self._window_start
+            and self.last_activity + IDLE_WINDOW_NS < self._window_start
             and self._sent_in_window > limit
         ):
             seconds = (now - self._window_start) / SECOND
@@ -100,13 +104,13 @@ class SealingChecker:
             self._report("quiet", host.name, now, detail)
         self._window_start, self._sent_in_window = now, 0
 
-    def altered(self, datagram: bytes) -> None:
+    def on_modified(self, datagram: bytes) -> None:
         """Record a modified datagram just before its delivery."""
         # Decryption-failure notices are not authenticated, so any host can forge them.
         if decode_notice(datagram) is None:
             self._modified[datagram] = None
 
-    def received(self, host: Host, peer: Peer, datagram: bytes, now: int) -> None:
+    def on_receive(self, host: Host, peer: Peer, datagram: bytes, now: int) -> None:
         """Report a process that has accepted a modified datagram."""
         if datagram not in self._modified:
             return

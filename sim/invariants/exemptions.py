@@ -16,7 +16,7 @@ from coterie.crdt import CausalContext
 from coterie.crdt.clock import MAX_DRIFT_NS
 from coterie.crdt.context import Dot
 from coterie.gossip import Peer
-from coterie.gossip.cluster_clock import EVEN_FOR, SLEPT, STEP
+from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, SUSPEND_THRESHOLD_NS, TRUSTED_AFTER_NS
 from coterie.gossip.member import State, has_disk
 from coterie.gossip.replication import stability
 from coterie.sim.environment.event_queue import SECOND
@@ -119,7 +119,7 @@ class Exemptions:
             self._last_in[directory] = boot
             if host.disk.is_copy:
                 self.copied.add(directory)
-                self.restored_copy(now)
+                self.on_copy_restored(now)
         host.disk.is_copy = False
 
     def on_exit(self, host: Host, now: int) -> None:
@@ -131,7 +131,7 @@ class Exemptions:
             is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER_NS
             self._exits_without_disk |= boot.directory is None or boot.has_faulty_disk or is_young
 
-    def leaves(self, host: Host, now: int) -> None:
+    def on_leave(self, host: Host, now: int) -> None:
         """Record the start of a graceful leave, which may park the process's counter lanes."""
         boot = self.boots[host.index]
         boot.has_left = True
@@ -139,7 +139,7 @@ class Exemptions:
         keys = {
             claim.key
             for claim in boot.peer._membership.claims()
-            if has_disk(claim.more) and (claim.state.running or not self.wrong_clocks)
+            if has_disk(claim.extensions) and (claim.state.running or not self.wrong_clocks)
         }
         guards = {d for d, last in self._last_in.items() if last.peer._membership.me.key in keys}
         self._parked.append((now, guards))
@@ -149,19 +149,19 @@ class Exemptions:
         for boot in self.boots.values():
             boot.was_forced_out |= boot.peer.name == member
 
-    def disk_failed(self, host: Host) -> None:
+    def on_disk_fault(self, host: Host) -> None:
         """Mark the disk of `host` as unable to persist writes in time."""
         if host.index in self.boots:
             self.boots[host.index].has_faulty_disk = True
 
-    def restored_copy(self, now: int) -> None:
+    def on_copy_restored(self, now: int) -> None:
         """Record the arrival of a backup or a cloned data directory in the cluster."""
         self._copies_restored.append(now)
 
-    def slept(self, duration: int) -> None:
+    def on_suspend(self, duration: int) -> None:
         """Record a forward jump of both clocks of a host, as after a suspend."""
         self._slept += duration
-        self._unnoticed_sleep += duration if duration <= SLEPT else 0
+        self._unnoticed_sleep += duration if duration <= SUSPEND_THRESHOLD_NS else 0
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Record the clock of a process after a step, and sample the cluster when that is due."""
@@ -169,11 +169,11 @@ class Exemptions:
         if boot.has_paused_write and not host.paused:
             boot.has_paused_write, boot.resumed_at = False, now
         boot.stepped_at, boot.peak_wall = now, max(boot.peak_wall, host.clocks.wall())
-        if abs(host.clocks.error) > STEP // 2:
+        if abs(host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
             self.wrong_clocks[host.index] = now
         if self.wrong_clocks and now > self._most_clocks_wrong_until and peer.readiness.ready:
             # A process keeps using a remote clock reading until it requests a new reading.
-            since = max(boot.started, now - EVEN_FOR)
+            since = max(boot.started, now - TRUSTED_AFTER_NS)
             wrong = {self._hosts[i].member for i, at in self.wrong_clocks.items() if at >= since}
             expected = {*peer._quorum.known_names(), peer.name}
             if 2 * len(wrong & expected) > len(expected):
@@ -195,7 +195,7 @@ class Exemptions:
     def origin(self, host: Host, dot: Dot, now: int) -> Origin:
         """Return the origin of a write that the process of `host` has just made."""
         # A paused process can write without taking a step, so check its clock here too.
-        if abs(host.clocks.error) > STEP // 2:
+        if abs(host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
             self.wrong_clocks[host.index] = now
         if not self._samples:
             self._sample(now)
@@ -208,7 +208,7 @@ class Exemptions:
     def slack(self) -> int:
         """The maximum time by which an entry may expire early because of clock drift."""
         drifted = sum(host.clocks.drifted for host in self._hosts)
-        return 2 * STEP + drifted + self._unnoticed_sleep
+        return 2 * MIN_CLOCK_STEP_NS + drifted + self._unnoticed_sleep
 
     def timestamp_range(self, host: Host) -> tuple[int, int]:
         """Return the bounds of the timestamp of a write that `host` makes now.
@@ -253,7 +253,9 @@ class Exemptions:
         )
         absent = spread.at - listed[-1] + self._slept + self.slack
         has_exited = boot.exited is not None and boot.exited <= spread.at
-        is_given_up = boot.was_forced_out or absent >= min(stability.ENDED_FOR, timing.reap_after)
+        is_given_up = boot.was_forced_out or absent >= min(
+            stability.EXITED_MEMBER_WAIT_NS, timing.reap_after
+        )
         latest = self._last_in.get(boot.directory)
         is_lost = latest is not None and put.dot not in latest.peer.store.context
         is_recent = boot.stepped_at - put.at <= DURABLE_AFTER_NS and boot.lost_power

@@ -2,8 +2,8 @@
 
 A suspect may be declared failed only after the suspicion timeout, or when enough members accuse it.
 The checker recomputes the timeout from the accusers of each suspicion, using the formula in
-`docs/protocol.md`, and compares it with the actual duration. It also reports a process that was
-paused and then accuses other members because of the acks that it missed.
+`docs/explanation/failure-detection.md`, and compares it with the actual duration. It also reports a
+process that was paused and then accuses other members because of the acks that it missed.
 
 A graceful leave must complete in bounded time. In a cluster with no other faults, all members must
 learn of a crash within the time stated in `docs/guarantees.md`.
@@ -28,7 +28,7 @@ from coterie.gossip import (
 )
 from coterie.gossip.identity import member_id
 from coterie.gossip.member import Claim, State
-from coterie.gossip.peer import HANDOVER_MIN
+from coterie.gossip.peer import MIN_SHARD_HANDOFF_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
@@ -52,7 +52,7 @@ class StepHistory:
     """
 
 
-class VerdictsChecker:
+class SuspicionsChecker:
     """Checks every suspicion and every failure that a process declares."""
 
     def __init__(self, report: Report) -> None:
@@ -66,15 +66,15 @@ class VerdictsChecker:
         observer's host and boot and the member's name.
         """
         self._known_exits: set[tuple[int, str, int]] = set()
-        self.woke = False
+        self.is_timer_step = False
         """Whether the current step was triggered by a timer, as opposed to a datagram."""
 
-    def condemned(self, accuser: str, about: Claim) -> None:
+    def on_failure_declared(self, accuser: str, about: Claim) -> None:
         """Record a failure declaration by `accuser` about the subject of `about`."""
         key = about.name, about.epoch, about.incarnation
         self._failure_declarations.setdefault(key, {})[accuser] = None
 
-    def exit_reported(self, host: Host, about: Claim) -> None:
+    def on_exit_reported(self, host: Host, about: Claim) -> None:
         """Record a process exit reported to `host` by the operating system."""
         self._known_exits.add((host.index, about.name, about.epoch))
 
@@ -107,10 +107,10 @@ class VerdictsChecker:
             self._report.checked("dismissed")
         if isinstance(event, MemberFailed):
             self._check_failure(host, peer, claim, now)
-            self.condemned(host.member, claim)
+            self.on_failure_declared(host.member, claim)
         elif isinstance(event, MemberLeft) and claim.accuser and previous_state == "alive":
             ring = peer.keys.ring
-            if ring.version and member_id(claim.key) not in ring.stay:
+            if ring.version and member_id(claim.key) not in ring.members:
                 # An expelled member may be removed while it is alive.
                 return
             detail = f"{claim.accuser} forced {name} to leave while it was alive"
@@ -133,7 +133,7 @@ class VerdictsChecker:
             self._report("past", host.name, now, detail)
         paused_for = steps.now - steps.previous
         longest = 2 * timing.probe_interval * peer._membership.health.factor
-        if self.woke and timing.late and paused_for > longest:
+        if self.is_timer_step and timing.late and paused_for > longest:
             detail = f"{claim.name} is suspected after a local pause of {paused_for / SECOND:.1f} s"
             self._report("awake", host.name, now, detail)
 
@@ -181,7 +181,7 @@ class VerdictsChecker:
             timing, min_size, len(accusers), unsuspected
         ):
             self._report("patient", host.name, now, f"{summary}, too soon for {min_size} members")
-        elif timing.late and not host.service:
+        elif timing.late and not host.service_time_ns:
             longest = suspicion_timeout(timing, max_size, 1, max_size)
             if duration > longest + max(timing.late, longest // 4) + ROUNDING_TOLERANCE_NS:
                 self._report("awake", host.name, now, f"{summary}, long after the timeout")
@@ -216,7 +216,7 @@ class VerdictsChecker:
 def suspicion_timeout(timing: Timing, members: int, accusers: int, unsuspected: int) -> int:
     """Return the time that a suspect has to refute, in nanoseconds.
 
-    This is an independent implementation of the formula in `docs/protocol.md`.
+    This is an independent implementation of the formula in `docs/explanation/failure-detection.md`.
     """
     scale = max(1.0, log10(members))
     min_timeout = max(timing.suspicion_min, timing.suspicion_mult * scale * timing.probe_interval)
@@ -274,7 +274,7 @@ class DeparturesChecker:
         self._leaving: dict[int, PendingLeave] = {}
         self._crash: UndetectedCrash | None = None
 
-    def leaves(self, host: Host, peer: Peer, clock: int, *, calm: bool) -> None:
+    def on_leave(self, host: Host, peer: Peer, clock: int, *, calm: bool) -> None:
         """Set the deadline for a process that has been asked to leave at its local time `clock`."""
         # The leaving member may have been due to probe the crashed member.
         self._crash = None
@@ -285,10 +285,10 @@ class DeparturesChecker:
             if calm
             else wait + MAX_LEAVE_OVERRUN_NS
         )
-        limit += HANDOVER_MIN * peer.shards.is_used
+        limit += MIN_SHARD_HANDOFF_NS * peer.shards.is_used
         self._leaving[host.index] = PendingLeave(host.boots, clock + limit, clock)
 
-    def crashed(self, host: Host, now: int, delay: int) -> None:
+    def on_crash(self, host: Host, now: int, delay: int) -> None:
         """Set the deadline for detecting the imminent crash of `host`.
 
         The cluster must have no fault other than a network latency of `delay` nanoseconds. The
@@ -311,7 +311,7 @@ class DeparturesChecker:
         witnesses = tuple((each, each.boots) for each in others)
         self._crash = UndetectedCrash(me.name, me.epoch, now, deadline, witnesses)
 
-    def disturbed(self) -> None:
+    def on_fault(self) -> None:
         """Cancel the deadline for detecting a crash, because another fault has occurred."""
         self._crash = None
 

@@ -63,4 +63,4 @@ class KeysChecker:
 
 def expelled_ids(ring: Keyring) -> set[bytes]:
     """Return the IDs of the members that `ring` expels."""
-    return {expulsion.member for expulsion in ring.out} - ring.stay
+    return {expulsion.member for expulsion in ring.expulsions} - ring.members

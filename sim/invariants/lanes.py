@@ -8,7 +8,7 @@ sweep finds the bug much sooner.
 from __future__ import annotations
 
 from coterie.crdt import PNCounter, Store
-from coterie.crdt.counter import LIMIT
+from coterie.crdt.counter import MAX_COUNTER_TOTAL
 from coterie.crdt.fragment import Write
 from coterie.crdt.lanes import lane_of
 from coterie.crdt.paths import walk
@@ -42,7 +42,7 @@ class LanesChecker:
         self._report.checked("one-writer")
         detail = "" if self.is_purging else self._other_owner(lane, store)
         if write is None:
-            self._totals[key] = LIMIT, LIMIT
+            self._totals[key] = MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL
         else:
             detail = self._unseen_increment(lane, store) or detail
             self._latest[lane] = origin

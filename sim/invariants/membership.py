@@ -17,10 +17,10 @@ from dataclasses import dataclass, field
 from coterie.gossip import Peer
 from coterie.gossip.identity import is_proven
 from coterie.gossip.member import Address, Claim, State, TagPairs
-from coterie.gossip.members.reconnect import SILENT_AFTER
+from coterie.gossip.members.reconnect import JOIN_TIMEOUT_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.bounds import excess
+from coterie.sim.invariants.bounds import oversized_collections
 from coterie.sim.invariants.catalog import Report
 
 TABLE_CHECK_INTERVAL_NS = SECOND // 10
@@ -93,7 +93,7 @@ class MembersChecker:
         if clock - observer.last_step > timing.probe_interval + timing.probe_timeout // 2:
             self._restart_detection(observer)
         observer.last_step = clock
-        if observer.is_waiting and (peer.readiness.ready or not peer._admissions._waits):
+        if observer.is_waiting and (peer.readiness.ready or not peer._readiness_check._is_waiting):
             observer.is_waiting = False
             self._check_stopped_waiting(host, peer, clock - observer.started_at, now)
         observer.factor = max(observer.factor, membership.health.factor)
@@ -101,7 +101,7 @@ class MembersChecker:
             return False
         observer.next_check = now + TABLE_CHECK_INTERVAL_NS * len(self._hosts)
         # A slow process may miss the deadline of every probe.
-        if host.service:
+        if host.service_time_ns:
             self._restart_detection(observer)
         # If the table is unchanged and no member is down, the previous check still holds.
         if self._down_since or observer.version != membership.version:
@@ -111,7 +111,7 @@ class MembersChecker:
         self._report.checked("bounded")
         # A process that is renamed may try the name of each other member in turn.
         names = sum(h.boots * len(self._hosts) if h.member != h.name else 1 for h in self._hosts)
-        for detail in excess(host, peer, max(names, len(self._hosts))):
+        for detail in oversized_collections(host, peer, max(names, len(self._hosts))):
             self._report("bounded", host.name, now, detail)
         return True
 
@@ -133,11 +133,11 @@ class MembersChecker:
         self._done_waiting |= {
             each.member for each in self._hosts if each.name in self._done_waiting
         }
-        if waited < SILENT_AFTER and not any(
+        if waited < JOIN_TIMEOUT_NS and not any(
             known(name) for name in self._done_waiting - {peer.name}
         ):
-            responded = peer._membership.addresses() | reconnect._answers.keys()
-            for address, name in reconnect._joins.items():
+            responded = peer._membership.addresses() | reconnect._responders.keys()
+            for address, name in reconnect._join_addresses.items():
                 if address not in responded and known(name) is None:
                     detail = f"stopped waiting for {address} after only {waited / SECOND:.3f} s"
                     self._report("met", host.name, now, detail)
@@ -219,7 +219,7 @@ def _was_reaped(peer: Peer, claim: Claim, belief: Belief) -> bool:
 
     A reaped member's last claim may be accepted again, as may any claim with a different key.
     """
-    floor = peer._membership._tombstones.of(claim._replace(key=belief.key))
+    floor = peer._membership._tombstones.last_version(claim._replace(key=belief.key))
     same_key = claim.key == belief.key
     if not same_key and not belief.order[2].running:
         return True  # another member has taken a name that became free

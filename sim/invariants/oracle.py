@@ -16,13 +16,13 @@ from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.context import Span
-from coterie.sim.environment.clocks import EPOCH
+from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.exemptions import Boot, Exemptions, Origin
 from coterie.sim.invariants.histories import ABSENT, Effect, History, Operation, Seen, Timeline
-from coterie.sim.value_paths import Place, same
+from coterie.sim.value_paths import ValuePath, values_equal
 
 COUNTERS = ("counter", "gcounter", "bounded")
 
@@ -32,11 +32,11 @@ FOREVER = float("inf")
 class Cell(NamedTuple):
     """A unit with its own history: a value, or one element or key of a value."""
 
-    place: Place
+    place: ValuePath
     key: str | None = None
 
     def __str__(self) -> str:
-        return self.place.words if self.key is None else f"{self.key!r} of {self.place.words}"
+        return self.place.label if self.key is None else f"{self.key!r} of {self.place.label}"
 
 
 class Change(NamedTuple):
@@ -70,7 +70,7 @@ class Receipts:
     complete: Counter[Cell] = field(default_factory=Counter)
     partial: Counter[Cell] = field(default_factory=Counter)
     unchecked: dict[Cell, None] = field(default_factory=dict)
-    values: dict[Place, Any] = field(default_factory=dict)
+    values: dict[ValuePath, Any] = field(default_factory=dict)
     """The open values, cached because opening a value is slow."""
 
 
@@ -88,10 +88,10 @@ class Oracle:
         """The earliest time at which each name may be dropped."""
         self._expiry_set: dict[str, int] = {}
         """The time at which a client first set the expiry of each name."""
-        self._spent: dict[Place, list[tuple[Origin, int]]] = {}
+        self._spent: dict[ValuePath, list[tuple[Origin, int]]] = {}
         """The decrements and transfers of each bounded counter, except those lost in a crash."""
-        self._spendable_again: Counter[Place] = Counter()
-        self._duplications: Counter[Place] = Counter()
+        self._spendable_again: Counter[ValuePath] = Counter()
+        self._duplications: Counter[ValuePath] = Counter()
         """How often the rights of each bounded counter may have been given to a second process."""
 
     # Client operations.
@@ -151,17 +151,20 @@ class Oracle:
         assert change.ttl is not None
         assert change.cell.key is not None
         write.expiry = change.ttl if change.ttl < 0 else write.origin.at + change.ttl
-        assigned = self._open(receipts, change.cell.place).ends_at(change.cell.key) * SECOND - EPOCH
+        assigned = (
+            self._open(receipts, change.cell.place).ends_at(change.cell.key) * SECOND
+            - WALL_CLOCK_START_NS
+        )
         if assigned < write.expiry - SECOND // 2:
             self._report.exempt("the writer's clock was behind")
             write.assigned_expiry = assigned
 
-    def expires(self, name: str, after: int, now: int) -> None:
+    def on_expire(self, name: str, after: int, now: int) -> None:
         """Record a client's request to drop `name` in `after` nanoseconds."""
         self._expiry_set.setdefault(name, now)
         self._name_expiry[name] = min(now + after, self._name_expiry.get(name, FOREVER))
 
-    def spent(self, host: Host, place: Place, amount: int, now: int) -> None:
+    def on_rights_spent(self, host: Host, place: ValuePath, amount: int, now: int) -> None:
         """Check the latest call, which decremented a bounded counter or transferred rights."""
         self._spent.setdefault(place, []).append((self._calls[-1].origin, amount))
         history = self.histories[Cell(place)]
@@ -175,7 +178,7 @@ class Oracle:
         if taken <= added * (1 + self._duplications[place]) + self._spendable_again[place]:
             self._report.exempt("rights were lost in a crash or given to two processes")
         else:
-            detail = f"{taken} were taken from {place.words}, but only {added} added"
+            detail = f"{taken} were taken from {place.label}, but only {added} added"
             self._report("overdrawn", host.name, now, detail)
 
     # Faults.
@@ -211,7 +214,7 @@ class Oracle:
         for cell in cells:
             self._check(host, receipts, cell, now, clock_is_right=not self._exemptions.wrong_clocks)
 
-    def settled(self, core: Sequence[Host], now: int) -> None:
+    def check_converged(self, core: Sequence[Host], now: int) -> None:
         """Check the final state of members that have converged."""
         wrong = sum(abs(host.clocks.error) > SECOND // 2 for host in core)
         acknowledged = [c for c in self._calls if self._exemptions.is_acknowledged(c.origin, core)]
@@ -279,12 +282,12 @@ class Oracle:
         latest = now + slack if clock_is_right else FOREVER
         time = Timeline(now - slack, latest, has_ttl and bool(exemptions.wrong_clocks))
         for winner in history.winners(seen, time, partial(exemptions.outlived_tombstone, now=now)):
-            if same(winner, found) or (winner is ABSENT and found is None):
+            if values_equal(winner, found) or (winner is ABSENT and found is None):
                 return ""
             allowed.append(_format_value(winner))
         return " or ".join(dict.fromkeys(allowed))
 
-    def may_have_lost_increments(self, place: Place) -> bool:
+    def may_have_lost_increments(self, place: ValuePath) -> bool:
         """Return whether the counter at `place` is exempt because of possibly shared lanes."""
         history = self.histories.get(Cell(place))
         if history is None or place.kind != "counter":
@@ -309,7 +312,7 @@ class Oracle:
             partial = (1 << len(history.operations)) - 1
         return history.seen(receipts.complete[cell], partial)
 
-    def _open(self, receipts: Receipts, place: Place) -> Any:
+    def _open(self, receipts: Receipts, place: ValuePath) -> Any:
         """Return the live value at `place`, or None if the value there has a different type."""
         if place not in receipts.values:
             try:
@@ -320,7 +323,7 @@ class Oracle:
 
 
 def _includes(values: Sequence[Any], wanted: Sequence[Any]) -> bool:
-    return all(any(same(each, value) for value in values) for each in wanted)
+    return all(any(values_equal(each, value) for value in values) for each in wanted)
 
 
 def _format_value(value: Any) -> str:

@@ -9,7 +9,7 @@ for its application.
 from __future__ import annotations
 
 from coterie.gossip import MemberEvent, Peer, QueryAnswered, QueryAsked, Transmit, UserEvent
-from coterie.gossip.wire.envelope import CALL, decode_notice
+from coterie.gossip.wire.envelope import JOIN_FORM, decode_notice
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 
@@ -30,7 +30,7 @@ class ReplaysChecker:
         self._receivers: dict[bytes, tuple[int, bool]] = {}
         """For each recorded datagram, its intended receiver and whether it has been accepted."""
 
-    def recorded(self, receiver: Host, datagram: bytes) -> None:
+    def on_recorded(self, receiver: Host, datagram: bytes) -> None:
         """Track a datagram for `receiver` that an attacker has recorded and will replay."""
         # Decryption-failure notices are not authenticated, so any host can forge them.
         if decode_notice(datagram) is None:
@@ -42,12 +42,12 @@ class ReplaysChecker:
         Return None if no check applies. For a datagram that has not been accepted yet, the snapshot
         holds only the drop count, from which `after` learns whether this copy was accepted.
         """
-        if datagram not in self._receivers or peer._replication.has_to_push:
+        if datagram not in self._receivers or peer._replication.has_unpushed_writes:
             # Any step sends the unpushed writes, which would look like an effect of the replay.
             return None
         receiver, is_accepted = self._receivers[datagram]
-        is_first = host.index == receiver and not is_accepted and datagram[:1] != CALL
-        return {"drops": peer._drops.total()} if is_first else state_of(peer)
+        is_first = host.index == receiver and not is_accepted and datagram[:1] != JOIN_FORM
+        return {"drops": peer._drops.total()} if is_first else replay_sensitive_state(peer)
 
     def after(
         self, host: Host, peer: Peer, datagram: bytes, before: State | None, now: int
@@ -61,8 +61,8 @@ class ReplaysChecker:
             return
         self._report.checked("replay")
         sent = [len(e.datagram) for e in peer._outbox.effects if isinstance(e, Transmit)]
-        max_reply_bytes = len(datagram) if datagram[:1] == CALL else 0
-        after = state_of(peer)
+        max_reply_bytes = len(datagram) if datagram[:1] == JOIN_FORM else 0
+        after = replay_sensitive_state(peer)
         changed = [name for name, value in after.items() if value != before[name]]
         if len(sent) > 1 or sum(sent) > max_reply_bytes:
             changed.append(f"{len(sent)} datagrams of {sum(sent)} bytes were sent")
@@ -70,15 +70,19 @@ class ReplaysChecker:
             self._report("replay", host.name, now, f"a replayed datagram changed: {changed}")
 
 
-def state_of(peer: Peer) -> State:
+def replay_sensitive_state(peer: Peer) -> State:
     """Return the parts of the state of `peer` that a replay could change."""
-    sessions = peer._channel.pairs._pairs.items()
+    sessions = peer._channel.sessions._sessions.items()
     events = [effect for effect in peer._outbox.effects if isinstance(effect, APPLICATION_EFFECTS)]
     return {
         "members": peer._membership.claims(),
         "data": (peer.store.version, peer.digest()),
-        "secrets": (peer.keys.ring, peer.keys._marks.copy()),
-        "replay windows": {key: (pair.top, pair.taken) for key, pair in sessions if pair.top},
+        "secrets": (peer.keys.ring, peer.keys._fingerprints.copy()),
+        "replay windows": {
+            key: (pair.highest_received, pair.received_bitmap)
+            for key, pair in sessions
+            if pair.highest_received
+        },
         "rate limits": [*peer._dispatcher._rate_limiter._tokens.items()],
         "application events": events,
     }

@@ -18,12 +18,17 @@ from operator import or_
 
 from coterie.crdt import CrdtError
 from coterie.crdt.keys import encode_key
-from coterie.crdt.shard import CONTEXT, seen_in
+from coterie.crdt.shard import CONTEXT_RECORD_KEY, decode_summary
 from coterie.crdt.values import Value, unpack
 from coterie.gossip import Peer
 from coterie.gossip.persistence import Persistence
-from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND, OWN, Found, Place
-from coterie.gossip.sharding.placement import SHARDS, bits, shard_of
+from coterie.gossip.sharding.coordinator import (
+    AUTHORITATIVE,
+    HAS_OWN_WRITES,
+    ShardKey,
+    ShardReadResult,
+)
+from coterie.gossip.sharding.placement import SHARDS, bit_positions, shard_of
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.host import Host
@@ -36,7 +41,7 @@ MAX_PROPAGATION_NS = 5 * SECOND
 """How long all members must be connected before every read must reflect an acknowledged write."""
 
 FAILURE_DETECTION_NS = 2 * SECOND
-"""The time after a failure by which `Placement.lacking` accounts for the lost replicas."""
+"""The time after a failure by which `Placement.under_replicated` accounts for the lost replicas."""
 
 MAX_LOSS, MAX_DELAY_NS = 0.1, SECOND // 50
 """Maximum packet loss and latency at which members still count as connected."""
@@ -70,7 +75,7 @@ class Write:
         return f"{'delete' if self.deletes else 'put'} {self.number} by n{self.process[0]}"
 
 
-def place_of(key: str) -> Place:
+def shard_key_of(key: str) -> ShardKey:
     """Return the shard number and the encoded form of `key`."""
     encoded_key = encode_key(key)
     return shard_of(encoded_key), encoded_key
@@ -108,7 +113,7 @@ class ShardingChecker:
         elif self._writes:
             self._limit_copies(sum(h.peer is not None for h in self._hosts if h is not host))
 
-    def look(self, network: Network, now: int) -> None:
+    def update(self, network: Network, now: int) -> None:
         """Mark the writes that must be visible everywhere by now, and check that none is lost."""
         self._forget_repaired_failures(now)
         if not self._is_fully_connected(network):
@@ -122,7 +127,9 @@ class ShardingChecker:
                         now - max(write.acked_at, self._connected_since) >= MAX_PROPAGATION_NS
                     )
 
-    def writes(self, host: Host, peer: Peer, key: str, now: int, *, deletes: bool) -> Write:
+    def on_write_started(
+        self, host: Host, peer: Peer, key: str, now: int, *, deletes: bool
+    ) -> Write:
         """Record the start of a put or a delete, and return its record."""
         self._count += 1
         write = Write(self._count, (host.index, host.boots), now, deletes)
@@ -130,12 +137,12 @@ class ShardingChecker:
         self._writes.setdefault(key, []).append(write)
         return write
 
-    def wrote(self, peer: Peer, key: str, write: Write, now: int) -> None:
+    def on_write_acked(self, peer: Peer, key: str, write: Write, now: int) -> None:
         """Check that an acknowledged write has enough replicas."""
         write.acked_at = now
         write.timestamps = write.timestamps[0], self._timestamps()[1]
         self._report.checked("confirmed")
-        write.dot = [*peer.sharded._own[place_of(key)[0]]][-1]
+        write.dot = [*peer.sharded._own_writes[shard_key_of(key)[0]]][-1]
         required = min(write.copies, _required_replicas(peer, key))
         write.copies = self._count_replicas(key, write)
         if write.copies + self._failures < required:
@@ -143,20 +150,20 @@ class ShardingChecker:
                 write, key, now, f"was acknowledged with {write.copies} of {required} replicas"
             )
 
-    def expects(self, host: Host, peer: Peer, key: str) -> list[Write]:
+    def expected_writes(self, host: Host, peer: Peer, key: str) -> list[Write]:
         """Return the writes that a read of `key` on `host` must not be older than."""
-        shard, process = place_of(key)[0], (host.index, host.boots)
-        own = peer.sharded._own.get(shard, {})
+        shard, process = shard_key_of(key)[0], (host.index, host.boots)
+        own = peer.sharded._own_writes.get(shard, {})
         own_writes = [w for w in self._writes.get(key, ()) if w.process == process and w.dot in own]
         return [
             w for w in self._writes.get(key, ()) if w.is_propagated and not w.is_lost
         ] + own_writes[-1:]
 
-    def found(
-        self, host: Host, key: str, expected: list[Write], found: Found | None, now: int
+    def check_read(
+        self, host: Host, key: str, expected: list[Write], found: ShardReadResult | None, now: int
     ) -> None:
         """Check the result of a read against the `expected` writes."""
-        if found is None or (found.kind < ABSENT_OR_FOUND and found.value is None):
+        if found is None or (found.kind < AUTHORITATIVE and found.value is None):
             # No authoritative replica was reachable, so there is no result to check.
             return
         number = None if found.value is None else unpack(found.value)
@@ -167,9 +174,9 @@ class ShardingChecker:
         for write in [each for each in expected if not each.is_lost]:
             self._report.checked("found")
             is_own = write.process == (host.index, host.boots)
-            if (write.is_propagated or (is_own and found.kind == OWN)) and self._is_older(
-                key, number, write
-            ):
+            if (
+                write.is_propagated or (is_own and found.kind == HAS_OWN_WRITES)
+            ) and self._is_older(key, number, write):
                 self._report(
                     "found", host.name, now, f"read {number} for {key!r}, expected {write}"
                 )
@@ -183,7 +190,7 @@ class ShardingChecker:
         hosts = [host for host in self._hosts if host.name in core and host.running]
         peers = [host.peer for host in hosts if host.peer is not None]
         complete_masks = [
-            sum(1 << n for n, replica in peer.shards.copies.items() if replica.whole)
+            sum(1 << n for n, replica in peer.shards.copies.items() if replica.is_complete)
             for peer in peers
         ]
         # A member outside the core may have the only complete replica of a shard. The core keeps
@@ -197,7 +204,7 @@ class ShardingChecker:
             if present != held or complete != held:
                 surplus, missing = (present & ~held).bit_count(), (held & ~complete).bit_count()
                 yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
-        for number in bits(known) if peers else ():
+        for number in bit_positions(known) if peers else ():
             replicas = [p.shards.copies[number] for p in peers if number in p.shards.copies]
             required = min(peers[0].shards.placement.copies, len(peers))
             if (
@@ -218,18 +225,18 @@ class ShardingChecker:
         peers = [host.peer for host in hosts if host.peer is not None]
         is_whole_cluster = len(self._converged_core) == len(self._hosts)
         for key in self._writes:
-            shard, encoded_key = place_of(key)
+            shard, encoded_key = shard_key_of(key)
             last = self._latest_acked(key)
             for peer in peers:
                 replica = peer.shards.copies.get(shard)
                 if (
                     replica is None
-                    or not replica.whole
+                    or not replica.is_complete
                     or last is None
                     or not (is_whole_cluster or last.is_propagated)
                 ):
                     continue
-                number = _write_number(replica.shard.held(encoded_key)[1])
+                number = _write_number(replica.shard.lookup(encoded_key)[1])
                 if self._is_older(key, number, last):
                     self._report(
                         "confirmed", peer.name, now, f"{key!r} is {number}, expected {last}"
@@ -258,13 +265,15 @@ class ShardingChecker:
 
         The disks of stopped members are searched only if no running member has it.
         """
-        (shard, encoded_key), count = place_of(key), 0
+        (shard, encoded_key), count = shard_key_of(key), 0
         hosts = [host for host in self._hosts if host.name not in self.expelled]
         for host in hosts:
             replica = host.peer.shards.copies.get(shard) if host.peer is not None else None
             count += replica is not None and (
-                replica.shard.has_all([write.dot])
-                or not self._is_older(key, _write_number(replica.shard.held(encoded_key)[1]), write)
+                replica.shard.has_seen_dots([write.dot])
+                or not self._is_older(
+                    key, _write_number(replica.shard.lookup(encoded_key)[1]), write
+                )
             )
         if count:
             return count
@@ -274,7 +283,9 @@ class ShardingChecker:
                 records = Persistence(host.disk.read(0)).take_shards()
                 # The records on the disk may be corrupt.
                 with suppress(CrdtError):
-                    count += write.dot in seen_in(records.get(head + CONTEXT, b""))
+                    count += write.dot in decode_summary(
+                        records.get(head + CONTEXT_RECORD_KEY, b"")
+                    )
         return count
 
     def _is_older(self, key: str, number: int | None, last: Write) -> bool:
@@ -317,7 +328,11 @@ class ShardingChecker:
         peers = [host.peer for host in self._hosts if host.running and host.peer is not None]
         # A member that does not take part yet reports that nothing is missing.
         is_known = all(p.shards.is_used and p.shards.placement.was_complete for p in peers)
-        if peers and is_known and not any(peer.shards.placement.lacking() for peer in peers):
+        if (
+            peers
+            and is_known
+            and not any(peer.shards.placement.under_replicated() for peer in peers)
+        ):
             self._failed.clear()
             self._limit_copies(len(peers))
 
@@ -331,19 +346,21 @@ class ShardingChecker:
         link_faults = {network.faults, *(link.faults for link in network._links.values())}
         if network.cuts or not all(map(_is_healthy_link, link_faults)):
             return False
-        disruptions = network.befell["rebound"] + len(self.expelled)
+        disruptions = network.fault_counts["rebound"] + len(self.expelled)
         if disruptions != self._disruptions:
             self._disruptions = disruptions
             return False
         hosts = [h for h in self._hosts if h.peer is not None and h.name not in self.expelled]
-        if any(host.paused or host.service for host in hosts):
+        if any(host.paused or host.service_time_ns for host in hosts):
             return False
         for host in hosts:
             assert host.peer is not None
             for other in hosts:
                 claim = host.peer._membership.get(other.member)
                 if other.running and (
-                    claim is None or not claim.state.running or claim.address != other.seen_as
+                    claim is None
+                    or not claim.state.running
+                    or claim.address != other.source_address
                 ):
                     return False
         return True
@@ -352,7 +369,7 @@ class ShardingChecker:
 def _required_replicas(peer: Peer, key: str) -> int:
     """Return the number of replicas that `key` needs, according to `peer`."""
     placement = peer.shards.placement
-    return min(placement.copies, len(placement.order(place_of(key)[0])))
+    return min(placement.copies, len(placement.order(shard_key_of(key)[0])))
 
 
 def _write_number(value: Value) -> int | None:

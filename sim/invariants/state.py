@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from coterie.crdt import Store
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.catalog import Broken, Report, invariant_of
+from coterie.sim.invariants.catalog import Report, Violation, invariant_of
 
 EXPECTED_DROP_REASONS = (
     "refusal unknown",
@@ -35,7 +35,7 @@ MayDiffer = Callable[[Store, Store, int], bool]
 
 def check_current_state(
     hosts: Sequence[Host], now: int, report: Report, may_differ: MayDiffer, *, intact: bool
-) -> Iterator[Broken]:
+) -> Iterator[Violation]:
     """Yield the violations in the current state of the nodes.
 
     `intact` means that the network has never corrupted a datagram.
@@ -49,12 +49,12 @@ def check_current_state(
             *_check_consistency(peer),
             *_check_drops(peer, allowed, intact=intact),
         ):
-            yield Broken(invariant_of(name), host.name, now, detail)
+            yield Violation(invariant_of(name), host.name, now, detail)
     for name, host, detail in (
         *_check_digests(peers, may_differ, now),
         *_check_incarnations(peers),
     ):
-        yield Broken(invariant_of(name), host.name, now, detail)
+        yield Violation(invariant_of(name), host.name, now, detail)
 
 
 def _check_consistency(peer: Peer) -> Iterator[tuple[str, str]]:

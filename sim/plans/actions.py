@@ -24,13 +24,13 @@ from coterie.sim import inspection, maintenance
 from coterie.sim.environment.disk import Health
 from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
-from coterie.sim.invariants.data import ACCOUNT, LEDGER
+from coterie.sim.invariants.data import ACCOUNT_PREFIX, LEDGER
 from coterie.sim.node_handle import Handle
 from coterie.sim.partitions import SHAPES
 from coterie.sim.plans.arguments import CHECKS, Argument, duration, field_arguments
 from coterie.sim.plans.packet_overrides import override_next_datagram
 from coterie.sim.simulation import Simulation
-from coterie.sim.value_paths import NESTABLE_TYPES, Place
+from coterie.sim.value_paths import NESTABLE_TYPES, ValuePath
 
 CrossCheck = Callable[[Mapping[str, Any]], None]
 """Validates a combination of arguments, and raises `SimError` if they conflict."""
@@ -44,7 +44,7 @@ class Action:
     arguments: Mapping[str, Argument]
     data: bool = False
     """Whether the action is an application's write to a single value."""
-    speech: bool = False
+    messaging: bool = False
     """Whether the action is a messaging, coordination or operator call."""
     batch: bool = False
     """Whether the action changes several values atomically, or sets an expiry."""
@@ -65,7 +65,7 @@ class Action:
         """Whether the action injects a fault, as opposed to a normal application or operator
         call.
         """
-        return not (self.data or self.speech or self.batch)
+        return not (self.data or self.messaging or self.batch)
 
     def check(self, given: Mapping[str, Any], nodes: set[str]) -> None:
         """Raise `SimError` unless the arguments in `given` are valid for a cluster of `nodes`."""
@@ -159,11 +159,13 @@ def configure(
     if address == "configured":
         host.address_from = AddressFrom.CONFIGURATION
     elif address == "guessed":
-        host.address_from, sim._world.calm = AddressFrom.GUESS, False
+        host.address_from, sim._driver.calm = AddressFrom.GUESS, False
     elif address in ("dual", "translated"):
-        host.seen_as = host.address._replace(host=f"fd00::{host.index + 1:x}")
-        host.second_address = host.seen_as if address == "dual" else None
-        sim._world._hosts_by_address[host.seen_as] = sim._world._nat_addresses[host.seen_as] = host
+        host.source_address = host.address._replace(host=f"fd00::{host.index + 1:x}")
+        host.second_address = host.source_address if address == "dual" else None
+        sim._driver._hosts_by_address[host.source_address] = sim._driver._nat_addresses[
+            host.source_address
+        ] = host
     return True
 
 
@@ -391,7 +393,7 @@ def expel(sim: Simulation, node: str, who: str, secret: str) -> bool:
 # Messaging, coordination and operator calls.
 
 
-@action(speech=True)
+@action(messaging=True)
 def broadcast(
     sim: Simulation, node: str, topic: str, payload: object = None, times: int = 1, size: int = 0
 ) -> bool:
@@ -405,73 +407,73 @@ def broadcast(
     return any(results)
 
 
-@action("payload only relays think decline zone", speech=True)
+@action("payload only relays think decline zone", messaging=True)
 def query(sim: Simulation, node: str, topic: str, timeout: float, **options: Any) -> bool:
     """Send a query. See `Handle.query` for the options."""
     return _attempt(lambda: sim[node].query(topic, timeout=timeout, **options) > 0)
 
 
-@action(speech=True)
+@action(messaging=True)
 def set_tags(sim: Simulation, node: str, tags: dict[str, str]) -> bool:
     """Replace the tags of a member."""
     return _attempt(lambda: sim[node].set_tags(tags))
 
 
-@action(speech=True)
+@action(messaging=True)
 def force_leave(sim: Simulation, node: str, who: str) -> bool:
     """Force the suspected or failed member `who` to leave."""
     return _attempt(lambda: sim[node].force_leave(who))
 
 
-@action(speech=True)
+@action(messaging=True)
 def add_secret(sim: Simulation, node: str, secret: str) -> bool:
     """Add a secret to the keyring."""
     return _attempt(lambda: sim[node].add_secret(secret))
 
 
-@action(speech=True)
+@action(messaging=True)
 def remove_secret(sim: Simulation, node: str, secret: str) -> bool:
     """Remove a secret from the keyring. The initially configured secret is called "first"."""
     return _attempt(lambda: sim[node].remove_secret(secret))
 
 
-@action(speech=True)
+@action(messaging=True)
 def arrive(sim: Simulation, node: str, topic: str, entry: str) -> bool:
     """Add an entry to a presence topic."""
     return _attempt(lambda: sim[node].arrive(topic, entry))
 
 
-@action(speech=True)
+@action(messaging=True)
 def depart(sim: Simulation, node: str, topic: str, entry: str) -> bool:
     """Remove a presence entry that the same node added."""
     return _attempt(lambda: sim[node].depart(topic, entry))
 
 
-@action(speech=True)
+@action(messaging=True)
 def offer(sim: Simulation, node: str, name: str) -> bool:
     """Register a service instance."""
     return _attempt(lambda: sim[node].offer(name))
 
 
-@action(speech=True)
+@action(messaging=True)
 def withdraw(sim: Simulation, node: str, name: str) -> bool:
     """Deregister a service instance."""
     return _attempt(lambda: sim[node].withdraw(name))
 
 
-@action(speech=True)
+@action(messaging=True)
 def stand(sim: Simulation, node: str, name: str, majority: bool = False) -> bool:
     """Become a candidate in an election."""
     return _attempt(lambda: sim[node].stand(name, majority=majority))
 
 
-@action(speech=True)
+@action(messaging=True)
 def resign(sim: Simulation, node: str, name: str) -> bool:
     """Withdraw from an election, giving up leadership if the node is the leader."""
     return _attempt(lambda: sim[node].resign(name))
 
 
-@action(speech=True)
+@action(messaging=True)
 def hit(
     sim: Simulation, node: str, name: str, exact: bool = False, times: int = 1, per: float = 2.0
 ) -> bool:
@@ -479,19 +481,19 @@ def hit(
     return _attempt(lambda: sim[node].hit(name, times, exact=exact, per=per))
 
 
-@action(speech=True)
+@action(messaging=True)
 def sharded(sim: Simulation, node: str, verb: str, key: str) -> bool:
     """Put, get, list or delete an entry of a sharded map."""
     return _attempt(lambda: sim[node].sharded(verb, key))
 
 
-@action(speech=True)
+@action(messaging=True)
 def invalidate(sim: Simulation, node: str, key: str | None = None) -> bool:
     """Invalidate one key of a cache at all members, or the whole cache."""
     return _attempt(lambda: maintenance.invalidate(sim[node], key))
 
 
-@action(speech=True)
+@action(messaging=True)
 def backup(sim: Simulation, node: str, name: str) -> bool:
     """Make a backup and save it under `name`."""
     with suppress(SimError):
@@ -500,32 +502,32 @@ def backup(sim: Simulation, node: str, name: str) -> bool:
     return False
 
 
-@action(speech=True)
+@action(messaging=True)
 def restore(sim: Simulation, node: str, name: str) -> bool:
     """Merge the backup called `name`."""
     chunks = sim.backups.get(name)
     return chunks is not None and _attempt(lambda: maintenance.restore(sim[node], chunks))
 
 
-@action(speech=True)
+@action(messaging=True)
 def inspect(sim: Simulation, node: str) -> bool:
     """Read every view of a node, and check that the views agree."""
     return _attempt(lambda: inspection.inspect(sim[node]))
 
 
-@action(speech=True)
+@action(messaging=True)
 def verify(sim: Simulation, node: str, who: str) -> bool:
     """Compare all data with another member, as `coterie verify` does."""
     return _attempt(lambda: maintenance.verify(sim[node], sim[who]))
 
 
-@action(speech=True)
+@action(messaging=True)
 def join(sim: Simulation, node: str, who: str) -> bool:
     """Add the address of another node to the join addresses of a running member."""
     return _attempt(lambda: maintenance.join(sim[node], sim[who]))
 
 
-@action(speech=True)
+@action(messaging=True)
 def purge(sim: Simulation, node: str, name: str) -> bool:
     """Remove the counter tombstones of an erased name, once all members have seen the erasure."""
     return _attempt(lambda: maintenance.purge(sim[node], name))
@@ -557,8 +559,8 @@ def move(
     handle = sim[node]
     if not handle.running:
         return False
-    accounts = ACCOUNT + source, ACCOUNT + target
-    sim._world.watch.data.batches.moves(*accounts)
+    accounts = ACCOUNT_PREFIX + source, ACCOUNT_PREFIX + target
+    sim._driver.checkers.data.batches.register_accounts(*accounts)
     with suppress(AbortBatchError, OutOfRange, OverLimit), handle.batch():
         handle.counter(accounts[0]).decrement(amount)
         handle.counter(accounts[1]).increment(amount)
@@ -634,10 +636,12 @@ NEEDS_EXISTING_KEY = frozenset({"remove", "delete"})
 """The write actions that require the element or key to exist."""
 
 
-def place(do: str, arguments: Mapping[str, Any]) -> Place:
+def write_target(do: str, arguments: Mapping[str, Any]) -> ValuePath:
     """Return the value that the write action `do` modifies."""
     default_type = CHANGES[do][0].split()[0]
-    return Place(arguments.get("type", default_type), arguments["name"], arguments.get("path", ""))
+    return ValuePath(
+        arguments.get("type", default_type), arguments["name"], arguments.get("path", "")
+    )
 
 
 def _register_change(do: str) -> None:
@@ -646,14 +650,14 @@ def _register_change(do: str) -> None:
 
     def perform(sim: Simulation, **arguments: Any) -> bool:
         values = [arguments[name] for name in parameter_names]
-        return _apply_change(sim, arguments["node"], place(do, arguments), do, values)
+        return _apply_change(sim, arguments["node"], write_target(do, arguments), do, values)
 
     def check_type(value: Any, label: str, _: set[str]) -> None:
         if value not in kinds:
             raise SimError(f"{label} must be one of {', '.join(kinds)}, got {value!r}")
 
     def cross_check(arguments: Mapping[str, Any]) -> None:
-        target = place(do, arguments)
+        target = write_target(do, arguments)
         if target.path and target.kind not in NESTABLE_TYPES:
             raise SimError(f"{do}: a {target.kind} cannot be nested in a map; omit path")
 
@@ -681,7 +685,9 @@ def check_ends(actions: Mapping[str, Action]) -> None:
 check_ends(ACTIONS)
 
 
-def _apply_change(sim: Simulation, node: str, target: Place, do: str, values: list[Any]) -> bool:
+def _apply_change(
+    sim: Simulation, node: str, target: ValuePath, do: str, values: list[Any]
+) -> bool:
     """Modify a value and return True.
 
     Return False if the value has a different type, or if a node, an element or sufficient rights
@@ -692,7 +698,7 @@ def _apply_change(sim: Simulation, node: str, target: Place, do: str, values: li
     try:
         value = target.open(sim[node])
         if do == "transfer":
-            sender, recipient = sim._world.member_of(node), sim._world.member_of(values[1])
+            sender, recipient = sim._driver.member_of(node), sim._driver.member_of(values[1])
             is_name_conflict = sender == recipient and node != values[1]
             values = [values[0], recipient]
             if is_name_conflict or sim[node].members().get(recipient) != "alive":

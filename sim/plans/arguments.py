@@ -7,18 +7,18 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from coterie.crdt.values import normalise, pack
-from coterie.gossip.members.tag_sync import encoded
+from coterie.gossip.members.tag_sync import encode_tags
 from coterie.gossip.wire.user_messages import (
     MAX_PAYLOAD,
     MAX_RELAYS,
-    MAX_TIMEOUT,
+    MAX_TIMEOUT_MS,
     MAX_TOPIC_BYTES,
     is_topic,
 )
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.environment.clocks import drift as drift_rate
 from coterie.sim.environment.disk import Health
-from coterie.sim.environment.event_queue import finite, nanoseconds
+from coterie.sim.environment.event_queue import check_finite, nanoseconds
 from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
 from coterie.sim.partitions import SHAPES
@@ -31,7 +31,7 @@ MAX_STRING_BYTES = 512
 MAX_EVENTS_PER_STEP = 10_000
 """The maximum number of events that a step may send. All are sent at the same instant."""
 
-SIZE_MAX = 64 * 1024
+MAX_PADDING_CHARS = 64 * 1024
 """The maximum padding that a step may add to an event, to make the event span many datagrams."""
 
 Check = Callable[[Any, str, set[str]], None]
@@ -103,7 +103,7 @@ def duration(value: Any, label: str, _: set[str]) -> None:
 
 
 def _seconds(value: Any, label: str, _: set[str]) -> None:
-    finite(value, f"{label} must be a number of seconds")
+    check_finite(value, f"{label} must be a number of seconds")
 
 
 def _two_or_more_nodes(value: Any, label: str, nodes: set[str]) -> None:
@@ -165,8 +165,8 @@ def _payload(value: Any, label: str, nodes: set[str]) -> None:
 
 
 def _timeout(value: Any, label: str, _: set[str]) -> None:
-    if not 1 <= nanoseconds(value, label) // MILLISECOND <= MAX_TIMEOUT:
-        raise SimError(f"{label} must be 0.001 to {MAX_TIMEOUT // 1000} seconds, got {value!r}")
+    if not 1 <= nanoseconds(value, label) // MILLISECOND <= MAX_TIMEOUT_MS:
+        raise SimError(f"{label} must be 0.001 to {MAX_TIMEOUT_MS // 1000} seconds, got {value!r}")
 
 
 def _nodes(value: Any, label: str, nodes: set[str]) -> None:
@@ -180,7 +180,7 @@ def _tags(value: Any, label: str, nodes: set[str]) -> None:
     if not all(type(text) is str for text in value.values()):
         raise SimError(f"{label} must be a table of strings, got {value!r}")
     try:
-        encoded(value)
+        encode_tags(value)
     except ValueError as error:
         raise SimError(f"{label}: {error}") from None
 
@@ -222,7 +222,7 @@ CHECKS: Mapping[str, Check] = {
         "inbox records memory_limit": _integer_between(1),
         "relays": _integer_between(0, MAX_RELAYS),
         "times": _integer_between(1, MAX_EVENTS_PER_STEP),
-        "size": _integer_between(1, SIZE_MAX),
+        "size": _integer_between(1, MAX_PADDING_CHARS),
         "shape": _one_of(SHAPES, "shape"),
         "address": _one_of(("configured", "guessed", "dual", "translated"), "address"),
         "what": _one_of(LIES, "lie"),
@@ -232,5 +232,5 @@ CHECKS: Mapping[str, Check] = {
 }
 """The validator for each argument name."""
 
-WORDS = frozenset({_string, _topic, _tags, _payload})
+FREE_TEXT_CHECKS = frozenset({_string, _topic, _tags, _payload})
 """The validators of free-form text, in which a string such as "n1" does not refer to a node."""

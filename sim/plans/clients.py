@@ -8,13 +8,13 @@ from typing import Any
 
 from coterie.crdt import CrdtError
 from coterie.sim.environment.event_queue import nanoseconds
-from coterie.sim.invariants.data import ACCOUNT, LEDGER, is_syncing
+from coterie.sim.invariants.data import ACCOUNT_PREFIX, LEDGER, is_syncing
 from coterie.sim.invariants.histories import ABSENT, Effect
 from coterie.sim.invariants.oracle import Cell, Change
-from coterie.sim.plans.actions import SESSIONS, place
+from coterie.sim.plans.actions import SESSIONS, write_target
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
-from coterie.sim.value_paths import Place
+from coterie.sim.value_paths import ValuePath
 
 SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
 """The sign with which each action adds its amount to a counter."""
@@ -28,7 +28,7 @@ class Client:
     def __init__(self, sim: Simulation, step: Step) -> None:
         self._step = step
         self._host = host = sim._hosts[step.arguments["node"]]
-        self._oracle, self._now = sim._world.watch.oracle, sim._world.queue.now
+        self._oracle, self._now = sim._driver.checkers.oracle, sim._driver.queue.now
         self._peer = host.process
         self._oracle.prepare(host)
         self._updates = self._peer.context().last(self._peer.store.replica)
@@ -40,7 +40,7 @@ class Client:
         arguments = step.arguments
         if step.do == "expire":
             if "seconds" in arguments:
-                self._oracle.expires(
+                self._oracle.on_expire(
                     arguments["name"], nanoseconds(arguments["seconds"], ""), self._now
                 )
             return
@@ -49,8 +49,11 @@ class Client:
             return  # The call created no updates.
         syncing = is_syncing(self._peer.store)
         self._oracle.record(self._host, [*self._changes()], updates, self._now, is_syncing=syncing)
-        if SIGNS.get(step.do, 1) < 1 and (target := place(step.do, arguments)).kind == "bounded":
-            self._oracle.spent(self._host, target, arguments["amount"], self._now)
+        if (
+            SIGNS.get(step.do, 1) < 1
+            and (target := write_target(step.do, arguments)).kind == "bounded"
+        ):
+            self._oracle.on_rights_spent(self._host, target, arguments["amount"], self._now)
 
     def _affected_cells(self) -> Iterator[Cell]:
         """Yield the cells that the step may change, for actions that do not name each cell."""
@@ -58,15 +61,15 @@ class Client:
         if do == "undelete":
             yield from cells
         elif do == "clear":
-            yield from (cell for cell in cells if cell.place == place(do, arguments))
-        elif do == "delete" and (outer := place(do, arguments)).kind == "ormap":
-            yield from (cell for cell in cells if outer.holds(cell.place, arguments["key"]))
+            yield from (cell for cell in cells if cell.place == write_target(do, arguments))
+        elif do == "delete" and (outer := write_target(do, arguments)).kind == "ormap":
+            yield from (cell for cell in cells if outer.contains(cell.place, arguments["key"]))
         elif do in ("drop", "erase"):
-            key, outer = arguments.get("key"), Place("ormap", arguments["name"])
+            key, outer = arguments.get("key"), ValuePath("ormap", arguments["name"])
             for cell in cells:
                 is_entry = cell.key == key and not cell.place.path
                 if cell.place.name == outer.name and (
-                    key is None or is_entry or outer.holds(cell.place, key)
+                    key is None or is_entry or outer.contains(cell.place, key)
                 ):
                     yield cell
 
@@ -75,18 +78,20 @@ class Client:
         if do == "undelete":
             yield from self._undeleted()
         elif do == "visit":
-            cell, ttl = Cell(Place("map", SESSIONS), arguments["visitor"]), arguments["seconds"]
+            cell, ttl = Cell(ValuePath("map", SESSIONS), arguments["visitor"]), arguments["seconds"]
             yield Change(cell, Effect.WRITE, self._read(cell), nanoseconds(ttl, "seconds"))
         elif do == "move":
             amount, accounts = arguments["amount"], (arguments["source"], arguments["target"])
             for account, change in zip(accounts, (-amount, amount), strict=True):
-                yield Change(Cell(Place("counter", ACCOUNT + account)), Effect.ADD, change)
+                yield Change(
+                    Cell(ValuePath("counter", ACCOUNT_PREFIX + account)), Effect.ADD, change
+                )
             for key, noted in (("in", amount), ("out", -amount)):
-                yield Change(Cell(Place("map", LEDGER), key), Effect.WRITE, noted)
+                yield Change(Cell(ValuePath("map", LEDGER), key), Effect.WRITE, noted)
         elif do in ("clear", "drop", "erase") or arguments.get("type") == "ormap":
             yield from self._removed()
         else:
-            yield from _simple_changes(do, place(do, arguments), arguments)
+            yield from _simple_changes(do, write_target(do, arguments), arguments)
 
     def _removed(self) -> Iterator[Change]:
         for cell, before in self._before.items():
@@ -118,7 +123,7 @@ class Client:
         return ABSENT
 
 
-def _simple_changes(do: str, target: Place, arguments: Any) -> Iterator[Change]:
+def _simple_changes(do: str, target: ValuePath, arguments: Any) -> Iterator[Change]:
     """Yield the changes of a step whose arguments name each cell."""
     match do:
         case "increment" | "decrement" | "transfer":

@@ -15,7 +15,7 @@ from types import FrameType
 
 from coterie.sim.environment.host import Host
 from coterie.sim.errors import InvariantViolation, SimError
-from coterie.sim.invariants import Broken, Invariant
+from coterie.sim.invariants import Invariant, Violation
 from coterie.sim.node_handle import Handle
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
@@ -55,11 +55,11 @@ def _to_violation(sim: Simulation, error: Exception) -> InvariantViolation:
     name = f"{NO_CRASH.name} ({kind} in {module}.{last.f_code.co_qualname})"
     summary = shorten(f"{kind}: {error}", MAX_DETAIL_CHARS, placeholder=" …")
     return sim._violation(
-        Broken(
-            Invariant(name, NO_CRASH.words),
+        Violation(
+            Invariant(name, NO_CRASH.description),
             # The outermost frame with a node belongs to the node that was handling the event.
             next(nodes, "no node"),
-            sim._world.queue.now,
+            sim._driver.queue.now,
             f"{summary} ({module}, line {line})",
         )
     )

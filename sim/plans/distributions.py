@@ -6,21 +6,21 @@ from math import exp, log
 from random import Random
 
 
-def between(random: Random, low: float, high: float) -> float:
+def log_uniform(random: Random, low: float, high: float) -> float:
     """Return a log-uniform value: the range 1 to 10 is as likely as the range 10 to 100."""
     return exp(random.uniform(log(low), log(high)))
 
 
-def chance(random: Random, low: float = 0.002, high: float = 0.3) -> float:
+def draw_probability(random: Random, low: float = 0.002, high: float = 0.3) -> float:
     """Return a log-uniform probability, rounded to two significant digits."""
-    return float(f"{between(random, low, high):.2g}")
+    return float(f"{log_uniform(random, low, high):.2g}")
 
 
-def amount(random: Random, low: int, high: int) -> int:
+def log_uniform_int(random: Random, low: int, high: int) -> int:
     """Return a log-uniform integer from `low` to `high`, inclusive."""
-    return min(high, int(between(random, low, high + 1)))
+    return min(high, int(log_uniform(random, low, high + 1)))
 
 
-def moment(random: Random, first: float, last: float) -> float:
+def draw_time(random: Random, first: float, last: float) -> float:
     """Return a uniformly distributed time in seconds, rounded to the millisecond."""
     return round(random.uniform(first, last), 3)

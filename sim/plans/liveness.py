@@ -20,7 +20,7 @@ from coterie.sim.environment.link import DEFAULT_QUEUE_BYTES, DEFAULT_SLOW_DELAY
 from coterie.sim.environment.network import Faults
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.invariants.catalog import invariant_of
-from coterie.sim.invariants.encryption import QUIET_DATAGRAMS
+from coterie.sim.invariants.encryption import MAX_IDLE_DATAGRAMS_PER_INTERVAL
 from coterie.sim.simulation import Simulation
 
 POLL_SECONDS = 0.5
@@ -48,14 +48,14 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
         sim.run(min(POLL_SECONDS, deadline - sim.now))
         if sim.found():
             raise sim.found()[0]
-    sim._world.watch.report.checked("live")
+    sim._driver.checkers.report.checked("live")
     if problem is not None:
         sim.broke(
             invariant_of("live"), problem.partition(" ")[0], describe_problems(sim, core, seconds)
         )
     check_quiescence(sim, core)
-    hosts = [host for host in sim._world.hosts if host.name in core and host.running]
-    sim._world.watch.oracle.settled(hosts, sim._world.queue.now)
+    hosts = [host for host in sim._driver.hosts if host.name in core and host.running]
+    sim._driver.checkers.oracle.check_converged(hosts, sim._driver.queue.now)
     if len(hosts) == len(sim.nodes):
         check_rights(sim, hosts)
     return core
@@ -67,7 +67,7 @@ def check_rights(sim: Simulation, hosts: Sequence[Host]) -> None:
     In cases where the guarantees require an operator to reclaim rights, simulate the operator
     first.
     """
-    checkers = sim._world.watch
+    checkers = sim._driver.checkers
     stranded = next(checkers.oracle.stranded_rights(hosts), None)
     if stranded is not None and checkers.exemptions.rights_need_an_operator():
         host = hosts[0]
@@ -75,7 +75,7 @@ def check_rights(sim: Simulation, hosts: Sequence[Host]) -> None:
         for name in host.process.failed():
             host.process.force_leave(name, host.clocks.monotonic())
         host.process.take_rights(host.clocks.monotonic())
-        sim._world.perform(host, host.process, host.clocks.monotonic())
+        sim._driver.perform(host, host.process, host.clocks.monotonic())
         sim.run(QUIET_PROBE_INTERVALS)
         stranded = next(checkers.oracle.stranded_rights(hosts), None)
     if stranded is not None:
@@ -87,18 +87,18 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     peers = [peer for _, peer in _peers(sim, core)]
     timing = peers[0]._timing
     period = QUIET_PROBE_INTERVALS * max(timing.probe_interval, timing.gossip_interval) / SECOND
-    keys = [peer._channel.pairs.public for peer in peers]
-    sim.run(period + max_in_flight_seconds(sim._world.network.faults))
+    keys = [peer._channel.sessions.public for peer in peers]
+    sim.run(period + max_in_flight_seconds(sim._driver.network.faults))
     before = sum(peer.statistics().datagrams_sent for peer in peers)
     sim.run(period)
     sent = sum(peer.statistics().datagrams_sent for peer in peers) - before
     interval = min(timing.probe_interval, timing.reconnect_interval) / SECOND
     # Members keep polling for shard replicas that are waiting for an unreachable member.
-    is_idle = not any(peer.shards.placement.lacking() for peer in peers)
+    is_idle = not any(peer.shards.placement.under_replicated() for peer in peers)
     # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
-    is_idle &= keys == [peer._channel.pairs.public for peer in peers]
-    sim._world.watch.report.checks["quiet"] += is_idle
-    if is_idle and sent > QUIET_DATAGRAMS * len(peers) * (1 + period / interval):
+    is_idle &= keys == [peer._channel.sessions.public for peer in peers]
+    sim._driver.checkers.report.checks["quiet"] += is_idle
+    if is_idle and sent > MAX_IDLE_DATAGRAMS_PER_INTERVAL * len(peers) * (1 + period / interval):
         detail = f"{sent} datagrams of {len(peers)} members in {period:g} s"
         sim.broke(invariant_of("quiet"), core[0], detail)
 
@@ -129,11 +129,11 @@ def heal_core(sim: Simulation) -> list[str]:
     random = stream(sim.seed, "core")
     names = [node.name for node in sim.nodes]
     size = random.choice([len(names), random.randint(len(names) // 2 + 1, len(names))])
-    core = set(random.sample(names, size)) - sim._world.expelled
+    core = set(random.sample(names, size)) - sim._driver.expelled
     sim.heal()
     for name in sorted(core):
         repair_node(sim, name)
-    if not is_connected(sim, core) and "n0" not in {*core, *sim._world.expelled}:
+    if not is_connected(sim, core) and "n0" not in {*core, *sim._driver.expelled}:
         # n0 has the only address that is configured on every node.
         core.add("n0")
         repair_node(sim, "n0")
@@ -168,7 +168,7 @@ def is_connected(sim: Simulation, core: Collection[str]) -> bool:
 
     Nodes with no such path cannot find each other, even on a healed network.
     """
-    by_address = {host.address: host.name for host in sim._world.hosts}
+    by_address = {host.address: host.name for host in sim._driver.hosts}
     peers = dict(_peers(sim, core))
     # Nodes without a configured name may have the same name until they meet.
     nodes = {
@@ -179,7 +179,9 @@ def is_connected(sim: Simulation, core: Collection[str]) -> bool:
     }
     neighbors: dict[str, set[str]] = {name: set() for name in peers}
     for name, peer in peers.items():
-        join_targets = [by_address[at] for at in peer._reconnect._joins if at in by_address]
+        join_targets = [
+            by_address[at] for at in peer._reconnect._join_addresses if at in by_address
+        ]
         listed = [nodes.get((m.name, m.id), "") for m in peer.members() if m.state != "left"]
         for other in (*join_targets, *listed):
             if other in peers:
@@ -201,7 +203,7 @@ def convergence_problems(sim: Simulation, core: Collection[str]) -> Iterator[str
     for name in core:
         if not sim[name].running:
             yield f"{name} is not running: {sim[name].trouble or 'it exited'}"
-    all_updates, members = CausalContext(), [sim._world.member_of(name) for name in core]
+    all_updates, members = CausalContext(), [sim._driver.member_of(name) for name in core]
     for name, peer in peers:
         all_updates.merge(peer.context())
         states = {member.name: member.state for member in peer.members()}
@@ -218,11 +220,11 @@ def convergence_problems(sim: Simulation, core: Collection[str]) -> Iterator[str
     for name, peer in peers:
         missing = [*all_updates.beyond(peer.context())]
         if missing:
-            yield f"{name} is missing {sim._world.watch.data.words(missing)}"
+            yield f"{name} is missing {sim._driver.checkers.data.describe_spans(missing)}"
         digest = digest or peer.digest()
         if not missing and peer.digest() != digest:
             yield f"{name} has the digest {peer.digest()}, but {peers[0][0]} has {digest}"
-    yield from sim._world.watch.waiting(core)
+    yield from sim._driver.checkers.describe_divergence(core)
 
 
 def _expected_quorum_state(peer: Peer, names: Collection[str] | None) -> str:
@@ -235,6 +237,6 @@ def _expected_quorum_state(peer: Peer, names: Collection[str] | None) -> str:
 def _peers(sim: Simulation, core: Collection[str]) -> list[tuple[str, Peer]]:
     return [
         (host.name, host.peer)
-        for host in sim._world.hosts
+        for host in sim._driver.hosts
         if host.name in core and host.running and host.peer is not None
     ]

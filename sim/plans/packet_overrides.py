@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from coterie.sim.environment.event_queue import nanoseconds
-from coterie.sim.environment.link import Copy, Way
+from coterie.sim.environment.link import Arrival, Direction
 from coterie.sim.environment.network import Network
 from coterie.sim.simulation import Simulation
 
@@ -16,17 +16,19 @@ class PacketOverrides:
 
     def __init__(self, network: Network) -> None:
         self._carry = network.carry
-        self._fault_counts = network.befell
-        self._pending: dict[Way, deque[tuple[int, ...]]] = {}
+        self._fault_counts = network.fault_counts
+        self._pending: dict[Direction, deque[tuple[int, ...]]] = {}
 
-    def add(self, direction: Way, delays: tuple[int, ...]) -> None:
+    def add(self, direction: Direction, delays: tuple[int, ...]) -> None:
         """Override the next datagram in `direction` that has no override yet.
 
         The datagram arrives once for each entry of `delays`, which are in nanoseconds.
         """
         self._pending.setdefault(direction, deque()).append(delays)
 
-    def carry(self, source: int, destination: int, datagram: bytes, now: int = 0) -> Sequence[Copy]:
+    def carry(
+        self, source: int, destination: int, datagram: bytes, now: int = 0
+    ) -> Sequence[Arrival]:
         """Return the arrivals of a datagram, applying the next override if there is one.
 
         The network still makes its random draw, so that later datagrams keep their outcomes. An
@@ -40,7 +42,7 @@ class PacketOverrides:
         delays = pending.popleft()
         if self._fault_counts["cut"] > cut_count:
             return arrivals
-        return tuple(Copy(delay, datagram) for delay in delays)
+        return tuple(Arrival(delay, datagram) for delay in delays)
 
 
 def override_next_datagram(sim: Simulation, a: str, b: str, arrives: Sequence[float]) -> None:
@@ -48,7 +50,7 @@ def override_next_datagram(sim: Simulation, a: str, b: str, arrives: Sequence[fl
 
     If `arrives` is empty, the datagram is lost.
     """
-    driver = sim._world
+    driver = sim._driver
     driver.calm = False
     overrides = getattr(driver.network.carry, "__self__", None)
     if not isinstance(overrides, PacketOverrides):

@@ -13,12 +13,12 @@ from typing import Any, Self
 
 from coterie.gossip import Timing
 from coterie.sim.environment.event_queue import nanoseconds
-from coterie.sim.environment.host import how_many
+from coterie.sim.environment.host import check_node_count
 from coterie.sim.environment.network import Faults
 from coterie.sim.errors import SimError
 from coterie.sim.plans.actions import ACTIONS, Action
 from coterie.sim.plans.thresholds import THRESHOLDS, check_thresholds
-from coterie.sim.plans.timing_overrides import tuned
+from coterie.sim.plans.timing_overrides import build_timing
 
 VERSION = 1
 """The version of the plan format. A plan with a different version would produce a different run."""
@@ -65,10 +65,10 @@ class Plan:
         if type(self.seed) is not int:
             raise PlanError(f"seed must be an integer, got {self.seed!r}")
         try:
-            names = {f"n{index}" for index in range(how_many(self.nodes))}
+            names = {f"n{index}" for index in range(check_node_count(self.nodes))}
             nanoseconds(self.seconds, "seconds")
             nanoseconds(self.settle, "settle")
-            tuned(self.timing)
+            build_timing(self.timing)
             check_thresholds(self.thresholds)
             for number, step in enumerate(self.steps, 1):
                 _check_step(number, step, names)

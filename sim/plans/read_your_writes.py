@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coterie.crdt import BoundedCounter, CrdtError, MVRegister
-from coterie.sim.plans.actions import place
+from coterie.sim.plans.actions import write_target
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
-from coterie.sim.value_paths import same
+from coterie.sim.value_paths import values_equal
 
 StepArguments = Mapping[str, Any]
 
@@ -46,8 +46,8 @@ class OwnWriteCheck:
     def __init__(self, sim: Simulation, step: Step) -> None:
         """Read the value. Call this immediately before performing the step."""
         self._step = step
-        self._target = place(step.do, step.arguments)
-        self._checkers, self._now = sim._world.watch, sim._world.queue.now
+        self._target = write_target(step.do, step.arguments)
+        self._checkers, self._now = sim._driver.checkers, sim._driver.queue.now
         self._host = sim._hosts[step.arguments["node"]]
         self._node = sim[self._host.name]
         self._before = self._read() if self._node.running else None
@@ -57,9 +57,9 @@ class OwnWriteCheck:
         do, arguments = self._step.do, self._step.arguments
         self._checkers.report.checked("own-write")
         expected, found = EXPECTED_AFTER[do](self._before, arguments), self._read()
-        if not same(found, expected):
+        if not values_equal(found, expected):
             detail = f"after {do} of {dict(arguments)}: got {found!r:.200}, not {expected!r:.200}"
-            self._checkers.promised(self._host.name, self._now, detail)
+            self._checkers.report_stale_read(self._host.name, self._now, detail)
 
     def _read(self) -> Any:
         """Return the value at the node, or the node's rights for a bounded counter.

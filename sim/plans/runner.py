@@ -15,7 +15,7 @@ from coterie.sim.plans.liveness import settle
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.read_your_writes import OwnWriteCheck
 from coterie.sim.plans.thresholds import lowered_thresholds
-from coterie.sim.plans.timing_overrides import tuned
+from coterie.sim.plans.timing_overrides import build_timing
 from coterie.sim.simulation import Simulation
 
 SLICE_SECONDS = 0.1
@@ -45,7 +45,7 @@ class Outcome:
         return self.simulation.trace_hash
 
 
-def play(
+def run_plan(
     plan: Plan,
     progress: Progress | None = None,
     *,
@@ -66,7 +66,7 @@ def play(
     """
     started_at = perf_counter()
     sim = Simulation(
-        plan.nodes, plan.seed, plan.faults, keep=keep, timing=tuned(plan.timing), boot=False
+        plan.nodes, plan.seed, plan.faults, keep=keep, timing=build_timing(plan.timing), boot=False
     )
     if before is not None:
         before(sim)

@@ -18,7 +18,7 @@ from typing import Any
 from coterie.sim.errors import SimError
 from coterie.sim.plans.plan import Plan, PlanError, check_table
 
-FOLDER = Path("tests/seeds")
+SAVED_PLANS_DIR = Path("tests/seeds")
 """The directory in which `coterie sim shrink` saves plans, relative to the working directory."""
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
@@ -26,7 +26,7 @@ MAX_FILE_BYTES = 16 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class SavedPlan:
     """A plan and the recorded result of its run. Unknown fields are empty strings."""
 
     plan: Plan
@@ -48,7 +48,7 @@ class Saved:
         return {"version": data.pop("version"), **({"found": found} if found else {}), **data}
 
     @classmethod
-    def from_data(cls, data: Any) -> Saved:
+    def from_data(cls, data: Any) -> SavedPlan:
         """Parse the output of `to_data` or a bare plan. Raise `PlanError` if invalid."""
         if type(data) is not dict:
             raise PlanError(f"a plan must be a table, got {data!r}")
@@ -62,7 +62,7 @@ class Saved:
     def save(self, path: Path) -> None:
         """Write the plan to `path`, as TOML if the suffix is `.toml` and as JSON otherwise."""
         data = self.to_data()
-        text = toml(data) if is_toml(path) else json.dumps(data, indent=1) + "\n"
+        text = to_toml(data) if is_toml(path) else json.dumps(data, indent=1) + "\n"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, "utf-8")
 
@@ -72,7 +72,7 @@ def is_toml(path: Path) -> bool:
     return path.suffix.lower() == ".toml"
 
 
-def load(path: Path) -> Saved:
+def load(path: Path) -> SavedPlan:
     """Read a plan file. Raise a `PlanError` that names the file if it is unreadable or invalid."""
     try:
         # Limit the read instead of checking the size, because a device has no size and may never
@@ -88,7 +88,7 @@ def load(path: Path) -> Saved:
         data = tomllib.loads(text) if is_toml(path) else json.loads(text)
         if data == {}:
             raise SimError("has no settings; expected keys such as nodes, seconds and steps")
-        return Saved.from_data(data)
+        return SavedPlan.from_data(data)
     except OSError as error:
         raise PlanError(f"{path}: cannot be read ({error.strerror or error})") from None
     except SimError as error:
@@ -101,7 +101,7 @@ def load(path: Path) -> Saved:
 # TOML output.
 
 
-def toml(data: Mapping[str, Any]) -> str:
+def to_toml(data: Mapping[str, Any]) -> str:
     """Format plain data as TOML, with one line per key and one line per step."""
     lines = []
     for key, value in data.items():

@@ -29,72 +29,85 @@ class Threshold(NamedTuple):
 
 
 REPLICATION_THRESHOLDS: Mapping[str, Threshold] = {
-    "range_hash_min_keys": Threshold("gossip.replication.range_sync_client.FEW_KEYS", 1, 30),
-    "range_keys": Threshold("gossip.replication.range_sync_client.RANGE_KEYS", 2, 12),
-    "fetched_keys": Threshold("gossip.replication.range_sync_client.FETCHED_KEYS", 4, 60),
-    "newcomer_max_keys": Threshold("crdt.leaf_hashes.FEW_HERE", 1, 30),
+    "range_hash_min_keys": Threshold(
+        "gossip.replication.range_sync_client.MAX_KEYS_WITHOUT_RANGE_HASHES", 1, 30
+    ),
+    "range_keys": Threshold("gossip.replication.range_sync_client.KEYS_PER_RANGE", 2, 12),
+    "fetched_keys": Threshold("gossip.replication.range_sync_client.MAX_FETCH_KEYS", 4, 60),
+    "newcomer_max_keys": Threshold("crdt.leaf_hashes.MAX_NEWCOMER_KEYS", 1, 30),
     "hashed_keys": Threshold(
-        "gossip.replication.range_hashes.STEP_KEYS gossip.replication.range_sync_client.STEP_KEYS"
-        " gossip.replication.range_sync_server.STEP_KEYS",
+        "gossip.replication.range_hashes.MAX_HASHED_KEYS_PER_SLICE"
+        " gossip.replication.range_sync_client.MAX_HASHED_KEYS_PER_SLICE"
+        " gossip.replication.range_sync_server.MAX_HASHED_KEYS_PER_SLICE",
         8,
         64,
     ),
-    "response_keys": Threshold("gossip.replication.range_sync_server.ANSWER_KEYS", 8, 64),
-    "bulk_keys": Threshold("gossip.replication.range_sync_server.BULK_KEYS", 2, 30),
-    "truncated_events": Threshold("crdt.store.CUT_AT_ONCE", 2, 30),
-    "baseline_replicas": Threshold("crdt.store.WIDE gossip.replication.baselines.WIDE", 1, 4),
-    "direct_datagrams": Threshold("gossip.replication.push_pull.DIRECT_DATAGRAMS", 1, 8),
-    "push_datagrams": Threshold("gossip.replication.push_pull.PUSH_DATAGRAMS", 1, 4),
-    "pruned_keys": Threshold("gossip.replication.push_pull.PRUNED", 1, 10),
-    "expired_keys": Threshold("gossip.replication.expiry.ENDED_AT_ONCE", 1, 4),
-    "scanned_values": Threshold("gossip.replication.counter_rights.LOOKED_AT", 2, 8),
-    "backup_keys": Threshold("crdt.backup.TAKEN_AT_ONCE crdt.backup.PIECE_KEYS", 2, 30),
-    "admission_requests": Threshold("gossip.readiness.ASKED_AT_ONCE", 1, 3),
-    "uncached_parts": Threshold("crdt.counter.FEW_PARTS", 1, 3),
-    "repair_after": Threshold("gossip.replication.push_pull.REPAIR_AFTER", 1.0, 5.0),
-    "exited_member_wait": Threshold("gossip.replication.stability.ENDED_FOR", 0.5, 5.0),
-    "expired_retention": Threshold("gossip.replication.expiry.KEEP", 5.0, 20.0),
-    "clock_trusted_after": Threshold(
-        "gossip.cluster_clock.EVEN_FOR gossip.cluster_clock.ASK_EVERY", 5.0, 20.0
+    "response_keys": Threshold("gossip.replication.range_sync_server.MAX_RESPONSE_KEYS", 8, 64),
+    "bulk_keys": Threshold("gossip.replication.range_sync_server.MIN_BULK_KEYS", 2, 30),
+    "truncated_events": Threshold("crdt.store.TRUNCATE_SLICE_DOTS", 2, 30),
+    "baseline_replicas": Threshold(
+        "crdt.store.MAX_CONTEXT_WIDTH gossip.replication.baselines.MAX_CONTEXT_WIDTH", 1, 4
     ),
-    "session_key_lifetime": Threshold("gossip.encryption.key_rotation.RENEW_AFTER", 20.0, 60.0),
+    "direct_datagrams": Threshold("gossip.replication.push_pull.MAX_DIRECT_PUSH_DATAGRAMS", 1, 8),
+    "push_datagrams": Threshold("gossip.replication.push_pull.MAX_PUSH_DATAGRAMS", 1, 4),
+    "pruned_keys": Threshold("gossip.replication.push_pull.MAX_PRUNED_KEYS_PER_SLICE", 1, 10),
+    "expired_keys": Threshold("gossip.replication.expiry.MAX_EXPIRED_KEYS_PER_SLICE", 1, 4),
+    "scanned_values": Threshold(
+        "gossip.replication.counter_rights.MAX_SCANNED_VALUES_PER_SLICE", 2, 8
+    ),
+    "backup_keys": Threshold(
+        "crdt.backup.SNAPSHOT_SLICE_KEYS crdt.backup.BACKUP_CHUNK_KEYS", 2, 30
+    ),
+    "admission_requests": Threshold("gossip.readiness.MAX_ADMISSION_REQUESTS", 1, 3),
+    "uncached_parts": Threshold("crdt.counter.MAX_UNCACHED_PARTS", 1, 3),
+    "repair_after": Threshold("gossip.replication.push_pull.REPAIR_DELAY_NS", 1.0, 5.0),
+    "exited_member_wait": Threshold("gossip.replication.stability.EXITED_MEMBER_WAIT_NS", 0.5, 5.0),
+    "expired_retention": Threshold("gossip.replication.expiry.EXPIRED_RETENTION_NS", 5.0, 20.0),
+    "clock_trusted_after": Threshold(
+        "gossip.cluster_clock.TRUSTED_AFTER_NS gossip.cluster_clock.READING_INTERVAL_NS", 5.0, 20.0
+    ),
+    "session_key_lifetime": Threshold(
+        "gossip.encryption.key_rotation.KEY_ROTATION_INTERVAL_NS", 20.0, 60.0
+    ),
 }
 """The thresholds of replication and garbage collection, which most plans lower."""
 
 OTHER_THRESHOLDS: Mapping[str, Threshold] = {
     "chunk_transfers": Threshold("gossip.chunking.MAX_TRANSFERS", 4, 8),
-    "rtt_filters": Threshold("gossip.coordinates.MAX_FILTERED", 1, 3),
-    "cached_owners": Threshold("gossip.coordination.ownership.OWNERS_KEPT", 1, 4),
-    "invalidated_keys": Threshold("gossip.coordination.invalidations.KEYS_MAX", 1, 2),
-    "quota_responses": Threshold("gossip.coordination.quota_borrowing.ANSWERS_KEPT", 1, 4),
-    "undecryptable_sources": Threshold("gossip.decrypt_failures.SOURCES_MAX", 1, 2),
-    "rate_limited_sources": Threshold("gossip.rate_limit.SOURCES_MAX", 1, 3),
-    "remembered_warnings": Threshold("gossip.operator_warnings.TROUBLES_MAX", 1, 2),
+    "rtt_filters": Threshold("gossip.coordinates.MAX_RTT_FILTERS", 1, 3),
+    "cached_owners": Threshold("gossip.coordination.ownership.MAX_CACHED_OWNERS", 1, 4),
+    "invalidated_keys": Threshold("gossip.coordination.invalidations.MAX_INVALIDATED_KEYS", 1, 2),
+    "quota_responses": Threshold("gossip.coordination.quota_borrowing.MAX_CACHED_LOANS", 1, 4),
+    "undecryptable_sources": Threshold("gossip.decrypt_failures.MAX_FAILURE_SOURCES", 1, 2),
+    "rate_limited_sources": Threshold("gossip.rate_limit.MAX_RATE_LIMITED_SENDERS", 1, 3),
+    "remembered_warnings": Threshold("gossip.operator_warnings.MAX_WARNINGS", 1, 2),
     "stream_heads": Threshold("gossip.messaging.broadcasts.MAX_HEADS", 2, 3),
-    "repair_datagrams": Threshold("gossip.messaging.broadcasts.REPAIR_DATAGRAMS", 1, 3),
-    "relayed_event_bytes": Threshold("gossip.messaging.broadcasts.MAX_KEPT_BYTES", 200, 5000),
-    "waiting_events": Threshold("gossip.messaging.event_stream.MAX_WAITING", 2, 8),
+    "repair_datagrams": Threshold("gossip.messaging.broadcasts.MAX_REPAIR_DATAGRAMS", 1, 3),
+    "relayed_event_bytes": Threshold(
+        "gossip.messaging.broadcasts.MAX_RETAINED_EVENT_BYTES", 200, 5000
+    ),
+    "waiting_events": Threshold("gossip.messaging.event_stream.MAX_WAITING_EVENTS", 2, 8),
     "repaired_streams": Threshold("gossip.messaging.gap_repair.MAX_GAPS", 1, 2),
-    "queued_events": Threshold("gossip.messaging.transmit_queue.MAX_QUEUED", 4, 16),
-    "partial_events": Threshold("gossip.messaging.reassembly.MAX_BEGUN", 1, 2),
-    "burst_recipients": Threshold("gossip.messaging.bursts.DIRECT", 2, 3),
-    "open_queries": Threshold("gossip.messaging.queries.MAX_OPEN", 1, 2),
-    "pending_queries": Threshold("gossip.messaging.queries.MAX_ASKED", 1, 2),
-    "unacknowledged_responses": Threshold("gossip.messaging.queries.MAX_UNACKED", 1, 2),
+    "queued_events": Threshold("gossip.messaging.transmit_queue.MAX_QUEUED_EVENTS", 4, 16),
+    "partial_events": Threshold("gossip.messaging.reassembly.MAX_PARTIAL_EVENTS", 1, 2),
+    "burst_recipients": Threshold("gossip.messaging.bursts.MAX_BURST_RECEIVERS", 2, 3),
+    "open_queries": Threshold("gossip.messaging.queries.MAX_OPEN_QUERIES", 1, 2),
+    "pending_queries": Threshold("gossip.messaging.queries.MAX_INCOMING_QUERIES", 1, 2),
+    "unacknowledged_responses": Threshold("gossip.messaging.queries.MAX_UNACKED_RESPONSES", 1, 2),
     "suspect_probes": Threshold("gossip.probing.prober.MAX_SUSPECT_PROBES", 2, 6),
-    "relayed_probes": Threshold("gossip.probing.prober.MAX_RELAYED", 2, 6),
-    "admission_contexts": Threshold("gossip.readiness.CONTEXTS_MAX", 1, 2),
-    "own_shard_writes": Threshold("gossip.sharding.coordinator.OWN_MAX", 1, 3),
-    "moved_shard_bytes": Threshold("gossip.sharding.rebalancing.MOVED_BYTES", 20, 400),
-    "shard_chunk_bytes": Threshold("crdt.shard.PART_BYTES", 10, 200),
-    "sorted_keys": Threshold("crdt.key_index.SORTED_AT_ONCE", 1, 8),
-    "hashed_leaves": Threshold("crdt.leaf_hashes.HASHED_AT_ONCE", 1, 8),
-    "pulled_keys": Threshold("crdt.batch.MISSING_KEYS", 1, 8),
-    "undeleted_counters": Threshold("crdt.backup.WRITTEN_AT_ONCE", 1, 2),
-    "presence_grace": Threshold("gossip.coordination.presence.GRACE", 0.5, 5.0),
-    "service_renewal": Threshold("gossip.coordination.services.RENEW", 2.0, 20.0),
-    "service_check": Threshold("gossip.coordination.services.LOOK", 1.0, 5.0),
-    "service_restore": Threshold("gossip.coordination.services.RESTORE", 1.0, 5.0),
+    "relayed_probes": Threshold("gossip.probing.prober.MAX_RELAYED_PROBES", 2, 6),
+    "admission_contexts": Threshold("gossip.readiness.MAX_CACHED_CONTEXTS", 1, 2),
+    "own_shard_writes": Threshold("gossip.sharding.coordinator.MAX_TRACKED_OWN_WRITES", 1, 3),
+    "moved_shard_bytes": Threshold("gossip.sharding.rebalancing.MAX_TRANSFER_BYTES", 20, 400),
+    "shard_chunk_bytes": Threshold("crdt.shard.MAX_SHARD_TRANSFER_BYTES", 10, 200),
+    "sorted_keys": Threshold("crdt.key_index.SORT_SLICE_KEYS", 1, 8),
+    "hashed_leaves": Threshold("crdt.leaf_hashes.HASH_SLICE_LEAVES", 1, 8),
+    "pulled_keys": Threshold("crdt.batch.MAX_PULL_KEYS", 1, 8),
+    "undeleted_counters": Threshold("crdt.backup.UNDELETE_SLICE_COUNTERS", 1, 2),
+    "presence_grace": Threshold("gossip.coordination.presence.ORPHAN_GRACE_NS", 0.5, 5.0),
+    "service_renewal": Threshold("gossip.coordination.services.RENEW_INTERVAL_NS", 2.0, 20.0),
+    "service_check": Threshold("gossip.coordination.services.CLOCK_CHECK_INTERVAL_NS", 1.0, 5.0),
+    "service_restore": Threshold("gossip.coordination.services.RESTORE_DELAY_NS", 1.0, 5.0),
 }
 """The capacities of tables and queues, and rare timers, which fewer plans lower."""
 

@@ -12,7 +12,7 @@ from dataclasses import fields, replace
 from typing import Any
 
 from coterie.gossip import Timing
-from coterie.sim.environment.event_queue import finite, nanoseconds
+from coterie.sim.environment.event_queue import check_finite, nanoseconds
 from coterie.sim.errors import SimError
 
 POSITIVE_COUNTS = frozenset(
@@ -28,7 +28,7 @@ FACTORS = frozenset({"suspicion_mult", "suspicion_factor"})
 """The settings that are multipliers. All remaining numeric settings are durations."""
 
 
-def tuned(overrides: Mapping[str, Any]) -> Timing:
+def build_timing(overrides: Mapping[str, Any]) -> Timing:
     """Return `Timing.lan()` with `overrides` applied. Raise `SimError` for an invalid override."""
     known = [field.name for field in fields(Timing)]
     changes: dict[str, Any] = {}
@@ -45,7 +45,7 @@ def tuned(overrides: Mapping[str, Any]) -> Timing:
                 raise SimError(f"timing: {name} must be an integer >= {minimum}, got {value!r}")
             changes[name] = value
         elif name in FACTORS:
-            changes[name] = finite(value, f"timing: {name} must be a number")
+            changes[name] = check_finite(value, f"timing: {name} must be a number")
         else:
             changes[name] = nanoseconds(value, f"timing: {name}")
     try:

@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.plans.actions import ACTIONS, CHANGES
-from coterie.sim.plans.distributions import amount, between
+from coterie.sim.plans.distributions import log_uniform, log_uniform_int
 from coterie.sim.simulation import Simulation
 
 WRITES_PER_SECOND = 10.0
@@ -23,7 +23,7 @@ The rate is low enough for the cluster to go quiet between writes, but high enou
 regularly coincide with faults.
 """
 
-KEYS = 20
+WORKLOAD_KEY_COUNT = 20
 """The number of distinct elements and keys. Kept small so that writes conflict."""
 
 Operation = tuple[str, dict[str, Any]]
@@ -41,7 +41,7 @@ class TypeWorkload:
     """The actions that remove data. Repeating an action increases its weight."""
 
 
-WORK: Mapping[str, TypeWorkload] = {
+TYPE_WORKLOADS: Mapping[str, TypeWorkload] = {
     "counter": TypeWorkload(
         ["visitors", "downloads"], ["increment"], ["decrement"] * 5 + ["reset"]
     ),
@@ -78,22 +78,27 @@ def draw_value(random: Random) -> Any:
     return number if random.random() < 0.8 else {"cinnamon": [number, {"saffron": True}]}
 
 
-def change(random: Random, kind: str, key: int, nodes: Sequence[str], *, more: bool) -> Operation:
+def draw_write(
+    random: Random, kind: str, key: int, nodes: Sequence[str], *, is_addition: bool
+) -> Operation:
     """Return a write to a value of type `kind` at a random node.
 
-    `key` is a number below `KEYS`. `more` selects an addition rather than a removal.
+    `key` is a number below `WORKLOAD_KEY_COUNT`. `is_addition` selects an addition rather than a
+    removal.
     """
-    names = WORK[kind].names
+    names = TYPE_WORKLOADS[kind].names
     arguments: dict[str, Any] = {"node": random.choice(nodes), "name": names[key % len(names)]}
-    if kind == "ormap" and more:
-        kind, more = random.choice(NESTED_TYPES), random.random() < 0.6
+    if kind == "ormap" and is_addition:
+        kind, is_addition = random.choice(NESTED_TYPES), random.random() < 0.6
         arguments["path"] = "/".join(draw_path(random, key, kind))
     elif kind == "ormap":
         path = draw_path(random, key, random.choice(NESTED_TYPES))
         *parents, last = path[: random.randint(1, len(path))]
         arguments |= {"type": kind, "key": last} | ({"path": "/".join(parents)} if parents else {})
         return "delete", arguments
-    do = random.choice(WORK[kind].additions if more else WORK[kind].removals)
+    do = random.choice(
+        TYPE_WORKLOADS[kind].additions if is_addition else TYPE_WORKLOADS[kind].removals
+    )
     kinds, parameters = CHANGES[do]
     if kind != kinds.split()[0]:
         arguments["type"] = kind
@@ -109,7 +114,7 @@ TOPICS = ("weather", "auction", "football")
 MESSAGING_WEIGHTS: Mapping[str, float] = {"broadcast": 6.0, "query": 2.0, "set_tags": 1.0}
 
 
-def saying(random: Random, nodes: Sequence[str]) -> Operation:
+def draw_message(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a broadcast, a query or a tag change at a random node."""
     do, node = (
         random.choices([*MESSAGING_WEIGHTS], [*MESSAGING_WEIGHTS.values()])[0],
@@ -119,18 +124,20 @@ def saying(random: Random, nodes: Sequence[str]) -> Operation:
         names = random.sample(["rack", "zone", "colour"], random.randint(0, 3))
         # The largest tags do not fit inline in a claim.
         size = random.choice([60, 60, 1300])
-        return do, {"node": node, "tags": {name: words(random, size) for name in names}}
+        return do, {"node": node, "tags": {name: draw_text(random, size) for name in names}}
     arguments: dict[str, Any] = {"node": node, "topic": random.choice(TOPICS)}
-    arguments["payload"] = draw_value(random) if random.random() < 0.7 else words(random, 300)
+    arguments["payload"] = draw_value(random) if random.random() < 0.7 else draw_text(random, 300)
     if do == "broadcast":
-        return do, arguments | ({"times": amount(random, 2, 60)} if random.random() < 0.05 else {})
-    arguments["timeout"] = round(between(random, 0.05, 6.0), 3)
+        return do, arguments | (
+            {"times": log_uniform_int(random, 2, 60)} if random.random() < 0.05 else {}
+        )
+    arguments["timeout"] = round(log_uniform(random, 0.05, 6.0), 3)
     if random.random() < 0.3:
         arguments["only"] = random.sample(nodes, random.randint(1, len(nodes)))
     if random.random() < 0.3:
         arguments["relays"] = random.randint(1, 2)
     if random.random() < 0.3:
-        arguments["think"] = round(between(random, 0.001, 3.0), 3)
+        arguments["think"] = round(log_uniform(random, 0.001, 3.0), 3)
     if random.random() < 0.1:
         arguments["decline"] = True
     return do, arguments | (
@@ -138,7 +145,7 @@ def saying(random: Random, nodes: Sequence[str]) -> Operation:
     )
 
 
-def meeting(random: Random, nodes: Sequence[str]) -> Operation:
+def draw_presence_or_election(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a presence change or an election step at a random node."""
     arguments = {"node": random.choice(nodes)}
     if random.random() < 0.4:
@@ -151,13 +158,13 @@ def meeting(random: Random, nodes: Sequence[str]) -> Operation:
     }
 
 
-def offering(random: Random, nodes: Sequence[str]) -> Operation:
+def draw_service_change(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a service registration or deregistration at a random node."""
     do = random.choice(["offer", "offer", "withdraw"])
     return do, {"node": random.choice(nodes), "name": random.choice(["oven", "grill"])}
 
 
-def spreading(random: Random, nodes: Sequence[str]) -> Operation:
+def draw_shard_operation(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a read or a write of a sharded map at a random node."""
     verb = random.choice(["get"] * 3 + ["put"] * 5 + ["delete"])
     verb = "list" if verb == "get" and random.random() < 0.1 else verb
@@ -168,7 +175,7 @@ def spreading(random: Random, nodes: Sequence[str]) -> Operation:
     }
 
 
-def hitting(random: Random, nodes: Sequence[str]) -> Operation:
+def draw_rate_limit_hit(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a hit on a rate limit at a random node."""
     arguments: dict[str, Any] = {"node": random.choice(nodes)}
     arguments["name"] = random.choice(["calls", "logins"])
@@ -177,20 +184,23 @@ def hitting(random: Random, nodes: Sequence[str]) -> Operation:
     return "hit", arguments | ({"times": random.randint(2, 4)} if random.random() < 0.2 else {})
 
 
-def together(random: Random, nodes: Sequence[str]) -> Operation:
+def draw_batch(random: Random, nodes: Sequence[str]) -> Operation:
     """Return an atomic change to several values at a random node."""
     node = random.choice(nodes)
     if random.random() < 0.1:
-        kinds = [kind for kind in WORK if kind not in ("gcounter", "bounded")]
-        return "drop", {"node": node, "name": random.choice(WORK[random.choice(kinds)].names)}
+        kinds = [kind for kind in TYPE_WORKLOADS if kind not in ("gcounter", "bounded")]
+        return "drop", {
+            "node": node,
+            "name": random.choice(TYPE_WORKLOADS[random.choice(kinds)].names),
+        }
     source, target = random.sample("abcde", 2)
     arguments = {"node": node, "amount": random.randint(1, 9), "source": source, "target": target}
     return "move", arguments | ({"regret": True} if random.random() < 0.1 else {})
 
 
-def words(random: Random, max_length: int) -> str:
+def draw_text(random: Random, max_length: int) -> str:
     """Return a random string of at most about `max_length` characters."""
-    return "nutmeg " * (amount(random, 7, max_length) // 7) + str(random.randrange(1000))
+    return "nutmeg " * (log_uniform_int(random, 7, max_length) // 7) + str(random.randrange(1000))
 
 
 def draw_path(random: Random, key: int, kind: str) -> list[str]:
@@ -222,7 +232,9 @@ class Workload:
         draws.
         """
         random = Random(self._random.getrandbits(64))
-        kind, more = random.choice([*WORK]), random.random() < 0.65
-        do, arguments = change(random, kind, random.randrange(KEYS), self._names, more=more)
+        kind, more = random.choice([*TYPE_WORKLOADS]), random.random() < 0.65
+        do, arguments = draw_write(
+            random, kind, random.randrange(WORKLOAD_KEY_COUNT), self._names, is_addition=more
+        )
         self.changes += ACTIONS[do].perform(sim, **arguments)
         self._schedule_next(sim)

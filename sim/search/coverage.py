@@ -13,14 +13,14 @@ from collections.abc import Mapping
 from functools import partial
 
 from coterie.gossip import MemberFailed, MemberJoined, MemberLeft, MemberRecovered, MemberSuspected
-from coterie.sim.environment.faults import ROWS, Faults
+from coterie.sim.environment.faults import FAULT_SPECS, Faults
 from coterie.sim.plans.actions import ACTIONS
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome
 from coterie.sim.simulation import Simulation
 
-BEFELL = (
-    *(row.mark for row in ROWS.values() if row.mark),
+REQUIRED_FAULT_MARKS = (
+    *(row.mark for row in FAULT_SPECS.values() if row.mark),
     *("cut", "rotten", "inbox full", "writes lost"),
 )
 """The datagram, disk and process faults that a sweep must trigger."""
@@ -57,9 +57,9 @@ CONSEQUENCE_MARKS = (
 )
 """The consequences of faults that a sweep must observe."""
 
-SOMETIMES = (
+REQUIRED_MARKS = (
     *(f"did {name}" for name in REQUIRED_ACTIONS),
-    *BEFELL,
+    *REQUIRED_FAULT_MARKS,
     *CONSEQUENCE_MARKS,
     "settled",
     "nothing went wrong",
@@ -89,7 +89,7 @@ class Marks:
         marks.update(member_marks(sim))
         marks[DIFFERED] = self._differed
         marks[CAUGHT_UP] = int(self._differed > 0 and marks["settled"] > 0)
-        marks[STOPPED] = sum(bool(host.trouble) for host in sim._world.hosts)
+        marks[STOPPED] = sum(bool(host.exit_reason) for host in sim._driver.hosts)
         marks["nothing went wrong"] = int(is_fault_free(self._plan))
         return {name: marks[name] for name in sorted(marks) if marks[name]}
 
@@ -115,7 +115,7 @@ def member_marks(sim: Simulation) -> Counter[str]:
         marks[REFUTED] += last is MemberSuspected and kind is MemberRecovered
         marks[RETURNED] += last is MemberFailed and kind in {MemberRecovered, MemberJoined}
         marks[REJOINED] += last is MemberLeft and kind is MemberJoined
-    for host in sim._world.hosts:
+    for host in sim._driver.hosts:
         if host.peer is not None:
             dropped = host.peer.statistics().dropped
             marks[REFUSED] += sum(dropped.values()) - dropped.get("refusal unknown", 0)
@@ -126,4 +126,4 @@ def member_marks(sim: Simulation) -> Counter[str]:
 
 def missing(marks: Mapping[str, int]) -> list[str]:
     """Return the required marks that are absent from `marks`."""
-    return [name for name in SOMETIMES if not marks.get(name)]
+    return [name for name in REQUIRED_MARKS if not marks.get(name)]

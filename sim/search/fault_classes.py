@@ -1,6 +1,6 @@
 """The fault classes used in random plans.
 
-Background faults (`WEATHER`) affect the network for the entire run, while fault episodes
+Background faults (`BACKGROUND_FAULTS`) affect the network for the entire run, while fault episodes
 (`EPISODES`) have a start and an end. Each class picks its own intensity, and `swarm.py` decides
 which classes a plan includes.
 
@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from coterie.sim.driver import FIRST
+from coterie.sim.driver import INITIAL_SECRET_NAME
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.partitions import SHAPES
-from coterie.sim.plans.distributions import between, chance
+from coterie.sim.plans.distributions import draw_probability, log_uniform
 
 ActionCall = tuple[str, dict[str, Any]]
 """An action name and its arguments."""
@@ -26,35 +26,35 @@ Episode = tuple[list[ActionCall], list[ActionCall]]
 
 # Background faults.
 
-WEATHER: dict[str, Callable[[Random], dict[str, float]]] = {
-    "loss": lambda random: {"loss": chance(random)},
+BACKGROUND_FAULTS: dict[str, Callable[[Random], dict[str, float]]] = {
+    "loss": lambda random: {"loss": draw_probability(random)},
     "bursts": lambda random: {
-        "burst": chance(random, 0.001, 0.05),
+        "burst": draw_probability(random, 0.001, 0.05),
         "burst_length": random.randint(3, 40),
     },
-    "duplicates": lambda random: {"duplicate": chance(random)},
-    "reordering": lambda random: {"reorder": chance(random)},
-    "corruption": lambda random: {"corrupt": chance(random, 0.002, 0.1)},
-    "crossed wires": lambda random: {"crosswire": chance(random, 0.002, 0.1)},
+    "duplicates": lambda random: {"duplicate": draw_probability(random)},
+    "reordering": lambda random: {"reorder": draw_probability(random)},
+    "corruption": lambda random: {"corrupt": draw_probability(random, 0.002, 0.1)},
+    "crossed wires": lambda random: {"crosswire": draw_probability(random, 0.002, 0.1)},
     "delay": lambda random: {
-        "delay": chance(random, 0.0001, 0.1),
-        "jitter": chance(random, 0.001, 0.1),
+        "delay": draw_probability(random, 0.0001, 0.1),
+        "jitter": draw_probability(random, 0.001, 0.1),
     },
     "long tail": lambda random: {
-        "tail": chance(random, 0.001, 0.1),
-        "slow": chance(random, 0.002, 0.1),
-        "slow_delay": chance(random, 0.1, 3.0),
+        "tail": draw_probability(random, 0.001, 0.1),
+        "slow": draw_probability(random, 0.002, 0.1),
+        "slow_delay": draw_probability(random, 0.1, 3.0),
     },
     "small datagrams": lambda random: {"mtu": random.randint(600, 1400)},
     "narrow": lambda random: {
-        "bandwidth": round(between(random, 1_000, 50_000)),
-        "queue": round(between(random, 1_000, 32_000)),
+        "bandwidth": round(log_uniform(random, 1_000, 50_000)),
+        "queue": round(log_uniform(random, 1_000, 32_000)),
     },
-    "send errors": lambda random: {"send_error": chance(random)},
-    "forgetful NAT": lambda random: {"rebind": chance(random, 0.0005, 0.02)},
-    "firewalls": lambda random: {"silent": random.choice([1.0, chance(random)])},
-    "replays": lambda random: {"replay": chance(random, 0.01, 0.5)},
-    "distance": lambda random: {"delay": chance(random, 0.05, 0.4)},
+    "send errors": lambda random: {"send_error": draw_probability(random)},
+    "forgetful NAT": lambda random: {"rebind": draw_probability(random, 0.0005, 0.02)},
+    "firewalls": lambda random: {"silent": random.choice([1.0, draw_probability(random)])},
+    "replays": lambda random: {"replay": draw_probability(random, 0.01, 0.5)},
+    "distance": lambda random: {"delay": draw_probability(random, 0.05, 0.4)},
 }
 """For each background fault class, a function that generates `Faults` fields."""
 
@@ -127,7 +127,7 @@ def pause(context: FaultContext) -> Episode:
 
 def slow(context: FaultContext) -> Episode:
     """Slow down a process so that its receive buffer overflows."""
-    node, delay = context.node(), chance(context.random, 0.001, 0.5)
+    node, delay = context.node(), draw_probability(context.random, 0.001, 0.5)
     inbox = context.random.choice([4, 64, 256])
     begin: list[ActionCall] = [("slow", {"node": node, "seconds": delay, "inbox": inbox})]
     return begin, [("slow", {"node": node, "seconds": 0.0})]
@@ -135,7 +135,10 @@ def slow(context: FaultContext) -> Episode:
 
 def wall(context: FaultContext) -> Episode:
     """Offset a wall clock by anything from milliseconds to months, then correct it."""
-    node, by = context.node(), chance(context.random, 0.001, 1e7) * context.random.choice([1, -1])
+    node, by = (
+        context.node(),
+        draw_probability(context.random, 0.001, 1e7) * context.random.choice([1, -1]),
+    )
     return [("jump", {"node": node, "seconds": by})], [("jump", {"node": node, "seconds": -by})]
 
 
@@ -143,14 +146,14 @@ def drift(context: FaultContext) -> Episode:
     """Make a host's clocks run fast or slow."""
     node, rate = (
         context.node(),
-        chance(context.random, 0.0001, 0.1) * context.random.choice([1, -1]),
+        draw_probability(context.random, 0.0001, 0.1) * context.random.choice([1, -1]),
     )
     return [("drift", {"node": node, "rate": rate})], [("drift", {"node": node, "rate": 0.0})]
 
 
 def sleep(context: FaultContext) -> Episode:
     """Advance both clocks of a host, as after an undetected suspend."""
-    node, by = context.node(), chance(context.random, 0.1, 1e4)
+    node, by = context.node(), draw_probability(context.random, 0.1, 1e4)
     return [("jump", {"node": node, "seconds": by, "monotonic": True})], []
 
 
@@ -172,9 +175,9 @@ def bad_disk(context: FaultContext) -> Episode:
     node = context.node()
     health: dict[str, float] = context.random.choice(
         [
-            {"sync": chance(context.random, 0.5, 5.0)},
-            {"torn": chance(context.random, 0.1, 0.9)},
-            {"error": chance(context.random, 0.005, 0.5)},
+            {"sync": draw_probability(context.random, 0.5, 5.0)},
+            {"torn": draw_probability(context.random, 0.1, 0.9)},
+            {"error": draw_probability(context.random, 0.005, 0.5)},
             {"capacity": context.random.randint(200, 5000)},
         ]
     )
@@ -226,7 +229,11 @@ def one_way(context: FaultContext) -> Episode:
 
 def flapping(context: FaultContext) -> Episode:
     """Create a partition that repeatedly starts and heals."""
-    return _cut(context, context.random.choice(list(SHAPES)), flap=chance(context.random, 0.1, 5.0))
+    return _cut(
+        context,
+        context.random.choice(list(SHAPES)),
+        flap=draw_probability(context.random, 0.1, 5.0),
+    )
 
 
 def grudge(context: FaultContext) -> Episode:
@@ -241,7 +248,9 @@ def bad_link(context: FaultContext) -> Episode:
     a, b = context.random.sample(context.names, 2)
     kind = context.random.choice(["loss", "delay"])
     worse = (
-        chance(context.random, 0.1, 1.0) if kind == "loss" else chance(context.random, 0.01, 2.0)
+        draw_probability(context.random, 0.1, 1.0)
+        if kind == "loss"
+        else draw_probability(context.random, 0.01, 2.0)
     )
     return [("link", {"a": a, "b": b, kind: worse})], [("link", {"a": a, "b": b})]
 
@@ -264,7 +273,7 @@ def moved_volumes(context: FaultContext) -> Episode:
 
 def further_secret(context: FaultContext) -> Episode:
     """Add a secret, then remove either the new secret or the original."""
-    node, gone = context.node(), context.random.choice([context.tag, FIRST])
+    node, gone = context.node(), context.random.choice([context.tag, INITIAL_SECRET_NAME])
     begin: list[ActionCall] = [("add_secret", {"node": node, "secret": context.tag})]
     return begin, [("remove_secret", {"node": node, "secret": gone})]
 
@@ -314,16 +323,16 @@ EPISODES: dict[str, Callable[[FaultContext], Episode]] = {
 }  # fmt: skip
 """The episode generator for each fault class."""
 
-RUINOUS = frozenset({"wipe", "rollback", "clone", "rot", "bad disk"})
+DATA_LOSING_CLASSES = frozenset({"wipe", "rollback", "clone", "rot", "bad disk"})
 """The classes that may lose a write without a bug in coterie."""
 
 KEYED = frozenset({"further secret", "expulsion"})
 """The classes that change secrets."""
 
-LATER = ("replays", *sorted(KEYED), "distance", "rejecting firewall", "damaged memory")
+RARE_CLASSES = ("replays", *sorted(KEYED), "distance", "rejecting firewall", "damaged memory")
 """Rare classes, selected from separate streams so that the plans of other seeds are unchanged."""
 
-FORGETFUL = RUINOUS | {"moved volumes"}
+KEY_CHANGING_CLASSES = DATA_LOSING_CLASSES | {"moved volumes"}
 """The classes that can leave a node with a new key or another node's key. After an expulsion only
 known keys are admitted, so these classes are never combined with it.
 """

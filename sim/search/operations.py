@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random
 from typing import Any
 
-from coterie.sim.plans.distributions import amount, between, moment
+from coterie.sim.plans.distributions import draw_time, log_uniform, log_uniform_int
 from coterie.sim.plans.plan import Step
-from coterie.sim.plans.workload import KEYS, words
+from coterie.sim.plans.workload import WORKLOAD_KEY_COUNT, draw_text
 
 OPERATION_PROBABILITY = 0.15
 """Probability of each kind of operation in a plan."""
@@ -29,7 +29,7 @@ def settings(
         steps.extend(Step(0.0, "configure", {"node": node, **setting}) for node in chosen)
         return chosen
 
-    configure(0.08, names, memory_limit=amount(random, 200, 5000))
+    configure(0.08, names, memory_limit=log_uniform_int(random, 200, 5000))
     configure(0.1, names, expects_all=True)
     # After an expulsion only known keys are admitted, which rules out the settings below.
     if "expulsion" in faults:
@@ -37,7 +37,9 @@ def settings(
     configure(0.12, names, diskless=True)
     configure(0.08, names, hostname="web")
     late = configure(0.15, names[len(names) // 2 :], late=True)
-    return steps + [Step(moment(random, 1.0, seconds), "restart", {"node": node}) for node in late]
+    return steps + [
+        Step(draw_time(random, 1.0, seconds), "restart", {"node": node}) for node in late
+    ]
 
 
 def operations(random: Random, names: Sequence[str], seconds: float) -> list[Step]:
@@ -47,7 +49,7 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
 
     def add(do: str, **arguments: Any) -> None:
         nonlocal at
-        at = round(at + between(random, 0.01, seconds / 4), 3)
+        at = round(at + log_uniform(random, 0.01, seconds / 4), 3)
         if at < seconds:
             steps.append(Step(at, do, {"node": random.choice(names), **arguments}))
 
@@ -84,19 +86,21 @@ def rare_operations(
     for at in times(4):
         add(at, "stand", name="council", majority=True)
     for at in times(4):
-        add(at, "garble", times=amount(random, 50, 500))
+        add(at, "garble", times=log_uniform_int(random, 50, 500))
     for step in steps:
         if step.do == "crash" and random.random() < 0.2:
-            add(step.at + between(random, 0.001, 2.0), "notice_exit", who=step.arguments["node"])
+            add(
+                step.at + log_uniform(random, 0.001, 2.0), "notice_exit", who=step.arguments["node"]
+            )
         elif step.do == "restart" and random.random() < 0.1:
             add(step.at + 0.001, "join", node=step.arguments["node"], who=random.choice(names))
         elif step.do == "offer" and random.random() < 0.1:
-            add(step.at + between(random, 0.1, 5.0), "lose_services")
+            add(step.at + log_uniform(random, 0.1, 5.0), "lose_services")
         elif step.do in ("hit", "sharded") and random.random() < 0.02:
-            add(step.at + between(random, 0.01, 2.0), "inspect", node=step.arguments["node"])
+            add(step.at + log_uniform(random, 0.01, 2.0), "inspect", node=step.arguments["node"])
         elif step.do == "erase":
             for name in names:
-                at = step.at + between(random, 0.5, 8.0)
+                at = step.at + log_uniform(random, 0.5, 8.0)
                 add(at, "purge", node=name, name=step.arguments["name"])
     return drawn
 
@@ -111,7 +115,7 @@ def _backups(random: Random, add: AddStep) -> None:
 
 def _erasures(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 4)):
-        key = random.randrange(KEYS // 4)
+        key = random.randrange(WORKLOAD_KEY_COUNT // 4)
         add(
             "erase",
             **random.choice(
@@ -129,15 +133,21 @@ def _erasures(random: Random, add: AddStep) -> None:
 def _expiring_names(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 2)):
         add("add", name="coupons", element=f"coupon-{random.randrange(3)}")
-        add("expire", name="coupons", seconds=round(between(random, 1.0, 300.0), 1))
+        add("expire", name="coupons", seconds=round(log_uniform(random, 1.0, 300.0), 1))
         if random.random() < 0.2:
             add("expire", name="coupons")
 
 
 def _large_values(random: Random, add: AddStep) -> None:
-    add("update", name="prices", entries={f"item-{n}": n for n in range(amount(random, 20, 150))})
+    add(
+        "update",
+        name="prices",
+        entries={f"item-{n}": n for n in range(log_uniform_int(random, 20, 150))},
+    )
     for _ in range(random.randint(1, 3)):
-        add("put", name="prices", key=f"item-{random.randrange(3)}", value=words(random, 20_000))
+        add(
+            "put", name="prices", key=f"item-{random.randrange(3)}", value=draw_text(random, 20_000)
+        )
 
 
 def _invalidations(random: Random, add: AddStep) -> None:

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
-from coterie.sim.environment.link import Copy, Way
+from coterie.sim.environment.link import Arrival, Direction
 from coterie.sim.environment.network import Network
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.simulation import Simulation
 
 
@@ -27,25 +27,25 @@ class PacketRecorder:
         self._base_delay = base_delay
         # Per link: the latest send time, the number of datagrams sent then, and how many of them
         # have a step.
-        self._sent: dict[Way, tuple[int, int, int]] = {}
+        self._sent: dict[Direction, tuple[int, int, int]] = {}
 
     def listen(self, sim: Simulation) -> None:
         """Record the datagrams of a run from now on."""
-        self._network: Network = sim._world.network
+        self._network: Network = sim._driver.network
         self._carry = self._network.carry
         setattr(self._network, "carry", self._carry_and_record)  # noqa: B010  # For this run only.
 
     def _carry_and_record(
         self, source: int, destination: int, datagram: bytes, now: int = 0
-    ) -> Sequence[Copy]:
-        cut = self._network.befell["cut"]
+    ) -> Sequence[Arrival]:
+        cut = self._network.fault_counts["cut"]
         copies = self._carry(source, destination, datagram, now)
-        if self._network.befell["cut"] == cut:
+        if self._network.fault_counts["cut"] == cut:
             good = [copy.delay for copy in copies if copy.datagram is datagram]
             self._record((source, destination), good, now)
         return copies
 
-    def _record(self, link: Way, arrives: list[int], now: int) -> None:
+    def _record(self, link: Direction, arrives: list[int], now: int) -> None:
         """Record the step for a datagram.
 
         A `fate` step applies to the next datagram on a link, so it is scheduled just before the
@@ -62,7 +62,7 @@ class PacketRecorder:
             recorded = count
         self._sent[link] = now, count, recorded
 
-    def _step(self, at: int, link: Way, arrives: list[int]) -> Step:
+    def _step(self, at: int, link: Direction, arrives: list[int]) -> Step:
         arguments: dict[str, Any] = {"a": f"n{link[0]}", "b": f"n{link[1]}"}
         if arrives:
             arguments["arrives"] = [delay / SECOND for delay in arrives]
@@ -72,5 +72,5 @@ class PacketRecorder:
 def record_packet_outcomes(plan: Plan) -> tuple[Step, ...]:
     """Run `plan` and return a `fate` step for each datagram affected by a fault."""
     recorder = PacketRecorder(nanoseconds(plan.faults.delay, "delay"))
-    play(plan, before=recorder.listen)
+    run_plan(plan, before=recorder.listen)
     return tuple(recorder.steps)

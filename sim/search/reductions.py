@@ -14,7 +14,7 @@ from typing import Any
 from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
 from coterie.sim.plans.actions import ACTIONS
-from coterie.sim.plans.arguments import WORDS
+from coterie.sim.plans.arguments import FREE_TEXT_CHECKS
 from coterie.sim.plans.plan import Plan, Step
 
 Rename = Callable[[str], str | None]
@@ -258,7 +258,7 @@ def _is_node(value: Any, plan: Plan) -> bool:
 
 def _is_text(step: Step, key: str) -> bool:
     """Return whether an argument is free text, in which "n1" is not a node name."""
-    return ACTIONS[step.do].arguments[key].check in WORDS
+    return ACTIONS[step.do].arguments[key].check in FREE_TEXT_CHECKS
 
 
 def _has_same_target(end: Step, start: Step) -> bool:

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from coterie.sim.environment.faults import Faults
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search import reductions
 from coterie.sim.search.packet_recording import record_packet_outcomes
 
@@ -60,7 +60,7 @@ def judge(invariant: str = "") -> Judge:
     """Return a judge that checks for a violation of `invariant`, or of any invariant if empty."""
 
     def judged(plan: Plan) -> Failure | None:
-        outcome = play(plan)
+        outcome = run_plan(plan)
         for violation in outcome.violations:
             if invariant in {"", violation.invariant}:
                 return Failure(violation.invariant, violation.time, outcome.trace_hash)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from coterie.sim.plans.distributions import amount, between, chance
+from coterie.sim.plans.distributions import draw_probability, log_uniform, log_uniform_int
 from coterie.sim.plans.plan import Step
 
 MAX_STORY_RESTARTS = 40
@@ -41,7 +41,7 @@ class Story:
 
     def wait(self, low: float, high: float) -> None:
         """Advance the time by a random interval between `low` and `high` seconds."""
-        self.at = round(self.at + between(self.random, low, high), 3)
+        self.at = round(self.at + log_uniform(self.random, low, high), 3)
 
     def maybe(self, probability: float) -> bool:
         """Return True with this probability."""
@@ -83,7 +83,9 @@ class Story:
     def stop(self, node: str, graceful: float) -> None:
         """Stop `node`, by leaving with probability `graceful` and by crashing otherwise."""
         if self.maybe(graceful):
-            handover = {"handover": chance(self.random, 0.5, 4.0)} if self.maybe(0.2) else {}
+            handover = (
+                {"handover": draw_probability(self.random, 0.5, 4.0)} if self.maybe(0.2) else {}
+            )
             self.do("leave", node=node, **handover)
         else:
             self.do("crash", node=node, **({"power": True} if self.maybe(0.3) else {}))
@@ -113,7 +115,7 @@ def _trade(story: Story, node: str) -> None:
 
 
 def _visit(story: Story, node: str) -> None:
-    visitor, ttl = f"regular-{story.random.randrange(6)}", between(story.random, 5.0, 600.0)
+    visitor, ttl = f"regular-{story.random.randrange(6)}", log_uniform(story.random, 5.0, 600.0)
     story.do("visit", node=node, visitor=visitor, seconds=round(ttl, 1))
 
 
@@ -197,7 +199,7 @@ def restarts(random: Random, names: Sequence[str]) -> list[Step]:
     story = Story(random, names, ["counter", "counter", "counter", "rights"])
     bystander, *others = story.shuffled()
     restarted = others[: random.randint(1, len(others))]
-    boots = amount(random, 4, MAX_STORY_RESTARTS)
+    boots = log_uniform_int(random, 4, MAX_STORY_RESTARTS)
     goes, returns = sorted(random.sample(range(boots + 1), 2))
     story.burst([bystander])
     for boot in range(boots):
@@ -277,7 +279,7 @@ def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a member whose clock is wrong at startup, or during restarts and partitions."""
     story = Story(random, names, ["sessions", "sessions", "limit"])
     node, *others = story.shuffled()
-    error = chance(random, 3.0, 1e6) * random.choice([1, -1])
+    error = draw_probability(random, 3.0, 1e6) * random.choice([1, -1])
     if story.subject == "limit":
         # The rate limiter's first window is not usable.
         story.at = round(random.uniform(20.0, 23.0), 3)

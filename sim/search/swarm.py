@@ -21,26 +21,26 @@ from coterie.gossip import Timing
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.random_streams import stream
-from coterie.sim.plans.arguments import SIZE_MAX
-from coterie.sim.plans.distributions import amount, between, moment
+from coterie.sim.plans.arguments import MAX_PADDING_CHARS
+from coterie.sim.plans.distributions import draw_time, log_uniform, log_uniform_int
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, REPLICATION_THRESHOLDS, Threshold
 from coterie.sim.plans.workload import (
-    WORK,
-    change,
-    hitting,
-    meeting,
-    offering,
-    saying,
-    spreading,
-    together,
+    TYPE_WORKLOADS,
+    draw_batch,
+    draw_message,
+    draw_presence_or_election,
+    draw_rate_limit_hit,
+    draw_service_change,
+    draw_shard_operation,
+    draw_write,
 )
 from coterie.sim.search.fault_classes import (
+    BACKGROUND_FAULTS,
+    DATA_LOSING_CLASSES,
     EPISODES,
-    FORGETFUL,
-    LATER,
-    RUINOUS,
-    WEATHER,
+    KEY_CHANGING_CLASSES,
+    RARE_CLASSES,
     FaultContext,
 )
 from coterie.sim.search.operations import operations, rare_operations, settings
@@ -68,7 +68,7 @@ DETECTOR_OVERRIDE_PROBABILITY = 0.15
 """Probability that each constant of failure detection is changed, in plans that change any."""
 
 RARE_CLASS_PROBABILITY = 0.05
-"""Probability of each of the classes in `LATER`."""
+"""Probability of each of the classes in `RARE_CLASSES`."""
 
 SOLE_CLASS_WEIGHTS = {"crash": 15.0, "leave": 4.0, "pause": 2.0, "liar": 2.0}
 """Weights for choosing a plan's only fault class (default 1). Some invariants apply only to runs
@@ -107,7 +107,7 @@ def draw(seed: int) -> Plan:
     """Generate the plan for `seed`. The result is the same in every process and on every host."""
     size = stream(seed, "plan", "size")
     nodes = size.choices(list(SIZES), list(SIZES.values()))[0]
-    seconds = round(min(60.0, max(12.0, between(size, *NODE_SECONDS) / nodes)), 1)
+    seconds = round(min(60.0, max(12.0, log_uniform(size, *NODE_SECONDS) / nodes)), 1)
     enabled, story_random, story = classes(seed), stream(seed, "plan", "story"), list[Step]()
     if enabled and story_random.random() < STORY:
         nodes = story_random.choices(list(STORY_SIZES), list(STORY_SIZES.values()))[0]
@@ -121,7 +121,7 @@ def draw(seed: int) -> Plan:
             enabled.remove("expulsion")
     names = [f"n{index}" for index in range(nodes)]
     background: dict[str, float] = {}
-    for name, conditions in WEATHER.items():
+    for name, conditions in BACKGROUND_FAULTS.items():
         if name in enabled:
             background |= conditions(stream(seed, "plan", name))
     steps = write_steps(stream(seed, "plan", "users"), names, seconds)
@@ -164,16 +164,18 @@ def classes(seed: int) -> set[str]:
     """Choose the fault classes for `seed`."""
     random = stream(seed, "plan", "stratum")
     stratum = random.random()
-    every = [name for name in (*WEATHER, *EPISODES) if name not in LATER]
+    every = [name for name in (*BACKGROUND_FAULTS, *EPISODES) if name not in RARE_CLASSES]
     if stratum < 0.1:
         return set()
     later = {
-        name for name in LATER if stream(seed, "plan", "on", name).random() < RARE_CLASS_PROBABILITY
+        name
+        for name in RARE_CLASSES
+        if stream(seed, "plan", "on", name).random() < RARE_CLASS_PROBABILITY
     }
     if later:
         alone = stratum < 0.25
         others = set() if alone else _several(seed, stratum, random, every)
-        return (others - FORGETFUL if "expulsion" in later else others) | later
+        return (others - KEY_CHANGING_CLASSES if "expulsion" in later else others) | later
     if stratum < 0.25:
         return {random.choices(every, [SOLE_CLASS_WEIGHTS.get(name, 1.0) for name in every])[0]}
     return _several(seed, stratum, random, every)
@@ -186,18 +188,19 @@ def _several(seed: int, stratum: float, random: Random, every: list[str]) -> set
     return {
         name
         for name in every
-        if stream(seed, "plan", "on", name).random() < chance * (0.2 if name in RUINOUS else 1.0)
+        if stream(seed, "plan", "on", name).random()
+        < chance * (0.2 if name in DATA_LOSING_CLASSES else 1.0)
     }
 
 
 def episodes(seed: int, name: str, names: list[str], seconds: float) -> list[Step]:
     """Generate the start and end steps for the episodes of class `name`, all within the run."""
     steps: list[Step] = []
-    count = amount(stream(seed, "plan", name), 1, MAX_EPISODES_PER_CLASS)
+    count = log_uniform_int(stream(seed, "plan", name), 1, MAX_EPISODES_PER_CLASS)
     for number in range(count):
         random = stream(seed, "plan", name, number)
-        begin = moment(random, 1.0, seconds - 1.0)
-        end = min(round(begin + between(random, *EPISODE_SECONDS_RANGE), 3), seconds)
+        begin = draw_time(random, 1.0, seconds - 1.0)
+        end = min(round(begin + log_uniform(random, *EPISODE_SECONDS_RANGE), 3), seconds)
         first, last = EPISODES[name](FaultContext(random, names, f"{name} {number}"))
         steps += [Step(begin, do, arguments) for do, arguments in first]
         steps += [Step(end, do, arguments) for do, arguments in last]
@@ -209,18 +212,18 @@ def timing(random: Random, *, conservative: bool) -> dict[str, float]:
 
     If `conservative` is true, every timeout is long enough for a fault-free cluster.
     """
-    interval = round(between(random, 0.4, 2.0), 2)
+    interval = round(log_uniform(random, 0.4, 2.0), 2)
     drawn: dict[str, Callable[[], float]] = {
         "indirect_probes": lambda: random.randint(1, 4),
         "suspicion_mult": lambda: random.randint(2, 6) / 2,
-        "gossip_interval": lambda: round(between(random, 0.05, 0.6), 3),
+        "gossip_interval": lambda: round(log_uniform(random, 0.05, 0.6), 3),
         "gossip_fanout": lambda: random.randint(1, 4),
         "retransmit_mult": lambda: random.randint(2, 6),
-        "reconnect_interval": lambda: round(between(random, 1.0, 10.0), 1),
-        "push_delay": lambda: round(between(random, 0.001, 0.2), 3),
-        "pull_delay": lambda: round(between(random, 0.02, 1.0), 3),
-        "pull_timeout": lambda: round(between(random, 0.1, 1.0), 2),
-        "leave_timeout": lambda: round(between(random, 0.5, 5.0), 1),
+        "reconnect_interval": lambda: round(log_uniform(random, 1.0, 10.0), 1),
+        "push_delay": lambda: round(log_uniform(random, 0.001, 0.2), 3),
+        "pull_delay": lambda: round(log_uniform(random, 0.02, 1.0), 3),
+        "pull_timeout": lambda: round(log_uniform(random, 0.1, 1.0), 2),
+        "leave_timeout": lambda: round(log_uniform(random, 0.5, 5.0), 1),
     }
     usual = random.random() < 0.5
     values = {name: value() for name, value in drawn.items()}
@@ -242,17 +245,17 @@ def horizon(random: Random) -> dict[str, float]:
     """Generate a horizon that faults can outlast, in a fifth of the plans."""
     drawn = random.random()
     if drawn < 0.12:
-        return {"horizon": round(between(random, 1.0, 15.0), 1)}
-    return {"horizon_events": amount(random, 5, 200)} if drawn < 0.2 else {}
+        return {"horizon": round(log_uniform(random, 1.0, 15.0), 1)}
+    return {"horizon_events": log_uniform_int(random, 5, 200)} if drawn < 0.2 else {}
 
 
 def thresholds(random: Random, table: Mapping[str, Threshold]) -> dict[str, float]:
     """Generate lower values for none, some or most of the thresholds in `table`."""
     share = random.choice([0.0, 0.3, 0.6, 0.9])
     return {
-        name: amount(random, low, int(high))
+        name: log_uniform_int(random, low, int(high))
         if type(low) is int
-        else round(between(random, low, high), 1)
+        else round(log_uniform(random, low, high), 1)
         for name, (_, low, high) in table.items()
         if random.random() < share
     }
@@ -265,16 +268,16 @@ def detector_settings(random: Random, *, conservative: bool) -> dict[str, float]
     return {
         "coordinated": random.random() < 0.5,
         # The shortest probe timeout that `timing` generates is 0.2 s.
-        "probe_timeout_min": round(between(random, 0.1 if conservative else 0.02, 0.2), 3),
-        "suspicion_min": round(between(random, minimum, 4.0), 2),
-        "suspicion_factor": round(between(random, 1.0, 10.0), 1),
+        "probe_timeout_min": round(log_uniform(random, 0.1 if conservative else 0.02, 0.2), 3),
+        "suspicion_min": round(log_uniform(random, minimum, 4.0), 2),
+        "suspicion_factor": round(log_uniform(random, 1.0, 10.0), 1),
         "confirmations": random.randint(1, 4),
         "witnesses": random.randint(0, 4),
         "verdicts": random.randint(1, 3),
         "refusals": random.randint(0, 3),
         "late": 0.0 if random.random() < 0.5 else usual.late / SECOND,
         "health_max": random.randint(1, 8),
-        "reap_after": round(between(random, 3.0, 60.0), 1),
+        "reap_after": round(log_uniform(random, 3.0, 60.0), 1),
         "move_after": usual.move_after / SECOND,
     }
 
@@ -284,17 +287,19 @@ def detector_settings(random: Random, *, conservative: bool) -> dict[str, float]
 
 def write_steps(random: Random, names: list[str], seconds: float) -> list[Step]:
     """Generate the writes. In half of the plans, most writes go to a single data type."""
-    kinds = [*WORK]
+    kinds = [*TYPE_WORKLOADS]
     mix = [1.0] * len(kinds)
     if random.random() < 0.5:
         mix[random.randrange(len(kinds))] = 2.0 * len(kinds)
-    rate = between(random, *WRITE_RATE_RANGE)
+    rate = log_uniform(random, *WRITE_RATE_RANGE)
     keys = random.randint(2, 20)
     growing = random.uniform(0.4, 0.8)
     steps: list[Step] = []
     for at in step_times(seconds, lambda: random.expovariate(rate)):
         kind, more = random.choices(kinds, mix)[0], random.random() < growing
-        steps.append(Step(at, *change(random, kind, random.randrange(keys), names, more=more)))
+        steps.append(
+            Step(at, *draw_write(random, kind, random.randrange(keys), names, is_addition=more))
+        )
     return steps
 
 
@@ -310,42 +315,44 @@ def sessions(random: Random, names: list[str], seconds: float) -> list[Step]:
     steps = []
     for at in step_times(seconds, lambda: random.expovariate(0.5)):
         given = {"node": random.choice(names), "visitor": f"visitor-{random.randrange(8)}"}
-        steps.append(Step(at, "visit", given | {"seconds": round(between(random, 1.0, 60.0), 1)}))
+        steps.append(
+            Step(at, "visit", given | {"seconds": round(log_uniform(random, 1.0, 60.0), 1)})
+        )
     return steps
 
 
 def batches(random: Random, names: list[str], seconds: float) -> list[Step]:
     """Generate multi-value writes, some in quick succession."""
     times = step_times(seconds, lambda: random.expovariate(random.choice([0.5, 50.0])))
-    return [Step(at, *together(random, names)) for at in times]
+    return [Step(at, *draw_batch(random, names)) for at in times]
 
 
 def messaging_steps(random: Random, names: list[str], seconds: float) -> list[Step]:
     """Generate broadcasts and queries."""
     steps: list[Step] = []
-    at = moment(random, 0.5, seconds - 1.0)
-    for _ in range(amount(random, 1, MAX_MESSAGING_STEPS)):
-        steps.append(Step(round(min(at, seconds), 3), *saying(random, names)))
+    at = draw_time(random, 0.5, seconds - 1.0)
+    for _ in range(log_uniform_int(random, 1, MAX_MESSAGING_STEPS)):
+        steps.append(Step(round(min(at, seconds), 3), *draw_message(random, names)))
         at += random.expovariate(2.0)
     return steps
 
 
 def coordination(random: Random, names: list[str], seconds: float) -> list[Step]:
     """Generate presence and election changes, in half of the plans."""
-    rate = between(random, 0.2, 2.0)
+    rate = log_uniform(random, 0.2, 2.0)
     if random.random() < 0.5:
         return []
     times = step_times(seconds, lambda: random.expovariate(rate))
-    return [Step(at, *meeting(random, names)) for at in times]
+    return [Step(at, *draw_presence_or_election(random, names)) for at in times]
 
 
 def services(random: Random, names: list[str], seconds: float) -> list[Step]:
     """Generate service registrations and deregistrations, in a third of the plans."""
-    rate = between(random, 0.1, 2.0)
+    rate = log_uniform(random, 0.1, 2.0)
     if random.random() < 2 / 3:
         return []
     times = step_times(seconds, lambda: random.expovariate(rate))
-    return [Step(at, *offering(random, names)) for at in times]
+    return [Step(at, *draw_service_change(random, names)) for at in times]
 
 
 def sharded_maps(random: Random, names: list[str], seconds: float) -> list[Step]:
@@ -359,19 +366,19 @@ def sharded_maps(random: Random, names: list[str], seconds: float) -> list[Step]
     zones = random.choice([1, 1, 2, 3])
     for number, name in enumerate(names if zones > 1 else ()):
         steps.append(Step(0.5, "set_tags", {"node": name, "tags": {"zone": str(number % zones)}}))
-    rate = between(random, 2.0, 20.0)
+    rate = log_uniform(random, 2.0, 20.0)
     for at in step_times(seconds, lambda: random.expovariate(rate)):
-        do, given = spreading(random, names)
+        do, given = draw_shard_operation(random, names)
         steps.append(Step(at, do, given))
         if given["verb"] in ("put", "delete") and random.random() < 0.5:  # Read back after a write.
-            soon = round(at + between(random, 0.01, 1.0), 3)
+            soon = round(at + log_uniform(random, 0.01, 1.0), 3)
             steps.append(Step(soon, do, given | {"verb": "get"}))
     return steps
 
 
 def migration_delay(random: Random) -> dict[str, float]:
     """Generate a short shard migration delay. The default is longer than a run."""
-    return {"move_after": round(between(random, 1.0, 30.0), 1)}
+    return {"move_after": round(log_uniform(random, 1.0, 30.0), 1)}
 
 
 def large_broadcasts(random: Random, names: list[str], seconds: float) -> list[Step]:
@@ -379,10 +386,10 @@ def large_broadcasts(random: Random, names: list[str], seconds: float) -> list[S
     steps: list[Step] = []
     if random.random() >= LARGE_BROADCAST_PROBABILITY:
         return steps
-    at = moment(random, 0.5, seconds - 1.0)
+    at = draw_time(random, 0.5, seconds - 1.0)
     for number in range(random.randint(1, MAX_LARGE_BROADCASTS)):
         given = {"node": random.choice(names), "topic": "film", "payload": number}
-        given["size"] = amount(random, 1000, SIZE_MAX)
+        given["size"] = log_uniform_int(random, 1000, MAX_PADDING_CHARS)
         steps.append(Step(round(min(at, seconds), 3), "broadcast", given))
         at += random.expovariate(10.0)
     return steps
@@ -396,7 +403,7 @@ def limits(random: Random, names: list[str], seconds: float) -> list[Step]:
     if random.random() < 2 / 3:
         return steps
     while round(at := at + random.expovariate(15.0), 3) < end:
-        steps.append(Step(round(at, 3), *hitting(random, names)))
+        steps.append(Step(round(at, 3), *draw_rate_limit_hit(random, names)))
     return steps
 
 
@@ -405,7 +412,7 @@ def force_leaves(random: Random, steps: list[Step], names: list[str], seconds: f
     made: list[Step] = []
     for step in steps:
         if step.do == "crash" and random.random() < FORCE_LEAVE_PROBABILITY:
-            at, node = step.at + between(random, 1.0, 12.0), step.arguments["node"]
+            at, node = step.at + log_uniform(random, 1.0, 12.0), step.arguments["node"]
             by = random.choice([name for name in names if name != node])
             if at < seconds:
                 made.append(Step(round(at, 3), "force_leave", {"node": by, "who": node}))

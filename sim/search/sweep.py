@@ -22,7 +22,7 @@ from typing import Any
 from coterie.sim.errors import SimError
 from coterie.sim.plans.crash import NO_CRASH
 from coterie.sim.plans.plan import VERSION
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.coverage import Marks
 from coterie.sim.search.swarm import draw
 
@@ -55,17 +55,17 @@ def row(seed: int) -> Row:
     began = perf_counter()
     result: Row = {"version": VERSION, "seed": seed, "verdict": "held"}
     try:
-        outcome = play(plan, begin=marks.begin)
+        outcome = run_plan(plan, begin=marks.begin)
         reached = marks.of(outcome)
     except Exception as error:  # noqa: BLE001  # The row must identify the seed for any error.
-        result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.words}
+        result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.description}
         where = traceback.extract_tb(error.__traceback__)[-1]
         detail = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"
         return result | {"detail": detail, "wall_seconds": round(perf_counter() - began, 3)}
     for violation in outcome.violations[:1]:
         verdict = "crashed" if violation.__cause__ else "broken"
         result |= {"verdict": verdict, **violation.to_data()}
-    report = outcome.simulation._world.watch.report
+    report = outcome.simulation._driver.checkers.report
     return result | {
         "trace_hash": outcome.trace_hash,
         "messages": outcome.simulation.messages,

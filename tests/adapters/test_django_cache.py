@@ -170,7 +170,7 @@ def test_values_expire_after_their_timeout(here, clock):
     here.set("a", 1)
     here.touch("a", 0)
     assert "a" not in here
-    here.set("a", 1, expiry.TTL_MAX * 2)
+    here.set("a", 1, expiry.MAX_TTL_SECONDS * 2)
     assert here.get("a") == 1
 
 

@@ -17,9 +17,9 @@ from coterie.node.grpc.values import to_message, v1
 from coterie import BlockingNode
 from coterie.adapters.cachelib import CoterieCache
 from coterie.adapters.shared_values import SharedValues
-from tests.agent.discovery.listeners import doors
+from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.grpc.calling import Agent, fails
-from tests.agent.http.requests import ask
+from tests.agent.http.requests import http_request
 from tests.agent.http.served import served
 from tests.node.test_node import config
 from tests.node.waiting import until
@@ -80,10 +80,10 @@ async def test_http_cannot_write_bytes(node, marker, attack):
         for name in NAMES:
             path = f"/v1/maps/{name.replace(' ', '%20')}"
             for number, body in enumerate(bodies):
-                assert ask(agent, "PUT", f"{path}/{number}?ttl=60s", body)[0] == 200
-                assert ask(agent, "PUT", path, f'{{"all {number}": {body}}}')[0] == 200
+                assert http_request(agent, "PUT", f"{path}/{number}?ttl=60s", body)[0] == 200
+                assert http_request(agent, "PUT", path, f'{{"all {number}": {body}}}')[0] == 200
             raw = {"Content-Type": "application/octet-stream"}
-            assert ask(agent, "PUT", f"{path}/raw", attack, raw)[0] in (400, 415)
+            assert http_request(agent, "PUT", f"{path}/raw", attack, raw)[0] in (400, 415)
             until(lambda name=name: len(node.map(name)) == 4)
         assert read_all(node) == 4 * len(NAMES)
 
@@ -115,7 +115,7 @@ async def test_grpc_rejects_bytes_for_cache_maps(node, marker, attack):
 
 
 async def test_consul_api_cannot_write_to_cache_maps(node, marker, attack):
-    async with doors(name="consul", **settings(node)) as found:
+    async with discovery_agent(name="consul", **settings(node)) as found:
         for name in NAMES:
             path = f"kv/{name.replace(' ', '%20')}/x"
             assert (await found.ask("PUT", path, attack)).status == 200
@@ -163,8 +163,8 @@ async def test_restore_keeps_sessions_from_same_cluster(node, tmp_path):
     def restore(address):
         agent = SimpleNamespace(http=f"http://{address}")
         # Once the agent is ready, it has received the deletion.
-        until(lambda: ask(agent, "GET", "/readyz")[0] == 200)
-        status, _, answer = ask(agent, "POST", "/v1/restore?undelete=true", body)
+        until(lambda: http_request(agent, "GET", "/readyz")[0] == 200)
+        status, _, answer = http_request(agent, "POST", "/v1/restore?undelete=true", body)
         assert (status, "left_out" in answer) == (200, False)
         until(lambda: cache.get("ann") == {"visits": 3})
 

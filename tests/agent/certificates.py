@@ -16,7 +16,7 @@ def openssl(*arguments: object) -> None:
     subprocess.run(["openssl", *map(str, arguments)], check=True, capture_output=True)
 
 
-def authority(directory: Path, name: str = "authority") -> CertFiles:
+def make_ca(directory: Path, name: str = "authority") -> CertFiles:
     """Create a self-signed certificate authority in `directory`."""
     files = CertFiles(directory / f"{name}.pem", directory / f"{name}.key")
     openssl(
@@ -27,7 +27,9 @@ def authority(directory: Path, name: str = "authority") -> CertFiles:
     return files
 
 
-def signed(issuer: CertFiles, name: str, *, days: int = 2, host: str = "IP:127.0.0.1") -> CertFiles:
+def make_cert(
+    issuer: CertFiles, name: str, *, days: int = 2, host: str = "IP:127.0.0.1"
+) -> CertFiles:
     """Create a server or client certificate. A negative `days` makes an expired certificate."""
     directory = issuer.cert.parent
     files, request = (

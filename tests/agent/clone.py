@@ -3,8 +3,8 @@
 import runpy
 from random import Random
 
-from coterie.node.system import Machine
+from coterie.node.system import System
 
 rng = Random(1)
-Machine.entropy = lambda _, size: rng.randbytes(size)
+System.entropy = lambda _, size: rng.randbytes(size)
 runpy.run_module("coterie.cli.child_agent", run_name="__main__")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coterie.agent.client import Client
-from coterie.cli.demo.cluster import READY, started
+from coterie.cli.demo.cluster import READY_LINE_PATTERN, spawn_agent
 from tests.node.waiting import until
 
 MAX_DATAGRAM_BYTES = 2**16
@@ -99,9 +99,9 @@ class Member:
         options += ["--join", *map(self.relay.address, join)] if join else []
         self.relay.agents[self.name] = AGENT_HOST, int(bound.rpartition(":")[2])
         with self.log.open("wb") as log:
-            self.process = started(log, *options)
-        until(lambda: READY.search(self.log.read_text()))
-        match = READY.search(self.log.read_text())
+            self.process = spawn_agent(log, *options)
+        until(lambda: READY_LINE_PATTERN.search(self.log.read_text()))
+        match = READY_LINE_PATTERN.search(self.log.read_text())
         assert match is not None
         self.client = Client(match[2])
 

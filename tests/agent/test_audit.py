@@ -19,15 +19,15 @@ from starlette.routing import Route
 
 from coterie.agent.access.tokens import Token
 from coterie.agent.auditing.hash_chain import ChainFile, encode_record
-from coterie.agent.auditing.inspection import checked, latest
-from coterie.agent.auditing.log import Audit, audit_at
+from coterie.agent.auditing.inspection import latest_records, verify_logs
+from coterie.agent.auditing.log import AuditLog, get_audit_log
 
 # Importing this module registers the `keys` path converter.
 from coterie.agent.http.requests import routing  # noqa: F401
-from coterie.agent.http.requests.routing import TOKEN, USER, Routing
-from coterie.agent.server.auditing import Audited
+from coterie.agent.http.requests.routing import PEER_UID_KEY, TOKEN_KEY, Router
+from coterie.agent.server.auditing import AuditMiddleware
 from coterie.node.errors import StartError
-from tests.cli.running import failing, printed, run
+from tests.cli.running import run, run_failing, run_ok
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def path(tmp_path):
 
 @contextmanager
 def open_audit(path):
-    audit = Audit(path)
+    audit = AuditLog(path)
     try:
         yield audit
     finally:
@@ -88,7 +88,7 @@ def test_chain_survives_crashes_and_rotation(steps):
             log.append([{}])
         finally:
             log.close()
-        found = checked([*files, path])
+        found = verify_logs([*files, path])
         assert (found.broken, found.last) == ("", written + 1)
 
 
@@ -113,7 +113,7 @@ def test_any_tampering_with_a_record_is_detected(data):
             case _:
                 after = [*before[:at], before[at + 1], before[at], *before[at + 2 :]]
         path.write_bytes(b"".join(after))
-        found = checked([path])
+        found = verify_logs([path])
         assert found.last <= at + 1
         assert f"{path}, line " in found.broken
 
@@ -122,8 +122,8 @@ def test_verify_reports_first_invalid_record(path, capsys):
     with open_audit(path) as audit:
         for name in "abc":
             trio.run(put, audit, name)
-    digest = checked([path]).hash
-    assert f"records 1 to 3 are intact\nthe hash of the last record is {digest}" in printed(
+    digest = verify_logs([path]).hash
+    assert f"records 1 to 3 are intact\nthe hash of the last record is {digest}" in run_ok(
         capsys, "audit", "verify", str(path), "--expect", digest
     )
     good = path.read_bytes()
@@ -135,7 +135,7 @@ def test_verify_reports_first_invalid_record(path, capsys):
     gzipped = path.with_name("audit.log.1.gz")
     gzipped.write_bytes(gzip.compress(good))
     path.write_bytes(b"")
-    assert printed(capsys, "audit", "verify", str(gzipped), str(path)).startswith("records 1 to 3")
+    assert run_ok(capsys, "audit", "verify", str(gzipped), str(path)).startswith("records 1 to 3")
 
 
 def test_commands_accept_shell_glob_of_rotated_logs(path, capsys):
@@ -154,12 +154,12 @@ def test_commands_accept_shell_glob_of_rotated_logs(path, capsys):
         out, err = capsys.readouterr()
         assert out.startswith("records 1 to 3 are intact\n")
         assert err == ""
-        assert printed(capsys, "audit", "show", *files, "--name", "carts").count("put map") == 3
-        records = printed(capsys, "audit", "export", *files).splitlines()
+        assert run_ok(capsys, "audit", "show", *files, "--name", "carts").count("put map") == 3
+        records = run_ok(capsys, "audit", "export", *files).splitlines()
         assert [json.loads(record)["n"] for record in records] == [1, 2, 3]
     path.unlink()
     path.with_name("audit.log.1").unlink()
-    assert checked([gzipped, Path(f"{path}.salts")]).broken.endswith("up to 3 are missing")
+    assert verify_logs([gzipped, Path(f"{path}.salts")]).broken.endswith("up to 3 are missing")
 
 
 def test_truncation_is_detected_while_salt_database_exists(path, caplog):
@@ -167,14 +167,14 @@ def test_truncation_is_detected_while_salt_database_exists(path, caplog):
         for name in "abc":
             trio.run(put, audit, name)
     path.write_bytes(b"".join(lines(path)[:-1]))
-    assert "the records up to 3 are missing" in checked([path]).broken
+    assert "the records up to 3 are missing" in verify_logs([path]).broken
     with open_audit(path) as audit:
         trio.run(put, audit, "d")
     assert "is missing its last 1 records" in caplog.text
-    assert "record 4 follows record 2" in checked([path]).broken
+    assert "record 4 follows record 2" in verify_logs([path]).broken
     path.write_bytes(b"".join(lines(path)[:-2]))
     path.with_name("audit.log.salts").unlink()
-    found = checked([path])
+    found = verify_logs([path])
     assert found.broken == ""
     assert "truncation of the log cannot be detected" in found.unknown[0]
 
@@ -186,7 +186,7 @@ def test_rewritten_chain_does_not_match_checkpoint(path):
     log = ChainFile(path)
     log.append([{"who": "eve"}])
     log.close()
-    assert "differs from the agent's checkpoint" in checked([path]).broken
+    assert "differs from the agent's checkpoint" in verify_logs([path]).broken
 
 
 # Salted names and keys
@@ -199,7 +199,7 @@ async def test_names_and_keys_are_searchable_until_erased(path):
         await put(audit, "carts", operation="delete")
 
         def numbers(name, key=None):
-            return [record["n"] for record in latest([path], name, key, 100)]
+            return [record["n"] for record in latest_records([path], name, key, 100)]
 
         assert (numbers("carts"), numbers("carts", "ann")) == ([1, 2, 4], [1, 4])
         await audit.forget("carts", "ann")
@@ -212,7 +212,7 @@ async def test_names_and_keys_are_searchable_until_erased(path):
         await audit.forget("us", prefix=True, names=["users", "others"])
         with pytest.raises(LookupError, match="'users'"):
             numbers("users")
-    assert checked([path]).broken == ""
+    assert verify_logs([path]).broken == ""
     for file in path.parent.iterdir():
         assert not any(text in file.read_bytes() for text in (b"carts", b"users", b"ann", b"bob"))
 
@@ -252,7 +252,7 @@ async def test_changes_missed_on_full_disk_are_counted_and_logged(path, caplog):
         await put(audit, "a")
     assert "3 changes were not recorded" in caplog.text
     assert json.loads(lines(path)[-1])["missed"] == 3
-    assert checked([path]).broken == ""
+    assert verify_logs([path]).broken == ""
 
 
 async def test_concurrent_changes_are_batched(path, monkeypatch):
@@ -269,17 +269,17 @@ async def test_concurrent_changes_are_batched(path, monkeypatch):
                 nursery.start_soon(put, audit, f"{number}")
     assert sum(batches) == 50
     assert len(batches) <= 3
-    assert checked([path]).last == 50
+    assert verify_logs([path]).last == 50
 
 
 def test_unusable_log_file_raises_start_error(path):
     with open_audit(path), pytest.raises(StartError, match="locked by another process"):
-        Audit(path)
+        AuditLog(path)
     path.write_text("name = 'web-1'\n")
     with pytest.raises(StartError, match="not an audit log"):
-        audit_at(path)
+        get_audit_log(path)
     with pytest.raises(StartError, match="Not a directory"):
-        audit_at(path / "audit.log")
+        get_audit_log(path / "audit.log")
     assert path.read_text() == "name = 'web-1'\n"
 
 
@@ -305,7 +305,7 @@ async def record_request(path, audit, method, target, body=b"", **scope):
     routes = [
         Route(path, partial(respond), methods=["GET", "POST", "PUT", "DELETE"]) for path in PATHS
     ]
-    app = Audited(Routing(routes), audit)
+    app = AuditMiddleware(Router(routes), audit)
     url_path, _, query = target.partition("?")
     sent = []
 
@@ -341,7 +341,7 @@ async def test_write_request_is_recorded(path, method, target, expected):
         record = await record_request(path, audit, method, target)
         parts = target.partition("?")[0].split("/")[3:]
         if parts and parts != ["join"]:
-            assert latest([path], parts[0], None, 9) == [record]
+            assert latest_records([path], parts[0], None, 9) == [record]
     assert f"{record['do']} {record.get('type', '')}".strip() == expected
     assert (record["who"], record["via"]) == ("local", "http")
     assert record["result"] == ("404" if "404" in target else "200")
@@ -352,10 +352,12 @@ async def test_record_identifies_token_or_unix_user(path):
     token = Token("ops", "write", "", b"")
     with open_audit(path) as audit:
         leave = "POST", "/v1/leave"
-        assert (await record_request(path, audit, *leave, **{TOKEN: token}))["who"] == "token ops"
-        root = await record_request(path, audit, *leave, state={USER: 0})
+        assert (await record_request(path, audit, *leave, **{TOKEN_KEY: token}))[
+            "who"
+        ] == "token ops"
+        root = await record_request(path, audit, *leave, state={PEER_UID_KEY: 0})
         assert root["who"] == "user root"
-        unknown_user = await record_request(path, audit, *leave, state={USER: 54321})
+        unknown_user = await record_request(path, audit, *leave, state={PEER_UID_KEY: 54321})
         assert unknown_user["who"] == "user 54321"
 
 
@@ -369,7 +371,7 @@ async def test_erase_record_takes_name_and_key_from_request_body(path):
             b"[]",
         ):
             assert (await record_request(path, audit, "POST", "/v1/erase", body))["do"] == "erase"
-        assert [record["n"] for record in latest([path], "carts", "ann", 9)] == [1, 2, 3]
+        assert [record["n"] for record in latest_records([path], "carts", "ann", 9)] == [1, 2, 3]
 
 
 async def test_reads_rate_limits_and_unknown_paths_are_not_recorded(path):
@@ -401,13 +403,13 @@ def test_show_and_export_print_records(path, capsys):
     with open_audit(path) as audit:
         trio.run(put, audit, "carts", "ann")
         trio.run(put, audit, "users", "ann")
-    shown = printed(capsys, "audit", "show", str(path), "--name", "carts", "--key", "ann")
+    shown = run_ok(capsys, "audit", "show", str(path), "--name", "carts", "--key", "ann")
     assert shown.count("\n") == 2
     assert "token ops  put map" in shown
-    assert "'x'" in failing(capsys, 1, "audit", "show", str(path), "--name", "x")
-    failing(capsys, 2, "audit", "show", str(path), "--key", "x")
-    assert printed(capsys, "audit", "export", str(path)) == path.read_text()
-    table = printed(capsys, "audit", "export", str(path), "--format", "csv").splitlines()
+    assert "'x'" in run_failing(capsys, 1, "audit", "show", str(path), "--name", "x")
+    run_failing(capsys, 2, "audit", "show", str(path), "--key", "x")
+    assert run_ok(capsys, "audit", "export", str(path)) == path.read_text()
+    table = run_ok(capsys, "audit", "export", str(path), "--format", "csv").splitlines()
     assert table[0].startswith("n,at,who,")
     assert [row.split(",")[2] for row in table[1:]] == ["token ops"] * 2
 
@@ -415,7 +417,9 @@ def test_show_and_export_print_records(path, capsys):
 def test_verify_reports_corrupt_foreign_and_empty_files(path, capsys):
     gzipped = path.with_name("old.gz")
     gzipped.write_bytes(gzip.compress(b"x" * 1000)[:-12])
-    assert f"cannot decompress '{gzipped}'" in failing(capsys, 1, "audit", "verify", str(gzipped))
+    assert f"cannot decompress '{gzipped}'" in run_failing(
+        capsys, 1, "audit", "verify", str(gzipped)
+    )
     path.write_text("name = 'web-1'\n")
     assert run("audit", "verify", str(path)) == 1
     assert "line 1: the file is not an audit log" in capsys.readouterr().out

@@ -13,14 +13,21 @@ import trio
 
 from coterie.bench.agents import Agents
 from coterie.cli.demo import cluster as demo
-from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCED_BYTES, Pair
+from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCTION_OVERHEAD, Session
 from coterie.gossip.member import State
-from coterie.gossip.wire.envelope import CALL, HEAD_BYTES, INTRODUCTION, PAIR, Cipher, nonce_of
+from coterie.gossip.wire.envelope import (
+    HEAD_BYTES,
+    INTRODUCTION_FORM,
+    JOIN_FORM,
+    SESSION_FORM,
+    Cipher,
+    nonce_of,
+)
 from coterie.gossip.wire.messages import Claims, encode_sender
 from coterie.node import Config, Node
 from coterie.node.driver import clock
 from coterie.node.key_derivation import new_secret
-from coterie.sim.environment.wiretap import said
+from coterie.sim.environment.wiretap import build_datagram
 from tests.agent import recording
 from tests.agent.recording import Member, Relay
 from tests.forked_agents import start_unforked
@@ -39,7 +46,7 @@ async def wait_for_sessions(node, agents):
     """Wait until `node` knows all `agents` and has established a session with each."""
     peer = node._runtime.driver.peer
     await wait_until(lambda: len(peer.members()) > len(agents.running))
-    await wait_until(lambda: all(p.answered for p in [*peer._channel.pairs._pairs.values()]))
+    await wait_until(lambda: all(p.answered for p in [*peer._channel.sessions._sessions.values()]))
 
 
 def joining_node(agents):
@@ -59,7 +66,7 @@ async def test_member_cannot_impersonate_another_member():
                 encode_sender(other.name, record.epoch),
             )
             left_claim = Claims((record._replace(state=State.LEFT),), ())
-            forged = [said(peer, victim.name, left_claim) for _ in range(10)]
+            forged = [build_datagram(peer, victim.name, left_claim) for _ in range(10)]
             peer._outbox._sender = -1, b""
             for datagram in forged:
                 thief._runtime.driver.sock.sendto(datagram, victim.address)
@@ -79,7 +86,7 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
         async with joining_node(agents) as stolen:
             await wait_for_sessions(stolen, agents)
             peer, recorded = stolen._runtime.driver.peer, []
-            receive, pairs = peer.receive, peer._channel.pairs
+            receive, pairs = peer.receive, peer._channel.sessions
 
             def record(datagram, *rest, **kwargs):
                 recorded.append(datagram)
@@ -94,9 +101,9 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
                 if len(key_boundaries) < 3:
                     peer._key_rotation._keep_key_until = 0
                     stolen._runtime.apply(peer._key_rotation.rotate, clock())
-            others = {pair.other for pair in pairs._pairs.values()}
-            keys = [Pair(*one, theirs) for one in pairs._privates for theirs in others]
-            keys += pairs._pairs.values()
+            others = {pair.other for pair in pairs._sessions.values()}
+            keys = [Session(*one, theirs) for one in pairs._key_pairs for theirs in others]
+            keys += pairs._sessions.values()
             assert not any(
                 can_decrypt(datagram, keys) for datagram in recorded[: key_boundaries[0]]
             )
@@ -108,7 +115,7 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
 def can_decrypt(datagram, pairs):
     """Return whether any of the sessions in `pairs` can decrypt `datagram`."""
     form, nonce = datagram[:1], nonce_of(datagram)
-    ciphertext = datagram[HEAD_BYTES + INTRODUCED_BYTES * (form == INTRODUCTION) :]
+    ciphertext = datagram[HEAD_BYTES + INTRODUCTION_OVERHEAD * (form == INTRODUCTION_FORM) :]
     return any(Cipher().open(ciphertext, form, nonce, pair.their_key) for pair in pairs)
 
 
@@ -127,14 +134,18 @@ def test_cloned_hosts_never_reuse_a_nonce_for_different_plaintexts(tmp_path, mon
             before = len(relay.recorded)
             b.start("a")
             until(lambda: a.states().get("b") == "alive")
-            until(lambda n=before: sum(e.datagram[:1] == PAIR for e in relay.recorded[n:]) > 10)
+            until(
+                lambda n=before: (
+                    sum(e.datagram[:1] == SESSION_FORM for e in relay.recorded[n:]) > 10
+                )
+            )
             sent.append([e.datagram for e in relay.recorded[before:] if e.sender == "b"])
             b.stop()
     finally:
         a.stop()
         b.stop()
         relay.close()
-    hints = [{nonce_of(d)[:HINT_BYTES] for d in each if d[:1] != CALL} for each in sent]
+    hints = [{nonce_of(d)[:HINT_BYTES] for d in each if d[:1] != JOIN_FORM} for each in sent]
     assert hints[0] & hints[1], "the clones should encrypt with the same key"
     ciphertexts = defaultdict(set)
     for datagram in chain(*sent):

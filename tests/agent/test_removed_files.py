@@ -17,7 +17,7 @@ import pytest
 import trio
 
 import coterie
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from coterie.agent.grpc.stubs import Stub
 from coterie.agent.grpc.values import to_message, v1
 from tests.node.waiting import until
@@ -44,7 +44,7 @@ def installed(tmp_path):
 
 
 def test_agent_serves_all_interfaces_after_its_files_are_removed(installed, tmp_path):
-    secret, token = new("admin")
+    secret, token = generate_token("admin")
     (tmp_path / "tokens").write_text(token.line())
     command = [sys.executable, "-S", "-P", "-c", f"{START} main; sys.exit(main())", installed]
     command += ["agent", "--dev", "--http-tokens", tmp_path / "tokens"]
@@ -70,7 +70,7 @@ def exercise_all_interfaces(log_text, secret):
     """Send requests to every interface whose address appears in `log_text`."""
     http, dns_address, consul = (
         re.search(pattern, log_text)[1]
-        for pattern in (r" http=http://(\S+)", r"DNS is answered at (\S+)", r"at http://(\S+)\n")
+        for pattern in (r" http=http://(\S+)", r"serving DNS at (\S+)", r"at http://(\S+)\n")
     )
 
     def fetch(address, method, path, body=None):

@@ -23,7 +23,7 @@ import trio
 from coterie.agent import daemon
 from coterie.agent import discovery_listeners as interfaces
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
-from coterie.agent.process.listeners import opened
+from coterie.agent.process.listeners import open_listeners
 from coterie.cli.demo.cluster import Agent, Cluster
 from coterie.node import Config, Node
 from tests.node.waiting import until
@@ -326,10 +326,13 @@ async def test_node_closed_in_background_task_after_leave_is_ignored(
             # This raises NodeClosed while the other tasks are being cancelled.
             node.services.follow(print)
 
-    monkeypatch.setattr(interfaces.Interfaces, "_import_dns", lambda _: late_task)
+    monkeypatch.setattr(interfaces.DiscoveryListeners, "_import_dns", lambda _: late_task)
     monkeypatch.setattr(daemon, "announce_ready", lambda *_: stop.set())
     config = Config(name="a", **dict.fromkeys(("bind", "http", "dns", "consul"), "127.0.0.1:0"))
-    with opened(config) as listeners, interfaces.opened(config) as discovery:
+    with (
+        open_listeners(config) as listeners,
+        interfaces.open_discovery_listeners(config) as discovery,
+    ):
         with trio.fail_after(20):
             await daemon.serve(config, listeners, stop, discovery=discovery)
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from coterie.gossip.encryption.secure_channel import Channel
-from coterie.gossip.wire.envelope import CALL, INTRODUCTION, PAIR, Dropped
+from coterie.gossip.encryption.secure_channel import SecureChannel
+from coterie.gossip.wire.envelope import INTRODUCTION_FORM, JOIN_FORM, SESSION_FORM, Dropped
 from coterie.node.key_derivation import cluster_key, new_secret
 from tests.agent.recording import Member, Recorded, Relay
 from tests.node.waiting import until
@@ -45,7 +45,12 @@ def members(relay: Relay, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         until(lambda: all(len(stored_map(member)) == 2 for member in members))
         one.client.request("DELETE", "v1", "maps", "kept", "gone")
         until(lambda: all(stored_map(member) == {"here": 1} for member in members))
-        until(lambda: {first for *_, d in relay.recorded for first in [d[:1]]} >= {CALL, PAIR})
+        until(
+            lambda: (
+                {first for *_, d in relay.recorded for first in [d[:1]]}
+                >= {JOIN_FORM, SESSION_FORM}
+            )
+        )
         yield members
     finally:
         for member in members:
@@ -77,20 +82,20 @@ def send(relay: Relay, members: list[Member], datagrams: Iterable[Recorded]) -> 
 
 def test_cluster_secret_does_not_decrypt_recorded_data(relay: Relay, members: list[Member]) -> None:
     secret = cluster_key((members[0].directory / "secret").read_bytes(), None)
-    channel = Channel(secret, os.urandom, time.time_ns)
+    channel = SecureChannel(secret, os.urandom, time.time_ns)
     for *_, datagram in relay.recorded.copy():
-        if datagram[:1] == CALL:
-            plain, _ = channel.open_call(datagram)
+        if datagram[:1] == JOIN_FORM:
+            plain, _ = channel.decrypt_join(datagram)
             assert b"private" not in plain
-        elif datagram[:1] in (PAIR, INTRODUCTION):
+        elif datagram[:1] in (SESSION_FORM, INTRODUCTION_FORM):
             with pytest.raises(Dropped):
-                channel.pairs.open(datagram, channel.call_keys)
+                channel.sessions.open(datagram, channel.join_keys)
         assert b"private" not in datagram
 
 
 def test_replayed_datagrams_have_no_effect(relay: Relay, members: list[Member]) -> None:
     recorded = relay.recorded.copy()
-    pairs = [each for each in recorded if each.datagram[:1] in (PAIR, INTRODUCTION)]
+    pairs = [each for each in recorded if each.datagram[:1] in (SESSION_FORM, INTRODUCTION_FORM)]
     join_requests = [each for each in recorded if each not in pairs]
     a, b, c = members
     third = {frozenset("ab"): "c", frozenset("ac"): "b", frozenset("bc"): "a"}
@@ -113,7 +118,7 @@ def test_replayed_datagrams_have_no_effect(relay: Relay, members: list[Member]) 
 
 def test_modified_and_truncated_datagrams_are_dropped(relay: Relay, members: list[Member]) -> None:
     tables_before = [member.member_table() for member in members]
-    for form in PAIR, INTRODUCTION, CALL:
+    for form in SESSION_FORM, INTRODUCTION_FORM, JOIN_FORM:
         each = next(each for each in relay.recorded[::-1] if each.datagram[:1] == form)
         datagram, bits = each.datagram, int.from_bytes(each.datagram, "big")
         size = len(datagram)

@@ -5,32 +5,36 @@ import re
 
 import pytest
 
-from coterie.agent.access.tokens import SCOPES, TokenFile, new
+from coterie.agent.access.tokens import SCOPES, TokenFile, generate_token
 from coterie.node import ConfigError
-from tests.cli.running import failing, run
+from tests.cli.running import run, run_failing
 
 
 def test_token_is_found_by_its_secret(tmp_path):
     file = tmp_path / "tokens"
-    created = [new("admin"), new("write", "shop/", "till 1"), new("read", 'a"\\é', "é.\"'")]
+    created = [
+        generate_token("admin"),
+        generate_token("write", "shop/", "till 1"),
+        generate_token("read", 'a"\\é', "é.\"'"),
+    ]
     text = "# for the tills\n\n" + "".join(f"{token.line()}\n" for _, token in created)
     file.write_text(text, "utf-8")
     tokens = TokenFile(file)
     for secret, token in created:
         assert tokens.find(secret) == token
         assert secret not in text
-    assert tokens.find(new("admin")[0]) is None
+    assert tokens.find(generate_token("admin")[0]) is None
     assert tokens.find("") is None
     assert tokens.find(created[0][1].digest.hex()) is None
 
 
 def test_scope_includes_lower_scopes():
-    assert [new("write")[1].allows(scope) for scope in SCOPES] == [True, True, False]
+    assert [generate_token("write")[1].allows(scope) for scope in SCOPES] == [True, True, False]
 
 
 def test_token_file_changes_apply_immediately(tmp_path, caplog):
     file = tmp_path / "tokens"
-    (first, one), (second, two) = new("read"), new("read")
+    (first, one), (second, two) = generate_token("read"), generate_token("read")
     file.write_text(one.line())
     tokens = TokenFile(file)
     assert tokens.find(second) is None
@@ -85,6 +89,6 @@ def test_token_new_prints_entry_to_stdout_and_secret_to_stderr(tmp_path, capsys)
     file = tmp_path / "tokens"
     file.write_text(line)
     assert TokenFile(file).find(secret).name == "till"
-    assert "cannot have a prefix" in failing(
+    assert "cannot have a prefix" in run_failing(
         capsys, 2, "token", "new", "--scope", "admin", "--prefix", "x"
     )

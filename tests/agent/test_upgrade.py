@@ -165,7 +165,7 @@ def unknown_messages(agent: Agent) -> int:
 
 def restart(agent: Agent, agents: list[Agent], writer: Writer) -> None:
     """Restart `agent`, and wait until it has accepted some writes."""
-    agent.end()
+    agent.terminate()
     agent.wait(20)
     assert agent.pid is None, f"{agent.name} did not exit"
     agent.start(join=[other.gossip for other in agents if other is not agent])
@@ -247,7 +247,7 @@ def test_keys_add_is_rejected_while_a_member_without_keyring_runs(
     assert "run an earlier release" in capsys.readouterr().err
     assert len(first.client.get("v1", "keys")["keys"]) == 1
 
-    old.end()
+    old.terminate()
     old.wait(20)
     old.start(join=[first.gossip])
     until(lambda: is_serving(old))

@@ -77,7 +77,7 @@ def test_paused_agents_converge_after_resuming(cluster: Agents) -> None:
     failed = {
         change.name
         for agent in cluster.running
-        for change in agent.journal.noticed
+        for change in agent.journal.state_changes
         if change.state == "failed" and change.at > before
     }
     assert failed

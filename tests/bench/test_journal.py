@@ -1,4 +1,4 @@
-"""`Journal` reads membership events from the log of an agent."""
+"""`AgentLog` reads membership events from the log of an agent."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.bench.agents import Journal, StateChange
+from coterie.bench.agents import AgentLog, StateChange
 from coterie.gossip import Address
 
 START = """\
@@ -33,13 +33,13 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def journal(path: Path) -> Iterator[Journal]:
-    journal = Journal(path)
+def journal(path: Path) -> Iterator[AgentLog]:
+    journal = AgentLog(path)
     yield journal
     journal.close()
 
 
-def test_log_reader_tracks_state_after_read(path: Path, journal: Journal) -> None:
+def test_log_reader_tracks_state_after_read(path: Path, journal: AgentLog) -> None:
     assert (journal.alive, journal.latest, journal.listening, journal.http) == (1, 0.0, None, "")
     path.write_text(START)
     assert journal.http == ""
@@ -48,13 +48,13 @@ def test_log_reader_tracks_state_after_read(path: Path, journal: Journal) -> Non
     assert (journal.gossip, journal.http) == (Address("127.0.0.1", 7001), "http://127.0.0.1:8001")
 
 
-def test_log_reader_handles_partial_lines(path: Path, journal: Journal) -> None:
+def test_log_reader_handles_partial_lines(path: Path, journal: AgentLog) -> None:
     with path.open("a") as log:
         for character in START + LATER:
             log.write(character)
             log.flush()
             journal.read()
-    assert journal.noticed == [
+    assert journal.state_changes == [
         StateChange(1.25, "bench-1", "alive"),
         StateChange(2.0, "bench-1", "suspect"),
         StateChange(3.0, "bench-1", "failed"),

@@ -15,7 +15,7 @@ def run(*arguments: str) -> int:
         return error.code if isinstance(error.code, int) else -1
 
 
-def printed(capsys: Output, *arguments: str) -> str:
+def run_ok(capsys: Output, *arguments: str) -> str:
     """Run the CLI, assert that it succeeds with nothing on stderr, and return its stdout."""
     capsys.readouterr()
     code = run(*arguments)
@@ -24,7 +24,7 @@ def printed(capsys: Output, *arguments: str) -> str:
     return out
 
 
-def failing(capsys: Output, code: int, *arguments: str) -> str:
+def run_failing(capsys: Output, code: int, *arguments: str) -> str:
     """Run the CLI, assert that it exits with `code` and one error line, and return that line."""
     capsys.readouterr()
     assert run(*arguments) == code

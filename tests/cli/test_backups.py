@@ -12,10 +12,10 @@ import sys
 import pytest
 
 from coterie.agent.client import AgentUnreachableError, Client
-from coterie.agent.http.requests.bodies import BODY_BYTES_MAX
+from coterie.agent.http.requests.bodies import MAX_BODY_BYTES
 from coterie.cli.demo.cluster import Cluster
-from tests.agent.http.requests import ask
-from tests.cli.running import failing, printed
+from tests.agent.http.requests import http_request
+from tests.cli.running import run_failing, run_ok
 from tests.node.waiting import until
 
 COTERIE = [sys.executable, "-m", "coterie.cli.command"]
@@ -23,15 +23,15 @@ COTERIE = [sys.executable, "-m", "coterie.cli.command"]
 
 def test_restore_recovers_deleted_entries_only_with_undelete(agent, capsys, tmp_path):
     path = str(tmp_path / "backup")
-    printed(capsys, "set", "add", "saved", "x")
-    assert printed(capsys, "backup", path) == ""
-    printed(capsys, "set", "remove", "saved", "x")
-    assert printed(capsys, "restore", path) == ""
-    assert printed(capsys, "set", "get", "saved").strip() == ""
-    assert printed(capsys, "restore", path, "--undelete") == ("1 deleted entries were restored\n")
-    assert printed(capsys, "set", "get", "saved") == "x\n"
+    run_ok(capsys, "set", "add", "saved", "x")
+    assert run_ok(capsys, "backup", path) == ""
+    run_ok(capsys, "set", "remove", "saved", "x")
+    assert run_ok(capsys, "restore", path) == ""
+    assert run_ok(capsys, "set", "get", "saved").strip() == ""
+    assert run_ok(capsys, "restore", path, "--undelete") == ("1 deleted entries were restored\n")
+    assert run_ok(capsys, "set", "get", "saved") == "x\n"
     size = (tmp_path / "backup").stat().st_size
-    assert json.loads(printed(capsys, "backup", path, "-o", "json")) == {"bytes": size}
+    assert json.loads(run_ok(capsys, "backup", path, "-o", "json")) == {"bytes": size}
 
 
 def test_backup_and_restore_work_through_pipes(agent, tmp_path):
@@ -56,15 +56,15 @@ def test_closing_stdout_early_is_an_error(agent, subcommand):
 def test_backup_and_restore_errors_are_one_line(agent, capsys, tmp_path):
     wrong = tmp_path / "wrong"
     wrong.write_text("some text")
-    assert "it has no backup header" in failing(capsys, 1, "restore", str(wrong))
+    assert "it has no backup header" in run_failing(capsys, 1, "restore", str(wrong))
     for words in ["restore", tmp_path / "absent"], ["backup", tmp_path / "absent" / "file"]:
         done = subprocess.run([*COTERIE, *words], capture_output=True, text=True, check=False)
         message = f"operating system error on {words[1]} (No such file or directory)"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"coterie: {message}\n")
-    assert "is not a regular file" in failing(capsys, 1, "backup", str(tmp_path))
+    assert "is not a regular file" in run_failing(capsys, 1, "backup", str(tmp_path))
     unreachable = ["--agent", "127.0.0.1:1"]
-    assert "cannot reach" in failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
-    assert "cannot reach" in failing(capsys, 3, "restore", str(wrong), *unreachable)
+    assert "cannot reach" in run_failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
+    assert "cannot reach" in run_failing(capsys, 3, "restore", str(wrong), *unreachable)
     assert [path.name for path in tmp_path.iterdir()] == ["wrong"]
 
 
@@ -73,29 +73,32 @@ def test_restore_is_exempt_from_request_body_limit(agent, capsys, tmp_path):
     values = {str(number): "x" * 100_000 for number in range(45)}
     for part in range(3):
         batch = {key: text for key, text in values.items() if int(key) % 3 == part}
-        assert ask(agent, "PUT", "/v1/maps/large", json.dumps(batch))[0] == 200
-    printed(capsys, "backup", str(path))
-    assert path.stat().st_size > BODY_BYTES_MAX
-    assert ask(agent, "DELETE", "/v1/maps/large/1")[0] == 200
-    assert "1 deleted" in printed(capsys, "restore", "--undelete", str(path))
-    assert ask(agent, "GET", "/v1/maps/large")[2] == {"value": values}
+        assert http_request(agent, "PUT", "/v1/maps/large", json.dumps(batch))[0] == 200
+    run_ok(capsys, "backup", str(path))
+    assert path.stat().st_size > MAX_BODY_BYTES
+    assert http_request(agent, "DELETE", "/v1/maps/large/1")[0] == 200
+    assert "1 deleted" in run_ok(capsys, "restore", "--undelete", str(path))
+    assert http_request(agent, "GET", "/v1/maps/large")[2] == {"value": values}
 
 
 def test_restore_route_rejects_invalid_requests(agent):
-    assert ask(agent, "POST", "/v1/restore", b"text")[0] == 422
-    assert ask(agent, "POST", "/v1/restore?undelete=1", b"text")[0] == 400
-    assert ask(agent, "POST", "/v1/restore", b"x" * 999, {"Origin": "http://x.test"})[0] == 403
-    assert ask(agent, "GET", "/v1/restore")[0] == 405
+    assert http_request(agent, "POST", "/v1/restore", b"text")[0] == 422
+    assert http_request(agent, "POST", "/v1/restore?undelete=1", b"text")[0] == 400
+    assert (
+        http_request(agent, "POST", "/v1/restore", b"x" * 999, {"Origin": "http://x.test"})[0]
+        == 403
+    )
+    assert http_request(agent, "GET", "/v1/restore")[0] == 405
 
 
 def test_aborted_restore_upload_changes_nothing(agent):
-    before = ask(agent, "GET", "/v1/digest")[2]
+    before = http_request(agent, "GET", "/v1/digest")[2]
     connection = http.client.HTTPConnection(agent.http.removeprefix("http://"), timeout=10)
     connection.putrequest("POST", "/v1/restore")
     connection.putheader("Content-Length", "1000")
     connection.endheaders(b"coterie backup 1\n")
     connection.close()
-    assert ask(agent, "GET", "/v1/digest")[2] == before
+    assert http_request(agent, "GET", "/v1/digest")[2] == before
 
 
 def test_interrupted_backup_download_raises():
@@ -107,7 +110,7 @@ def test_interrupted_backup_download_raises():
         # Store more data than the socket buffers on both sides can hold.
         for part in range(5):
             values = {f"{part} {number}": "x" * 100_000 for number in range(35)}
-            assert ask(solo, "PUT", "/v1/maps/large", json.dumps(values))[0] == 200
+            assert http_request(solo, "PUT", "/v1/maps/large", json.dumps(values))[0] == 200
         blocks = Client(solo.http, timeout=20).download("v1", "backup")
         next(blocks)
         os.kill(solo.pid, signal.SIGKILL)

@@ -12,19 +12,19 @@ from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands import cluster
 from coterie.cli.subcommands.cluster import parse_condition
-from tests.cli.running import Output, failing, printed
+from tests.cli.running import Output, run_failing, run_ok
 
 
 def test_members_info_and_digest_describe_the_agent(agent: Agent, capsys: Output) -> None:
-    header, row = printed(capsys, "members").splitlines()
+    header, row = run_ok(capsys, "members").splitlines()
     assert header.split()[:3] == ["NAME", "ADDRESS", "STATE"]
     assert row.split()[:3] == ["solo", agent.gossip, "alive"]
-    (member,) = json.loads(printed(capsys, "members", "-o", "json"))["members"]
+    (member,) = json.loads(run_ok(capsys, "members", "-o", "json"))["members"]
     assert member["name"] == "solo"
-    assert "solo" in printed(capsys, "info")
-    status = json.loads(printed(capsys, "info", "-o", "json"))
-    assert printed(capsys, "digest") == status["digest"] + "\n"
-    assert json.loads(printed(capsys, "digest", "-o", "json")) == {"digest": status["digest"]}
+    assert "solo" in run_ok(capsys, "info")
+    status = json.loads(run_ok(capsys, "info", "-o", "json"))
+    assert run_ok(capsys, "digest") == status["digest"] + "\n"
+    assert json.loads(run_ok(capsys, "digest", "-o", "json")) == {"digest": status["digest"]}
 
 
 def test_wait_succeeds_only_when_condition_holds(
@@ -38,17 +38,17 @@ def test_wait_succeeds_only_when_condition_holds(
         "ready",
         "state:solo=alive",
     ):
-        assert printed(capsys, "wait", "--for", condition) == ""
-    line = failing(capsys, 1, "wait", "--for", "members=2", "--timeout", "50ms")
+        assert run_ok(capsys, "wait", "--for", condition) == ""
+    line = run_failing(capsys, 1, "wait", "--for", "members=2", "--timeout", "50ms")
     assert "members=2 did not hold" in line
-    failing(capsys, 1, "wait", "--for", "members=0", "--timeout", "50ms")
+    run_failing(capsys, 1, "wait", "--for", "members=0", "--timeout", "50ms")
     problem = AgentProblemError(503, {"detail": "no other member has answered yet"})
     with monkeypatch.context() as patch:
         patch.setattr(Client, "get", Mock(side_effect=problem))
-        line = failing(capsys, 1, "wait", "--for", "ready", "--timeout", "0s")
+        line = run_failing(capsys, 1, "wait", "--for", "ready", "--timeout", "0s")
     assert "ready did not hold" in line
-    failing(capsys, 1, "wait", "--for", "members=2+", "--timeout", "50ms")
-    failing(capsys, 1, "wait", "--for", "state:other=failed", "--timeout", "0s")
+    run_failing(capsys, 1, "wait", "--for", "members=2+", "--timeout", "50ms")
+    run_failing(capsys, 1, "wait", "--for", "state:other=failed", "--timeout", "0s")
 
 
 def test_parsed_condition_keeps_original_text() -> None:
@@ -85,12 +85,12 @@ def test_leave_extends_default_timeout_by_handover_time(
         thread.start()
         try:
             agent = f"127.0.0.1:{server.server_port}"
-            assert printed(capsys, "leave", "--agent", agent) == "slow has left\n"
-            failing(capsys, 3, "leave", "--agent", agent, "--timeout", "100ms")
+            assert run_ok(capsys, "leave", "--agent", agent) == "slow has left\n"
+            run_failing(capsys, 3, "leave", "--agent", agent, "--timeout", "100ms")
         finally:
             server.shutdown()
             thread.join()
 
 
 def test_info_shows_quorum(agent: Agent, capsys: Output) -> None:
-    assert "1 of 1 present\n" in printed(capsys, "info")
+    assert "1 of 1 present\n" in run_ok(capsys, "info")

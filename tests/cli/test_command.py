@@ -16,15 +16,15 @@ import pytest
 from coterie.cli import command
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands import parser, registry
-from coterie.node.config_loading import ENVIRONMENT, OTHER_VARIABLES
+from coterie.node.config_loading import ENVIRONMENT, NON_SETTING_VARIABLES
 from coterie.node.key_derivation import new_secret
 from coterie.node.network import udp
 from coterie.node.storage.disk import Disk
-from tests.cli.running import Output, failing, printed, run
+from tests.cli.running import Output, run, run_failing, run_ok
 
 
 def test_no_arguments_prints_getting_started_text(capsys: Output) -> None:
-    out = printed(capsys)
+    out = run_ok(capsys)
     for example in "coterie demo", "coterie agent", "coterie counter increment visits":
         assert example in out
     assert len(out.splitlines()) <= 12
@@ -32,7 +32,7 @@ def test_no_arguments_prints_getting_started_text(capsys: Output) -> None:
 
 
 def test_help_lists_builtin_and_plugin_subcommands(capsys: Output) -> None:
-    out = printed(capsys, "--help")
+    out = run_ok(capsys, "--help")
     for subcommand in (
         "demo",
         "keygen",
@@ -52,7 +52,7 @@ def test_help_lists_builtin_and_plugin_subcommands(capsys: Output) -> None:
 def test_help_groups_subcommands_with_one_line_each(
     capsys: Output,
 ) -> None:
-    out = printed(capsys, "--help")
+    out = run_ok(capsys, "--help")
     _, _, *sections = out.partition("\noptions:")[0].split("\n\n")
     listed = {}
     for section in sections:
@@ -63,7 +63,7 @@ def test_help_groups_subcommands_with_one_line_each(
         for heading, group in registry.GROUPS.items()
     }
     assert max(map(len, out.splitlines())) <= 80
-    assert "is the string 3" in " ".join(printed(capsys, "map", "put", "--help").split())
+    assert "is the string 3" in " ".join(run_ok(capsys, "map", "put", "--help").split())
 
 
 def test_parser_is_discoverable_by_patching_parse_args(
@@ -87,9 +87,9 @@ def test_plugin_is_imported_only_when_its_subcommand_runs(
 ) -> None:
     broken = EntryPoint("broken", "no.such.module:add", "coterie.verbs")
     monkeypatch.setattr(importlib.metadata, "entry_points", lambda group: [broken])
-    assert "\nother packages:\n  broken " in printed(capsys, "--help")
-    assert len(base64.b64decode(printed(capsys, "keygen"))) == 32
-    assert "no is not installed" in failing(capsys, 1, "broken")
+    assert "\nother packages:\n  broken " in run_ok(capsys, "--help")
+    assert len(base64.b64decode(run_ok(capsys, "keygen"))) == 32
+    assert "no is not installed" in run_failing(capsys, 1, "broken")
 
 
 MODULES = {module for group in registry.GROUPS.values() for module in group} - {registry.NO_MODULE}
@@ -116,7 +116,7 @@ print({"coterie.gossip", "trio", "nacl", "rich", "starlette"} & {*sys.modules})
 
 
 def test_keygen_prints_new_secret_each_time(capsys: Output) -> None:
-    assert printed(capsys, "keygen") != printed(capsys, "keygen")
+    assert run_ok(capsys, "keygen") != run_ok(capsys, "keygen")
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_keygen_prints_new_secret_each_time(capsys: Output) -> None:
     ],
 )
 def test_invalid_usage_exits_with_2(capsys: Output, line: str) -> None:
-    failing(capsys, 2, *line.split())
+    run_failing(capsys, 2, *line.split())
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_invalid_usage_exits_with_2(capsys: Output, line: str) -> None:
 def test_help_and_version_accept_common_spellings(
     capsys: Output, line: str, equivalent: str
 ) -> None:
-    assert printed(capsys, *line.split()) == printed(capsys, *equivalent.split())
+    assert run_ok(capsys, *line.split()) == run_ok(capsys, *equivalent.split())
 
 
 @pytest.mark.parametrize(
@@ -195,12 +195,12 @@ def test_help_and_version_accept_common_spellings(
 def test_mistyped_argument_gets_suggestion(
     capsys: Output, line: str, suggestion: str, help_command: str
 ) -> None:
-    message = failing(capsys, 2, *line.split())
+    message = run_failing(capsys, 2, *line.split())
     assert f"(did you mean {suggestion}?); try: {help_command}\n" in message
 
 
 def test_unknown_subcommand_without_close_match_gets_no_suggestion(capsys: Output) -> None:
-    line = failing(capsys, 2, "zzz")
+    line = run_failing(capsys, 2, "zzz")
     assert line == "coterie: unknown subcommand 'zzz'; try: coterie --help\n"
 
 
@@ -208,12 +208,12 @@ def test_agent_option_may_precede_subcommand_and_omit_scheme(
     running: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     address = running.http.removeprefix("http://")
-    digest = printed(capsys, "digest", "--agent", running.http)
-    assert printed(capsys, "--agent", address, "digest") == digest
-    assert printed(capsys, f"--agent={address}", "--timeout", "9s", "digest") == digest
-    assert printed(capsys, "--agent", "127.0.0.1:1", "digest", "--agent", address) == digest
+    digest = run_ok(capsys, "digest", "--agent", running.http)
+    assert run_ok(capsys, "--agent", address, "digest") == digest
+    assert run_ok(capsys, f"--agent={address}", "--timeout", "9s", "digest") == digest
+    assert run_ok(capsys, "--agent", "127.0.0.1:1", "digest", "--agent", address) == digest
     monkeypatch.setenv("COTERIE_AGENT", address)
-    assert printed(capsys, "-o", "json", "digest") == printed(capsys, "digest", "--output", "json")
+    assert run_ok(capsys, "-o", "json", "digest") == run_ok(capsys, "digest", "--output", "json")
 
 
 @pytest.fixture
@@ -229,17 +229,19 @@ def test_unreachable_agent_exits_with_3(
     unreachable_url: str, capsys: Output, tmp_path: Path
 ) -> None:
     for subcommand in "members", "info", "digest", "counter get x", "map put m k 1", "leave":
-        assert unreachable_url in failing(
+        assert unreachable_url in run_failing(
             capsys, 3, *subcommand.split(), "--agent", unreachable_url
         )
-    failing(capsys, 3, "wait", "--for", "converged", "--timeout", "0s", "--agent", unreachable_url)
-    failing(capsys, 3, "digest", "--agent", f"unix:{tmp_path}/absent")
+    run_failing(
+        capsys, 3, "wait", "--for", "converged", "--timeout", "0s", "--agent", unreachable_url
+    )
+    run_failing(capsys, 3, "digest", "--agent", f"unix:{tmp_path}/absent")
 
 
 def test_unresponsive_agent_exits_with_3(capsys: Output) -> None:
     with socket.create_server(("127.0.0.1", 0)) as unresponsive:
         url = f"http://127.0.0.1:{unresponsive.getsockname()[1]}"
-        line = failing(capsys, 3, "digest", "--agent", url, "--timeout", "50ms")
+        line = run_failing(capsys, 3, "digest", "--agent", url, "--timeout", "50ms")
         assert "no response within 0.05 s" in line
 
 
@@ -265,11 +267,11 @@ def test_misspelled_environment_variable_gets_warning(
     running: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kubernetes = "SERVICE_HOST", "SERVICE_PORT_HTTP", "PORT", "PORT_7848_TCP_ADDR"
-    for name in (*kubernetes, *OTHER_VARIABLES):
+    for name in (*kubernetes, *NON_SETTING_VARIABLES):
         monkeypatch.setenv(f"COTERIE_{name}", "1")
     for variable in ENVIRONMENT:
         monkeypatch.setenv(variable, "1")
-    printed(capsys, "digest", "--agent", running.http)
+    run_ok(capsys, "digest", "--agent", running.http)
     monkeypatch.setenv("COTERIE_AGNET", running.http)
     assert run("digest", "--agent", running.http) == 0
     message = "coterie: COTERIE_AGNET has no effect (did you mean COTERIE_AGENT?)\n"
@@ -280,8 +282,8 @@ def test_agent_option_overrides_environment(
     running: Agent, unreachable_url: str, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COTERIE_AGENT", unreachable_url)
-    failing(capsys, 3, "digest")
-    printed(capsys, "digest", "--agent", running.http)
+    run_failing(capsys, 3, "digest")
+    run_ok(capsys, "digest", "--agent", running.http)
 
 
 @pytest.mark.parametrize(
@@ -315,7 +317,7 @@ def test_missing_package_error_shows_install_command(
         raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
     monkeypatch.setattr(registry, "add", load)
-    assert message in failing(capsys, 1, "members")
+    assert message in run_failing(capsys, 1, "members")
 
 
 def test_agent_without_its_extra_shows_install_command(
@@ -324,7 +326,7 @@ def test_agent_without_its_extra_shows_install_command(
     monkeypatch.setitem(sys.modules, "coterie.agent.daemon", None)
     monkeypatch.delitem(sys.modules, "coterie.agent.daemon")
     monkeypatch.setitem(sys.modules, "httptools", None)
-    line = failing(capsys, 1, "agent", "--dev")
+    line = run_failing(capsys, 1, "agent", "--dev")
     assert "pip install 'coterie[agent]'" in line
 
 
@@ -369,7 +371,7 @@ def agent_startup_error(
 
 def test_agent_rejects_invalid_settings(tmp_path: Path, capsys: Output) -> None:
     def settings_error(*arguments: str) -> str:
-        return failing(capsys, 2, "agent", *arguments)
+        return run_failing(capsys, 2, "agent", *arguments)
 
     file = tmp_path / "coterie.toml"
     file.write_text('nmae = "web-1"\n')
@@ -398,8 +400,8 @@ def test_agent_exits_with_1_if_interface_has_no_address_yet(
     """This happens during boot, and a supervisor would not restart the agent after exit code 2."""
     monkeypatch.setattr(udp, "interface_names", lambda: ["eth7"])
     monkeypatch.setattr(udp, "interface_addresses", lambda _: [])
-    assert "'eth7' has no address" in failing(capsys, 1, "agent", "--bind", "eth7")
-    assert "eth7" in failing(capsys, 2, "agent", "--bind", "eth8")
+    assert "'eth7' has no address" in run_failing(capsys, 1, "agent", "--bind", "eth7")
+    assert "eth7" in run_failing(capsys, 2, "agent", "--bind", "eth8")
 
 
 def test_agent_does_not_start_if_port_is_in_use(running: Agent) -> None:
@@ -446,6 +448,6 @@ def test_agent_does_not_start_without_correct_disk_key(tmp_path: Path) -> None:
 
 
 def test_option_may_precede_optional_positional(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "event", "deploy", "--json", '{"v": 7}') == ""
-    assert printed(capsys, "rtt", "solo", "--agent", agent.http, "solo") == "0.000 ms\n"
-    assert "unrecognized" in failing(capsys, 2, "event", "deploy", "--json", "1", "2")
+    assert run_ok(capsys, "event", "deploy", "--json", '{"v": 7}') == ""
+    assert run_ok(capsys, "rtt", "solo", "--agent", agent.http, "solo") == "0.000 ms\n"
+    assert "unrecognized" in run_failing(capsys, 2, "event", "deploy", "--json", "1", "2")

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from coterie.cli.subcommands import completion
-from tests.cli.running import printed, run
+from tests.cli.running import run, run_ok
 from tests.programs import need
 
 SHELLS = {
@@ -55,7 +55,7 @@ class Terminal:
 @pytest.mark.parametrize("shell", SHELLS)
 def test_shell_completes_subcommands_and_names_from_agent(shell, agent, tmp_path, capsys):
     need(shell)
-    printed(capsys, "map", "put", "shop/it's:1 $a", "color", "red")
+    run_ok(capsys, "map", "put", "shop/it's:1 $a", "color", "red")
     terminal = Terminal(shell, str(tmp_path))
     try:
         terminal.type("coterie cou\t", "counter")
@@ -87,15 +87,15 @@ def test_shell_completes_subcommands_and_names_from_agent(shell, agent, tmp_path
     ],
 )
 def test_candidates_depend_on_cursor_position(line, offered, agent, capsys):
-    assert printed(capsys, "completion", "bash", "--", " =:", line).split() == offered
+    assert run_ok(capsys, "completion", "bash", "--", " =:", line).split() == offered
 
 
 def test_event_and_query_topics_are_completed(agent, capsys):
     def offered(line):
-        return printed(capsys, "completion", "bash", "--", " =:", line).split()
+        return run_ok(capsys, "completion", "bash", "--", " =:", line).split()
 
     assert offered("coterie event ") == offered("coterie query ") == []
-    printed(capsys, "event", "deploy")
+    run_ok(capsys, "event", "deploy")
     # The query has no handler, so the command exits with 1.
     assert run("query", "load", "--timeout", "100ms") == 1
     capsys.readouterr()

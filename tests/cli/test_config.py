@@ -13,7 +13,7 @@ from coterie.node.config_loading import ENVIRONMENT
 from coterie.node.key_derivation import new_secret
 from coterie.node.settings import OPTIONS, Syntax
 from coterie.node.storage.disk import Disk
-from tests.agent.certificates import authority, signed
+from tests.agent.certificates import make_ca, make_cert
 
 
 @pytest.fixture(autouse=True)
@@ -140,7 +140,7 @@ def test_check_exits_with_1_on_warnings(
 def test_check_exits_with_1_on_expired_certificate(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    old = signed(authority(tmp_path), "old", days=-1)
+    old = make_cert(make_ca(tmp_path), "old", days=-1)
     flags = ["--http-cert", str(old.cert), "--http-key", str(old.key)]
     assert main(["config", "check", *flags]) == 1
     out, err = capsys.readouterr()

@@ -7,37 +7,37 @@ import pytest
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.subcommands.data import parse_value
-from tests.cli.running import Output, failing, printed
+from tests.cli.running import Output, run_failing, run_ok
 
 
 def test_counter_increments_and_decrements(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "counter", "get", "visits") == "0\n"
-    assert printed(capsys, "counter", "increment", "visits", "5") == "5\n"
-    assert printed(capsys, "counter", "increment", "visits") == "6\n"
-    assert printed(capsys, "counter", "decrement", "visits", "8") == "-2\n"
-    assert json.loads(printed(capsys, "counter", "get", "visits", "-o", "json")) == {"value": -2}
+    assert run_ok(capsys, "counter", "get", "visits") == "0\n"
+    assert run_ok(capsys, "counter", "increment", "visits", "5") == "5\n"
+    assert run_ok(capsys, "counter", "increment", "visits") == "6\n"
+    assert run_ok(capsys, "counter", "decrement", "visits", "8") == "-2\n"
+    assert json.loads(run_ok(capsys, "counter", "get", "visits", "-o", "json")) == {"value": -2}
 
 
 def test_set_adds_and_removes_elements(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "set", "get", "online") == ""
-    assert printed(capsys, "set", "add", "online", "alice") == ""
-    assert printed(capsys, "set", "add", "online", "a/b c") == ""
-    assert printed(capsys, "set", "get", "online").splitlines() == ["a/b c", "alice"]
-    assert printed(capsys, "set", "remove", "online", "a/b c") == ""
-    assert json.loads(printed(capsys, "set", "get", "online", "-o", "json")) == {"value": ["alice"]}
-    assert "'bob' is not in the set" in failing(capsys, 1, "set", "remove", "online", "bob")
+    assert run_ok(capsys, "set", "get", "online") == ""
+    assert run_ok(capsys, "set", "add", "online", "alice") == ""
+    assert run_ok(capsys, "set", "add", "online", "a/b c") == ""
+    assert run_ok(capsys, "set", "get", "online").splitlines() == ["a/b c", "alice"]
+    assert run_ok(capsys, "set", "remove", "online", "a/b c") == ""
+    assert json.loads(run_ok(capsys, "set", "get", "online", "-o", "json")) == {"value": ["alice"]}
+    assert "'bob' is not in the set" in run_failing(capsys, 1, "set", "remove", "online", "bob")
 
 
 def test_reset_discard_and_clear_actions_work(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "counter", "increment", "to reset", "5") == "5\n"
-    assert printed(capsys, "counter", "reset", "to reset") == "0\n"
-    printed(capsys, "set", "add", "to clear", "a")
-    printed(capsys, "set", "discard", "to clear", "absent")
-    assert json.loads(printed(capsys, "set", "discard", "to clear", "b", "-o", "json")) == {
+    assert run_ok(capsys, "counter", "increment", "to reset", "5") == "5\n"
+    assert run_ok(capsys, "counter", "reset", "to reset") == "0\n"
+    run_ok(capsys, "set", "add", "to clear", "a")
+    run_ok(capsys, "set", "discard", "to clear", "absent")
+    assert json.loads(run_ok(capsys, "set", "discard", "to clear", "b", "-o", "json")) == {
         "value": ["a"]
     }
-    printed(capsys, "set", "clear", "to clear")
-    assert printed(capsys, "set", "get", "to clear").strip() == ""
+    run_ok(capsys, "set", "clear", "to clear")
+    assert run_ok(capsys, "set", "get", "to clear").strip() == ""
 
 
 def test_set_mutations_fetch_elements_only_for_json_output(
@@ -52,45 +52,45 @@ def test_set_mutations_fetch_elements_only_for_json_output(
 
     monkeypatch.setattr(Client, "_content", record_size)
     for words in ("add", "x"), ("remove", "x"), ("add", "y"), ("discard", "y"), ("clear",):
-        printed(capsys, "set", words[0], "large", *words[1:])
+        run_ok(capsys, "set", words[0], "large", *words[1:])
     assert response_sizes == [0] * 5
-    assert json.loads(printed(capsys, "set", "add", "large", "z", "-o", "json"))["value"] == ["z"]
+    assert json.loads(run_ok(capsys, "set", "add", "large", "z", "-o", "json"))["value"] == ["z"]
 
 
 def test_map_puts_gets_and_deletes_keys(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "map", "put", "config", "theme", '"dark"') == ""
-    assert printed(capsys, "map", "put", "config", "sizes", "[1, -2.5]") == ""
-    assert printed(capsys, "map", "get", "config", "theme") == '"dark"\n'
-    table = printed(capsys, "map", "get", "config").splitlines()
+    assert run_ok(capsys, "map", "put", "config", "theme", '"dark"') == ""
+    assert run_ok(capsys, "map", "put", "config", "sizes", "[1, -2.5]") == ""
+    assert run_ok(capsys, "map", "get", "config", "theme") == '"dark"\n'
+    table = run_ok(capsys, "map", "get", "config").splitlines()
     assert table == ["KEY    VALUE", "sizes  [1, -2.5]", 'theme  "dark"']
-    shown = json.loads(printed(capsys, "map", "get", "config", "--prefix", "t", "-o", "json"))
+    shown = json.loads(run_ok(capsys, "map", "get", "config", "--prefix", "t", "-o", "json"))
     assert shown == {"value": {"theme": "dark"}}
-    assert printed(capsys, "map", "delete", "config", "theme") == ""
-    failing(capsys, 1, "map", "get", "config", "theme")
-    failing(capsys, 1, "map", "delete", "config", "theme")
+    assert run_ok(capsys, "map", "delete", "config", "theme") == ""
+    run_failing(capsys, 1, "map", "get", "config", "theme")
+    run_failing(capsys, 1, "map", "delete", "config", "theme")
 
 
 def test_map_updates_several_keys_and_clears(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "map", "update", "many", '{"a": 1, "b": [2]}') == ""
-    assert json.loads(printed(capsys, "map", "get", "many", "-o", "json"))["value"] == {
+    assert run_ok(capsys, "map", "update", "many", '{"a": 1, "b": [2]}') == ""
+    assert json.loads(run_ok(capsys, "map", "get", "many", "-o", "json"))["value"] == {
         "a": 1,
         "b": [2],
     }
-    assert "an object of keys" in failing(capsys, 2, "map", "update", "many", "text")
-    assert printed(capsys, "map", "clear", "many") == ""
-    assert printed(capsys, "map", "get", "many") == "KEY  VALUE\n"
+    assert "an object of keys" in run_failing(capsys, 2, "map", "update", "many", "text")
+    assert run_ok(capsys, "map", "clear", "many") == ""
+    assert run_ok(capsys, "map", "get", "many") == "KEY  VALUE\n"
 
 
 def test_has_delete_and_reset_reflect_absent_values(agent: Agent, capsys: Output) -> None:
-    printed(capsys, "set", "add", "there", "a/b", "c")
-    assert printed(capsys, "set", "has", "there", "a/b") == ""
-    failing(capsys, 1, "set", "has", "there", "a")
-    printed(capsys, "counter", "increment", "gone", "3")
-    assert printed(capsys, "counter", "delete", "gone") == ""
-    failing(capsys, 1, "counter", "delete", "gone")
-    printed(capsys, "ormap", "increment", "nested", "ann", "milk", "3")
-    assert printed(capsys, "ormap", "reset", "nested", "ann", "milk") == ""
-    failing(capsys, 1, "ormap", "get", "nested", "ann", "milk")
+    run_ok(capsys, "set", "add", "there", "a/b", "c")
+    assert run_ok(capsys, "set", "has", "there", "a/b") == ""
+    run_failing(capsys, 1, "set", "has", "there", "a")
+    run_ok(capsys, "counter", "increment", "gone", "3")
+    assert run_ok(capsys, "counter", "delete", "gone") == ""
+    run_failing(capsys, 1, "counter", "delete", "gone")
+    run_ok(capsys, "ormap", "increment", "nested", "ann", "milk", "3")
+    assert run_ok(capsys, "ormap", "reset", "nested", "ann", "milk") == ""
+    run_failing(capsys, 1, "ormap", "get", "nested", "ann", "milk")
 
 
 @pytest.mark.parametrize(
@@ -111,53 +111,55 @@ def test_value_is_string_unless_it_round_trips_as_json(word: str, value: object)
 
 
 def test_version_number_is_stored_as_string(agent: Agent, capsys: Output) -> None:
-    printed(capsys, "map", "put", "typed texts", "version", "1.10")
-    assert printed(capsys, "map", "get", "typed texts", "version") == '"1.10"\n'
+    run_ok(capsys, "map", "put", "typed texts", "version", "1.10")
+    assert run_ok(capsys, "map", "get", "typed texts", "version") == '"1.10"\n'
 
 
 @pytest.mark.parametrize("word", ["[draft] notes", '"dark', "{a: 1}", "[" * 100_000])
 def test_malformed_json_value_is_rejected(capsys: Output, word: str) -> None:
-    assert "is not valid JSON" in failing(capsys, 2, "map", "put", "config", "theme", word)
+    assert "is not valid JSON" in run_failing(capsys, 2, "map", "put", "config", "theme", word)
 
 
 def test_unsupported_values_exit_with_2(agent: Agent, capsys: Output) -> None:
-    failing(capsys, 2, "map", "put", "config", "big", str(2**64))
-    failing(capsys, 2, "map", "put", "config", "big", "[1e400]")
-    failing(capsys, 2, "map", "put", "config", "big", '"\\ud800"')
-    failing(capsys, 2, "counter", "increment", "huge", str(2**63))
-    failing(capsys, 2, "counter", "increment", "huge", "--acks", "0")
-    assert printed(capsys, "counter", "get", "huge") == "0\n"
+    run_failing(capsys, 2, "map", "put", "config", "big", str(2**64))
+    run_failing(capsys, 2, "map", "put", "config", "big", "[1e400]")
+    run_failing(capsys, 2, "map", "put", "config", "big", '"\\ud800"')
+    run_failing(capsys, 2, "counter", "increment", "huge", str(2**63))
+    run_failing(capsys, 2, "counter", "increment", "huge", "--acks", "0")
+    assert run_ok(capsys, "counter", "get", "huge") == "0\n"
 
 
 def test_type_mismatch_exits_with_1(agent: Agent, capsys: Output) -> None:
-    printed(capsys, "set", "add", "typed", "x")
-    failing(capsys, 1, "counter", "get", "typed")
+    run_ok(capsys, "set", "add", "typed", "x")
+    run_failing(capsys, 1, "counter", "get", "typed")
 
 
 def test_ack_timeout_exits_with_1_but_keeps_write(diskless: Agent, capsys: Output) -> None:
-    printed(capsys, "counter", "increment", "acked", "--acks", "1")
-    line = failing(capsys, 1, "counter", "increment", "acked", "--acks", "2", "--timeout", "50ms")
+    run_ok(capsys, "counter", "increment", "acked", "--acks", "1")
+    line = run_failing(
+        capsys, 1, "counter", "increment", "acked", "--acks", "2", "--timeout", "50ms"
+    )
     assert "1 of 2" in line
-    assert printed(capsys, "counter", "get", "acked") == "2\n"
+    assert run_ok(capsys, "counter", "get", "acked") == "2\n"
 
 
 def test_every_data_type_has_a_subcommand(agent, capsys: Output) -> None:
-    assert printed(capsys, "gcounter", "increment", "cli-g", "3") == "3\n"
-    assert printed(capsys, "bounded", "increment", "cli-b", "3") == "3\n"
-    assert printed(capsys, "bounded", "decrement", "cli-b") == "2\n"
-    assert "rights to 2" in failing(capsys, 1, "bounded", "decrement", "cli-b", "5")
-    assert printed(capsys, "bounded", "transfer", "cli-b", "1", "solo") == ""
-    assert printed(capsys, "flag", "enable", "cli-f") == ""
-    assert printed(capsys, "flag", "get", "cli-f") == "true\n"
+    assert run_ok(capsys, "gcounter", "increment", "cli-g", "3") == "3\n"
+    assert run_ok(capsys, "bounded", "increment", "cli-b", "3") == "3\n"
+    assert run_ok(capsys, "bounded", "decrement", "cli-b") == "2\n"
+    assert "rights to 2" in run_failing(capsys, 1, "bounded", "decrement", "cli-b", "5")
+    assert run_ok(capsys, "bounded", "transfer", "cli-b", "1", "solo") == ""
+    assert run_ok(capsys, "flag", "enable", "cli-f") == ""
+    assert run_ok(capsys, "flag", "get", "cli-f") == "true\n"
     for subcommand, shown in ("register", '"tea"\n'), ("mvregister", '["tea"]\n'):
-        assert printed(capsys, subcommand, "set", f"cli-{subcommand}", "tea") == ""
-        assert printed(capsys, subcommand, "get", f"cli-{subcommand}") == shown
-    names = printed(capsys, "names", "cli-")
+        assert run_ok(capsys, subcommand, "set", f"cli-{subcommand}", "tea") == ""
+        assert run_ok(capsys, subcommand, "get", f"cli-{subcommand}") == shown
+    names = run_ok(capsys, "names", "cli-")
     assert [line.split()[1] for line in names.splitlines()[1:]] == [
         "bounded", "flag", "gcounter", "mvregister", "register",
     ]  # fmt: skip
-    assert printed(capsys, "flag", "delete", "cli-f") == ""
-    failing(capsys, 1, "flag", "delete", "cli-f")
+    assert run_ok(capsys, "flag", "delete", "cli-f") == ""
+    run_failing(capsys, 1, "flag", "delete", "cli-f")
 
 
 def test_ormap_updates_nested_values_by_key_path(agent, capsys: Output) -> None:
@@ -169,12 +171,12 @@ def test_ormap_updates_nested_values_by_key_path(agent, capsys: Output) -> None:
         ("mvregister", "drink", "tea"),
         ("add", "tags", "3"),
     ):
-        assert printed(capsys, "ormap", action, "cart", "ann", key, value) == ""
-    shown = printed(capsys, "ormap", "get", "cart", "ann")
+        assert run_ok(capsys, "ormap", action, "cart", "ann", key, value) == ""
+    shown = run_ok(capsys, "ormap", "get", "cart", "ann")
     expected = {"drink": ["tea"], "milk": 1, "note": 3, "paid": True, "tags": ["3"]}
     assert json.loads(shown) == expected
-    assert printed(capsys, "ormap", "delete", "cart", "ann") == ""
-    assert printed(capsys, "ormap", "get", "cart") == "{}\n"
+    assert run_ok(capsys, "ormap", "delete", "cart", "ann") == ""
+    assert run_ok(capsys, "ormap", "get", "cart") == "{}\n"
 
 
 def test_raw_option_prints_strings_unquoted(agent: Agent, capsys: Output) -> None:
@@ -182,8 +184,8 @@ def test_raw_option_prints_strings_unquoted(agent: Agent, capsys: Output) -> Non
         ("map put raw version", "map get raw version"),
         ("register set raw-version", "register get raw-version"),
     ):
-        printed(capsys, *put.split(), "1.10")
-        assert printed(capsys, *get.split()) == '"1.10"\n'
-        assert printed(capsys, *get.split(), "--raw") == "1.10\n"
-        printed(capsys, *put.split(), "[1]")
-        assert printed(capsys, *get.split(), "--raw") == "[1]\n"
+        run_ok(capsys, *put.split(), "1.10")
+        assert run_ok(capsys, *get.split()) == '"1.10"\n'
+        assert run_ok(capsys, *get.split(), "--raw") == "1.10\n"
+        run_ok(capsys, *put.split(), "[1]")
+        assert run_ok(capsys, *get.split(), "--raw") == "[1]\n"

@@ -23,7 +23,7 @@ from coterie.agent.diagnosis.findings import Finding
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.diagnosis import offline_checks, top
 from coterie.cli.subcommands import diagnosis
-from tests.cli.running import Output, failing, printed, run
+from tests.cli.running import Output, run, run_failing, run_ok
 from tests.node.waiting import until
 
 JSON_PARTS = "doctor members why reachability names settings log versions status".split()
@@ -166,8 +166,8 @@ def test_debug_bundle_contains_no_secrets_or_data(
 ) -> None:
     agent.client.request("PUT", "v1", "maps", "my-name", "my-key", body='"my-value"')
     agent.client.request("PUT", "v1", "tags", body='{"role": "my-tag"}')
-    assert printed(capsys, "debug", str(tmp_path / "a.tar.gz")) == ""
-    assert printed(capsys, "debug", str(tmp_path / "a.zip")) == ""
+    assert run_ok(capsys, "debug", str(tmp_path / "a.tar.gz")) == ""
+    assert run_ok(capsys, "debug", str(tmp_path / "a.zip")) == ""
     with tarfile.open(tmp_path / "a.tar.gz") as archive:
         files = {
             Path(entry.name).name: archive.extractfile(entry).read()  # type: ignore[union-attr]
@@ -215,15 +215,15 @@ def test_debug_bundle_is_written_without_agent(tmp_path: Path, capsys: Output) -
     assert f"{path} has only local diagnostics" in capsys.readouterr().err
     with tarfile.open(path) as archive:
         assert len(archive.getnames()) == 2
-    assert "it is not a regular file" in failing(capsys, 1, "debug", str(tmp_path))
+    assert "it is not a regular file" in run_failing(capsys, 1, "debug", str(tmp_path))
 
 
 def test_top_prints_one_sample_when_piped(agent: Agent, capsys: Output) -> None:
-    head, row = printed(capsys, "top").splitlines()
+    head, row = run_ok(capsys, "top").splitlines()
     assert head.split()[:5] == ["NAME", "STATE", "RTT", "CPU", "MEMORY"]
     assert row.split()[:2] == ["solo", "alive"]
     assert row.split()[3].endswith("%")
-    assert json.loads(printed(capsys, "top", "-o", "json"))["members"][0]["vitals"]["cpu"] > 0
+    assert json.loads(run_ok(capsys, "top", "-o", "json"))["members"][0]["vitals"]["cpu"] > 0
 
 
 @pytest.mark.parametrize("how", ["q", "\x1b[Aq", pytest.param("signal", marks=pytest.mark.long)])

@@ -14,7 +14,7 @@ from coterie.cli.diagnosis import offline_checks
 from coterie.cli.output import MAX_HELP_SUMMARY_CHARS
 from coterie.cli.subcommands.argparse_internals import subcommand_help_entries
 from coterie.cli.subcommands.parser import build_parser
-from tests.cli.running import Output, printed, run
+from tests.cli.running import Output, run, run_ok
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "cp1252", "utf-8"])
@@ -47,13 +47,13 @@ def test_every_action_has_help_and_summaries_fit_one_line() -> None:
 
 
 def test_tables_flatten_nested_objects(agent: Agent, capsys: Output, tmp_path: Path) -> None:
-    assert "{" not in printed(capsys, "info")
+    assert "{" not in run_ok(capsys, "info")
     file = tmp_path / "agent.toml"
     file.write_text(
         'log_format = "JSON"\n[services.web]\nport = "80"\n[[services.web.check]]\nttl = "1m"\n'
         '[[services.web.check]]\nhttp = "http://127.0.0.1/"\nheader = {"X-Key" = "k"}\n'
     )
-    table = printed(capsys, "config", "show", "--config", str(file))
+    table = run_ok(capsys, "config", "show", "--config", str(file))
     assert re.search(r'^services.web.check.2.http +"http://127.0.0.1/"', table, re.MULTILINE)
     assert not re.search(r"{\"", table)
 
@@ -75,17 +75,17 @@ command = "redis-cli --token=hunter2 ping"
 load = "env PGPASSWORD=hunter2 psql postgres://ann:hunter2@db/shop"
 """)
     for form in ("table", "json"):
-        shown = printed(capsys, "config", "show", "--config", str(file), "-o", form)
+        shown = run_ok(capsys, "config", "show", "--config", str(file), "-o", form)
         assert "hunter2" not in shown
         for kept in ("web.example.org/health", "full=1", "mysqladmin", "ping", "db/shop"):
             assert kept in shown
 
 
 def test_keyword_values_are_case_insensitive(agent: Agent, capsys: Output) -> None:
-    assert json.loads(printed(capsys, "members", "-o", "JSON", "--color", "Never"))["members"]
-    assert printed(capsys, "wait", "--for", "Members=1") == ""
-    assert printed(capsys, "counter", "increment", "words", "--acks", "All") == "1\n"
-    assert printed(capsys, "counter", "delete", "words") == ""
+    assert json.loads(run_ok(capsys, "members", "-o", "JSON", "--color", "Never"))["members"]
+    assert run_ok(capsys, "wait", "--for", "Members=1") == ""
+    assert run_ok(capsys, "counter", "increment", "words", "--acks", "All") == "1\n"
+    assert run_ok(capsys, "counter", "delete", "words") == ""
 
 
 def test_offline_doctor_lists_only_http_api_addresses(

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from coterie.cli.demo.cluster import Cluster
-from tests.cli.running import failing
+from tests.cli.running import run_failing
 from tests.node.waiting import until
 
 LEAD = [sys.executable, "-m", "coterie", "lead"]
@@ -54,10 +54,10 @@ def test_lead_passes_arguments_and_term_and_returns_exit_code(agent):
 
 
 def test_lead_reports_missing_or_invalid_command(agent, capsys):
-    assert "no command given" in failing(capsys, 2, "lead", "job")
-    assert "put the command after --" in failing(capsys, 2, "lead", "job", "./report.sh")
-    assert "unrecognized arguments: ./run" in failing(capsys, 2, "lead", "job", "./run")
-    assert "needs the names" in failing(capsys, 2, "lead", "job", "--majority", "--", "true")
+    assert "no command given" in run_failing(capsys, 2, "lead", "job")
+    assert "put the command after --" in run_failing(capsys, 2, "lead", "job", "./report.sh")
+    assert "unrecognized arguments: ./run" in run_failing(capsys, 2, "lead", "job", "./run")
+    assert "needs the names" in run_failing(capsys, 2, "lead", "job", "--majority", "--", "true")
     with leading("job", "--", "./absent") as process:
         assert process.wait() == 127
         assert "cannot run ./absent" in process.stderr.read()

@@ -14,12 +14,12 @@ from threading import Event, Thread
 import pytest
 import trio
 
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from coterie.agent.http.requests import streams
 from coterie.cli.demo.cluster import Cluster
 from coterie.cli.subcommands import render
 from tests.agent.http.served import served
-from tests.cli.running import failing, printed, run
+from tests.cli.running import run, run_failing, run_ok
 from tests.node.waiting import until
 
 COTERIE = [sys.executable, "-P", "-m", "coterie"]
@@ -76,7 +76,7 @@ def register(agent, capsys):
 
     def register_instance(name, *options):
         ids.add(name)
-        printed(capsys, "services", "register", "web", f"--id={name}", *options)
+        run_ok(capsys, "services", "register", "web", f"--id={name}", *options)
 
     yield register_instance
     for name in ids:
@@ -136,7 +136,7 @@ def test_render_waits_for_agent_and_survives_restarts(template, tmp_path):
                 body = json.dumps({"meta": {"path": path}})
                 solo.client.request("PUT", "v1", "services", "web", "a", body=body)
                 until(lambda: out.exists() and out.read_text() == f"{path}\n")  # noqa: B023
-                solo.end()
+                solo.terminate()
                 solo.wait(20)
             assert subcommand.is_running
     finally:
@@ -150,7 +150,7 @@ def test_render_once_gives_up_if_agent_stays_unreachable(
     out.write_text("before")
     command = "render", str(template), str(out), "--once"
     monkeypatch.setattr(render, "ONCE_TIMEOUT_SECONDS", 0.0)
-    error = failing(capsys, 1, *command, "--agent", "127.0.0.1:1")
+    error = run_failing(capsys, 1, *command, "--agent", "127.0.0.1:1")
     assert "gave up after 0 s (cannot reach" in error
     assert out.read_text() == "before"
 
@@ -171,7 +171,7 @@ def test_render_exits_on_error_at_startup(
 ):
     monkeypatch.chdir(tmp_path)
     Path("wrong").write_text("{{ nothing }}")
-    assert message in failing(capsys, code, "render", *arguments)
+    assert message in run_failing(capsys, code, "render", *arguments)
     assert not Path("out").exists()
 
 
@@ -184,7 +184,7 @@ def test_render_strips_byte_order_mark_and_preserves_owner(agent, tmp_path, caps
     if os.geteuid() == 0:
         os.chown(out, 1234, 2345)
     before = out.stat()
-    assert printed(capsys, "render", str(template), str(out), "--once") == ""
+    assert run_ok(capsys, "render", str(template), str(out), "--once") == ""
     assert out.read_bytes() == b"part\nwhole\n"
     after = out.stat()
     assert (after.st_uid, after.st_gid, after.st_mode) == (
@@ -252,7 +252,7 @@ def test_watch_reconnects_after_agent_restart(tmp_path):
         with running_subcommand(tmp_path, "watch", "x", "--agent", solo.http) as subcommand:
             subcommand.wait_for_stdout("snapshot")
             for number, (stop, expected_error) in enumerate(
-                [(solo.end, "has left"), (solo.kill, "off")]
+                [(solo.terminate, "has left"), (solo.kill, "off")]
             ):
                 body = json.dumps({"increment": 1})
                 solo.client.request("POST", "v1", "counters", "x", body=body)
@@ -270,7 +270,10 @@ def test_watch_reconnects_after_agent_restart(tmp_path):
 async def test_render_and_lead_survive_token_rotation(tmp_path, monkeypatch, template):
     # The agent revalidates tokens at every keep-alive.
     monkeypatch.setattr(streams, "KEEP_ALIVE_SECONDS", 0.05)
-    (old_token, one), (new_token, two) = new("write", name="one"), new("write", name="two")
+    (old_token, one), (new_token, two) = (
+        generate_token("write", name="one"),
+        generate_token("write", name="two"),
+    )
     agent_tokens, client_token = tmp_path / "tokens", tmp_path / "token"
     agent_tokens.write_text(f"{one.line()}\n{two.line()}\n")
     client_token.write_text(old_token)

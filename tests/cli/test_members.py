@@ -8,31 +8,31 @@ import pytest
 
 from coterie.cli.command import main
 from coterie.cli.demo.cluster import Agent, Cluster, block
-from tests.cli.running import Output, failing, printed
+from tests.cli.running import Output, run_failing, run_ok
 from tests.node.waiting import until
 
 
 def test_rtt_prints_time_and_fails_for_unknown_member(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "rtt", "solo") == "0.000 ms\n"
-    assert json.loads(printed(capsys, "rtt", "solo", "solo", "-o", "json"))["rtt"] == 0.0
-    assert "no member 'x'" in failing(capsys, 1, "rtt", "solo", "x")
+    assert run_ok(capsys, "rtt", "solo") == "0.000 ms\n"
+    assert json.loads(run_ok(capsys, "rtt", "solo", "solo", "-o", "json"))["rtt"] == 0.0
+    assert "no member 'x'" in run_failing(capsys, 1, "rtt", "solo", "x")
 
 
 def test_tags_are_set_listed_and_deleted(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "tags", "set", "zone=a", "rack=b=c") == ""
-    assert "rack  b=c\nzone  a\n" in printed(capsys, "tags", "get")
-    assert json.loads(printed(capsys, "tags", "get", "-o", "json"))["tags"]["zone"] == "a"
-    printed(capsys, "tags", "set", "large=" + "v" * 4000)
-    assert max(map(len, printed(capsys, "members").splitlines())) < 200
-    assert "v" * 4000 in printed(capsys, "members", "-o", "json")
-    assert printed(capsys, "tags", "delete", "zone", "rack", "large") == ""
-    assert "no tag 'zone'" in failing(capsys, 1, "tags", "delete", "zone")
-    assert "more than 256 tags" in failing(capsys, 2, "tags", "set", "k=" + "v" * 4096)
-    assert "is not KEY=VALUE" in failing(capsys, 2, "tags", "set", "zone")
+    assert run_ok(capsys, "tags", "set", "zone=a", "rack=b=c") == ""
+    assert "rack  b=c\nzone  a\n" in run_ok(capsys, "tags", "get")
+    assert json.loads(run_ok(capsys, "tags", "get", "-o", "json"))["tags"]["zone"] == "a"
+    run_ok(capsys, "tags", "set", "large=" + "v" * 4000)
+    assert max(map(len, run_ok(capsys, "members").splitlines())) < 200
+    assert "v" * 4000 in run_ok(capsys, "members", "-o", "json")
+    assert run_ok(capsys, "tags", "delete", "zone", "rack", "large") == ""
+    assert "no tag 'zone'" in run_failing(capsys, 1, "tags", "delete", "zone")
+    assert "more than 256 tags" in run_failing(capsys, 2, "tags", "set", "k=" + "v" * 4096)
+    assert "is not KEY=VALUE" in run_failing(capsys, 2, "tags", "set", "zone")
 
 
 def test_force_leave_fails_for_unknown_member(agent: Agent, capsys: Output) -> None:
-    assert "no member 'x'" in failing(capsys, 1, "force-leave", "x")
+    assert "no member 'x'" in run_failing(capsys, 1, "force-leave", "x")
 
 
 @pytest.fixture(scope="module")
@@ -147,9 +147,9 @@ def test_reachability_shows_blocked_link_without_failing_members(
 def test_join_reports_unresponsive_address(cluster: Cluster, capsys: Output) -> None:
     first, second, _ = cluster.agents
     wrong = "127.0.0.1:9"
-    line = failing(capsys, 1, "join", wrong, "--timeout", "100ms", "--agent", first.http)
+    line = run_failing(capsys, 1, "join", wrong, "--timeout", "100ms", "--agent", first.http)
     assert line.startswith(f"coterie: no response from {wrong}")
-    assert printed(capsys, "join", second.gossip, "--agent", first.http) == (
+    assert run_ok(capsys, "join", second.gossip, "--agent", first.http) == (
         f"joined through {second.gossip}\n"
     )
 
@@ -157,7 +157,7 @@ def test_join_reports_unresponsive_address(cluster: Cluster, capsys: Output) -> 
 def test_wait_timeout_explains_unmet_condition(cluster: Cluster, capsys: Output) -> None:
     def wait_error(condition: str) -> str:
         arguments = "wait", "--for", condition, "--timeout", "0s", "--agent", cluster.agents[0].http
-        return failing(capsys, 1, *arguments)
+        return run_failing(capsys, 1, *arguments)
 
     assert wait_error("members=2").endswith("3 members are alive; try: use --for members=2+\n")
     assert wait_error("members=4").endswith("3 members are alive; try: run `coterie members`\n")

@@ -9,7 +9,7 @@ import pytest
 from coterie.cli import output
 from coterie.cli.demo.cluster import Agent
 from coterie.cli.output import natural_sort_key
-from tests.cli.running import Output, printed, run
+from tests.cli.running import Output, run, run_ok
 
 
 def test_natural_sort_orders_numbers_by_value() -> None:
@@ -20,15 +20,15 @@ def test_natural_sort_orders_numbers_by_value() -> None:
 
 def test_control_characters_in_tags_are_escaped(agent: Agent, capsys: Output) -> None:
     """Any member can set its own tags, so they must not inject escape sequences."""
-    printed(capsys, "tags", "set", "role=\x1b[2Jweb\nroot", "c1=\x9b2J")
+    run_ok(capsys, "tags", "set", "role=\x1b[2Jweb\nroot", "c1=\x9b2J")
     for arguments in ("members",), ("tags", "get"):
-        table = printed(capsys, *arguments)
+        table = run_ok(capsys, *arguments)
         assert r"\x1b[2Jweb\nroot" in table
         assert all(line.isprintable() for line in table.splitlines())
-    assert len(printed(capsys, "members").splitlines()) == 2
-    tags = json.loads(printed(capsys, "members", "-o", "json"))["members"][0]["tags"]
+    assert len(run_ok(capsys, "members").splitlines()) == 2
+    tags = json.loads(run_ok(capsys, "members", "-o", "json"))["members"][0]["tags"]
     assert tags == {"role": "\x1b[2Jweb\nroot", "c1": "\x9b2J"}
-    printed(capsys, "tags", "delete", "role", "c1")
+    run_ok(capsys, "tags", "delete", "role", "c1")
 
 
 class Terminal(io.StringIO):
@@ -39,9 +39,9 @@ class Terminal(io.StringIO):
 
 
 def test_states_and_errors_are_colored_when_color_is_enabled(agent, capsys, monkeypatch):
-    plain = printed(capsys, "members")
+    plain = run_ok(capsys, "members")
     assert plain.splitlines()[1].split()[2] == "alive"
-    assert printed(capsys, "--color", "always", "members") == plain.replace(
+    assert run_ok(capsys, "--color", "always", "members") == plain.replace(
         "alive", "\x1b[32malive\x1b[0m"
     )
     monkeypatch.setattr(output, "color_mode", "auto")
@@ -72,8 +72,8 @@ def test_color_depends_on_term_and_no_color(variables, expected, monkeypatch):
 
 
 def test_control_characters_in_data_are_escaped_only_on_terminal(agent, capsys, monkeypatch):
-    printed(capsys, "set", "add", "notes", "\x1b[2J")
-    assert printed(capsys, "set", "get", "notes") == "\x1b[2J\n"
+    run_ok(capsys, "set", "add", "notes", "\x1b[2J")
+    assert run_ok(capsys, "set", "get", "notes") == "\x1b[2J\n"
     monkeypatch.setattr(sys, "stdout", Terminal())
     assert run("set", "get", "notes") == 0
     assert sys.stdout.getvalue() == "\\x1b[2J\n"

@@ -15,9 +15,9 @@ import psutil
 import pytest
 import trio
 
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from tests.agent.http.served import served
-from tests.cli.running import failing, printed, run
+from tests.cli.running import run, run_failing, run_ok
 from tests.node.waiting import until
 from tests.programs import need
 
@@ -116,8 +116,8 @@ def test_proxy_stops_routing_to_unhealthy_instance(
     source.write_text(template.format(port=port, folder=tmp_path))
     for each in servers:
         check = f"--port={each}", f"--http=http://127.0.0.1:{each}", "--interval=1s"
-        assert printed(capsys, "services", "register", "web", f"--id={each}", *check) == ""
-    until(lambda: printed(capsys, "services").split()[-2] == "2/2")
+        assert run_ok(capsys, "services", "register", "web", f"--id={each}", *check) == ""
+    until(lambda: run_ok(capsys, "services").split()[-2] == "2/2")
     assert run("render", str(source), str(out), "--once") == 0
     with ExitStack() as stack:
         proxy = stack.enter_context(subprocess.Popen([program, *options, str(out)]))
@@ -133,12 +133,12 @@ def test_proxy_stops_routing_to_unhealthy_instance(
         until(lambda: responding_backends(port) == {remaining})
         until(lambda: f":{stopped}" not in out.read_text())
     for each in servers:
-        printed(capsys, "services", "deregister", "web", f"--id={each}")
+        run_ok(capsys, "services", "deregister", "web", f"--id={each}")
 
 
 async def test_render_exits_if_token_is_rejected(tmp_path):
     (tmp_path / "template").write_text("")
-    _, token = new("read")
+    _, token = generate_token("read")
     (tmp_path / "tokens").write_text(token.line() + "\n")
     async with served(http_tokens=tmp_path / "tokens") as address:
         command = [sys.executable, "-m", "coterie", "render", "template", "out", "--agent", address]
@@ -154,7 +154,7 @@ async def test_render_exits_if_token_is_rejected(tmp_path):
 def test_render_sanitizes_values_and_reloads_only_on_change(agent, tmp_path, capsys):
     source, out, ran = tmp_path / "template", tmp_path / "out", tmp_path / "ran"
     tag = "x; } evil {"
-    assert printed(capsys, "services", "register", "a b", "--port=80", "--tag", tag) == ""
+    assert run_ok(capsys, "services", "register", "a b", "--port=80", "--tag", tag) == ""
     source.write_text(
         "{% for each in services() %}\n"
         "{{ each.name }} {{ each.healthy }} {{ each.tags[0] }} {{ each.tags[0] | safe }}\n"
@@ -163,14 +163,14 @@ def test_render_sanitizes_values_and_reloads_only_on_change(agent, tmp_path, cap
     out.write_text("before")
     out.chmod(0o640)
     command = "render", str(source), str(out), "--once", "--exec", f"mkdir {ran}"
-    assert printed(capsys, *command) == ""
+    assert run_ok(capsys, *command) == ""
     assert out.read_text() == f"a_b 1 x____evil__ {tag}\n"
     assert os.stat(out).st_mode & 0o777 == 0o640
     # The command must not run again; a second mkdir would fail.
-    assert printed(capsys, *command) == ""
-    printed(capsys, "services", "deregister", "a b")
-    assert "exited with status 1" in failing(capsys, 1, *command)
-    error = failing(capsys, 2, *command[:-1], "nginx -t && nginx -s reload")
+    assert run_ok(capsys, *command) == ""
+    run_ok(capsys, "services", "deregister", "a b")
+    assert "exited with status 1" in run_failing(capsys, 1, *command)
+    error = run_failing(capsys, 2, *command[:-1], "nginx -t && nginx -s reload")
     assert "without a shell; try: use sh -c 'nginx -t && nginx -s reload'" in error
 
 
@@ -186,11 +186,11 @@ def test_pending_reload_survives_restart(agent, tmp_path, capsys):
         killed.kill()
         os.killpg(sleeping.pid, signal.SIGKILL)
     once = "render", str(source), str(out), "--once", "--exec", f"rmdir {go}"
-    assert "status 1" in failing(capsys, 1, *once[:-1], f"rmdir {tmp_path}")
-    assert printed(capsys, *once) == ""
+    assert "status 1" in run_failing(capsys, 1, *once[:-1], f"rmdir {tmp_path}")
+    assert run_ok(capsys, *once) == ""
     assert not go.exists()
     # The command must not run again; a second rmdir would fail.
-    assert printed(capsys, *once) == ""
+    assert run_ok(capsys, *once) == ""
     assert {path.name for path in tmp_path.iterdir()} == {"template", "out", "ran"}
 
 
@@ -200,8 +200,8 @@ def test_reload_runs_on_every_start_if_marker_cannot_persist(agent, tmp_path, ca
     out.write_text("same")
     monkeypatch.setattr(Path, "is_mount", lambda path: path == out)
     command = "render", str(source), str(out), "--once", "--exec", f"mkdir {tmp_path / 'ran'}"
-    assert printed(capsys, *command) == ""
-    assert "status 1" in failing(capsys, 1, *command)
+    assert run_ok(capsys, *command) == ""
+    assert "status 1" in run_failing(capsys, 1, *command)
 
 
 @pytest.mark.parametrize(
@@ -215,6 +215,6 @@ def test_reload_runs_on_every_start_if_marker_cannot_persist(agent, tmp_path, ca
 def test_invalid_template_writes_nothing(agent, tmp_path, capsys, template, message):
     (tmp_path / "template").write_text(template)
     command = "render", str(tmp_path / "template"), str(tmp_path / "out"), "--once"
-    assert message in failing(capsys, 1, *command)
-    assert "template not found" in failing(capsys, 1, "render", "absent", "out", "--once")
+    assert message in run_failing(capsys, 1, *command)
+    assert "template not found" in run_failing(capsys, 1, "render", "absent", "out", "--once")
     assert [path.name for path in tmp_path.iterdir()] == ["template"]

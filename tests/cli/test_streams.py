@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.cli.running import printed
+from tests.cli.running import run_ok
 
 COMMAND = [sys.executable, "-P", "-m", "coterie", "presence", "watch", "online"]
 WITH_TIME = r"[0-9]{4}-[0-9]{2}-[0-9]{2} [0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{3} arrived ann\r?\n"
@@ -19,7 +19,7 @@ WITH_TIME = r"[0-9]{4}-[0-9]{2}-[0-9]{2} [0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{3} ar
 @pytest.fixture
 def entry(agent, capsys):
     """Add a presence entry, so that the stream has an item to send immediately."""
-    printed(capsys, "presence", "add", "online", "ann", "--ttl", "1m")
+    run_ok(capsys, "presence", "add", "online", "ann", "--ttl", "1m")
 
 
 def first_line(*options, open_pipe=os.pipe):

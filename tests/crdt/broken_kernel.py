@@ -11,9 +11,9 @@ from coterie.crdt import CausalContext, Delta, Store, codec
 from coterie.crdt.batch import BatchIndex, Missing, OpenBatch
 from coterie.crdt.codec import encode
 from coterie.crdt.context import Span
-from coterie.crdt.fragment import NOTHING, Entry, Fragment, Mark, covered_dots, dots
+from coterie.crdt.fragment import EMPTY_CONTEXT, Entry, Fragment, KeyContext, covered_dots, dots
 from coterie.crdt.kernel import Kernel
-from coterie.crdt.key_index import KeyOrder
+from coterie.crdt.key_index import KeyIndex
 from coterie.crdt.store_format import STORE
 
 
@@ -56,7 +56,7 @@ def ignores_sender_context(patch: pytest.MonkeyPatch) -> None:
     """Ignore the sender's context, so the receiver cannot detect removed writes."""
 
     def join(self: Kernel, fragment: Fragment, real: Callable[..., bool] = Kernel.join) -> bool:
-        return real(self, fragment._replace(known=NOTHING))
+        return real(self, fragment._replace(known=EMPTY_CONTEXT))
 
     omits_extra_context_from_messages(patch)
     patch.setattr(Kernel, "join", join)
@@ -76,9 +76,9 @@ def omits_extra_context_from_messages(patch: pytest.MonkeyPatch) -> None:
     """Send a leaf without its extra context."""
     leaf = Store.leaf
 
-    def mutant(self: Store, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, Mark]:
+    def mutant(self: Store, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
         entry, mark = leaf(self, key, spans)
-        return entry, mark._replace(beyond=NOTHING)
+        return entry, mark._replace(beyond=EMPTY_CONTEXT)
 
     patch.setattr(Store, "leaf", mutant)
 
@@ -87,7 +87,9 @@ def resurrects_removed_writes(patch: pytest.MonkeyPatch) -> None:
     """Let a delayed message resurrect an already removed write."""
     real = Kernel._join_leaf
 
-    def mutant(self: Kernel, key: bytes, theirs: Entry, mark: Mark, known: CausalContext) -> bool:
+    def mutant(
+        self: Kernel, key: bytes, theirs: Entry, mark: KeyContext, known: CausalContext
+    ) -> bool:
         changed = real(self, key, theirs, mark, known)
         mine = self._plan.leaves.get(key, () if changed else self.entries.get(key, ()))
         if back := [write for write in theirs if write not in mine]:
@@ -101,7 +103,9 @@ def removes_unseen_writes(patch: pytest.MonkeyPatch) -> None:
     """Overwrite the receiver's leaf, as a last-writer-wins table would."""
     real = Kernel._join_leaf
 
-    def mutant(self: Kernel, key: bytes, theirs: Entry, mark: Mark, known: CausalContext) -> bool:
+    def mutant(
+        self: Kernel, key: bytes, theirs: Entry, mark: KeyContext, known: CausalContext
+    ) -> bool:
         self.entries.pop(key, None)
         return real(self, key, theirs, mark, known)
 
@@ -171,7 +175,11 @@ def reuses_dots(patch: pytest.MonkeyPatch) -> None:
 
     def mutant(self: Kernel, fragment: Fragment) -> bool:
         changed = real(self, fragment)
-        live = [span for entry in fragment.entries.values() for span in covered_dots(entry, Mark())]
+        live = [
+            span
+            for entry in fragment.entries.values()
+            for span in covered_dots(entry, KeyContext())
+        ]
         others = [span for span in self.context.spans() if span[0] != self.replica]
         self.context = CausalContext(live + others)
         return changed
@@ -186,7 +194,7 @@ def omits_context_from_deltas(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: Delta) -> tuple[Fragment, ...]:
         return tuple(
             part._replace(
-                known=CausalContext(span for _, events in part.events() for span in events)
+                known=CausalContext(span for _, events in part.covered_by_key() for span in events)
             )
             for part in parts.fget(self)
         )
@@ -196,7 +204,7 @@ def omits_context_from_deltas(patch: pytest.MonkeyPatch) -> None:
 
 def never_updates_key_index(patch: pytest.MonkeyPatch) -> None:
     """Never update the sorted key index."""
-    patch.setattr(KeyOrder, "note", lambda self, *keys: None)
+    patch.setattr(KeyIndex, "note", lambda self, *keys: None)
 
 
 def encodes_in_arrival_order(patch: pytest.MonkeyPatch) -> None:
@@ -212,12 +220,12 @@ def accepts_writes_outside_context(patch: pytest.MonkeyPatch) -> None:
 # Batches.
 
 
-def sends_a_batch_in_parts(patch: pytest.MonkeyPatch) -> None:
+def splits_batches(patch: pytest.MonkeyPatch) -> None:
     """Send each key of a batch separately, without listing the batch as a dependency."""
     patch.setattr(BatchIndex, "group_keys", lambda self, leaves: ([[key] for key in leaves], {}))
 
 
-def passes_a_batch_on_in_parts(patch: pytest.MonkeyPatch) -> None:
+def splits_forwarded_batches(patch: pytest.MonkeyPatch) -> None:
     """Forget which received writes belong to the same batch."""
     patch.setattr(Store, "_join_leaves", Kernel._join_leaves)
 
@@ -227,7 +235,7 @@ def accepts_partial_batches(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "lacks_batches", lambda self, fragment: False)
 
 
-def forgets_a_key_when_it_undoes(patch: pytest.MonkeyPatch) -> None:
+def skips_a_key_on_rollback(patch: pytest.MonkeyPatch) -> None:
     """Skip the last modified key when a batch is rolled back."""
     real = Store._roll_back
 

@@ -183,4 +183,4 @@ def drops_expired_writes_early(patch: pytest.MonkeyPatch) -> None:
 
 def hashes_expiring_writes(patch: pytest.MonkeyPatch) -> None:
     """Include expiring writes in the hashes that members compare."""
-    patch.setattr("coterie.crdt.leaf_hashes.lasting", lambda entry: entry)
+    patch.setattr("coterie.crdt.leaf_hashes.non_expiring", lambda entry: entry)

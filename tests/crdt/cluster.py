@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from coterie.crdt import HybridClock, ORSet, Store
 from coterie.crdt.context import CausalContext, Dot, Span
-from coterie.crdt.keys import close, encode_key
+from coterie.crdt.keys import encode_component, encode_key
 from coterie.crdt.store_format import decode_fragment
 from coterie.crdt.values import element_to_key
 from tests.crdt.messages import message
@@ -50,7 +50,7 @@ steps_with_truncation = st.one_of(
 
 def leaf_key(name: str) -> bytes:
     """Return the store key of the element `name` in the set "s"."""
-    return close(encode_key("s")) + bytes([ORSet.KIND]) + element_to_key(name)
+    return encode_component(encode_key("s")) + bytes([ORSet.KIND]) + element_to_key(name)
 
 
 def make(name: str) -> Store:
@@ -87,7 +87,7 @@ def range_sync(sender: Store, receiver: Store, *range_indexes: int, resume: bool
         receiver.comparer.begin()
         if len(receiver.entries) % 2:
             # Half of the time, take the code path of a replica with many keys.
-            receiver.comparer.here = None
+            receiver.comparer.newcomer_keys = None
     for number in range_indexes or range(len(BOUNDS) - 1):
         low, high = BOUNDS[number : number + 2]
         data = message(sender, dict.fromkeys(sender.hashes.range_keys(low, high), ()))

@@ -6,17 +6,21 @@ from collections.abc import Mapping
 
 from coterie.crdt.codec import encode
 from coterie.crdt.context import CausalContext, Span
-from coterie.crdt.fragment import NO_KEY_CONTEXT, Entry, Fragment, Mark
+from coterie.crdt.fragment import NO_KEY_CONTEXT, Entry, Fragment, KeyContext
 from coterie.crdt.store import Store
 from coterie.crdt.store_format import STORE
 
 
 def message(store: Store, keys: Mapping[bytes, tuple[Span, ...]]) -> bytes:
     """Encode the current state of `keys` in `store`, each covering the given dots."""
-    return told(store.context, {key: store.leaf(key, spans) for key, spans in keys.items()})
+    return encode_message(
+        store.context, {key: store.leaf(key, spans) for key, spans in keys.items()}
+    )
 
 
-def told(known: CausalContext, leaves: Mapping[bytes, tuple[Entry, Mark]] | None = None) -> bytes:
+def encode_message(
+    known: CausalContext, leaves: Mapping[bytes, tuple[Entry, KeyContext]] | None = None
+) -> bytes:
     """Encode a message with the context `known` and the given `leaves`."""
     leaves = leaves or {}
     entries = {key: entry for key, (entry, _) in leaves.items() if entry}

@@ -113,15 +113,15 @@ MUTANTS: list[Mutant] = [
         kernel.omits_context_from_digest, test_store.test_digests_are_equal_exactly_when_states_are
     ),
     Mutant(
-        kernel.sends_a_batch_in_parts,
+        kernel.splits_batches,
         test_batch.test_batch_is_sent_and_forwarded_in_one_message,
     ),
     Mutant(
-        kernel.passes_a_batch_on_in_parts,
+        kernel.splits_forwarded_batches,
         test_batch.test_batch_is_sent_and_forwarded_in_one_message,
     ),
     Mutant(kernel.accepts_partial_batches, test_batch.test_no_replica_exposes_a_partial_batch),
-    Mutant(kernel.forgets_a_key_when_it_undoes, test_batch.test_exception_rolls_back_batch),
+    Mutant(kernel.skips_a_key_on_rollback, test_batch.test_exception_rolls_back_batch),
     Mutant(
         kernel.timestamps_batch_writes_individually,
         test_batch.test_one_of_two_concurrent_batches_wins_all_keys,

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, LWWMap, ORMap, ORSet, PNCounter
-from coterie.crdt.backup import Backup, Undelete, ranges, without
+from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
 from coterie.crdt.context import CausalContext
 from tests.crdt.cluster import (
     Cluster,
@@ -32,7 +32,7 @@ def take_backup(store):
     backup = Backup(store)
     while backup.advance():
         pass
-    return list(backup.pieces())
+    return list(backup.chunks())
 
 
 def restore(pieces, store):
@@ -60,7 +60,7 @@ class WithBackups(Cluster):
             self.running[i] = Backup(store)
             store.on_change = self.running[i].notice
         if not self.running[i].advance():
-            pieces = list(self.running.pop(i).pieces())
+            pieces = list(self.running.pop(i).chunks())
             fresh = make("fresh")
             restore(pieces, fresh)
             assert live_dots(fresh) == live_dots(store)
@@ -105,8 +105,8 @@ STEPS = st.one_of(
 )
 
 
-@patch("coterie.crdt.backup.TAKEN_AT_ONCE", 1)
-@patch("coterie.crdt.backup.PIECE_KEYS", 1)
+@patch("coterie.crdt.backup.SNAPSHOT_SLICE_KEYS", 1)
+@patch("coterie.crdt.backup.BACKUP_CHUNK_KEYS", 1)
 @at_least(48)
 @given(st.lists(STEPS, min_size=30, max_size=120))
 def test_restoring_a_backup_preserves_convergence(history):
@@ -119,7 +119,7 @@ class WithExcludedKeys(WithBackups):
     """A cluster that excludes two keys from every backup it restores."""
 
     def parts(self, pieces, store):
-        return without(ranges(pieces), is_excluded, excluded_dots(pieces), store)
+        return exclude_leaves(ranges(pieces), is_excluded, excluded_dots(pieces), store)
 
 
 def is_excluded(key, _):
@@ -132,8 +132,8 @@ def excluded_dots(pieces):
     return CausalContext((replica, at, at) for _, replica, at, _ in writes)
 
 
-@patch("coterie.crdt.backup.TAKEN_AT_ONCE", 1)
-@patch("coterie.crdt.backup.PIECE_KEYS", 1)
+@patch("coterie.crdt.backup.SNAPSHOT_SLICE_KEYS", 1)
+@patch("coterie.crdt.backup.BACKUP_CHUNK_KEYS", 1)
 @at_least(96)
 @given(st.lists(STEPS, min_size=30, max_size=120))
 def test_keys_excluded_from_a_restore_survive_on_other_replicas(history):

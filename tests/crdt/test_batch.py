@@ -276,7 +276,7 @@ def test_one_of_two_concurrent_batches_wins_all_keys() -> None:
 def test_limited_pull_response_contains_only_complete_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(batch_module, "MISSING_KEYS", 3)
+    monkeypatch.setattr(batch_module, "MAX_PULL_KEYS", 3)
     first, second = make("a"), make("b")
     for number in range(20):
         first.open("s", ORSet).add(number)
@@ -432,7 +432,7 @@ def test_unknown_replica_rejects_updates_that_depend_on_truncated_batch():
     while store.cut(store.context.copy()):
         pass
     move(store, "a", "c")
-    store.batches.doubt()
+    store.batches.relist_truncated()
     messages = push_messages(store)
     assert messages
     assert all(unknown_replica.lacks_batches(message) for message in messages)
@@ -440,7 +440,7 @@ def test_unknown_replica_rejects_updates_that_depend_on_truncated_batch():
     assert balance(unknown_replica) == (0, 0)
     while store.cut(store.context.copy()):
         pass
-    assert store.batches.unclear() == []
+    assert store.batches.global_dependencies() == []
 
 
 def test_list_of_truncated_batches_is_bounded_across_restarts(monkeypatch):
@@ -453,5 +453,5 @@ def test_list_of_truncated_batches_is_bounded_across_restarts(monkeypatch):
             store.join(message)
     while store.cut(store.context.copy()):
         pass
-    store.batches.doubt()
-    assert [replica for replica, _, _ in store.batches.unclear()] == ["d", "e", "f"]
+    store.batches.relist_truncated()
+    assert [replica for replica, _, _ in store.batches.global_dependencies()] == ["d", "e", "f"]

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import BoundedCounter, CrdtError, Delta, InsufficientRights, OutOfRange
-from coterie.crdt.counter import LIMIT
+from coterie.crdt.counter import MAX_COUNTER_TOTAL
 from tests.crdt.histories import ReplicaGroup, histories
 from tests.crdt.laws import SUBJECTS
 
@@ -73,7 +73,7 @@ def test_rights_can_be_transferred_to_a_future_replica() -> None:
     assert (late.value, late.rights) == (5, 2)
 
 
-@pytest.mark.parametrize("n", [3, 2**62, LIMIT])
+@pytest.mark.parametrize("n", [3, 2**62, MAX_COUNTER_TOTAL])
 def test_insufficient_rights_raise_and_change_nothing(n: int) -> None:
     a = counter_with_rights(2)
     # The value is high enough, but the rights belong to "b".
@@ -144,34 +144,34 @@ def test_transfer_requires_a_valid_replica_name(to: Any) -> None:
 
 
 def test_totals_are_limited_to_63_bits() -> None:
-    a = counter_with_rights(LIMIT)
-    assert BoundedCounter.from_bytes(a.to_bytes(), "b").value == LIMIT
+    a = counter_with_rights(MAX_COUNTER_TOTAL)
+    assert BoundedCounter.from_bytes(a.to_bytes(), "b").value == MAX_COUNTER_TOTAL
     with pytest.raises(OutOfRange):
         a.increment()
-    a.decrement(LIMIT)
+    a.decrement(MAX_COUNTER_TOTAL)
     with pytest.raises(ValueError, match="63 bits"):
         a.increment()
     assert (a.value, a.rights) == (0, 0)
 
 
 def test_transfer_is_rejected_before_its_total_overflows() -> None:
-    a = counter_with_rights(LIMIT)
+    a = counter_with_rights(MAX_COUNTER_TOTAL)
     b = a.fork("b")
-    b.merge(a.transfer(LIMIT, "b"))
-    a.merge(b.transfer(LIMIT, "a"))
+    b.merge(a.transfer(MAX_COUNTER_TOTAL, "b"))
+    a.merge(b.transfer(MAX_COUNTER_TOTAL, "a"))
     before = a.to_bytes()
     with pytest.raises(OutOfRange):
         a.transfer(1, "b")
     assert a.to_bytes() == before
-    assert (a.value, a.rights) == (LIMIT, LIMIT)
+    assert (a.value, a.rights) == (MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL)
 
 
 def test_merge_beyond_63_bits_does_not_wrap() -> None:
-    a = counter_with_rights(LIMIT)
-    a.merge(counter_with_rights(LIMIT, "b"))
-    assert (a.value, a.rights) == (2 * LIMIT, LIMIT)
-    a.decrement(LIMIT)
-    assert a.value == LIMIT
+    a = counter_with_rights(MAX_COUNTER_TOTAL)
+    a.merge(counter_with_rights(MAX_COUNTER_TOTAL, "b"))
+    assert (a.value, a.rights) == (2 * MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL)
+    a.decrement(MAX_COUNTER_TOTAL)
+    assert a.value == MAX_COUNTER_TOTAL
 
 
 def test_decrement_arriving_before_transfer_never_yields_a_negative_value() -> None:

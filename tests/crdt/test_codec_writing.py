@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, Delta, HybridClock, LWWMap, ORSet
 from coterie.crdt.codec import FORMAT, encode
-from coterie.crdt.fragment import Entry, Fragment, Mark, Payload
+from coterie.crdt.fragment import Entry, Fragment, KeyContext, Payload
 from coterie.crdt.keys import encode_key
 from coterie.crdt.store_format import decode_fragment
 from tests.crdt.cluster import leaf_key
 from tests.crdt.histories import ReplicaGroup, histories
 from tests.crdt.laws import SUBJECTS, Subject
-from tests.crdt.messages import told
+from tests.crdt.messages import encode_message
 
 every_type = pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 
@@ -44,10 +44,10 @@ GOLDEN_MAP = (
 
 def shuffled(fragment: Fragment, random: Random) -> Fragment:
     """Return an equal fragment whose dicts have a different insertion order."""
-    entries, marks = list(fragment.entries.items()), list(fragment.marks.items())
+    entries, marks = list(fragment.entries.items()), list(fragment.key_contexts.items())
     random.shuffle(entries)
     random.shuffle(marks)
-    return fragment._replace(entries=dict(entries), marks=dict(marks))
+    return fragment._replace(entries=dict(entries), key_contexts=dict(marks))
 
 
 def assert_encoding_is_order_independent(
@@ -113,7 +113,7 @@ class Leaf:
 
     key: bytes
     entry: Entry
-    mark: Mark
+    mark: KeyContext
 
 
 @dataclass
@@ -133,7 +133,7 @@ class Leaves:
                 self.known.add((replica, counter))
                 entry.append((2**62 + counter, replica, counter, payload))
             key = prefix + encode_key(name)
-            mark = Mark(tuple(covered.spans()), beyond)
+            mark = KeyContext(tuple(covered.spans()), beyond)
             self.leaves.append(Leaf(key, tuple(sorted(entry, reverse=True)), mark))
 
 
@@ -152,6 +152,6 @@ leaves = st.lists(
 @given(leaves)
 def test_leaves_round_trip(drawn: Leaves) -> None:
     leaves = {leaf.key: (leaf.entry, leaf.mark) for leaf in drawn.leaves}
-    fragment = decode_fragment(told(drawn.known, leaves))
+    fragment = decode_fragment(encode_message(drawn.known, leaves))
     assert {key: (entry, mark) for key, entry, mark in fragment.leaves()} == leaves
     assert fragment.known == drawn.known

@@ -21,7 +21,7 @@ from coterie.crdt import (
 )
 from coterie.crdt.codec import MAX_EXTRA_CONTEXT_SPANS
 from coterie.crdt.context import MAX_COUNTER
-from coterie.crdt.counter import LIMIT
+from coterie.crdt.counter import MAX_COUNTER_TOTAL
 from coterie.crdt.values import pack
 from tests.crdt.test_decoder_bounds import body
 
@@ -181,14 +181,14 @@ def test_decrement_counts_even_if_its_transfer_is_missing() -> None:
 
 def test_overflowed_counter_can_still_be_decremented() -> None:
     a, b = PNCounter("a"), PNCounter("b")
-    a.increment(LIMIT)
-    b.increment(LIMIT)
+    a.increment(MAX_COUNTER_TOTAL)
+    b.increment(MAX_COUNTER_TOTAL)
     a.merge(b)
-    assert a.value == 2 * LIMIT
+    assert a.value == 2 * MAX_COUNTER_TOTAL
     a.decrement(5)
     with pytest.raises(OutOfRange):
         a.increment()
-    assert a.value == 2 * LIMIT - 5
+    assert a.value == 2 * MAX_COUNTER_TOTAL - 5
 
 
 def test_clock_of_wrong_type_is_rejected() -> None:

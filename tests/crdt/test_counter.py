@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, Delta, GCounter, OutOfRange, PNCounter
-from coterie.crdt.counter import LIMIT
+from coterie.crdt.counter import MAX_COUNTER_TOTAL
 
 Counter = GCounter | PNCounter
 
@@ -146,11 +146,11 @@ def test_amount_must_be_an_int(kind: type[Counter], change: str, amount: Any) ->
 
 def test_totals_are_limited_to_63_bits() -> None:
     a = PNCounter("a")
-    a.increment(LIMIT)
-    assert PNCounter.from_bytes(a.to_bytes(), "b").value == LIMIT
+    a.increment(MAX_COUNTER_TOTAL)
+    assert PNCounter.from_bytes(a.to_bytes(), "b").value == MAX_COUNTER_TOTAL
     with pytest.raises(OutOfRange):
         a.increment()
-    a.decrement(LIMIT)
+    a.decrement(MAX_COUNTER_TOTAL)
     assert a.value == 0
     with pytest.raises(OutOfRange):
         a.decrement()
@@ -161,7 +161,7 @@ def test_totals_are_limited_to_63_bits() -> None:
 
 def test_gcounter_is_limited_to_63_bits() -> None:
     a = GCounter("a")
-    a.increment(LIMIT - 1)
+    a.increment(MAX_COUNTER_TOTAL - 1)
     b = GCounter.from_bytes(a.to_bytes(), "b")
     b.increment()
     before = b.to_bytes()
@@ -170,12 +170,12 @@ def test_gcounter_is_limited_to_63_bits() -> None:
     assert b.to_bytes() == before
     a.increment()
     a.merge(b)
-    assert a.value == LIMIT + 1
+    assert a.value == MAX_COUNTER_TOTAL + 1
 
 
 def test_value_is_also_bounded_below() -> None:
     a, b = PNCounter("a"), PNCounter("b")
-    b.decrement(LIMIT)
+    b.decrement(MAX_COUNTER_TOTAL)
     a.merge(b)
     before = a.to_bytes()
     with pytest.raises(OutOfRange):
@@ -183,13 +183,13 @@ def test_value_is_also_bounded_below() -> None:
     assert a.to_bytes() == before
     a.increment(2)
     a.decrement(1)
-    assert a.value == 1 - LIMIT
+    assert a.value == 1 - MAX_COUNTER_TOTAL
 
 
 def test_reset_does_not_free_up_the_range_of_totals() -> None:
     """Totals only grow, so a replica can add at most 63 bits over a counter's lifetime."""
     a = PNCounter("a")
-    a.increment(LIMIT)
+    a.increment(MAX_COUNTER_TOTAL)
     a.reset()
     with pytest.raises(OutOfRange):
         a.increment()
@@ -198,21 +198,21 @@ def test_reset_does_not_free_up_the_range_of_totals() -> None:
 
 def test_merge_beyond_63_bits_does_not_wrap() -> None:
     a, b = PNCounter("a"), PNCounter("b")
-    a.increment(LIMIT)
-    b.increment(LIMIT)
+    a.increment(MAX_COUNTER_TOTAL)
+    b.increment(MAX_COUNTER_TOTAL)
     assert a.merge(b)
-    assert a.value == 2 * LIMIT
+    assert a.value == 2 * MAX_COUNTER_TOTAL
     with pytest.raises(OutOfRange):
         a.fork("c").increment()
-    a.decrement(LIMIT)
-    assert a.value == LIMIT
+    a.decrement(MAX_COUNTER_TOTAL)
+    assert a.value == MAX_COUNTER_TOTAL
 
 
 @given(st.lists(st.integers(0, 2**62), max_size=6))
 def test_increments_are_exact_or_rejected(amounts: list[int]) -> None:
     a, total = PNCounter("a"), 0
     for amount in amounts:
-        if total + amount <= LIMIT:
+        if total + amount <= MAX_COUNTER_TOTAL:
             a.increment(amount)
             total += amount
         else:

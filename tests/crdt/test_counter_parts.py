@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from coterie.crdt import BoundedCounter, GCounter, PNCounter
 from coterie.crdt import counter as module
-from coterie.crdt.counter import FEW_PARTS
+from coterie.crdt.counter import MAX_UNCACHED_PARTS
 from tests.crdt.cluster import make, pull
 
 REPLICAS = 4
@@ -67,11 +67,11 @@ class CounterModel:
         return sum(self.amounts[change] for change in self.seen[at] - self.reset[at])
 
 
-@pytest.mark.parametrize("few_parts", [0, FEW_PARTS], ids=["cached", "added up"])
+@pytest.mark.parametrize("few_parts", [0, MAX_UNCACHED_PARTS], ids=["cached", "added up"])
 @given(history=st.lists(steps, min_size=10, max_size=60))
 def test_every_update_counts_once(few_parts, history):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "FEW_PARTS", few_parts)
+        patch.setattr(module, "MAX_UNCACHED_PARTS", few_parts)
         model = CounterModel()
         for step in history:
             model.run(*step)
@@ -82,7 +82,7 @@ def test_every_update_counts_once(few_parts, history):
         assert {counter.value for counter in model.counters} == {model.expected(0)}
 
 
-@pytest.mark.parametrize("others", [0, 3 * FEW_PARTS])
+@pytest.mark.parametrize("others", [0, 3 * MAX_UNCACHED_PARTS])
 def test_parts_taken_over_by_release_0_3_count_once(others):
     store = make("reader")
     counter = store.open("visits", PNCounter)

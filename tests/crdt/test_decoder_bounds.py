@@ -17,8 +17,8 @@ import pytest
 from coterie.crdt import CausalContext, CrdtError, Delta, EWFlag, LWWMap, ORMap, ORSet
 from coterie.crdt.codec import FORMAT, MAX_PREFIX_BYTES
 from coterie.crdt.context import MAX_COUNTER
-from coterie.crdt.keys import close, encode_key
-from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, STORE, decode_fragment
+from coterie.crdt.keys import encode_component, encode_key
+from coterie.crdt.store_format import MAX_FRAGMENT_DOTS, STORE, decode_fragment
 from coterie.crdt.values import DELETED
 
 MANY = 20_000
@@ -134,8 +134,8 @@ def test_maximal_context_is_stored_as_one_range() -> None:
 
 
 def test_message_covering_too_many_dots_is_rejected() -> None:
-    element = close(encode_key("s")) + bytes([ORSet.KIND]) + b"\x01"
-    marks = [[element, [0, 1, FRAGMENT_EVENTS_MAX], []]]
+    element = encode_component(encode_key("s")) + bytes([ORSet.KIND]) + b"\x01"
+    marks = [[element, [0, 1, MAX_FRAGMENT_DOTS], []]]
     with pytest.raises(CrdtError, match="too many dots"):
         decode_fragment(body(STORE, [], [], [], [], [], marks))
     many = [[element[:-1] + bytes([at]), [at, 1, 2**18], []] for at in range(1, 9)]
@@ -168,9 +168,9 @@ def test_nesting_depth_is_limited() -> None:
 
 def test_deeply_nested_path_is_handled_in_bounded_memory() -> None:
     """Use paths up to the maximum depth, which would overflow the stack of any recursive code."""
-    step = close(encode_key("")) + bytes([ORMap.KIND])
+    step = encode_component(encode_key("")) + bytes([ORMap.KIND])
     for levels in (60, 300, 3000):
-        path = step * levels + close(encode_key("f")) + bytes([EWFlag.KIND])
+        path = step * levels + encode_component(encode_key("f")) + bytes([EWFlag.KIND])
         keys = [path[:100], len(path) - 100, path[100:]]
         try:
             delta = Delta.from_bytes(body(ORMap.KIND, [0, 1, 0], [0, 1, 0], keys))

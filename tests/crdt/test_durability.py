@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, CrdtError, LWWMap, ORSet
 from coterie.crdt.codec import encode
-from coterie.crdt.fragment import NOTHING, Fragment, Mark, dots
+from coterie.crdt.fragment import EMPTY_CONTEXT, Fragment, KeyContext, dots
 from coterie.crdt.store_format import (
     BASELINE_HASH_RECORD,
     LEAF_RECORD,
@@ -28,7 +28,7 @@ from tests.test_call_budgets import Calls
 def test_crash_between_transactions_loses_no_replicated_data(
     history: list[Step], data: st.DataObject
 ) -> None:
-    cluster, disk, states = Cluster(), Disk(), [(0, NOTHING, make("r0").digest())]
+    cluster, disk, states = Cluster(), Disk(), [(0, EMPTY_CONTEXT, make("r0").digest())]
     store = cluster.stores[0]
     for step in history:
         cluster.run([step])
@@ -75,7 +75,7 @@ def test_pruned_extra_context_is_removed_from_disk() -> None:
     sender.open("s", ORSet).add("x")
     sender.open("s", ORSet).add("y")
     sender.open("s", ORSet).remove("x")
-    keys = sender.missing(NOTHING).keys
+    keys = sender.missing(EMPTY_CONTEXT).keys
     for name in ["x", "y"]:
         key = leaf_key(name)
         receiver.join(decode_fragment(message(sender, {key: keys[key]})))
@@ -84,8 +84,8 @@ def test_pruned_extra_context_is_removed_from_disk() -> None:
     disk.save(receiver)
     assert receiver.context == sender.context
     record = b"k" + leaf_key("x")
-    assert decode_fragment(disk.read(1)[record]).marks
-    assert not decode_fragment(disk.read(3)[record]).marks
+    assert decode_fragment(disk.read(1)[record]).key_contexts
+    assert not decode_fragment(disk.read(3)[record]).key_contexts
 
 
 def test_extra_context_survives_a_crash() -> None:
@@ -130,7 +130,7 @@ def test_corrupt_records_load_cleanly_or_change_nothing(
         assert fresh.digest() == make("fresh").digest()
         assert not fresh.log
     else:
-        fresh.missing(NOTHING)
+        fresh.missing(EMPTY_CONTEXT)
         fresh.digest()
 
 
@@ -225,7 +225,7 @@ def test_partial_range_sync_survives_a_crash(values) -> None:
     # Release 0.2 saved a context with each leaf.
     for key in keys:
         entry, (_, ahead) = newcomer.leaf(key, ())
-        fragment = Fragment({key: entry}, dots(entry), {key: Mark(beyond=ahead)})
+        fragment = Fragment({key: entry}, dots(entry), {key: KeyContext(beyond=ahead)})
         legacy_records[LEAF_RECORD + key] = encode(STORE, fragment)
     for each in records, legacy_records:
         reloaded = load_store(each, "b")
@@ -253,7 +253,7 @@ def test_newcomer_saves_each_leaf_once_in_the_same_form_as_its_writer(crashes) -
     if crashes:
         newcomer = load_store(dict(saved), "c")
         newcomer.comparer.begin()
-        newcomer.comparer.agree([(b"", middle)], writer.context)
+        newcomer.comparer.mark_equal([(b"", middle)], writer.context)
     sync_range(writer, newcomer, middle, None)
     saved += newcomer.take_records()
     newcomer.prune()
@@ -285,7 +285,7 @@ def test_uncovered_range_does_not_keep_other_range_records_alive() -> None:
     sync_range(lost, newcomer, b"", second)
     sync_range(writer, newcomer, second, second + b"\0")
     records = dict(newcomer.take_records())
-    newcomer.comparer.agree([(second + b"\0", None)], writer.context)
+    newcomer.comparer.mark_equal([(second + b"\0", None)], writer.context)
     records.update(newcomer.take_records())
     assert [data is None for name, data in records.items() if name[:1] == RANGE_RECORD] == [
         False,
@@ -306,7 +306,7 @@ def store_after_restarts(number):
     store.open("s", ORSet).add("x")
     others = CausalContext((f"boot-{at}", 1, 1 + at % 5) for at in range(number))
     store.comparer.begin()
-    store.comparer.agree([(b"", None)], others)
+    store.comparer.mark_equal([(b"", None)], others)
     store.stand_on(store.context.as_baseline())
     store.cut(store.context)
     return store, {name: data for name, data in store.take_records() if data is not None}

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from coterie.crdt import Delta, HybridClock, LWWMap, LWWRegister, ORMap, ORSet, Store
 from coterie.crdt.clock import MAX_DRIFT_NS
-from coterie.crdt.expiry import TENTH, TTL_MAX
+from coterie.crdt.expiry import EXPIRY_UNIT_NS, MAX_TTL_SECONDS
 from coterie.crdt.store_format import decode_fragment
-from coterie.crdt.values import ENDING
+from coterie.crdt.values import EXPIRING_TYPES
 from tests.crdt.cluster import KEYS, SIZE, Cluster, keys, leaf_key, replicas, steps_with_truncation
 from tests.crdt.examples import at_least
 from tests.crdt.test_interrupts import every_line
@@ -85,7 +85,7 @@ def test_set_elements_and_register_values_expire(time):
     assert (s.value, len(s), r.value) == ({"y"}, 1, None)
     with pytest.raises(KeyError):
         s.remove("x")
-    assert not Delta.from_bytes(s.discard("x").to_bytes()).fragment().marks
+    assert not Delta.from_bytes(s.discard("x").to_bytes()).fragment().key_contexts
 
 
 def test_new_write_replaces_the_ttl(time):
@@ -102,7 +102,9 @@ def test_new_write_replaces_the_ttl(time):
     assert a.value == {"kept": 2}
 
 
-@pytest.mark.parametrize("ttl", [0, -1, math.nan, math.inf, TTL_MAX + 1, 10**400, "30", True, [1]])
+@pytest.mark.parametrize(
+    "ttl", [0, -1, math.nan, math.inf, MAX_TTL_SECONDS + 1, 10**400, "30", True, [1]]
+)
 def test_invalid_ttl_is_rejected_and_changes_nothing(time, ttl):
     a, s, r = LWWMap("a"), ORSet("a"), LWWRegister("a")
     for write in (
@@ -268,7 +270,7 @@ def test_expiring_entries_count_toward_size_until_dropped(time):
     assert 2000 < store.hashes.measure() < 2200
     expire(store)
     assert 0 < store.hashes.measure() < 100
-    assert not store.hashes._ending
+    assert not store.hashes._expiring_sizes
 
 
 def test_expired_write_reappears_when_the_clock_moves_back(time):
@@ -345,7 +347,11 @@ class ExpiringCluster(Cluster):
         for store, there in zip(self.stores, self.sets, strict=True):
             for key in KEYS:
                 live = [write[3] for write in store.entries.get(leaf_key(key), ())]
-                ends = [payload.end * TENTH for payload in live if type(payload) in ENDING]
+                ends = [
+                    payload.end * EXPIRY_UNIT_NS
+                    for payload in live
+                    if type(payload) in EXPIRING_TYPES
+                ]
                 shown = len(ends) < len(live) or max(ends, default=0) > store.clock.wall()
                 assert (key in there) is shown
             assert len(there) == len(list(there)) == sum(key in there for key in KEYS)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, HybridClock, ORSet
 from coterie.crdt.codec import encode
-from coterie.crdt.fragment import Fragment, Mark, dots, join_fragments
+from coterie.crdt.fragment import Fragment, KeyContext, dots, join_fragments
 from coterie.crdt.kernel import Kernel
 
 KEYS = [b"\x01", b"\x02", b"\x03"]
@@ -34,10 +34,10 @@ def make(name: str) -> Kernel:
     return Kernel(name, HybridClock(lambda: 1000), ORSet)
 
 
-def leaf(kernel: Kernel, key: bytes, covered: CausalContext) -> tuple[dict[bytes, Any], Mark]:
+def leaf(kernel: Kernel, key: bytes, covered: CausalContext) -> tuple[dict[bytes, Any], KeyContext]:
     entry = kernel.entries.get(key, ())
     ahead = CausalContext(kernel.known(key).beyond(kernel.context))
-    mark = Mark(tuple(covered.beyond(dots(entry))), ahead)
+    mark = KeyContext(tuple(covered.beyond(dots(entry))), ahead)
     return ({key: entry} if entry else {}), mark
 
 
@@ -58,7 +58,7 @@ class Exchange:
         self._record_update(name, key, self.kernels[name].write(key, name)[1])
 
     def remove(self, name: str, key: bytes) -> None:
-        marks = self.kernels[name].change([], [key]).marks
+        marks = self.kernels[name].change([], [key]).key_contexts
         self._record_update(name, key, marks[key].covered[0][1])
 
     def _record_update(self, name: str, key: bytes, counter: int) -> None:
@@ -71,7 +71,7 @@ class Exchange:
         self._send_keys(name, keys, self.kernels[name].context)
 
     def _send_keys(self, name: str, keys: list[bytes], events: CausalContext) -> None:
-        kernel, entries, marks = self.kernels[name], dict[bytes, Any](), dict[bytes, Mark]()
+        kernel, entries, marks = self.kernels[name], dict[bytes, Any](), dict[bytes, KeyContext]()
         for key in keys:
             covered = CausalContext(
                 (replica, counter, counter)
@@ -80,7 +80,7 @@ class Exchange:
             )
             entry, mark = leaf(kernel, key, covered)
             entries |= entry
-            if mark != Mark() or not entry:
+            if mark != KeyContext() or not entry:
                 marks[key] = mark
         self.sent.append(Fragment(entries, kernel.context.copy(), marks))
 
@@ -134,8 +134,8 @@ def test_joined_fragment_equals_sequential_merge(
 def test_leaves_yields_keys_of_entries_and_key_contexts(history: list[Step]) -> None:
     for fragment in Exchange().run(history):
         leaves = list(fragment.leaves())
-        assert [key for key, _, _ in leaves] == list({**fragment.entries, **fragment.marks})
-        closed = CausalContext(span for _, spans in fragment.events() for span in spans)
+        assert [key for key, _, _ in leaves] == list({**fragment.entries, **fragment.key_contexts})
+        closed = CausalContext(span for _, spans in fragment.covered_by_key() for span in spans)
         for key, entry, mark in leaves:
             assert entry == fragment.entries.get(key, ())
             assert closed.covers(dots(entry))

@@ -9,7 +9,7 @@ import pytest
 from coterie.crdt import CausalContext, Delta, Dot, HybridClock, LWWMap, ORMap, ORSet, OutOfRange
 from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.context import MAX_COUNTER
-from coterie.crdt.fragment import Entry, Fragment, Mark
+from coterie.crdt.fragment import Entry, Fragment, KeyContext
 from coterie.crdt.kernel import Kernel
 
 KEY = b"\x01k"
@@ -23,13 +23,13 @@ def make(name: str) -> Kernel:
 def fragment_of(kernel: Kernel, key: bytes, event: tuple[Any, ...]) -> Fragment:
     """Return the fragment for a local update that has just been made."""
     entry, counter = event[:2]
-    marks = {} if entry else {key: Mark(((kernel.replica, counter, counter),))}
+    marks = {} if entry else {key: KeyContext(((kernel.replica, counter, counter),))}
     return Fragment({key: entry} if entry else {}, kernel.known(key), marks)
 
 
 def remove(kernel: Kernel, key: bytes) -> tuple[Any, ...]:
     """Remove the live writes of `key`, and return the update's entry and counter."""
-    marks = kernel.change([], [key]).marks
+    marks = kernel.change([], [key]).key_contexts
     (((_, counter, _),), _) = marks[key]
     return (), counter
 
@@ -132,7 +132,7 @@ def test_dots_ahead_of_the_context_are_kept_per_key() -> None:
     assert ahead(b) == {KEY: CausalContext([("a", 1, 2)])}
     b.join(first)
     assert b.context == CausalContext([("a", 1, 1), ("a", 3, 3)])
-    b.join(Fragment({}, a.context.copy(), {KEY: Mark((("a", 2, 2),))}))
+    b.join(Fragment({}, a.context.copy(), {KEY: KeyContext((("a", 2, 2),))}))
     assert live(b) == []
     assert b.context == a.context
     assert not b.extra
@@ -144,10 +144,10 @@ def test_per_key_context_applies_only_to_its_key() -> None:
     a.write(OTHER, 2)
     b.join(a.state())
     beyond = CausalContext([("a", 1, 2), ("c", 3, 3)])
-    b.join(Fragment({}, marks={KEY: Mark(beyond=beyond)}))
+    b.join(Fragment({}, key_contexts={KEY: KeyContext(beyond=beyond)}))
     assert (live(b), live(b, OTHER)) == ([], [("a", 2)])
     assert ahead(b) == {KEY: CausalContext([("c", 3, 3)])}
-    assert b.state().marks == {KEY: Mark(beyond=CausalContext([("c", 3, 3)]))}
+    assert b.state().key_contexts == {KEY: KeyContext(beyond=CausalContext([("c", 3, 3)]))}
 
 
 def test_full_state_removes_keys_that_it_omits() -> None:

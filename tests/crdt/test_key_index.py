@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import key_index as order
-from coterie.crdt.key_index import REBUILD_RATIO, SORTED_AT_ONCE, WALK_PAGE_KEYS, KeyOrder
+from coterie.crdt.key_index import REBUILD_RATIO, SORT_SLICE_KEYS, WALK_PAGE_KEYS, KeyIndex
 from tests.crdt.examples import at_least
 
 Step = tuple[Any, ...]
@@ -62,7 +62,7 @@ class Model:
     def __init__(self) -> None:
         self.visibility: dict[bytes, bool] = {}
         self.full_scans = 0
-        self.order = KeyOrder(self._is_shown, self._all_keys, slashes)
+        self.order = KeyIndex(self._is_shown, self._all_keys, slashes)
 
     def _is_shown(self, key: bytes) -> bool:
         return self.visibility.get(key, False)
@@ -133,14 +133,14 @@ def assert_matches_model(history: list[Step]) -> None:
 @at_least(40)
 @given(st.lists(steps, max_size=60))
 def test_index_matches_sorted_keys(history: list[Step]) -> None:
-    with patch.multiple(order, SORTED_AT_ONCE=2, WALK_PAGE_KEYS=2):
+    with patch.multiple(order, SORT_SLICE_KEYS=2, WALK_PAGE_KEYS=2):
         assert_matches_model(history)
 
 
 def test_advance_sorts_keys_ahead_of_the_read() -> None:
     model = Model()
-    for number in range(5 * SORTED_AT_ONCE):
-        model.show(b"%d" % (number * 7919 % (5 * SORTED_AT_ONCE)))
+    for number in range(5 * SORT_SLICE_KEYS):
+        model.show(b"%d" % (number * 7919 % (5 * SORT_SLICE_KEYS)))
     steps = 0
     while model.order.advance():
         steps += 1
@@ -152,7 +152,7 @@ def test_advance_sorts_keys_ahead_of_the_read() -> None:
     model.range(b"", None)
     model.names(b"")
     assert model.full_scans == 1
-    for number in range(2 * SORTED_AT_ONCE):
+    for number in range(2 * SORT_SLICE_KEYS):
         model.show(b"later %d" % number)
     assert model.order.advance()
     assert not model.order.advance()
@@ -164,7 +164,7 @@ def test_advance_sorts_keys_ahead_of_the_read() -> None:
 @pytest.mark.parametrize("steps", [1, 9])
 def test_read_between_slices_sorts_the_remaining_keys(steps: int) -> None:
     model = Model()
-    for number in range(10 * SORTED_AT_ONCE):
+    for number in range(10 * SORT_SLICE_KEYS):
         model.show(b"%d" % number)
     for _ in range(steps):
         assert model.order.advance()

@@ -12,10 +12,10 @@ from coterie.crdt import CrdtError
 from coterie.crdt.keys import (
     MAX_KEY_BYTES,
     after_prefix,
-    between,
-    close,
     decode_key,
+    encode_component,
     encode_key,
+    shortest_separator,
     split,
 )
 
@@ -31,7 +31,10 @@ def test_encoding_preserves_key_order(one: str | bytes, two: str | bytes) -> Non
 
     assert (encode_key(one) < encode_key(two)) is (order(one) < order(two))
     assert (encode_key(one) == encode_key(two)) is (one == two and type(one) is type(two))
-    closed = close(encode_key(one)) + b"\x07", close(encode_key(two)) + b"\x07"
+    closed = (
+        encode_component(encode_key(one)) + b"\x07",
+        encode_component(encode_key(two)) + b"\x07",
+    )
     assert (closed[0] < closed[1]) is (order(one) < order(two))
 
 
@@ -42,7 +45,7 @@ def test_keys_round_trip(key: str | bytes) -> None:
 
 @given(blobs, blobs.map(lambda rest: b"\x07" + rest))
 def test_path_components_round_trip(component: bytes, rest: bytes) -> None:
-    closed = close(component)
+    closed = encode_component(component)
     assert split(closed + rest) == (component, len(closed))
     assert split(rest + closed, len(rest)) == (component, len(rest + closed))
 
@@ -50,7 +53,9 @@ def test_path_components_round_trip(component: bytes, rest: bytes) -> None:
 @given(text, text.filter(bool))
 def test_no_component_is_a_prefix_of_another(one: str, more: str) -> None:
     """Keep the keys under `a` and under `a\\0` in separate sections."""
-    assert not close(encode_key(one + more)).startswith(close(encode_key(one)))
+    assert not encode_component(encode_key(one + more)).startswith(
+        encode_component(encode_key(one))
+    )
 
 
 @given(blobs, blobs)
@@ -74,7 +79,7 @@ def test_arbitrary_path_bytes_split_or_raise_crdt_error(data: bytes) -> None:
         component, end = split(data)
     except CrdtError:
         return
-    assert close(component) == data[:end]
+    assert encode_component(component) == data[:end]
 
 
 def test_key_length_is_limited() -> None:
@@ -101,6 +106,6 @@ def test_lone_surrogate_raises_value_error() -> None:
 def test_separator_between_two_keys_is_minimal(one: bytes, other: bytes) -> None:
     key, later = sorted((one, other))
     if key != later:
-        bound = between(key, later)
+        bound = shortest_separator(key, later)
         assert key < bound <= later
         assert not key < bound[:-1], "the separator is not minimal"

@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, EWFlag, LWWMap, ORMap, ORSet, PNCounter
-from coterie.crdt.keys import close, decode_key
+from coterie.crdt.keys import decode_key, encode_component
 from coterie.crdt.paths import MAX_PATH_BYTES, check, leaf_type, section, walk
 
 names = st.text("a\0\x01\xff", max_size=3) | st.lists(
@@ -62,7 +62,7 @@ def test_arbitrary_path_is_valid_or_raises_crdt_error(rest: bytes, data: st.Data
         return
     steps = list(walk(start + rest, ORMap.INSIDE))
     assert steps[-1].kind is kind is leaf_type(start + rest, ORMap.INSIDE)
-    again = b"".join(close(step.name) + bytes([step.kind.KIND]) for step in steps)
+    again = b"".join(encode_component(step.name) + bytes([step.kind.KIND]) for step in steps)
     assert (start + rest).startswith(again)
 
 
@@ -79,7 +79,7 @@ def test_arbitrary_path_is_valid_or_raises_crdt_error(rest: bytes, data: st.Data
         b"\x01\xff\0" + bytes([EWFlag.KIND]),
         b"\x01m\0" + bytes([EWFlag.KIND]) + b"x",
         b"\x01m\0" + bytes([ORMap.KIND]) + b"\x01m\0",
-        close(b"\x02" + b"x" * 4096) + bytes([EWFlag.KIND]),
+        encode_component(b"\x02" + b"x" * 4096) + bytes([EWFlag.KIND]),
     ],
 )
 def test_malformed_path_raises_crdt_error(path: bytes) -> None:

@@ -9,17 +9,17 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, Delta, HybridClock, LWWMap, MVRegister, ORSet, PNCounter, Store
-from coterie.crdt.batch import MISSING_KEYS
+from coterie.crdt.batch import MAX_PULL_KEYS
 from coterie.crdt.context import Span
-from coterie.crdt.fragment import NOTHING, Mark
-from coterie.crdt.key_index import SORTED_AT_ONCE as STEP
+from coterie.crdt.fragment import EMPTY_CONTEXT, KeyContext
+from coterie.crdt.key_index import SORT_SLICE_KEYS as STEP
 from coterie.crdt.store import parse_key
-from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, decode_fragment
+from coterie.crdt.store_format import MAX_FRAGMENT_DOTS, decode_fragment
 from tests.crdt.cluster import SIZE, Cluster, Step, leaf_key, make, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import at_least
-from tests.crdt.messages import message, told
+from tests.crdt.messages import encode_message, message
 
 # Named values.
 
@@ -148,20 +148,20 @@ def test_missing_returns_exactly_the_unseen_updates() -> None:
 
 def test_missing_is_limited_in_keys_and_dots(monkeypatch: pytest.MonkeyPatch) -> None:
     events = 1000
-    monkeypatch.setattr("coterie.crdt.batch.MISSING_EVENTS", events)
+    monkeypatch.setattr("coterie.crdt.batch.MAX_PULL_DOTS", events)
     store, many = make("a"), make("b")
-    for number in range(MISSING_KEYS + 1):
+    for number in range(MAX_PULL_KEYS + 1):
         store.open("s", ORSet).add(number)
-    keys, more = store.missing(NOTHING)
-    assert (len(keys), more) == (MISSING_KEYS, True)
+    keys, more = store.missing(EMPTY_CONTEXT)
+    assert (len(keys), more) == (MAX_PULL_KEYS, True)
     pull(store, many)
     assert many.digest() == store.digest()
     counter = make("c")
     for _ in range(events + 1):
         counter.open("n", PNCounter).increment()
-    (covered,) = counter.missing(NOTHING).keys.values()
+    (covered,) = counter.missing(EMPTY_CONTEXT).keys.values()
     assert covered == (("c", 1, events),)
-    assert counter.missing(NOTHING).more
+    assert counter.missing(EMPTY_CONTEXT).more
     pull(counter, many)
     assert many.open("n", PNCounter).value == events + 1
 
@@ -183,8 +183,8 @@ def test_unsent_dots_are_coalesced_and_returned_once() -> None:
 
 
 def test_message_covering_too_many_dots_is_rejected() -> None:
-    for events, fits in [(FRAGMENT_EVENTS_MAX, True), (FRAGMENT_EVENTS_MAX + 1, False), (2**62, 0)]:
-        data = told(NOTHING, {leaf_key("x"): ((), Mark((("x", 1, events),)))})
+    for events, fits in [(MAX_FRAGMENT_DOTS, True), (MAX_FRAGMENT_DOTS + 1, False), (2**62, 0)]:
+        data = encode_message(EMPTY_CONTEXT, {leaf_key("x"): ((), KeyContext((("x", 1, events),)))})
         if fits:
             decode_fragment(data)
         else:
@@ -272,7 +272,7 @@ def test_untrusted_message_merges_or_raises_crdt_error(data: bytes) -> None:
     store.join(fragment)
     store.check()
     assert store.join(fragment) is False
-    for key in store.missing(NOTHING).keys:
+    for key in store.missing(EMPTY_CONTEXT).keys:
         parse_key(key)
     disk.save(store)
     assert load_store(disk.read(1), "b").digest() == store.digest()
@@ -296,7 +296,7 @@ def test_untrusted_message_merges_or_raises_crdt_error(data: bytes) -> None:
 )
 def test_malformed_key_is_rejected_even_without_live_writes(key: bytes) -> None:
     with pytest.raises(CrdtError):
-        decode_fragment(told(NOTHING, {key: ((), Mark((("x", 1, 1),)))}))
+        decode_fragment(encode_message(EMPTY_CONTEXT, {key: ((), KeyContext((("x", 1, 1),)))}))
 
 
 def test_leaf_covers_the_dots_of_all_its_live_writes() -> None:

@@ -112,6 +112,6 @@ def test_each_alert_fires_only_for_its_own_cause(tmp_path):
 
 def test_manual_has_a_remedy_for_each_alert():
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text("utf-8"))
-    page = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    page = (ROOT / "docs" / "how-to" / "monitoring.md").read_text("utf-8")
     assert alerts == re.findall(r"^\| `(Coterie\w+)` \| .+ \| .+ \|$", page, re.MULTILINE)
     assert alerts == [*REASONS]

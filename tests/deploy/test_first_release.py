@@ -9,7 +9,7 @@ from io import BytesIO
 import pytest
 
 from coterie.agent.client import AgentProblemError, Client
-from coterie.cli.demo.cluster import READY
+from coterie.cli.demo.cluster import READY_LINE_PATTERN
 from coterie.node.key_derivation import new_secret
 from tests.deploy.container import ROOT
 from tests.node.waiting import until
@@ -55,8 +55,8 @@ class Member:
         with log.open("wb") as file:
             line = [sys.executable, "-P", *program, "agent", *options]
             self.process = subprocess.Popen(line, stderr=file, env=given)
-        until(lambda: READY.search(log.read_text()))
-        self.gossip, http = READY.search(log.read_text()).groups()
+        until(lambda: READY_LINE_PATTERN.search(log.read_text()))
+        self.gossip, http = READY_LINE_PATTERN.search(log.read_text()).groups()
         self.http = http.removeprefix("http://")
         self.client = Client(http)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.agent.process.systemd import Supervisor
+from coterie.agent.process.systemd import SystemdNotifier
 
 ROOT = Path(__file__).parents[2]
 UNIT = ROOT / "deploy" / "systemd" / "coterie.service"
@@ -80,7 +80,7 @@ def test_log_shows_the_stack_of_a_hung_agent(
 
 def test_status_is_sent_once_per_change(manager: Manager) -> None:
     listener, place = manager
-    supervisor = Supervisor({"NOTIFY_SOCKET": place})
+    supervisor = SystemdNotifier({"NOTIFY_SOCKET": place})
     for text in ("waiting", "waiting", "two\nlines"):
         supervisor.status(text)
     supervisor.ready()
@@ -98,13 +98,13 @@ def test_status_is_sent_once_per_change(manager: Manager) -> None:
     ],
 )
 def test_agent_sends_no_keepalive_without_a_watchdog(environ: dict[str, str]) -> None:
-    assert Supervisor(environ).patience is None
+    assert SystemdNotifier(environ).watchdog_timeout is None
 
 
 def test_missing_service_manager_is_harmless(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Supervisor({"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready()
+    SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready()
     assert "cannot send READY=1" in caplog.text
 
 

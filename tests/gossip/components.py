@@ -7,65 +7,65 @@ from typing import Any
 
 from coterie.gossip import Address, MemberEvent, Timing
 from coterie.gossip.coordinates import Vivaldi
-from coterie.gossip.hooks import Listener
+from coterie.gossip.hooks import PeerHooks
 from coterie.gossip.member import Claim
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.operator_warnings import OperatorWarnings
-from coterie.gossip.peer_context import Shared
+from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.random_streams import RandomStreams
 from coterie.gossip.timers import Timers
 
 
-class Ear(Listener):
+class NullHooks(PeerHooks):
     """Hooks that do nothing. A test replaces the methods that it needs."""
 
-    def member_changed(self, event: MemberEvent) -> None:
+    def on_member_event(self, event: MemberEvent) -> None:
         pass
 
-    def has_left(self, gone: Claim) -> None:
+    def on_member_left(self, gone: Claim) -> None:
         pass
 
-    def is_forgotten(self, name: str) -> None:
+    def on_member_reaped(self, name: str) -> None:
         pass
 
-    def is_suspected(self, now: int) -> None:
+    def on_suspicion_started(self, now: int) -> None:
         pass
 
-    def more_after_failure(self, now: int) -> bytes:
+    def extensions_after_failure(self, now: int) -> bytes:
         return b""
 
-    def is_contested(self, known: Claim, claim: Claim, now: int) -> None:
+    def on_name_contested(self, known: Claim, claim: Claim, now: int) -> None:
         pass
 
-    def has_rival(self, rival: Claim, now: int) -> bool:
+    def on_own_name_reported(self, rival: Claim, now: int) -> bool:
         return False
 
-    def has_our_key(self, other: Claim, now: int) -> None:
+    def on_own_key_reported(self, other: Claim, now: int) -> None:
         pass
 
-    def has_called(self, datagram: bytes, missing: Claim) -> None:
+    def on_reconnect_sent(self, datagram: bytes, missing: Claim) -> None:
         pass
 
-    def we_are_ready(self) -> None:
+    def on_ready(self) -> None:
         pass
 
-    def we_are_renamed(self, rival: Address, now: int) -> None:
+    def on_renamed(self, rival: Address, now: int) -> None:
         pass
 
-    def we_have_left(self) -> None:
+    def on_leave_complete(self) -> None:
         pass
 
 
 def table_of(
-    me: Claim, key: Any, timing: Timing, timers: Timers, listener: Listener | None = None
+    me: Claim, key: Any, timing: Timing, timers: Timers, listener: PeerHooks | None = None
 ) -> Membership:
     """Return a member table for `me` that signs with `key`."""
-    return Membership(me, key, timing, timers, listener or Ear(), set(), Vivaldi(Random(1)))
+    return Membership(me, key, timing, timers, listener or NullHooks(), set(), Vivaldi(Random(1)))
 
 
-def shared(membership: Membership, timing: Timing, timers: Timers, outbox: Any) -> Shared:
+def shared(membership: Membership, timing: Timing, timers: Timers, outbox: Any) -> PeerContext:
     """Return the component dependencies for `membership`."""
-    return Shared(
+    return PeerContext(
         membership, timing, timers, RandomStreams(Random(1)), outbox, OperatorWarnings(outbox),
-        membership._listener, membership._work,
+        membership._hooks, membership._work,
     )  # fmt: skip

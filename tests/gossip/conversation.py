@@ -41,9 +41,9 @@ from coterie.gossip.effects import Trouble
 from coterie.gossip.identity import Identity
 from coterie.gossip.member import PROTOCOL, Claim, State
 from coterie.gossip.members.address_discovery import AddressFrom
-from coterie.gossip.members.quorum import Expected
-from coterie.gossip.members.reconnect import CommonPorts
-from coterie.gossip.wire.envelope import CALL, Sealer, decode_notice
+from coterie.gossip.members.quorum import ExpectedMembers
+from coterie.gossip.members.reconnect import WellKnownPorts
+from coterie.gossip.wire.envelope import JOIN_FORM, Sealer, decode_notice
 from coterie.gossip.wire.messages import (
     HASH_BYTES,
     Ack,
@@ -104,7 +104,7 @@ def claim(
     where = address or Address("10.9.9.9", 7847)
     said = State.LEFT if state is State.LEFT else State.ALIVE
     key = identity(holder or name).key
-    record = Claim(said, name, key, where, epoch, incarnation, tags, newest=newest, more=more)
+    record = Claim(said, name, key, where, epoch, incarnation, tags, newest=newest, extensions=more)
     record = identity(holder or name).signed(record)
     if state in (State.SUSPECT, State.FAILED):
         return accused(record, by=accuser, state=state, refused=refused)
@@ -133,11 +133,11 @@ class Puppet:
     """A fake member with an address and the secret, whose messages the test controls."""
 
     def __init__(
-        self, net: Conversation, name: str, address: Address, secret: bytes, epoch: int
+        self, net: VirtualNetwork, name: str, address: Address, secret: bytes, epoch: int
     ) -> None:
         self.name, self.address, self.epoch = name, address, epoch
         self.sealer = Sealer(secret, Random(f"puppet {name}").randbytes)
-        self.polite = False
+        self.acks_probes = False
         """Whether the puppet acks probes automatically, echoing the prober's hashes."""
         self.admits = True
         """Whether the puppet grants admission requests automatically."""
@@ -164,13 +164,13 @@ class Puppet:
         sender = encode_sender(self.name, self.epoch)
         return self.sealer.seal(encode_datagram(sender, to, list(frames)))
 
-    def says(self, peer: Peer, *messages: Message) -> None:
+    def sends(self, peer: Peer, *messages: Message) -> None:
         """Deliver one datagram with `messages` to `peer` immediately."""
-        self._talk.give(peer, self.sealed(*map(frame, messages)), self.address)
+        self._talk.deliver(peer, self.sealed(*map(frame, messages)), self.address)
 
-    def hears(self, datagram: bytes) -> None:
+    def on_datagram(self, datagram: bytes) -> None:
         """Process a datagram sent to the puppet."""
-        if decode_notice(datagram) is not None or datagram[:1] != CALL:
+        if decode_notice(datagram) is not None or datagram[:1] != JOIN_FORM:
             # A puppet has no session key, so it can only decrypt the join form.
             return
         sender, _, _, messages, _ = decode_datagram(self.sealer.open(datagram))
@@ -178,14 +178,14 @@ class Puppet:
             if isinstance(message, AdmissionRequest):
                 held = blake2b(NOTHING, digest_size=HASH_BYTES).digest()
                 if self.admits:
-                    self.says(self._talk.peers[sender], Admission(1, held, NOTHING))
-            elif isinstance(message, Probe) and self.polite:
+                    self.sends(self._talk.peers[sender], Admission(1, held, NOTHING))
+            elif isinstance(message, Probe) and self.acks_probes:
                 ack = Ack(message.sequence, message.data, message.table)
-                self.says(self._talk.peers[sender], ack)
+                self.sends(self._talk.peers[sender], ack)
             else:
                 self._received.append((sender, message))
 
-    def heard(self, kind: type[M]) -> list[M]:
+    def take_received(self, kind: type[M]) -> list[M]:
         """Return the received messages of type `kind`, and clear all received messages."""
         heard, self._received = self._received, []
         return [message for _, message in heard if isinstance(message, kind)]
@@ -209,7 +209,7 @@ class Quoted(bytes):
     """A datagram quoted in an ICMP port unreachable error."""
 
 
-class Conversation:
+class VirtualNetwork:
     """A network of peers and puppets in virtual time."""
 
     def __init__(
@@ -229,8 +229,8 @@ class Conversation:
         self.wiretap = Wiretap(SECRET)
         self.woken: Counter[str] = Counter()
         self.wire: list[bytes] = []
-        """Every datagram sent while `listening` is true."""
-        self.listening = False
+        """Every datagram sent while `capturing` is true."""
+        self.capturing = False
         self.refuses = False
         """Whether datagrams that cannot be delivered cause an ICMP error instead of silent loss."""
         self.ahead: Counter[str] = Counter()
@@ -259,13 +259,13 @@ class Conversation:
         recovered: Mapping[bytes, bytes] | None = None,
         tags: Mapping[str, str] | None = None,
         wall: int = WALL,
-        expected: Expected = None,
+        expected: ExpectedMembers = None,
         address_from: AddressFrom = AddressFrom.SOCKET,
         machine: str | None = None,
         host: str = "",
         second_address: Address | None = None,
         one_family: bool = False,
-        common_ports: CommonPorts | None = None,
+        common_ports: WellKnownPorts | None = None,
     ) -> Peer:
         """Start a peer, replacing any previous peer with the same name or address.
 
@@ -305,10 +305,10 @@ class Conversation:
     def friend(self, peer: Peer, name: str = "friend") -> Puppet:
         """Create a puppet that has already joined `peer` and acks its probes."""
         puppet = self.puppet(name)
-        puppet.polite = True
-        puppet.says(peer, Join(puppet.claim, 1))
+        puppet.acks_probes = True
+        puppet.sends(peer, Join(puppet.claim, 1))
         self.run(0.001)
-        puppet.heard(Table)
+        puppet.take_received(Table)
         return puppet
 
     # Actions.
@@ -340,7 +340,7 @@ class Conversation:
         self._check()
         return (self.now - began) / SECOND
 
-    def give(self, peer: Peer, datagram: bytes, source: Address) -> None:
+    def deliver(self, peer: Peer, datagram: bytes, source: Address) -> None:
         """Deliver `datagram` to `peer` immediately."""
         peer.receive(datagram, source, self.now)
         self._perform(peer)
@@ -425,12 +425,14 @@ class Conversation:
         running = (peer for peer in self.peers.values() if peer.phase == "running")
         return len({peer.digest() for peer in running}) == 1
 
-    def overheard(self) -> list[tuple[str, Message]]:
+    def captured_messages(self) -> list[tuple[str, Message]]:
         """Return the sender and the message for everything captured in `wire`."""
         opened = map(self.wiretap.open, self.wire)
         return [(datagram.sender, message) for datagram in opened for message in datagram.messages]
 
-    def told(self, kind: str, about: str | None = None) -> list[tuple[float, str, str, str]]:
+    def member_events(
+        self, kind: str, about: str | None = None
+    ) -> list[tuple[float, str, str, str]]:
         """Return the membership events of the class `kind`, optionally only for the member
         `about`.
         """
@@ -438,7 +440,7 @@ class Conversation:
 
     def failed_since(self, at: float) -> list[tuple[float, str, str, str]]:
         """Return the `MemberFailed` events after the time `at`, in seconds."""
-        return [event for event in self.told("MemberFailed") if event[0] > at]
+        return [event for event in self.member_events("MemberFailed") if event[0] > at]
 
     # The driver.
 
@@ -456,9 +458,9 @@ class Conversation:
             end.refused(item, at)
             self._perform(end)
         elif isinstance(end, Peer):
-            self.give(end, item, source)
+            self.deliver(end, item, source)
         elif end is not None:
-            end.hears(item)
+            end.on_datagram(item)
         elif self.refuses and not isinstance(item, Quoted | Peer):
             self._plan(at, source, Quoted(item), address)
 
@@ -496,7 +498,7 @@ class Conversation:
 
     def _carry(self, transmit: Transmit, source: Address) -> None:
         self.sent += 1
-        if self.listening:
+        if self.capturing:
             self.wire.append(transmit.datagram)
         if self.blocked(source, transmit.destination) or self._random.random() < self.loss:
             if self.refuses:

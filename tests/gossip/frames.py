@@ -8,14 +8,14 @@ from coterie.gossip.wire.messages import (
     Claims,
     Join,
     Message,
+    ObservedAddress,
     Position,
-    Seen,
     Table,
     encode,
     encode_claims,
     encode_join,
+    encode_observed_address,
     encode_position,
-    encode_seen,
     encode_table,
 )
 
@@ -26,11 +26,13 @@ def frame(message: Message) -> bytes:
         case Claims():
             return encode_claims([encode_claim(claim) for claim in message.claims])
         case Table():
-            return encode_table([encode_claim(claim) for claim in message.claims], message.call)
+            return encode_table(
+                [encode_claim(claim) for claim in message.claims], message.request_id
+            )
         case Join():
-            return encode_join(encode_claim(message.claim), message.call)
-        case Seen():
-            return encode_seen(Address(message.host, message.port))
+            return encode_join(encode_claim(message.claim), message.request_id)
+        case ObservedAddress():
+            return encode_observed_address(Address(message.host, message.port))
         case Position():
             return encode_position(message.coordinate)
         case _:

@@ -8,11 +8,11 @@ from typing import Any
 from coterie.gossip import Address, Timing
 from coterie.gossip.member import Claim, Destination, Recipient, State
 from coterie.gossip.members.suspicion import Suspicion
-from coterie.gossip.probing.port_unreachable import Refusals
+from coterie.gossip.probing.port_unreachable import PortUnreachableMatcher
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Message, Nack
-from tests.gossip.components import Ear, shared, table_of
+from tests.gossip.components import NullHooks, shared, table_of
 from tests.gossip.conversation import SECOND, WALL, accused, claim, identity, where
 
 TIMING = Timing.lan()
@@ -25,7 +25,7 @@ def _recipient_key(to: Destination) -> Any:
     return to if isinstance(to, Recipient) else to.address
 
 
-class Script:
+class ProberHarness:
     """Runs a prober, and acts as its outbox to record what it sends."""
 
     def __init__(self, *names: str, timing: Timing = TIMING) -> None:
@@ -35,16 +35,17 @@ class Script:
         self.requests: list[tuple[Address, Message]] = []
         self.told: list[tuple[Address, Claim]] = []
         me = claim("me")
-        hooks = Ear()
+        hooks = NullHooks()
         self.membership = table_of(me, identity("me"), timing, self.timers, hooks)
         outbox: Any = self
         self.prober = Prober(
-            shared(self.membership, timing, self.timers, outbox), Refusals(Counter()),
-            data=lambda: b"", measured=lambda _, __: None, repeat=lambda _: None,
+            shared(self.membership, timing, self.timers, outbox), PortUnreachableMatcher(Counter()),
+            data_hash=lambda: b"", on_rtt_sample=lambda _, __: None,
+            send_to_other_address=lambda _: None,
         )  # fmt: skip
         self.prober.send_probe = self._probe  # type: ignore[method-assign]
-        hooks.is_contested = self.prober.challenge  # type: ignore[method-assign]
-        hooks.is_suspected = self.prober.on_suspicion  # type: ignore[method-assign]
+        hooks.on_name_contested = self.prober.challenge  # type: ignore[method-assign]
+        hooks.on_suspicion_started = self.prober.on_suspicion  # type: ignore[method-assign]
         self.now = 0
         for name in names:
             self.membership.apply(claim(name, address=where(name)), -60 * SECOND)
@@ -103,7 +104,7 @@ class Script:
 
     def refuse(self, sequence: int) -> None:
         """Deliver an ICMP port unreachable error for the probe `sequence`."""
-        self.prober.refused(sequence, self.now)
+        self.prober.on_port_unreachable(sequence, self.now)
 
     def states(self) -> set[State]:
         return {c.state for c in self.membership.claims() if c.name != "me"}

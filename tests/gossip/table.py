@@ -10,7 +10,7 @@ from coterie.gossip.coordinates import Vivaldi
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.timers import Timers
-from tests.gossip.components import Ear
+from tests.gossip.components import NullHooks
 from tests.gossip.conversation import SECOND, accused, claim, identity, resigned
 
 ALIVE, SUSPECT, FAILED, LEFT = State
@@ -34,20 +34,20 @@ class Table(Membership):
     ) -> None:
         self.told: list[tuple[str, str]] = []
         self.clock = Timers()
-        self.ear = Ear()
-        self.ear.member_changed = self._record_event  # type: ignore[method-assign]
+        self.ear = NullHooks()
+        self.ear.on_member_event = self._record_event  # type: ignore[method-assign]
         vivaldi = Vivaldi(Random(1))
         super().__init__(me, identity("me"), timing or LAN, self.clock, self.ear, set(), vivaldi)
         # Add these members in the past, because accusations from new members are ignored.
-        self.hear(*(claim(name, epoch=1) for name in known), now=-60 * SECOND, hearsay=True)
+        self.hear(*(claim(name, epoch=1) for name in known), now=-60 * SECOND, second_hand=True)
         self.told.clear()
 
     def _record_event(self, event: MemberEvent) -> None:
         self.told.append((type(event).__name__.removeprefix("Member"), event.member.name))
 
-    def hear(self, *claims: Claim, now: int = 0, hearsay: bool = False) -> None:
+    def hear(self, *claims: Claim, now: int = 0, second_hand: bool = False) -> None:
         for one in claims:
-            self.apply(one, now, hearsay=hearsay)
+            self.apply(one, now, second_hand=second_hand)
             self.check()
 
     def wait(self, now: int) -> None:

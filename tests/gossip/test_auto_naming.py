@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from coterie.gossip import Peer, QuorumView
-from coterie.gossip.auto_naming import numbered
+from coterie.gossip.auto_naming import numbered_name
 from coterie.gossip.wire.messages import Join
-from tests.gossip.conversation import SECOND, Conversation, frame, where
+from tests.gossip.conversation import SECOND, VirtualNetwork, frame, where
 
 HOST = "web"
 
 
-def names(net: Conversation) -> list[str]:
+def names(net: VirtualNetwork) -> list[str]:
     """Return the peers' names if all are ready and see exactly each other alive, otherwise `[]`."""
     own = sorted(peer.name for peer in net.peers.values())
     for peer in net.peers.values():
@@ -21,18 +21,18 @@ def names(net: Conversation) -> list[str]:
     return own if all(peer.readiness.ready for peer in net.peers.values()) else []
 
 
-def wait_for_names(net: Conversation, limit: float = 5.0) -> list[str]:
+def wait_for_names(net: VirtualNetwork, limit: float = 5.0) -> list[str]:
     """Wait until the peers have converged, and return their names."""
     net.until(lambda: bool(names(net)), limit)
     return names(net)
 
 
-def unnamed(net: Conversation, label: str, *join: str, **options: object) -> Peer:
+def unnamed(net: VirtualNetwork, label: str, *join: str, **options: object) -> Peer:
     return net.peer(label, machine=HOST, join=[where(other) for other in join], **options)
 
 
 def test_second_member_on_a_host_renames_itself() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     first = unnamed(net, "n0")
     net.run(1)
     second = unnamed(net, "n1", "n0")
@@ -45,7 +45,7 @@ def test_second_member_on_a_host_renames_itself() -> None:
 
 
 def test_conflict_reported_by_another_member_is_resolved() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("other")
     unnamed(net, "n0", "other")
     net.run(5)
@@ -63,7 +63,7 @@ def test_conflict_reported_by_another_member_is_resolved() -> None:
 )
 @pytest.mark.parametrize("through", ["first", "each other", "another"])
 def test_eight_concurrent_members_get_distinct_names(through: str, seed: int) -> None:
-    net = Conversation(seed=seed)
+    net = VirtualNetwork(seed=seed)
     labels = [f"n{number:x}" for number in range(8)]
     if through == "another":
         net.peer("other")
@@ -71,17 +71,17 @@ def test_eight_concurrent_members_get_distinct_names(through: str, seed: int) ->
         join = {"first": labels[:1], "each other": labels, "another": ["other"]}[through]
         unnamed(net, label, *(other for other in join if other != label))
     net.until(lambda: bool(names(net)), 10)
-    expected = sorted([numbered(HOST, number) for number in range(1, 9)])
+    expected = sorted([numbered_name(HOST, number) for number in range(1, 9)])
     assert [name for name in names(net) if name != "other"] == expected
     before = names(net)
     net.run(30)
     assert names(net) == before
-    assert net.told("MemberFailed") == net.conflicts == []
+    assert net.member_events("MemberFailed") == net.conflicts == []
 
 
 def test_restarted_member_reuses_its_name() -> None:
     """Each restart has a new key and address, like a process without a disk on a random port."""
-    net = Conversation()
+    net = VirtualNetwork()
     net.refuses = True
     unnamed(net, "n0")
     unnamed(net, "n1", "n0")
@@ -97,7 +97,7 @@ def test_restarted_member_reuses_its_name() -> None:
 
 
 def test_name_of_a_crashed_member_becomes_free() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("a")
     net.peer("b", join=[where("a")])
     unnamed(net, "n0", "a")
@@ -110,7 +110,7 @@ def test_name_of_a_crashed_member_becomes_free() -> None:
 
 
 def test_unreachable_owner_keeps_its_name() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("a")
     unnamed(net, "n0", "a")
     wait_for_names(net)
@@ -126,7 +126,7 @@ def test_unreachable_owner_keeps_its_name() -> None:
 )
 def test_later_of_two_ready_members_yields_when_a_partition_heals(seed: int) -> None:
     """Each side of the partition has a ready member with the same name."""
-    net = Conversation(seed=seed)
+    net = VirtualNetwork(seed=seed)
     net.blocked = lambda one, other: (one in left) != (other in left)
     left = [where(label) for label in ("a0", "a1", "n0")]
     for side, label in (("a", "n0"), ("b", "n1")):
@@ -143,7 +143,7 @@ def test_later_of_two_ready_members_yields_when_a_partition_heals(seed: int) -> 
     net.heal()
     assert wait_for_names(net, 40) == ["a0", "a1", "b0", "b1", "web", "web-2"]
     assert (first.name, second.name) == ("web", "web-2")
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
     net.run(10)
     net.broadcast(second, "after")
     net.run(5)
@@ -153,7 +153,7 @@ def test_later_of_two_ready_members_yields_when_a_partition_heals(seed: int) -> 
 
 
 def test_ready_member_keeps_its_name_against_a_newcomer_with_a_slow_clock() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("a")
     first = unnamed(net, "n0", "a")
     wait_for_names(net)
@@ -163,7 +163,7 @@ def test_ready_member_keeps_its_name_against_a_newcomer_with_a_slow_clock() -> N
 
 
 def test_automatic_name_is_persisted() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     first = unnamed(net, "n0", recovered={})
     unnamed(net, "n1", "n0", recovered={})
     assert wait_for_names(net) == ["web", "web-2"]
@@ -183,7 +183,7 @@ def test_automatic_name_is_persisted() -> None:
 
 
 def test_configured_name_is_kept_and_both_members_report_the_conflict() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     first = unnamed(net, "n0")
     net.run(1)
     second = net.peer("web", address=where("n1"), join=[where("n0")])
@@ -193,7 +193,7 @@ def test_configured_name_is_kept_and_both_members_report_the_conflict() -> None:
 
 
 def test_automatic_name_yields_to_a_configured_name() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("web", address=where("n0"))
     net.run(1)
     unnamed(net, "n1", "n0")
@@ -201,21 +201,21 @@ def test_automatic_name_yields_to_a_configured_name() -> None:
 
 
 def test_request_for_a_previous_name_is_answered_with_the_new_name() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     unnamed(net, "n0")
     second = unnamed(net, "n1", "n0")
     wait_for_names(net)
     old = net.puppet("old")
     for name, answers in (("web", 1), ("web-2", 0), ("db", 0)):
         net.run(1)
-        old.heard(Join)
-        net.give(second, old.sealed(frame(Join(old.claim, 1)), to=name), old.address)
+        old.take_received(Join)
+        net.deliver(second, old.sealed(frame(Join(old.claim, 1)), to=name), old.address)
         net.run(0.01)
-        assert [join.claim.name for join in old.heard(Join)] == ["web-2"] * answers, name
+        assert [join.claim.name for join in old.take_received(Join)] == ["web-2"] * answers, name
 
 
 def test_large_tags_survive_a_rename() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     tags = {f"tag {number}": "x" * 100 for number in range(30)}
     unnamed(net, "n0")
     net.run(1)
@@ -228,7 +228,7 @@ def test_large_tags_survive_a_rename() -> None:
 
 
 def test_quorum_counts_a_renamed_member_once() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     for number in range(4):
         unnamed(net, f"n{number}", *(["n0"] if number else []))
     wait_for_names(net)
@@ -237,5 +237,5 @@ def test_quorum_counts_a_renamed_member_once() -> None:
 
 
 def test_long_name_is_truncated_to_fit_the_suffix() -> None:
-    assert numbered("é" * 32, 12) == "é" * 30 + "-12"
-    assert len(numbered("é" * 32, 2).encode()) == 64
+    assert numbered_name("é" * 32, 12) == "é" * 30 + "-12"
+    assert len(numbered_name("é" * 32, 2).encode()) == 64

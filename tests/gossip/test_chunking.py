@@ -14,7 +14,13 @@ from coterie.gossip import chunking as module
 from coterie.gossip.chunking import MAX_RETRIES, WINDOW, Chunker
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import MAX_CHUNKS, Message, Piece, Want, decode_parcel
+from coterie.gossip.wire.messages import (
+    MAX_CHUNKS,
+    Chunk,
+    ChunkRequest,
+    Message,
+    decode_reassembled,
+)
 
 HERE, THERE = Address("10.0.0.1", 1), Address("10.0.0.2", 2)
 TIMEOUT = 100
@@ -33,11 +39,11 @@ class Endpoint:
         )  # fmt: skip
 
     def receive(self, message: Message, now: int = 0) -> None:
-        if isinstance(message, Piece):
+        if isinstance(message, Chunk):
             frame = self.chunks.on_chunk(message, "bob", HERE, now)
             if frame is not None:
                 self.delivered.append(frame)
-        elif isinstance(message, Want):
+        elif isinstance(message, ChunkRequest):
             self.chunks.on_chunk_request(message)
 
     def wake(self, now: int) -> None:
@@ -76,12 +82,12 @@ def exchange(
 def test_frame_is_reassembled_and_its_buffer_is_freed(size: int) -> None:
     sender, receiver = Endpoint(), Endpoint()
     frame = Random(size).randbytes(size)
-    sender.chunks.ship(THERE, frame)
+    sender.chunks.send_chunked(THERE, frame)
     assert len(sender.sent) == min(WINDOW, -(-size // 10))
     assert exchange(sender, receiver, Random(1), 0, 0) == 0
     assert receiver.delivered == [frame]
     assert receiver.timers.next is None
-    assert not receiver.chunks._arriving
+    assert not receiver.chunks._incoming
 
 
 @given(st.integers(1, 900), st.randoms(use_true_random=False))
@@ -90,7 +96,7 @@ def test_loss_duplication_and_reordering_never_corrupt_a_frame(size: int, random
     sender, receiver = Endpoint(), Endpoint()
     frames = [b"1" + random.randbytes(size), b"2" + random.randbytes(size)]
     for frame in frames:
-        sender.chunks.ship(THERE, frame)
+        sender.chunks.send_chunked(THERE, frame)
     exchange(sender, receiver, random, 0.3, 0.3)
     for frame in receiver.delivered:
         assert frame in frames
@@ -99,7 +105,7 @@ def test_loss_duplication_and_reordering_never_corrupt_a_frame(size: int, random
 
 def test_late_duplicate_does_not_restart_a_transfer() -> None:
     sender, receiver = Endpoint(), Endpoint()
-    sender.chunks.ship(THERE, bytes(100))
+    sender.chunks.send_chunked(THERE, bytes(100))
     chunks = sender.take_sent()
     for chunk in [*chunks, *chunks]:
         receiver.receive(chunk)
@@ -111,8 +117,8 @@ def test_late_duplicate_does_not_restart_a_transfer() -> None:
 def test_chunks_from_before_and_after_a_restart_are_not_combined() -> None:
     """Transfer numbers start at a random value, because both runs have the same address."""
     before, after, receiver = Endpoint(first=1000), Endpoint(first=77), Endpoint()
-    before.chunks.ship(THERE, b"a" * 40)
-    after.chunks.ship(THERE, b"b" * 40)
+    before.chunks.send_chunked(THERE, b"a" * 40)
+    after.chunks.send_chunked(THERE, b"b" * 40)
     for chunk in before.take_sent()[:2] + after.take_sent():
         receiver.receive(chunk)
     assert receiver.delivered == [b"b" * 40]
@@ -120,54 +126,54 @@ def test_chunks_from_before_and_after_a_restart_are_not_combined() -> None:
 
 def test_stalled_transfer_is_retried_and_then_dropped() -> None:
     sender, receiver = Endpoint(), Endpoint()
-    sender.chunks.ship(THERE, bytes(1000))
+    sender.chunks.send_chunked(THERE, bytes(1000))
     first, *_ = sender.take_sent()
     receiver.receive(first)
     for turn in range(1, 20):
         receiver.wake(turn * TIMEOUT)
     requests = receiver.take_sent()
-    assert requests == [Want(1, tuple(range(1, WINDOW + 1)))] * MAX_RETRIES
+    assert requests == [ChunkRequest(1, tuple(range(1, WINDOW + 1)))] * MAX_RETRIES
     assert receiver.timers.next is None
-    assert not receiver.chunks._arriving
+    assert not receiver.chunks._incoming
 
 
 def test_only_missing_chunks_are_requested() -> None:
     sender, receiver = Endpoint(), Endpoint()
-    sender.chunks.ship(THERE, bytes(100))
+    sender.chunks.send_chunked(THERE, bytes(100))
     for chunk in sender.take_sent():
-        if isinstance(chunk, Piece) and chunk.place not in (3, 7):
+        if isinstance(chunk, Chunk) and chunk.chunk_index not in (3, 7):
             receiver.receive(chunk)
-    assert receiver.take_sent() == [Want(1, (3, 7))], "expected an immediate request"
+    assert receiver.take_sent() == [ChunkRequest(1, (3, 7))], "expected an immediate request"
     receiver.wake(TIMEOUT)
-    assert receiver.take_sent() == [Want(1, (3, 7))], "expected a retry"
+    assert receiver.take_sent() == [ChunkRequest(1, (3, 7))], "expected a retry"
 
 
 @pytest.mark.parametrize(
     "chunks",
     [
-        [Piece(1, 0, 0, b"")],
-        [Piece(1, 1, 1, b"x")],
-        [Piece(1, MAX_CHUNKS - 1, 3, b"x")],
-        [Piece(1, 0, 2, b"x"), Piece(1, 1, 3, b"y"), Piece(1, 0, 2, b"z"), Piece(1, 2, 3, b"y")],
+        [Chunk(1, 0, 0, b"")],
+        [Chunk(1, 1, 1, b"x")],
+        [Chunk(1, MAX_CHUNKS - 1, 3, b"x")],
+        [Chunk(1, 0, 2, b"x"), Chunk(1, 1, 3, b"y"), Chunk(1, 0, 2, b"z"), Chunk(1, 2, 3, b"y")],
     ],
 )
-def test_inconsistent_chunks_are_ignored(chunks: list[Piece]) -> None:
+def test_inconsistent_chunks_are_ignored(chunks: list[Chunk]) -> None:
     receiver = Endpoint()
     for chunk in chunks:
         receiver.receive(chunk)
     assert receiver.delivered == []
-    receiver.receive(Piece(1, 1, 2, b"y"))
+    receiver.receive(Chunk(1, 1, 2, b"y"))
     assert receiver.delivered == ([b"xy"] if len(chunks) > 1 else [])
 
 
 def test_invalid_requests_are_ignored_and_a_response_is_limited_to_one_window() -> None:
     sender = Endpoint()
-    sender.chunks.ship(THERE, bytes(35))
+    sender.chunks.send_chunked(THERE, bytes(35))
     sender.take_sent()
-    for request in (Want(99, (0,)), Want(1, ()), Want(1, (4, 1023))):
+    for request in (ChunkRequest(99, (0,)), ChunkRequest(1, ()), ChunkRequest(1, (4, 1023))):
         sender.receive(request)
     assert sender.take_sent() == []
-    sender.receive(Want(1, (0,) * MAX_CHUNKS))
+    sender.receive(ChunkRequest(1, (0,) * MAX_CHUNKS))
     assert len(sender.take_sent()) == WINDOW
 
 
@@ -178,16 +184,16 @@ def test_incomplete_transfers_use_bounded_memory(
     receiver = Endpoint()
     for index in range(3):
         for number in range(1, 5):
-            receiver.receive(Piece(number, index, MAX_CHUNKS, bytes(20)))
-            arriving = receiver.chunks._arriving.values()
+            receiver.receive(Chunk(number, index, MAX_CHUNKS, bytes(20)))
+            arriving = receiver.chunks._incoming.values()
             buffered = sum(len(part) for transfer in arriving for part in transfer.parts.values())
             assert receiver.chunks._incoming_bytes == buffered <= 100
-    receiver.receive(Piece(9, 0, 2, bytes(100)))
-    receiver.receive(Piece(9, 1, 2, b"whole"))
+    receiver.receive(Chunk(9, 0, 2, bytes(100)))
+    receiver.receive(Chunk(9, 1, 2, b"whole"))
     # A transfer that exceeds the limit on its own is dropped. Otherwise the newest survives.
     assert receiver.delivered == []
-    receiver.receive(Piece(10, 0, 2, bytes(50)))
-    receiver.receive(Piece(10, 1, 2, bytes(30)))
+    receiver.receive(Chunk(10, 0, 2, bytes(50)))
+    receiver.receive(Chunk(10, 1, 2, bytes(30)))
     assert receiver.delivered == [bytes(80)]
 
 
@@ -195,16 +201,16 @@ def test_number_of_transfers_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(module, "MAX_TRANSFERS", 3)
     sender, receiver = Endpoint(), Endpoint()
     for number in range(1, 9):
-        sender.chunks.ship(THERE, bytes(20))
-        receiver.receive(Piece(number, 0, 2, b"x"))
+        sender.chunks.send_chunked(THERE, bytes(20))
+        receiver.receive(Chunk(number, 0, 2, b"x"))
     sender.take_sent()
-    sender.receive(Want(5, (0,)))
+    sender.receive(ChunkRequest(5, (0,)))
     assert sender.take_sent() == []
-    sender.receive(Want(6, (0,)))
+    sender.receive(ChunkRequest(6, (0,)))
     assert len(sender.take_sent()) == 1
-    assert [number for _, number in receiver.chunks._arriving] == [6, 7, 8]
+    assert [number for _, number in receiver.chunks._incoming] == [6, 7, 8]
     for number in range(20, 40):
-        receiver.receive(Piece(number, 0, 1, b"x"))
+        receiver.receive(Chunk(number, 0, 1, b"x"))
     assert len(receiver.chunks._done) == 3
     assert len(receiver.timers._live) <= 3
 
@@ -214,7 +220,7 @@ def test_frame_of_empty_maps_is_rejected_before_it_expands() -> None:
     tracemalloc.start()
     try:
         with pytest.raises(Dropped, match="malformed"):
-            decode_parcel(bomb)
+            decode_reassembled(bomb)
         assert tracemalloc.get_traced_memory()[1] < 64 * 1024 * 1024
     finally:
         tracemalloc.stop()

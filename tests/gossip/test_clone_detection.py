@@ -6,19 +6,19 @@ import pytest
 
 from coterie.crdt import BoundedCounter
 from coterie.gossip import Peer
-from tests.gossip.conversation import Conversation, where
+from tests.gossip.conversation import VirtualNetwork, where
 
 
 def seats(peer: Peer) -> BoundedCounter:
     return peer.open_value("seats", BoundedCounter)
 
 
-def with_seats(machine: str | None = None) -> tuple[Conversation, Peer]:
+def with_seats(machine: str | None = None) -> tuple[VirtualNetwork, Peer]:
     """Start three members, and return the network and n1, which has the rights to ten seats.
 
     If `machine` is given, n1 names itself automatically from that hostname.
     """
-    net = Conversation()
+    net = VirtualNetwork()
     for name in ("n0", "n2"):
         net.peer(name, recovered={}, join=[where("n0")])
     original = net.peer("n1", recovered={}, join=[where("n0")], machine=machine)
@@ -28,7 +28,7 @@ def with_seats(machine: str | None = None) -> tuple[Conversation, Peer]:
     return net, original
 
 
-def wait_ready(net: Conversation, limit: float = 20) -> None:
+def wait_ready(net: VirtualNetwork, limit: float = 20) -> None:
     """Wait until all peers are ready and see exactly each other alive."""
 
     def converged() -> bool:
@@ -39,12 +39,12 @@ def wait_ready(net: Conversation, limit: float = 20) -> None:
     net.until(converged, limit)
 
 
-def clone_warnings(net: Conversation) -> list[str]:
+def clone_warnings(net: VirtualNetwork) -> list[str]:
     """Return the new names of the members that reported being clones."""
     return [each.member for _, _, each in net.users if getattr(each, "kind", "") == "copied"]
 
 
-def start_clone(net: Conversation, name: str, **options: object) -> Peer:
+def start_clone(net: VirtualNetwork, name: str, **options: object) -> Peer:
     """Start a peer from a copy of n1's data directory."""
     join = [where("n0")]
     return net.peer(name, recovered=dict(net.disks["n1"]), join=join, **options)  # type: ignore[arg-type]
@@ -62,7 +62,7 @@ def test_clone_becomes_a_new_member_named_after_its_host() -> None:
     net.run(5)
     assert (seats(original).rights, seats(clone).rights) == (10, 0)
     assert clone_warnings(net) == ["clone"]
-    assert net.conflicts == net.told("MemberFailed") == []
+    assert net.conflicts == net.member_events("MemberFailed") == []
     net.kill("n3")
     restarted = net.peer("n3", machine="other", recovered=dict(net.disks["n3"]), join=[where("n0")])
     wait_ready(net)
@@ -113,7 +113,7 @@ def test_partitioned_clone_loses_its_rights_when_the_partition_heals() -> None:
 
 
 def test_clone_returns_the_rights_of_an_original_that_never_wrote() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     seller = net.peer("n0", recovered={})
     original = net.peer("n1", machine="web", recovered={}, join=[where("n0")])
     wait_ready(net)
@@ -133,7 +133,7 @@ def test_clone_returns_the_rights_of_an_original_that_never_wrote() -> None:
 @pytest.mark.parametrize("loss", [0.0, 0.15])
 def test_only_one_of_several_concurrent_clones_keeps_the_rights(loss: float) -> None:
     """This happens with containers whose image includes a data directory."""
-    net = Conversation(seed=4)
+    net = VirtualNetwork(seed=4)
     first = net.peer("n1", machine="built", recovered={})
     net.run(0.1)
     seats(first).increment(10)
@@ -169,11 +169,11 @@ def test_moved_data_directory_is_not_mistaken_for_a_clone(crashed: bool) -> None
     rights = {peer.name: seats(peer).rights for peer in net.peers.values()}
     assert rights == {"n0": 0 if crashed else 10, "n2": 0, "3f2a": 10 if crashed else 0}
     net.run(20)
-    assert clone_warnings(net) == net.conflicts == net.told("MemberFailed") == []
+    assert clone_warnings(net) == net.conflicts == net.member_events("MemberFailed") == []
 
 
 def test_member_whose_name_was_taken_renames_itself_and_keeps_its_rights() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     first = net.peer("n1", machine="web", recovered={})
     net.run(0.1)
     seats(first).increment(10)
@@ -193,7 +193,7 @@ def test_member_whose_name_was_taken_renames_itself_and_keeps_its_rights() -> No
 
 def test_replayed_datagrams_do_not_trigger_clone_detection() -> None:
     net, first = with_seats("web")
-    net.listening = True
+    net.capturing = True
     clone = start_clone(net, "n3", machine="clone")
     wait_ready(net, 3)
     assert clone.name == "clone"
@@ -203,7 +203,7 @@ def test_replayed_datagrams_do_not_trigger_clone_detection() -> None:
     restarted = start_clone(net, "n4", machine="clone")
     for _ in range(3):
         for datagram in recorded:
-            net.give(restarted, datagram, first.address)
+            net.deliver(restarted, datagram, first.address)
         net.run(1)
     wait_ready(net)
     assert (restarted.name, restarted.id) == ("web", first.id)
@@ -224,7 +224,7 @@ def test_renamed_member_recovers_its_rights_once_no_member_is_missing() -> None:
 
 
 def test_single_member_recovers_its_rights_immediately_under_any_name() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     disk: dict[bytes, bytes] = {}
     for boot, (machine, name) in enumerate([("3f2a", "3f2a"), (None, "n0"), ("b81e", "n0")]):
         peer = net.peer("n0", machine=machine, recovered=disk)
@@ -237,7 +237,7 @@ def test_single_member_recovers_its_rights_immediately_under_any_name() -> None:
 
 
 def test_identities_and_rights_survive_recreating_all_containers() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     labels = ["n0", "n1", "n2"]
     for label in labels:
         net.peer(label, machine=f"old-{label}", recovered={}, join=[where("n0")])

@@ -6,19 +6,19 @@ import pytest
 
 from coterie.gossip import Timing
 from coterie.gossip.wire.messages import Ack, Position, Probe
-from tests.gossip.conversation import SECOND, WALL, Conversation, where
+from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, where
 
 # Failure and recovery.
 
 
 def test_crashed_member_is_suspected_and_then_failed_everywhere() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.cluster(5)
     died = net.now / SECOND
     net.kill("n2")
-    net.until(lambda: len(net.told("MemberFailed", "n2")) == 4, 20)
-    suspected = [at for at, *_ in net.told("MemberSuspected", "n2")]
-    failed = [at for at, *_ in net.told("MemberFailed", "n2")]
+    net.until(lambda: len(net.member_events("MemberFailed", "n2")) == 4, 20)
+    suspected = [at for at, *_ in net.member_events("MemberSuspected", "n2")]
+    failed = [at for at, *_ in net.member_events("MemberFailed", "n2")]
     assert died < min(suspected) < died + 6
     assert min(suspected) + net.timing.suspicion_min / SECOND <= min(failed) + 1e-6
     assert max(failed) < died + 12
@@ -26,7 +26,7 @@ def test_crashed_member_is_suspected_and_then_failed_everywhere() -> None:
 
 
 def test_indirect_probes_bypass_a_one_way_link_failure() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.cluster(5)
     began = net.now / SECOND
     net.blocked = lambda a, b: (a, b) == (where("n0"), where("n1"))
@@ -41,7 +41,7 @@ def test_restarted_member_rejoins_without_being_failed(
     with_disk: bool, dead_for: float, clock: int
 ) -> None:
     """Restart immediately, during the suspicion or after it, with and without a clock step back."""
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("n0", recovered={})
     net.peer("n1", recovered={}, join=[where("n0")])
     net.peer("n2", recovered={}, join=[where("n0")])
@@ -58,11 +58,11 @@ def test_restarted_member_rejoins_without_being_failed(
     assert net.settled()
     assert (peer.id == killed.id) == with_disk
     assert peer.set("s").value == {"before"}
-    assert len([e for e in net.told("MemberJoined", "n1") if e[0] >= restarted_at]) == 2
+    assert len([e for e in net.member_events("MemberJoined", "n1") if e[0] >= restarted_at]) == 2
 
 
 def test_restart_at_a_new_address_updates_every_member() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.cluster(3)
     net.kill("n1")
     moved = net.peer("n1", address=where("xx"), join=[where("n0")])
@@ -78,19 +78,19 @@ def test_partially_reachable_member_is_not_suspected_repeatedly(
     unreached: int, max_suspicions: int
 ) -> None:
     """One of ten members is cut off from `unreached` others, which learn to use a working relay."""
-    net = Conversation(seed=3)
+    net = VirtualNetwork(seed=3)
     net.cluster(10)
     far = {where(f"n{number}") for number in range(1, 1 + unreached)}
     net.blocked = lambda a, b: (a == where("n0") and b in far) or (b == where("n0") and a in far)
     net.run(120)
     found = len(net.events)
     net.run(240)
-    assert len(net.told("MemberSuspected")) <= 10 * max_suspicions
+    assert len(net.member_events("MemberSuspected")) <= 10 * max_suspicions
     assert net.events[found:] == []
 
 
 def test_resumed_peer_refutes_its_failure_and_fails_no_other_member() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(4)
     asleep = net.kill("n3")
     net.run(20)
@@ -108,15 +108,15 @@ def test_resumed_peer_refutes_its_failure_and_fails_no_other_member() -> None:
 
 
 def test_idle_peer_sends_only_probes_and_acks_and_rarely_wakes() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(5)
     net.run(10)
-    net.listening = True
+    net.capturing = True
     net.woken.clear()
     before = peers[2].statistics()
     net.run(60)
     after = peers[2].statistics()
-    assert {type(message) for _, message in net.overheard()} == {Probe, Ack, Position}
+    assert {type(message) for _, message in net.captured_messages()} == {Probe, Ack, Position}
     assert after.datagrams_sent - before.datagrams_sent == pytest.approx(120, abs=8)
     # Converged coordinates account for a few percent of this traffic.
     assert (after.bytes_sent - before.bytes_sent) / 60 < 190
@@ -125,7 +125,7 @@ def test_idle_peer_sends_only_probes_and_acks_and_rarely_wakes() -> None:
 
 
 def test_converged_requires_matching_hashes_from_all_members() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     net.cut(["n0"], ["n1", "n2"])
     peers[0].set("s").add("x")
@@ -137,36 +137,36 @@ def test_converged_requires_matching_hashes_from_all_members() -> None:
 
 
 def test_idle_cluster_does_not_leak_memory() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     net.run(60)
 
     def sizes() -> list[int]:
         peer = peers[0]
-        held = (peer._prober._relayed, peer._chunks._kept, peer._replication._seen)
-        timers = (peer._timers._heap, peer._timers._live, peer._replication._behind)
+        held = (peer._prober._relayed, peer._chunker._outgoing, peer._replication._member_contexts)
+        timers = (peer._timers._heap, peer._timers._live, peer._replication._pull_candidates)
         return [len(part) for part in (*held, *timers, peer._membership.rumors)]
 
     initial = sizes()
     net.run(1800)
     assert all(b <= a + 64 for a, b in zip(initial, sizes(), strict=True))
-    assert net.told("MemberSuspected") == []
+    assert net.member_events("MemberSuspected") == []
 
 
 def test_timings_may_differ_between_members() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     for name, timing in zip("abc", (Timing.lan(), Timing.wan(), Timing.local()), strict=True):
         net.timing = timing
         net.peer(name, join=[where("a")])
     net.until(net.settled, 30)
     net.run(60)
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
 
 
 def test_same_seed_produces_the_same_traffic() -> None:
     def run_cluster(seed: int) -> tuple[list[bytes], int]:
-        net = Conversation(seed=seed)
-        net.listening = True
+        net = VirtualNetwork(seed=seed)
+        net.capturing = True
         net.loss = 0.1
         net.cluster(4)[1].counter("c").increment()
         net.run(5)

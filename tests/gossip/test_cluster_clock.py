@@ -1,6 +1,12 @@
 """Members with different wall clocks agree on cluster time, and detect clock steps."""
 
-from coterie.gossip.cluster_clock import ASK_EVERY, EVEN_FOR, MAX_READING_RTT_NS, SLEPT, CommonClock
+from coterie.gossip.cluster_clock import (
+    MAX_READING_RTT_NS,
+    READING_INTERVAL_NS,
+    SUSPEND_THRESHOLD_NS,
+    TRUSTED_AFTER_NS,
+    ClusterClock,
+)
 from coterie.gossip.timing import SECOND
 
 START = 10**18
@@ -19,7 +25,7 @@ class Clocks:
     def member(self, name, ahead=0):
         uptime = 977 * SECOND * len(self.members)
         self.ahead[name], self.events[name], self.paused[name] = ahead * SECOND, 0, 0
-        clock = self.members[name] = CommonClock(
+        clock = self.members[name] = ClusterClock(
             lambda: START + self.now + self.ahead[name] - self.paused[name],
             lambda: uptime + self.now - self.paused[name],
             lambda: self.events[name] + 1,
@@ -38,12 +44,12 @@ class Clocks:
         """Exchange all due clock readings, delaying each response by `late` seconds."""
         for name, clock in self.members.items():
             for other, remote in self.members.items():
-                question = clock.ask(other) if other != name else None
+                question = clock.request_reading(other) if other != name else None
                 if question is not None:
                     remote.hear(name, question)
-                    answer = remote.answer(question.question)
+                    answer = remote.answer(question.request_id)
                     self.now += round(late * SECOND)
-                    clock.hear(other, answer)
+                    clock.on_reading(other, answer)
 
     def offsets(self):
         """Return each member's offset from true time, in seconds."""
@@ -86,7 +92,7 @@ def test_two_members_follow_the_clock_that_was_stable_for_longer():
 def test_trusted_clock_takes_precedence_over_untrusted_clocks():
     clocks = Clocks()
     clocks.member("a")
-    clocks.advance(EVEN_FOR / SECOND)
+    clocks.advance(TRUSTED_AFTER_NS / SECOND)
     for name, ahead in zip("bcd", (7200, 3600, 3600), strict=True):
         clocks.member(name, ahead)
     clocks.exchange()
@@ -96,7 +102,7 @@ def test_trusted_clock_takes_precedence_over_untrusted_clocks():
 def test_agreeing_majority_outvotes_a_trusted_clock():
     clocks = Clocks()
     clocks.member("a", 7200)
-    clocks.advance(EVEN_FOR / SECOND)
+    clocks.advance(TRUSTED_AFTER_NS / SECOND)
     for name in "bcd":
         clocks.member(name)
     clocks.exchange()
@@ -131,27 +137,27 @@ def test_followers_detect_a_step_of_the_followed_clock():
 def test_time_is_certain_after_ten_minutes_or_when_a_trusted_clock_agrees():
     clocks = Clocks()
     alone = clocks.member("a")
-    clocks.advance(EVEN_FOR / SECOND)
-    assert alone.is_sure
+    clocks.advance(TRUSTED_AFTER_NS / SECOND)
+    assert alone.is_trusted
     clocks.ahead["a"] = 50 * SECOND
-    assert (alone() - alone.certain(), alone.is_sure) == (50 * SECOND, False)
-    clocks.advance(EVEN_FOR / SECOND - 1)
+    assert (alone() - alone.certain(), alone.is_trusted) == (50 * SECOND, False)
+    clocks.advance(TRUSTED_AFTER_NS / SECOND - 1)
     assert alone() - alone.certain() == 50 * SECOND
     clocks.advance(2)
-    assert (alone() - alone.certain(), alone.is_sure) == (0, True)
+    assert (alone() - alone.certain(), alone.is_trusted) == (0, True)
     other = clocks.member("b", -20)
-    assert not other.is_sure
+    assert not other.is_trusted
     clocks.exchange()
-    assert (other.is_sure, other() - other.certain()) == (True, 0)
+    assert (other.is_trusted, other() - other.certain()) == (True, 0)
 
 
 def test_suspend_makes_a_clock_untrusted():
     clocks = Clocks()
     alone = clocks.member("a")
-    clocks.advance(EVEN_FOR / SECOND)
-    clocks.now += SLEPT + SECOND
+    clocks.advance(TRUSTED_AFTER_NS / SECOND)
+    clocks.now += SUSPEND_THRESHOLD_NS + SECOND
     alone()
-    assert not alone.is_sure
+    assert not alone.is_trusted
     assert alone.changes[-1].slept
 
 
@@ -172,7 +178,7 @@ def test_correction_is_the_clock_error_at_the_time_of_each_write():
 def test_forward_step_of_a_trusted_clock_is_treated_as_a_suspend():
     clocks = Clocks()
     alone = clocks.member("a")
-    clocks.advance(EVEN_FOR / SECOND)
+    clocks.advance(TRUSTED_AFTER_NS / SECOND)
     for ahead, correction in [(3600, 0), (0, 0), (-3600, -3600)]:
         clocks.ahead["a"] = ahead * SECOND
         alone()
@@ -182,7 +188,7 @@ def test_forward_step_of_a_trusted_clock_is_treated_as_a_suspend():
 def test_remote_reading_reveals_that_a_trusted_clock_was_wrong():
     clocks = Clocks()
     alone = clocks.member("a")
-    clocks.advance(EVEN_FOR / SECOND)
+    clocks.advance(TRUSTED_AFTER_NS / SECOND)
     clocks.member("b", 7200)
     clocks.advance(5)
     clocks.ahead["a"] = 3600 * SECOND
@@ -195,7 +201,7 @@ def test_delayed_or_replayed_response_is_ignored():
     clocks = Clocks()
     requester, other = clocks.member("a"), clocks.member("b", 100)
     question = requester.ask("b")
-    answer = other.answer(question.question)
+    answer = other.answer(question.request_id)
     clocks.now += MAX_READING_RTT_NS + 1
     requester.hear("b", answer)
     requester.hear("b", answer._replace(answer=10**15))
@@ -209,7 +215,7 @@ def test_clock_is_sampled_again_after_ten_minutes():
     clocks.member("b")
     clocks.exchange(late=0.1)
     assert requester.ask("b") is None
-    clocks.advance(ASK_EVERY / SECOND)
+    clocks.advance(READING_INTERVAL_NS / SECOND)
     assert requester.ask("b") is not None
 
 
@@ -223,7 +229,7 @@ def test_pause_of_both_local_clocks_needs_no_expiry_correction():
     for _ in range(30):
         clocks.paused["b"] += 10 * SECOND
         clocks.advance(10)
-    clocks.advance(ASK_EVERY / SECOND)
+    clocks.advance(READING_INTERVAL_NS / SECOND)
     assert clocks.offsets() == [0, -300]
     clocks.exchange()
     assert clocks.offsets() == [0, 0]

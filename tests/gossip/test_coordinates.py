@@ -15,7 +15,7 @@ from coterie.gossip.coordinates import (
     LATENCY_SAMPLES,
     MAX_DISTANCE_SECONDS,
     MAX_ERROR,
-    MAX_FILTERED,
+    MAX_RTT_FILTERS,
     MAX_RTT_SECONDS,
     MIN_HEIGHT_SECONDS,
     PACKED_BYTES,
@@ -106,7 +106,7 @@ def test_single_outlier_barely_moves_the_coordinate() -> None:
         one.update(other.coordinate, split(0, 1), "1")
     before = one.coordinate
     one.update(other.coordinate, 2.0, "1")
-    assert dist(before.place, one.coordinate.place) < 0.0001
+    assert dist(before.position, one.coordinate.position) < 0.0001
 
 
 def test_gravity_pulls_the_cluster_toward_the_origin() -> None:
@@ -116,7 +116,7 @@ def test_gravity_pulls_the_cluster_toward_the_origin() -> None:
     for _ in range(4000):
         for here, there in (members, reversed(members)):
             here.update(there.coordinate, 0.010, "x")
-    assert members[0].coordinate.place[0] < 4.9
+    assert members[0].coordinate.position[0] < 4.9
 
 
 # Arbitrary input.
@@ -176,9 +176,9 @@ def test_coordinate_stays_within_bounds_for_any_input(
     for other, rtt in measured:
         before, ignored = member.coordinate, member.ignored
         member.update(other, rtt, "x")
-        assert member.coordinate.sound
+        assert member.coordinate.is_valid
         assert distance(member.coordinate, Coordinate()) > 0
-        if not (other.sound and 0 <= rtt <= MAX_RTT_SECONDS):
+        if not (other.is_valid and 0 <= rtt <= MAX_RTT_SECONDS):
             assert (member.coordinate, member.ignored) == (before, ignored + 1)
 
 
@@ -189,12 +189,12 @@ def test_distance_is_positive_and_symmetric(a: Coordinate, b: Coordinate) -> Non
 
 def test_rtt_filters_are_bounded_and_can_be_removed() -> None:
     member = Vivaldi(Random(1))
-    for number in range(MAX_FILTERED + 10):
+    for number in range(MAX_RTT_FILTERS + 10):
         member.update(Coordinate(), 0.001, f"{number}")
-    assert len(member._latest) == MAX_FILTERED
-    member.forget(f"{MAX_FILTERED}")
+    assert len(member._rtt_samples) == MAX_RTT_FILTERS
+    member.forget(f"{MAX_RTT_FILTERS}")
     member.forget("nobody")
-    assert len(member._latest) == MAX_FILTERED - 1
+    assert len(member._rtt_samples) == MAX_RTT_FILTERS - 1
 
 
 def test_coincident_members_separate_even_if_the_random_direction_is_zero() -> None:
@@ -204,7 +204,7 @@ def test_coincident_members_separate_even_if_the_random_direction_is_zero() -> N
 
     member = Vivaldi(ConstantRandom())
     member.update(Coordinate(), 0.010, "x")
-    assert member.coordinate.place[0] > 0.001
+    assert member.coordinate.position[0] > 0.001
 
 
 # Encoding.
@@ -216,7 +216,7 @@ def test_coordinate_round_trips_within_its_precision(one: Coordinate) -> None:
     assert len(data) == PACKED_BYTES
     decoded = Coordinate.unpacked(data)
     unit = 1e-6 * 2 ** data[0]
-    assert decoded.place == pytest.approx(one.place, abs=unit)
+    assert decoded.position == pytest.approx(one.position, abs=unit)
     assert decoded.height == pytest.approx(one.height, abs=unit)
     assert decoded.adjustment == pytest.approx(one.adjustment, abs=unit)
     assert decoded.error == pytest.approx(one.error, abs=0.006)
@@ -228,7 +228,7 @@ def test_arbitrary_bytes_decode_to_a_valid_coordinate_or_are_rejected(data: byte
         one = Coordinate.unpacked(data)
     except ValueError:
         return
-    assert one.sound
+    assert one.is_valid
     assert Coordinate.unpacked(one.packed()) == one
 
 
@@ -240,4 +240,4 @@ def test_out_of_range_exponent_is_rejected() -> None:
 
 def test_lan_coordinates_keep_microsecond_precision() -> None:
     near = Coordinate((0.000123,) * DIMENSIONS, 0.000045)
-    assert Coordinate.unpacked(near.packed()).place == pytest.approx(near.place, abs=1e-6)
+    assert Coordinate.unpacked(near.packed()).position == pytest.approx(near.position, abs=1e-6)

@@ -1,7 +1,7 @@
 """The per-host count of decryption failures."""
 
 from coterie.gossip import Address
-from coterie.gossip.decrypt_failures import SOURCES_MAX, DecryptFailures, Source
+from coterie.gossip.decrypt_failures import MAX_FAILURE_SOURCES, DecryptFailures, Source
 
 
 def test_failures_are_grouped_by_host():
@@ -17,9 +17,9 @@ def test_failures_are_grouped_by_host():
 
 def test_active_host_survives_a_flood_of_other_sources():
     failures, steady = DecryptFailures(), Address("10.0.0.1", 7)
-    for number in range(4 * SOURCES_MAX):
+    for number in range(4 * MAX_FAILURE_SOURCES):
         failures.count(Address(f"10.1.{number // 256}.{number % 256}", 7), number)
-        if number % (SOURCES_MAX // 2) == 0:
+        if number % (MAX_FAILURE_SOURCES // 2) == 0:
             failures.count(steady, number)
-    assert len(failures.sources()) == SOURCES_MAX
+    assert len(failures.sources()) == MAX_FAILURE_SOURCES
     assert next(s.datagrams for s in failures.sources() if s.address == steady) == 8

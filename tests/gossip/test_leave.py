@@ -6,10 +6,10 @@ import pytest
 
 from coterie.crdt import CrdtError
 from coterie.gossip import Peer
-from tests.gossip.conversation import SECOND, Conversation, where
+from tests.gossip.conversation import SECOND, VirtualNetwork, where
 
 
-def time_leave(net: Conversation, peer: Peer) -> float:
+def time_leave(net: VirtualNetwork, peer: Peer) -> float:
     """Make `peer` leave, and return how many seconds it took."""
     began = net.now
     net.leave(peer)
@@ -18,29 +18,29 @@ def time_leave(net: Conversation, peer: Peer) -> float:
 
 
 def test_leave_is_announced_promptly_and_is_not_a_failure() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(5)
     assert time_leave(net, peers[2]) < 0.2
     net.run(2)
     assert all(view["n2"] == "left" for view in net.views().values())
-    assert len(net.told("MemberLeft", "n2")) == 4
+    assert len(net.member_events("MemberLeft", "n2")) == 4
     net.run(30)
-    assert net.told("MemberSuspected") == net.told("MemberFailed") == []
+    assert net.member_events("MemberSuspected") == net.member_events("MemberFailed") == []
     assert peers[2].next_wake is None
 
 
 def test_member_can_rejoin_after_leaving() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     time_leave(net, peers[1])
     net.run(1)
     net.peer("n1", join=[where("n0")])
     net.until(net.settled, 10)
-    assert len(net.told("MemberJoined", "n1")) == 4
+    assert len(net.member_events("MemberJoined", "n1")) == 4
 
 
 def test_single_member_leaves_immediately_and_persists_its_last_write() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0", recovered={})
     peer.set("s").add("x")
     net.run(1)
@@ -50,7 +50,7 @@ def test_single_member_leaves_immediately_and_persists_its_last_write() -> None:
 
 
 def test_isolated_member_leaves_after_the_timeout() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     peers[0].set("s").add("x")
     net.cut(["n0"], ["n1", "n2"])
@@ -58,7 +58,7 @@ def test_isolated_member_leaves_after_the_timeout() -> None:
 
 
 def test_leave_completes_under_packet_loss() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(8)
     net.loss = 0.3
     assert time_leave(net, peers[3]) < 2.9
@@ -69,7 +69,7 @@ def test_leave_completes_under_packet_loss() -> None:
 
 @pytest.mark.parametrize("loss", [0.0, 0.1])
 def test_recent_writes_are_handed_off(loss: float) -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(4)
     net.loss = loss
     peers[1].map("m").update({f"key {number:05}": number for number in range(5000)})
@@ -82,7 +82,7 @@ def test_recent_writes_are_handed_off(loss: float) -> None:
 
 
 def test_consecutive_leaves_lose_no_data() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     peers[2].set("s").add("from n2")
     time_leave(net, peers[2])
@@ -95,21 +95,21 @@ def test_consecutive_leaves_lose_no_data() -> None:
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_concurrent_leaves_cause_no_failures(members: int, leaving: int, seed: int) -> None:
     """Check that the announcement reaches members that stay, not only those also leaving."""
-    net = Conversation(seed=seed)
+    net = VirtualNetwork(seed=seed)
     peers = net.cluster(members)
     for peer in peers[:leaving]:
         net.leave(peer)
     took = net.until(lambda: all(peer.phase == "left" for peer in peers[:leaving]), 5)
     assert took <= 3.1
     net.run(20)
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
     remaining = dict.fromkeys([peer.name for peer in peers[leaving:]], "alive")
     gone = dict.fromkeys([peer.name for peer in peers[:leaving]], "left")
     assert all(net.views()[name] == remaining | gone for name in remaining)
 
 
 def test_invariants_hold_after_leaving_with_an_open_query() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     net.query(peers[0], "load", timeout=60)
     net.leave(peers[0])
@@ -118,7 +118,7 @@ def test_invariants_hold_after_leaving_with_an_open_query() -> None:
 
 
 def test_write_during_a_leave_is_either_replicated_or_rejected() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     survivor, leaver = net.cluster(2)
     leaver.counter("visits").increment()
     net.leave(leaver)

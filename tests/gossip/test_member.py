@@ -15,7 +15,7 @@ from coterie.gossip.member import (
     State,
     is_name,
     tags_fit,
-    tags_ride,
+    tags_fit_inline,
 )
 from tests.gossip.conversation import claim
 
@@ -75,9 +75,9 @@ def test_tags_are_limited_in_size_and_number() -> None:
 
 
 def test_inline_tags_are_limited_in_size_and_number() -> None:
-    assert tags_ride((("k", "v" * (MAX_INLINE_TAGS_BYTES - 1)),))
-    assert not tags_ride((("k", "v" * MAX_INLINE_TAGS_BYTES),))
-    assert not tags_ride((("k", "é" * (MAX_INLINE_TAGS_BYTES // 2)),))
+    assert tags_fit_inline((("k", "v" * (MAX_INLINE_TAGS_BYTES - 1)),))
+    assert not tags_fit_inline((("k", "v" * MAX_INLINE_TAGS_BYTES),))
+    assert not tags_fit_inline((("k", "é" * (MAX_INLINE_TAGS_BYTES // 2)),))
     many = tuple((f"{i:02}", "") for i in range(MAX_INLINE_TAGS + 1))
-    assert tags_ride(many[:-1])
-    assert not tags_ride(many)
+    assert tags_fit_inline(many[:-1])
+    assert not tags_fit_inline(many)

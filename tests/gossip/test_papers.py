@@ -22,8 +22,8 @@ from coterie.gossip.wire.messages import (
     Probe,
     ProbeRequest,
 )
-from tests.gossip.conversation import SECOND, WALL, Conversation, accused, claim, where
-from tests.gossip.script import NAMES, ORIGIN, Script
+from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, accused, claim, where
+from tests.gossip.script import NAMES, ORIGIN, ProberHarness
 from tests.gossip.table import CROWD, Table, bob, my
 
 ALIVE, SUSPECT, FAILED, LEFT = State
@@ -31,16 +31,16 @@ SWIM, LIFEGUARD = Timing.swim(), Timing.lifeguard()
 PERIOD, WAIT = SWIM.probe_interval, SWIM.probe_timeout
 
 
-def formed(count: int, timing: Timing = SWIM, seed: int = 1) -> Conversation:
-    net = Conversation(timing=timing, seed=seed)
+def formed(count: int, timing: Timing = SWIM, seed: int = 1) -> VirtualNetwork:
+    net = VirtualNetwork(timing=timing, seed=seed)
     net.cluster(count)
     # Let the gossip about the joins die down.
     net.run(30)
-    net.listening = True
+    net.capturing = True
     return net
 
 
-def datagrams(net: Conversation) -> list[list[Message]]:
+def datagrams(net: VirtualNetwork) -> list[list[Message]]:
     """Return the captured messages, grouped by datagram."""
     return [net.wiretap.open(datagram).messages for datagram in net.wire]
 
@@ -51,13 +51,15 @@ def datagrams(net: Conversation) -> list[list[Message]]:
 def test_swim_3_1_each_member_pings_once_per_period() -> None:
     net = formed(5)
     net.run(30)
-    pings = Counter(sender for sender, message in net.overheard() if isinstance(message, Probe))
+    pings = Counter(
+        sender for sender, message in net.captured_messages() if isinstance(message, Probe)
+    )
     assert all(29 <= pings[name] <= 31 for name in net.peers)
-    assert not any(isinstance(message, ProbeRequest) for _, message in net.overheard())
+    assert not any(isinstance(message, ProbeRequest) for _, message in net.captured_messages())
 
 
 def test_swim_3_1_ping_timeout_triggers_k_indirect_probes() -> None:
-    script = Script(*NAMES, timing=SWIM)
+    script = ProberHarness(*NAMES, timing=SWIM)
     script.to_first_probe()
     script.wait(script.now + WAIT - SECOND // 100)
     assert script.requests == []
@@ -67,7 +69,7 @@ def test_swim_3_1_ping_timeout_triggers_k_indirect_probes() -> None:
 
 
 def test_swim_3_1_relay_pings_the_target_and_forwards_the_ack() -> None:
-    script = Script("a", timing=SWIM)
+    script = ProberHarness("a", timing=SWIM)
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     ((number, target),) = script.probes
     assert (target, script.answer(number, "a")) == ("a", (ORIGIN, 77))
@@ -78,12 +80,12 @@ def test_swim_3_1_indirect_ack_prevents_suspicion() -> None:
     net = formed(5)
     net.blocked = lambda a, b: {a, b} == {where("n1"), where("n2")}
     net.run(30)
-    assert any(isinstance(message, ProbeRequest) for _, message in net.overheard())
-    assert net.told("MemberSuspected") == net.told("MemberFailed") == []
+    assert any(isinstance(message, ProbeRequest) for _, message in net.captured_messages())
+    assert net.member_events("MemberSuspected") == net.member_events("MemberFailed") == []
 
 
 def test_swim_3_1_suspicion_starts_only_at_the_end_of_the_period() -> None:
-    script = Script(*NAMES, timing=SWIM)
+    script = ProberHarness(*NAMES, timing=SWIM)
     script.to_first_probe()
     began = script.now // (SECOND // 100) * (SECOND // 100)
     script.wait(began + PERIOD - SECOND // 50)
@@ -93,7 +95,7 @@ def test_swim_3_1_suspicion_starts_only_at_the_end_of_the_period() -> None:
 
 
 def test_swim_3_1_ack_from_an_earlier_period_is_ignored() -> None:
-    script = Script("a", timing=SWIM)
+    script = ProberHarness("a", timing=SWIM)
     first = script.to_first_probe()
     script.answer(first, "a")
     while len(script.probes) == 1:
@@ -114,7 +116,7 @@ def test_swim_3_1_every_crash_is_detected_by_every_survivor(timing: Timing) -> N
     net = formed(6, timing)
     net.kill("n3")
     bound = (2 * 5 - 1) + timing.suspicion_timeout(6, 1) / SECOND + 4
-    net.until(lambda: len(net.told("MemberFailed", "n3")) == 5, bound)
+    net.until(lambda: len(net.member_events("MemberFailed", "n3")) == 5, bound)
 
 
 def test_swim_3_1_crashed_member_is_pinged_within_constant_expected_time() -> None:
@@ -124,7 +126,9 @@ def test_swim_3_1_crashed_member_is_pinged_within_constant_expected_time() -> No
         net = formed(6, seed=seed)
         at, net.wire = net.now, []
         net.kill("n3")
-        while not any(isinstance(m, Probe) and m.target == "n3" for _, m in net.overheard()):
+        while not any(
+            isinstance(m, Probe) and m.target == "n3" for _, m in net.captured_messages()
+        ):
             net.run(0.05)
         waited.append((net.now - at) / PERIOD)
     assert sum(waited) / len(waited) < e / (e - 1)
@@ -185,19 +189,19 @@ def test_swim_4_1_least_transmitted_update_has_priority() -> None:
 def test_swim_4_2_failure_follows_a_full_suspicion_timeout() -> None:
     net = formed(5)
     net.kill("n2")
-    net.until(lambda: len(net.told("MemberFailed", "n2")) == 4, 30)
-    first = min(at for at, *_ in net.told("MemberSuspected", "n2"))
-    failed = min(at for at, *_ in net.told("MemberFailed", "n2"))
+    net.until(lambda: len(net.member_events("MemberFailed", "n2")) == 4, 30)
+    first = min(at for at, *_ in net.member_events("MemberSuspected", "n2"))
+    failed = min(at for at, *_ in net.member_events("MemberFailed", "n2"))
     assert failed - first >= SWIM.suspicion_timeout(5) / SECOND - 1e-6
 
 
 def test_swim_4_2_live_suspect_refutes_and_is_not_failed() -> None:
     net = formed(5)
     net.blocked = lambda a, b: where("n2") in (a, b)
-    net.until(lambda: bool(net.told("MemberSuspected", "n2")), 10)
+    net.until(lambda: bool(net.member_events("MemberSuspected", "n2")), 10)
     net.heal()
     net.until(net.settled, 10)
-    assert net.told("MemberFailed", "n2") == []
+    assert net.member_events("MemberFailed", "n2") == []
     (n2,) = {m.incarnation for p in net.peers.values() for m in p.members() if m.name == "n2"}
     assert n2 >= 1
 
@@ -240,7 +244,7 @@ def test_swim_4_2_claims_override_by_incarnation_and_state(
 
 def passes(count: int) -> list[list[str]]:
     """Return the probe targets of `count` passes through the members, all of which respond."""
-    script = Script(*NAMES, timing=SWIM)
+    script = ProberHarness(*NAMES, timing=SWIM)
     script.to_first_probe()
     while len(script.probes) <= count * len(NAMES):
         script.answer(*script.probes[-1])
@@ -258,7 +262,7 @@ def test_swim_4_3_each_pass_pings_every_member_in_a_new_order() -> None:
 def test_swim_4_3_new_member_is_inserted_at_a_random_position() -> None:
     positions = set()
     for number in range(12):
-        script = Script(*NAMES, timing=SWIM)
+        script = ProberHarness(*NAMES, timing=SWIM)
         script.prober._random.seed(number)
         script.prober.probe_order.next()
         script.membership.apply(claim(f"new {number}", address=where("new")), 0)
@@ -271,8 +275,8 @@ def test_swim_4_3_new_member_is_inserted_at_a_random_position() -> None:
 
 
 def test_lifeguard_iv_a_unhealthy_member_scales_its_interval_and_timeout() -> None:
-    script = Script(*NAMES, timing=LIFEGUARD)
-    script.membership.health.worse(3)
+    script = ProberHarness(*NAMES, timing=LIFEGUARD)
+    script.membership.health.penalize(3)
     script.to_first_probe()
     began = script.now
     script.wait(began + 4 * WAIT - SECOND // 20)
@@ -286,15 +290,15 @@ def test_lifeguard_iv_a_unhealthy_member_scales_its_interval_and_timeout() -> No
 
 
 def test_lifeguard_iv_a_ack_lowers_the_score() -> None:
-    script = Script(*NAMES, timing=LIFEGUARD)
-    script.membership.health.worse(3)
+    script = ProberHarness(*NAMES, timing=LIFEGUARD)
+    script.membership.health.penalize(3)
     script.answer(script.to_first_probe(), script.probes[0][1])
     assert script.membership.health.score == 2
 
 
 @pytest.mark.parametrize(("nacks", "score"), [(3, 0), (2, 1), (0, 3)])
 def test_lifeguard_iv_a_each_missing_nack_raises_the_score(nacks: int, score: int) -> None:
-    script = Script(*NAMES, timing=LIFEGUARD)
+    script = ProberHarness(*NAMES, timing=LIFEGUARD)
     target, asked = script.to_indirect()
     for witness in asked[:nacks]:
         script.nack(witness, target)
@@ -304,7 +308,7 @@ def test_lifeguard_iv_a_each_missing_nack_raises_the_score(nacks: int, score: in
 
 
 def test_lifeguard_iv_a_failed_probe_without_relays_raises_the_score() -> None:
-    script = Script("a", timing=LIFEGUARD)
+    script = ProberHarness("a", timing=LIFEGUARD)
     script.to_first_probe()
     script.wait(script.now + PERIOD)
     assert script.membership.health.score == 1
@@ -319,12 +323,12 @@ def test_lifeguard_iv_a_refutation_raises_the_score() -> None:
 def test_lifeguard_iv_a_multiplier_saturates_at_s() -> None:
     table = Table(timing=LIFEGUARD)
     for _ in range(20):
-        table.health.worse()
+        table.health.penalize()
     assert table.health.factor == LIFEGUARD.health_max == 8
 
 
 def test_lifeguard_iv_a_relay_sends_a_nack_at_80_percent_of_the_timeout() -> None:
-    script = Script("a", timing=LIFEGUARD)
+    script = ProberHarness("a", timing=LIFEGUARD)
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.wait(4 * WAIT // 5 - SECOND // 100)
     assert not any(isinstance(message, Nack) for _, message in script.requests)
@@ -383,9 +387,9 @@ def test_lifeguard_iv_b_only_the_first_k_confirmations_are_gossiped() -> None:
 def test_lifeguard_iv_b_confirmations_speed_up_failure_detection() -> None:
     net = formed(8, LIFEGUARD)
     net.kill("n3")
-    net.until(lambda: bool(net.told("MemberFailed", "n3")), 60)
-    first = min(at for at, *_ in net.told("MemberSuspected", "n3"))
-    failed = min(at for at, *_ in net.told("MemberFailed", "n3"))
+    net.until(lambda: bool(net.member_events("MemberFailed", "n3")), 60)
+    first = min(at for at, *_ in net.member_events("MemberSuspected", "n3"))
+    failed = min(at for at, *_ in net.member_events("MemberFailed", "n3"))
     minimum, maximum = (LIFEGUARD.suspicion_timeout(8, n) / SECOND for n in (9, 1))
     assert minimum <= failed - first + 1e-6 < maximum / 2
 
@@ -394,14 +398,14 @@ def test_lifeguard_iv_b_confirmations_speed_up_failure_detection() -> None:
 
 
 def test_lifeguard_iv_c_every_ping_to_a_suspect_carries_the_suspicion() -> None:
-    net = Conversation(timing=LIFEGUARD)
+    net = VirtualNetwork(timing=LIFEGUARD)
     peer = net.peer("n0")
     suspect, accuser = net.friend(peer, "suspect"), net.friend(peer, "accuser")
     net.run(5)
-    accuser.says(peer, Claims((accuser.accuses(suspect.claim),)))
+    accuser.sends(peer, Claims((accuser.accuses(suspect.claim),)))
     # Wait until the accusation is no longer gossiped.
     net.run(10)
-    net.listening = True
+    net.capturing = True
     net.run(10)
     has_claims = [
         any(isinstance(each, Claims) for each in messages)

@@ -23,22 +23,22 @@ from coterie.gossip.wire.messages import (
     Ack,
     Admission,
     Buckets,
+    Chunk,
+    ChunkRequest,
     Claims,
     Delta,
     Join,
     Message,
-    Piece,
     Probe,
     ProbeRequest,
     Pull,
     Table,
-    Want,
 )
 from tests.gossip.conversation import (
     SECOND,
     WALL,
-    Conversation,
     Puppet,
+    VirtualNetwork,
     claim,
     hashes,
     resigned,
@@ -50,13 +50,13 @@ from tests.gossip.wire.test_messages import messages
 H, OTHER = bytes(8), b"otherwise"[:8]
 
 
-def peer_with_puppet(**options: Any) -> tuple[Conversation, Peer, Puppet]:
+def peer_with_puppet(**options: Any) -> tuple[VirtualNetwork, Peer, Puppet]:
     """Return a network with an idle peer and a puppet that has joined it."""
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0", **options)
     friend = net.friend(peer)
     net.run(2.5)
-    friend.heard(Probe)
+    friend.take_received(Probe)
     return net, peer, friend
 
 
@@ -64,28 +64,28 @@ def peer_with_puppet(**options: Any) -> tuple[Conversation, Peer, Puppet]:
 
 
 def test_join_is_answered_with_the_member_table() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     unknown = net.puppet("p")
-    unknown.says(peer, Join(unknown.claim, 1))
+    unknown.sends(peer, Join(unknown.claim, 1))
     net.run(0.001)
     unknown.expects(Table(ANY, 1))
     assert [member.name for member in peer.members()] == ["n0", "p"]
-    unknown.says(peer, Join(unknown.claim, 1))
+    unknown.sends(peer, Join(unknown.claim, 1))
     net.run(0.001)
     unknown.expects(Table((ANY, unknown.claim), 1))
 
 
 def test_ack_carries_the_local_hashes() -> None:
     net, peer, friend = peer_with_puppet()
-    friend.says(peer, Probe(77, "n0", *hashes(peer), 0))
+    friend.sends(peer, Probe(77, "n0", *hashes(peer), 0))
     net.run(0.001)
     friend.expects(Ack(77, *hashes(peer)))
 
 
 def test_probe_for_another_member_is_dropped() -> None:
     net, peer, friend = peer_with_puppet()
-    friend.says(peer, Probe(77, "sue", *hashes(peer), 0))
+    friend.sends(peer, Probe(77, "sue", *hashes(peer), 0))
     net.run(0.001)
     friend.expects()
     assert peer.statistics().dropped == {"not for us": 1}
@@ -93,8 +93,8 @@ def test_probe_for_another_member_is_dropped() -> None:
 
 def test_different_table_hash_starts_one_table_sync() -> None:
     net, peer, friend = peer_with_puppet()
-    friend.says(peer, Probe(1, "n0", hashes(peer)[0], OTHER, 0))
-    friend.says(peer, Probe(2, "n0", hashes(peer)[0], OTHER, 0))
+    friend.sends(peer, Probe(1, "n0", hashes(peer)[0], OTHER, 0))
+    friend.sends(peer, Probe(2, "n0", hashes(peer)[0], OTHER, 0))
     net.run(0.001)
     friend.expects(Ack(1, ANY, ANY), Buckets(ANY), Ack(2, ANY, ANY))
 
@@ -104,8 +104,8 @@ def test_table_sync_returns_only_the_buckets_that_differ() -> None:
     mine = peer._membership.bucket_hashes()
     assert len(mine) == BUCKETS
     for theirs in (mine, (), mine[:5]):
-        friend.says(peer, Buckets(theirs))
-    friend.says(peer, Buckets((H,) * BUCKETS))
+        friend.sends(peer, Buckets(theirs))
+    friend.sends(peer, Buckets((H,) * BUCKETS))
     net.run(0.001)
     friend.expects(Table((), 0), Table((), 0), Table((), 0), Table((ANY, ANY), 0))
 
@@ -114,14 +114,14 @@ def test_relay_probes_the_target_and_forwards_the_ack() -> None:
     net, peer, friend = peer_with_puppet()
     target = net.friend(peer, "target")
     net.run(1)
-    target.polite = False
-    target.heard(Probe)
-    friend.heard(ProbeRequest)
-    friend.says(peer, ProbeRequest(500, "target", WALL))
+    target.acks_probes = False
+    target.take_received(Probe)
+    friend.take_received(ProbeRequest)
+    friend.sends(peer, ProbeRequest(500, "target", WALL))
     net.run(0.001)
-    (probe,) = target.heard(Probe)
+    (probe,) = target.take_received(Probe)
     friend.expects()
-    target.says(peer, Ack(probe.sequence, *hashes(peer)))
+    target.sends(peer, Ack(probe.sequence, *hashes(peer)))
     net.run(0.001)
     friend.expects(Ack(500, *hashes(peer)))
 
@@ -132,25 +132,25 @@ def test_suspect_is_notified_of_the_accusation() -> None:
     # Accusations from a member that has just joined are ignored.
     net.run(1.1)
     accused = other.accuses(friend.claim)
-    friend.polite = False
-    friend.heard(Claims)
-    other.says(peer, Claims((accused,)))
+    friend.acks_probes = False
+    friend.take_received(Claims)
+    other.sends(peer, Claims((accused,)))
     received = list[Claim]()
     for _ in range(30):
         net.run(0.1)
-        received += [c for message in friend.heard(Claims) for c in message.claims]
+        received += [c for message in friend.take_received(Claims) for c in message.claims]
     assert accused in received
 
 
 def test_probe_of_a_suspect_carries_the_accusation() -> None:
     """Lifeguard's buddy system (IV.C) does not depend on the gossip queue."""
     net, peer, friend = peer_with_puppet()
-    friend.polite = False
+    friend.acks_probes = False
     other = net.friend(peer, "other")
     accused = other.accuses(friend.claim)
     while peer._membership.rumors:
         peer._membership.rumors.take(1000, 1)
-    friend.heard(Claims)
+    friend.take_received(Claims)
     peer._prober.send_probe(9, accused)
     net._perform(peer)
     net.run(0.001)
@@ -162,13 +162,13 @@ def test_failed_member_is_notified_when_it_sends_and_can_refute() -> None:
     other, third = net.friend(peer, "other"), net.friend(peer, "third")
     net.run(1.1)
     dead = other.accuses(friend.claim, State.FAILED)
-    other.says(peer, Claims((third.accuses(friend.claim), dead)))
+    other.sends(peer, Claims((third.accuses(friend.claim), dead)))
     net.run(3)
-    friend.heard(Claims)
-    friend.says(peer, Ack(1, *hashes(peer)))
+    friend.take_received(Claims)
+    friend.sends(peer, Ack(1, *hashes(peer)))
     net.run(0.001)
     friend.expects(Claims((dead,)))
-    friend.says(peer, Claims((resigned(friend.claim, incarnation=1),)))
+    friend.sends(peer, Claims((resigned(friend.claim, incarnation=1),)))
     assert net.views()["n0"]["friend"] == "alive"
     assert [kind for _, _, kind, about in net.events if about == "friend"] == [
         "MemberJoined", "MemberSuspected", "MemberFailed", "MemberRecovered",
@@ -176,11 +176,11 @@ def test_failed_member_is_notified_when_it_sends_and_can_refute() -> None:
 
 
 def test_join_requests_to_an_unknown_sender_are_rate_limited() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     unknown = net.puppet("p")
     for number in range(10):
-        unknown.says(peer, Ack(number, *hashes(peer)))
+        unknown.sends(peer, Ack(number, *hashes(peer)))
     net.run(0.1)
     unknown.expects(Join(ANY, ANY))
     assert [member.name for member in peer.members()] == ["n0"]
@@ -198,13 +198,13 @@ def state(peer: Peer) -> tuple[Any, ...]:
 @given(noise=st.binary(max_size=MAX_DATAGRAM + 50))
 @settings(max_examples=200)
 def test_random_bytes_change_only_the_counters(noise: bytes) -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     peer.set("s").add("x")
     net.run(0.1)
     before = state(peer)
     for datagram in (noise, b"\x01" + noise):
-        net.give(peer, datagram, where("anybody"))
+        net.deliver(peer, datagram, where("anybody"))
     assert state(peer) == before
     statistics = peer.statistics()
     assert statistics.datagrams_received == sum(statistics.dropped.values()) == 2
@@ -216,19 +216,19 @@ def test_random_bytes_change_only_the_counters(noise: bytes) -> None:
 def test_encrypted_garbage_changes_only_the_counters(noise: bytes) -> None:
     net, peer, friend = peer_with_puppet()
     before = state(peer)
-    net.give(peer, friend.sealer.seal(noise), friend.address)
+    net.deliver(peer, friend.sealer.seal(noise), friend.address)
     assert peer.statistics().dropped == {"malformed": 1}
     assert state(peer) == before
 
 
 def test_member_with_the_wrong_secret_cannot_join() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer, foreign = (
         net.peer("n0"),
         net.peer("n1", secret=b"another", join=[where("n0")]),
     )
     unknown = net.puppet("p", secret=b"another")
-    unknown.says(peer, Join(unknown.claim, 1))
+    unknown.sends(peer, Join(unknown.claim, 1))
     net.run(5)
     assert net.views() == {"n0": {"n0": "alive"}, "n1": {"n1": "alive"}}
     assert set(peer.statistics().dropped) == {"unopened"}
@@ -279,10 +279,10 @@ def test_arbitrary_authenticated_messages_break_no_invariant(
     plain = bytearray(b"".join(map(frame, sent)))
     # Leave room for the datagram header.
     assume(len(plain) < MAX_PLAIN - 64)
-    friend.says(peer, *sent)
+    friend.sends(peer, *sent)
     if plain:
         plain[random.randrange(len(plain))] ^= 1 << random.randrange(8)
-        net.give(peer, friend.sealed(bytes(plain)), friend.address)
+        net.deliver(peer, friend.sealed(bytes(plain)), friend.address)
     net.run(7)
     peer.set("s").add("still here")
     net.run(0.1)
@@ -298,10 +298,12 @@ ME = claim("n0", address=where("n0"))
         Ack(0, H, H), Ack(U64, H, H), Probe(U64, "n0", H, H, 0), ProbeRequest(1, "n0", WALL),
         ProbeRequest(1, "friend", WALL), ProbeRequest(1, "nobody", WALL),
         Pull(0, 0, b""), Pull(0, 0, b"\x01"),
-        Delta(0, 0, b""), Delta(U64, 2, b""), Piece(1, 0, 0, b""), Piece(1, 1, 1, b"x"),
-        Piece(1, 1023, 1, b"x"), Piece(1, 0, 1, b""), Piece(U64, 0, 1, b"\xc0"), Want(1, (0,)),
-        Piece(2, 0, 1, frame(Piece(3, 0, 1, frame(Ack(1, H, H))))), Want(U64, (1023,)), Buckets(()),
-        Piece(4, 0, 1, frame(Want(1, ()))), Piece(5, 0, 1, frame(Ack(1, H, H))),
+        Delta(0, 0, b""), Delta(U64, 2, b""), Chunk(1, 0, 0, b""), Chunk(1, 1, 1, b"x"),
+        Chunk(1, 1023, 1, b"x"), Chunk(1, 0, 1, b""), Chunk(U64, 0, 1, b"\xc0"),
+        ChunkRequest(1, (0,)),
+        Chunk(2, 0, 1, frame(Chunk(3, 0, 1, frame(Ack(1, H, H))))),
+        ChunkRequest(U64, (1023,)), Buckets(()),
+        Chunk(4, 0, 1, frame(ChunkRequest(1, ()))), Chunk(5, 0, 1, frame(Ack(1, H, H))),
         Claims(()), Table((), 0), Table((ME,), 0), Table((resigned(ME, state=State.LEFT),), 0),
         Join(ME, 0),
         Claims((resigned(ME, epoch=U64),)), Claims((resigned(ME, incarnation=U64),)),
@@ -316,21 +318,21 @@ ME = claim("n0", address=where("n0"))
 def test_peer_survives_semantically_invalid_messages(message: Message) -> None:
     net, peer, friend = peer_with_puppet()
     for _ in range(3):
-        friend.says(peer, message)
+        friend.sends(peer, message)
         net.run(0.3)
     net.run(10)
     assert peer.phase == "running"
-    friend.heard(Ack)
-    friend.says(peer, Probe(1, "n0", *hashes(peer), 0))
+    friend.take_received(Ack)
+    friend.sends(peer, Probe(1, "n0", *hashes(peer), 0))
     net.run(0.001)
-    assert friend.heard(Ack) == [Ack(1, *hashes(peer))]
+    assert friend.take_received(Ack) == [Ack(1, *hashes(peer))]
 
 
 def test_datagram_from_own_name_is_a_conflict_and_is_dropped() -> None:
     net, peer, _ = peer_with_puppet()
     twin = net.puppet("twin", epoch=1)
     twin.name = "n0"
-    twin.says(peer, Join(claim("n7"), 0))
+    twin.sends(peer, Join(claim("n7"), 0))
     assert peer.statistics().name_conflicts == 1
     assert peer.statistics().dropped == {"own name": 1}
     assert "n7" not in net.views()["n0"]
@@ -340,10 +342,10 @@ def test_unknown_senders_use_bounded_memory() -> None:
     net, peer, _ = peer_with_puppet()
     for number in range(300):
         unknown = net.puppet(f"stranger {number}")
-        unknown.says(peer, Ack(1, H, H), Probe(2, "n0", H, H, 0), Pull(1, 1, b""))
+        unknown.sends(peer, Ack(1, H, H), Probe(2, "n0", H, H, 0), Pull(1, 1, b""))
     net.run(1)
     assert len(peer.members()) == 2
-    assert len(peer._replication._seen) <= 2
+    assert len(peer._replication._member_contexts) <= 2
     assert len(peer._timers._live) < 12
 
 
@@ -386,15 +388,15 @@ def test_early_and_late_wake_ups_are_harmless() -> None:
 def test_late_wake_up_marks_the_peer_as_lagging_until_the_next_ack() -> None:
     net, peer, _friend = peer_with_puppet()
     net.run(5.0)
-    assert peer._membership.health.behind == 0
+    assert peer._membership.health.lagging_at == 0
     due = peer.next_wake
     assert due is not None
     late = due + net.timing.late + 1
     peer.wake(late)
     net._perform(peer)
-    assert peer._membership.health.behind == late
+    assert peer._membership.health.lagging_at == late
     net.run(5.0)
-    assert peer._membership.health.behind == 0
+    assert peer._membership.health.lagging_at == 0
 
 
 def test_local_write_notifies_the_driver_and_requests_a_wake_up() -> None:
@@ -438,7 +440,7 @@ def test_member_with_the_largest_claim_can_fail_and_leave() -> None:
     """Claims with the longest name and the most inline tags must still fit in a datagram."""
     name = "n" * 64
     tags = {f"{number:03}": "t" * 5 for number in range(64)}
-    net = Conversation()
+    net = VirtualNetwork()
     large = net.peer(name, tags=tags)
     other = net.peer("o" * 64, tags=tags, join=[large.address])
     net.until(net.settled, 10)
@@ -452,8 +454,8 @@ def test_member_with_the_largest_claim_can_fail_and_leave() -> None:
 
 
 def test_datagrams_never_exceed_the_maximum_size() -> None:
-    net = Conversation()
-    net.listening = True
+    net = VirtualNetwork()
+    net.capturing = True
     peers = [net.peer(f"n{i}", tags={"t": "x" * 500}, join=[where("n0")]) for i in range(8)]
     peers[0].map("m").update({f"key {i}": "v" * (i % 900) for i in range(300)})
     peers[1].map("m")["large"] = "v" * 5000
@@ -466,30 +468,30 @@ def test_responses_to_unknown_senders_are_limited_per_interval(
 ) -> None:
     """A sender with the secret could use a million names in one interval."""
     monkeypatch.setattr(dispatch, "MAX_INTRODUCTIONS", 3)
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     # The limit applies to each interval separately.
     for crowd in ("some", "later"):
         senders = [net.puppet(f"{crowd} {number}") for number in range(9)]
         for unknown in senders:
-            unknown.says(peer, Ack(1, bytes(8), bytes(8)))
+            unknown.sends(peer, Ack(1, bytes(8), bytes(8)))
         net.run(0.1)
-        assert [len(unknown.heard(Join)) for unknown in senders] == [1] * 3 + [0] * 6
+        assert [len(unknown.take_received(Join)) for unknown in senders] == [1] * 3 + [0] * 6
         net.run(0.3)
 
 
 def test_admission_from_a_failed_member_does_not_block_readiness() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     newcomer = net.peer("n0", join=[where("nobody")])
     friend, other = net.puppet("friend"), net.puppet("other")
-    other.polite = True
+    other.acks_probes = True
     for puppet in (friend, other):
         puppet.admits = False
-        puppet.says(newcomer, Join(puppet.claim, 1))
+        puppet.sends(newcomer, Join(puppet.claim, 1))
     net.until(lambda: net.views()["n0"].get("friend") == "failed", 30)
     held = encode(STORE, Fragment({}, CausalContext([("lost", 1, 3)])))
     # The failed puppet can still send, but it never responds.
-    friend.says(newcomer, Admission(1, bytes(8), held))
+    friend.sends(newcomer, Admission(1, bytes(8), held))
     assert newcomer.readiness.reason == "other has not answered yet"
     other.admits = True
     net.until(lambda: newcomer.readiness.ready, 10)

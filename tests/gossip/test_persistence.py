@@ -128,7 +128,7 @@ def test_rename_reassigns_previous_replicas_and_a_clone_forgets_them() -> None:
     restarted = Persistence({key: value for key, value in disk.items() if value is not None})
     assert restarted.former_replicas() == {"1": "web-2", "2": "db", "3": "web-2"}
     assert restarted.former_name() == "web-2"
-    assert restarted.begin_anew(entropy) == entropy(32)
+    assert restarted.reset_identity(entropy) == entropy(32)
     assert saved(restarted) == {b"i": entropy(32), b"w1": None, b"w2": None, b"w3": None}
 
 

@@ -6,7 +6,7 @@ from random import Random
 
 from coterie.gossip import Peer
 from coterie.gossip.random_streams import RandomStreams
-from tests.gossip.conversation import Conversation
+from tests.gossip.conversation import VirtualNetwork
 
 
 def test_streams_are_independent() -> None:
@@ -18,7 +18,7 @@ def test_streams_are_independent() -> None:
 
 
 def test_idle_components_do_not_run() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer, other = net.cluster(2)
     net.run(20)
     worked: list[str] = []
@@ -34,5 +34,5 @@ def test_idle_components_do_not_run() -> None:
     net.run(10)
     assert worked == []
     net.kill(other.name)
-    net.until(lambda: bool(net.told("MemberSuspected", other.name)), 10)
+    net.until(lambda: bool(net.member_events("MemberSuspected", other.name)), 10)
     assert {"news", "quorum", "presence"} <= {*worked}

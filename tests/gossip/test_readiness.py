@@ -8,21 +8,21 @@ from coterie.gossip.effects import Trouble
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.wire.messages import HASH_BYTES, Admission, AdmissionRequest, Claims, Join
 from coterie.sim import Simulation
-from tests.gossip.conversation import NOTHING, Conversation, where
+from tests.gossip.conversation import NOTHING, VirtualNetwork, where
 
 
-def ready(net: Conversation) -> list[str]:
+def ready(net: VirtualNetwork) -> list[str]:
     return [name for name, peer in net.peers.items() if peer.readiness.ready]
 
 
 def test_member_without_other_seeds_is_ready_immediately() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0", join=[where("n0")])
     assert peer.readiness.ready
 
 
 def test_newcomers_that_know_only_each_other_wait_for_their_seed() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     for name in ("n1", "n2", "n3"):
         net.peer(name, join=[where("n0"), where("n1")])
     net.run(8)
@@ -34,7 +34,7 @@ def test_newcomers_that_know_only_each_other_wait_for_their_seed() -> None:
 
 
 def test_newcomers_stop_waiting_together_when_the_seed_is_silent() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     # An ICMP error must be treated like no response at all.
     net.refuses = True
     net.peer("n1", join=[where("n0")])
@@ -47,7 +47,7 @@ def test_newcomers_stop_waiting_together_when_the_seed_is_silent() -> None:
 
 
 def test_mutual_seeds_are_ready_once_all_have_responded() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     names = ("n0", "n1", "n2")
     for name in names:
         net.peer(name, join=[where(other) for other in names])
@@ -55,7 +55,7 @@ def test_mutual_seeds_are_ready_once_all_have_responded() -> None:
 
 
 def test_restarted_member_waits_for_persisted_members() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     disks = {"n0": {}, "n1": {}}
     for name in disks:
         net.peer(name, join=[where("n0")], recovered={})
@@ -71,68 +71,68 @@ def test_restarted_member_waits_for_persisted_members() -> None:
 
 
 def test_admission_from_an_older_release_ends_the_wait() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     newcomer = net.peer("n1", join=[where("n0"), where("old")])
     # The puppet always responds with `ADMITTED`, as releases before 0.3 do.
     old = net.puppet("old")
-    old.says(newcomer, Join(old.claim, 1))
+    old.sends(newcomer, Join(old.claim, 1))
     net.run(0.1)
     assert newcomer.readiness.ready
 
 
 def test_members_announced_with_an_admission_must_also_admit() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     newcomer = net.peer("n1", join=[where("n0")])
     old, third = net.puppet("old"), net.puppet("third")
     old.admits = third.admits = False
-    old.says(newcomer, Join(old.claim, 1))
+    old.sends(newcomer, Join(old.claim, 1))
     held = blake2b(NOTHING, digest_size=HASH_BYTES).digest()
-    old.says(newcomer, Admission(1, held, NOTHING), Claims((third.claim,)))
+    old.sends(newcomer, Admission(1, held, NOTHING), Claims((third.claim,)))
     assert newcomer.readiness.reason == "third has not answered yet"
-    third.says(newcomer, Admission(1, held, NOTHING))
+    third.sends(newcomer, Admission(1, held, NOTHING))
     assert newcomer.readiness.ready
 
 
 def test_newcomer_releases_early_admissions_when_its_wait_ends() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     newcomer = net.peer("n1", join=[where("n0")])
     old = net.puppet("old")
-    old.admits, old.polite = False, True
-    old.says(newcomer, Join(old.claim, 1))
-    old.says(newcomer, AdmissionRequest(bytes(8)))
+    old.admits, old.acks_probes = False, True
+    old.sends(newcomer, Join(old.claim, 1))
+    old.sends(newcomer, AdmissionRequest(bytes(8)))
     net.run(0.01)
-    assert [each.standing for each in old.heard(Admission)] == [4]
+    assert [each.status for each in old.take_received(Admission)] == [4]
     old.admits = True
     net.run(0.2)
-    assert [each.standing for each in old.heard(Admission)] == [1]
+    assert [each.status for each in old.take_received(Admission)] == [1]
 
 
 def test_release_announces_the_members_that_ended_the_wait() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     newcomer = net.peer("n1", join=[where("n0")])
     early, third = net.puppet("early"), net.puppet("third")
     for puppet in (early, third):
-        puppet.admits, puppet.polite = False, True
-        puppet.says(newcomer, Join(puppet.claim, 1))
-    early.says(newcomer, AdmissionRequest(bytes(8)))
+        puppet.admits, puppet.acks_probes = False, True
+        puppet.sends(newcomer, Join(puppet.claim, 1))
+    early.sends(newcomer, AdmissionRequest(bytes(8)))
     # Let the gossip about these members end. The puppet might have missed it.
     net.run(5)
-    early.heard(Claims)
+    early.take_received(Claims)
     held = blake2b(NOTHING, digest_size=HASH_BYTES).digest()
-    third.says(newcomer, Admission(1, held, NOTHING))
+    third.sends(newcomer, Admission(1, held, NOTHING))
     net.run(0.001)
-    announced = [claim.name for claims in early.heard(Claims) for claim in claims.claims]
+    announced = [claim.name for claims in early.take_received(Claims) for claim in claims.claims]
     assert announced == ["third"]
 
 
 def test_unreachable_warning_is_emitted_only_after_ten_seconds() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     # The monotonic clock does not start at zero for a new process.
     net.run(60)
     newcomer = net.peer("n1", join=[where("old")])
     old = net.puppet("old")
-    old.admits, old.polite = False, True
-    old.says(newcomer, Join(old.claim, 1))
+    old.admits, old.acks_probes = False, True
+    old.sends(newcomer, Join(old.claim, 1))
     net.run(9)
     assert not net.effects("n1", Trouble)
     net.run(3)
@@ -140,7 +140,7 @@ def test_unreachable_warning_is_emitted_only_after_ten_seconds() -> None:
 
 
 def test_newcomers_have_no_leader_before_they_are_ready() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     for name in ("n1", "n2"):
         net.peer(name, join=[where("n0"), where("n1")])
     candidacies = [
@@ -167,5 +167,5 @@ def test_simulator_detects_newcomers_that_do_not_wait_for_their_seeds(monkeypatc
         return {found.invariant for found in sim.violations()}
 
     assert restarted() == set()
-    monkeypatch.setattr(Reconnect, "awaited", lambda self, now: [])
+    monkeypatch.setattr(Reconnect, "awaited_addresses", lambda self, now: [])
     assert restarted() == {"met"}

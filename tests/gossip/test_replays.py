@@ -12,20 +12,22 @@ from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.gossip.wire.messages import (
     BUCKETS,
     Buckets,
+    ChunkRequest,
     Claims,
     Message,
     Probe,
     Pull,
-    Want,
 )
-from tests.gossip.conversation import Conversation, claim
+from tests.gossip.conversation import VirtualNetwork, claim
 from tests.gossip.frames import frame
 
 THIRD_PARTY = Address("192.0.2.9", 99)
 LARGE = "".join(chr(ord("a") + number % 26) for number in range(200_000))
 
 
-def responses_to(net: Conversation, peer: Peer, datagram: bytes, source: Address) -> list[Transmit]:
+def responses_to(
+    net: VirtualNetwork, peer: Peer, datagram: bytes, source: Address
+) -> list[Transmit]:
     """Return the datagrams that `peer` sends in response to `datagram` from `source`."""
     peer.receive(datagram, source, net.now)
     return [effect for effect in peer.effects() if isinstance(effect, Transmit)]
@@ -35,7 +37,7 @@ def size(sent: list[Transmit]) -> int:
     return sum(len(transmit.datagram) for transmit in sent)
 
 
-def recorded(net: Conversation, sender: str, kind: type[Message]) -> list[bytes]:
+def recorded(net: VirtualNetwork, sender: str, kind: type[Message]) -> list[bytes]:
     """Return the captured datagrams from `sender` that contain a message of type `kind`."""
     found = []
     for datagram in net.wire:
@@ -45,11 +47,11 @@ def recorded(net: Conversation, sender: str, kind: type[Message]) -> list[bytes]
     return found
 
 
-def after_large_write() -> tuple[Conversation, Peer, Peer]:
+def after_large_write() -> tuple[VirtualNetwork, Peer, Peer]:
     """Return two peers that have replicated a large write, with the traffic captured."""
-    net = Conversation()
+    net = VirtualNetwork()
     one, other = net.cluster(2)
-    net.listening = True
+    net.capturing = True
     one.map("m")["large"] = LARGE
     for number in range(2000):
         one.map("m")[f"key {number}"] = "value" * 10
@@ -61,7 +63,7 @@ def after_large_write() -> tuple[Conversation, Peer, Peer]:
 def test_replayed_session_datagram_gets_no_response() -> None:
     net, one, other = after_large_write()
     dropped = one.statistics().dropped.get("repeated", 0)
-    captured = [recorded(net, other.name, kind) for kind in (Want, Pull, Probe)]
+    captured = [recorded(net, other.name, kind) for kind in (ChunkRequest, Pull, Probe)]
     assert all(captured)
     for old in chain(*captured):
         for source in (other.address, THIRD_PARTY):
@@ -71,11 +73,11 @@ def test_replayed_session_datagram_gets_no_response() -> None:
 
 
 def test_forged_pull_does_not_block_the_real_member() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     one, other = net.cluster(2)
     forger = net.puppet(other.name + "x")
     forger.name, forger.epoch = other.name, other._membership.me.epoch
-    forger.says(one, Pull(2**64 - 1, 1, one.store.summary()))
+    forger.sends(one, Pull(2**64 - 1, 1, one.store.summary()))
     net.cut([one.name], [other.name])
     one.map("m")["large"] = LARGE
     # The push is lost, so the data has to be pulled.
@@ -95,11 +97,11 @@ def test_pull_from_a_previous_epoch_is_not_served() -> None:
 
 
 def test_table_sync_response_to_an_unadvertised_address_is_limited() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     for number in range(250):
-        friend.says(peer, Claims((claim(f"m{number}"),)))
+        friend.sends(peer, Claims((claim(f"m{number}"),)))
     request = friend.sealed(frame(Buckets((b"01234567",) * BUCKETS)))
     assert size(responses_to(net, peer, request, THIRD_PARTY)) <= 2 * MAX_DATAGRAM
     assert size(responses_to(net, peer, request, friend.address)) > 20 * MAX_DATAGRAM

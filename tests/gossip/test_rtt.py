@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.gossip import Timing
-from coterie.gossip.rtt import RoundTrips
+from coterie.gossip.rtt import RttEstimator
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 WIDE = Timing(probe_timeout_min=1, probe_timeout=900 * MILLISECOND)
@@ -16,51 +16,51 @@ WIDE = Timing(probe_timeout_min=1, probe_timeout=900 * MILLISECOND)
 
 def test_first_measurement_initializes_the_rtt_and_its_variation() -> None:
     """RFC 6298, (2.2): SRTT = R, RTTVAR = R/2, RTO = SRTT + 4 * RTTVAR."""
-    estimator = RoundTrips(WIDE)
-    estimator.note("a", 8 * MILLISECOND)
+    estimator = RttEstimator(WIDE)
+    estimator.record("a", 8 * MILLISECOND)
     assert estimator.seconds("a") == 0.008
     assert estimator.timeout("a") == (8 + 4 * 4) * MILLISECOND
 
 
 def test_further_measurements_are_smoothed() -> None:
     """RFC 6298, (2.3): update RTTVAR with gain 1/4 using the old SRTT, then SRTT with gain 1/8."""
-    estimator = RoundTrips(WIDE)
-    estimator.note("a", 8 * MILLISECOND)
-    estimator.note("a", 16 * MILLISECOND)
+    estimator = RttEstimator(WIDE)
+    estimator.record("a", 8 * MILLISECOND)
+    estimator.record("a", 16 * MILLISECOND)
     assert estimator.seconds("a") == pytest.approx(0.009)
-    assert (sum(estimator.taken.counts), estimator.taken.total) == (2, 24 * MILLISECOND)
+    assert (sum(estimator.histogram.counts), estimator.histogram.total) == (2, 24 * MILLISECOND)
     assert estimator.timeout("a") == (9 + 4 * 5) * MILLISECOND
 
 
 def test_timeout_approaches_the_rtt_on_a_steady_link() -> None:
-    estimator = RoundTrips(WIDE)
+    estimator = RttEstimator(WIDE)
     for _ in range(100):
-        estimator.note("a", 10 * MILLISECOND)
+        estimator.record("a", 10 * MILLISECOND)
     assert 10 * MILLISECOND <= estimator.timeout("a") < 11 * MILLISECOND
 
 
 def test_timeout_is_the_maximum_before_any_measurement() -> None:
-    estimator = RoundTrips(Timing.lan())
+    estimator = RttEstimator(Timing.lan())
     assert estimator.seconds("a") is None
     assert estimator.timeout("a") == Timing.lan().probe_timeout
 
 
 def test_unmeasured_member_uses_the_aggregate_estimate() -> None:
-    estimator = RoundTrips(WIDE)
+    estimator = RttEstimator(WIDE)
     for name in "abc":
-        estimator.note(name, 10 * MILLISECOND)
+        estimator.record(name, 10 * MILLISECOND)
     assert estimator.seconds("stranger") is None
     assert estimator.timeout("stranger") < 30 * MILLISECOND
-    estimator.note("far", 200 * MILLISECOND)
+    estimator.record("far", 200 * MILLISECOND)
     assert estimator.timeout("far") == 600 * MILLISECOND
 
 
 @given(st.lists(st.integers(0, 100 * SECOND), max_size=20))
 def test_timeout_stays_within_its_bounds(samples: list[int]) -> None:
     lan = Timing.lan()
-    estimator = RoundTrips(lan)
+    estimator = RttEstimator(lan)
     for each in samples:
-        estimator.note("a", each)
+        estimator.record("a", each)
         for name in ("a", "stranger"):
             assert lan.probe_timeout_min <= estimator.timeout(name) <= lan.probe_timeout
         smoothed = estimator.seconds("a")
@@ -69,17 +69,17 @@ def test_timeout_stays_within_its_bounds(samples: list[int]) -> None:
 
 
 def test_equal_bounds_disable_adaptive_timeouts() -> None:
-    estimator = RoundTrips(Timing.lifeguard())
-    estimator.note("a", MILLISECOND)
+    estimator = RttEstimator(Timing.lifeguard())
+    estimator.record("a", MILLISECOND)
     assert estimator.timeout("a") == Timing.lifeguard().probe_timeout
 
 
 def test_forget_resets_the_estimate() -> None:
-    estimator = RoundTrips(WIDE)
-    estimator.note("a", SECOND)
+    estimator = RttEstimator(WIDE)
+    estimator.record("a", SECOND)
     estimator.forget("a")
     estimator.forget("nobody")
     assert len(estimator) == 0
     assert estimator.seconds("a") is None
-    estimator.note("a", 8 * MILLISECOND)
+    estimator.record("a", 8 * MILLISECOND)
     assert estimator.seconds("a") == 0.008

@@ -25,10 +25,10 @@ from coterie.gossip.wire.messages import (
     ProbeRequest,
     Table,
 )
-from tests.gossip.conversation import WALL, Conversation, where
+from tests.gossip.conversation import WALL, VirtualNetwork, where
 
 
-class Transcript(Conversation):
+class Transcript(VirtualNetwork):
     """A network that records a line for each datagram."""
 
     def __init__(self, *names: str, seed: int = 1) -> None:
@@ -160,7 +160,7 @@ def test_suspicion_and_failure() -> None:
     """
     net = Transcript("a", "b", "c", seed=64)
     net.kill("c")
-    net.until(lambda: len(net.told("MemberSuspected", "c")) > 0, 3)
+    net.until(lambda: len(net.member_events("MemberSuspected", "c")) > 0, 3)
     net.assert_lines(
         "a -> b  Probe #1 of b",
         "b -> a  Ack #1",
@@ -176,7 +176,7 @@ def test_suspicion_and_failure() -> None:
         "a -> c  Claims (c suspect 0 by a, c suspect 0 by b)",
         "a -> b  Claims (c suspect 0 by a, c suspect 0 by b)",
     )
-    net.until(lambda: len(net.told("MemberFailed", "c")) == 2, 5)
+    net.until(lambda: len(net.member_events("MemberFailed", "c")) == 2, 5)
     net.lines = [line for line in net.lines if "failed" in line]
     net.assert_lines(
         "b -> a  Claims (c failed 0 by b, c suspect 0 by a, c suspect 0 by b)",
@@ -188,7 +188,7 @@ def test_refutation() -> None:
     """After a short partition, c receives the suspicion and refutes it."""
     net = Transcript("a", "b", "c", seed=3)
     net.cut(["c"], ["a", "b"])
-    net.until(lambda: len(net.told("MemberSuspected", "c")) == 2, 5)
+    net.until(lambda: len(net.member_events("MemberSuspected", "c")) == 2, 5)
     net.heal()
     net.begin()
     net.run(0.02)
@@ -200,8 +200,8 @@ def test_refutation() -> None:
         "c -> a  Claims (c alive 1) + Claims (c alive 1)",
     )
     net.run(0.03)
-    assert len(net.told("MemberRecovered", "c")) == 2
-    assert net.told("MemberFailed") == []
+    assert len(net.member_events("MemberRecovered", "c")) == 2
+    assert net.member_events("MemberFailed") == []
 
 
 def test_leave() -> None:
@@ -241,7 +241,7 @@ def test_restart() -> None:
         "a -> b  Ack #1 + Claims (b' alive 0)",
         "a -> b  Claims (b' alive 0)",
     )
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
 
 
 def test_name_conflict() -> None:

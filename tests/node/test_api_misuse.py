@@ -14,7 +14,7 @@ from coterie import AsyncioNode, BlockingNode, Config, Node
 from coterie.crdt import LWWMap, ORSet
 from coterie.node.errors import ConfigError, NodeError
 from coterie.node.key_derivation import new_secret
-from coterie.node.service_definitions import service_of
+from coterie.node.service_definitions import parse_service
 from tests.node import test_node
 
 
@@ -73,7 +73,7 @@ def test_settings_accept_any_letter_case_and_numeric_strings():
     config = Config(profile="WAN", log_format="Json", traces="On")
     assert (config.profile, config.log_format, config.traces) == ("wan", "json", True)
     settings = {"port": " 8080 ", "weight": "2", "check": {"ttl": "1m", "status": "Passing"}}
-    service = service_of(settings, "web")
+    service = parse_service(settings, "web")
     assert (service.record.port, service.record.weight, service.checks[0].status) == (
         8080,
         2,

@@ -17,7 +17,7 @@ from tests.node.waiting import until
 
 def locked_batch(node):
     """Open a batch on a threaded node."""
-    return threaded_batch(node._door, lambda: node._runtime.active_peer().store)
+    return threaded_batch(node._lock, lambda: node._runtime.active_peer().store)
 
 
 async def test_trio_batch_reaches_watchers_and_members_atomically():

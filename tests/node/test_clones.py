@@ -16,8 +16,8 @@ import pytest
 import trio
 
 from coterie.node import Config, Node, StartError
-from coterie.node.storage.checksum import EPOCH_KEY, RECORD, TornCopyError, sum_records
-from coterie.node.storage.disk import FILE, WAL_FILE, Disk, read_records
+from coterie.node.storage.checksum import CHECKSUM_KEY, EPOCH_KEY, TornCopyError, sum_records
+from coterie.node.storage.disk import DATABASE_FILE, WAL_FILE, Disk, read_records
 from tests.node.test_disk import recovered, running
 from tests.node.test_node import config, until
 
@@ -56,19 +56,19 @@ async def make_torn_copy(path, pages):
     """Create a database in which `pages` are stale, as in a slow copy of a running node."""
     keys = [b"%06d" % number for number in range(RECORD_COUNT)]
     await commit_all(path, [(key, b"old" * 100) for key in keys])
-    old = (path / FILE).read_bytes()
+    old = (path / DATABASE_FILE).read_bytes()
     await commit_all(path, [(key, b"new" * 100) for key in keys])
-    new = bytearray((path / FILE).read_bytes())
+    new = bytearray((path / DATABASE_FILE).read_bytes())
     assert len(old) == len(new)
     new[pages] = old[pages]
-    (path / FILE).write_bytes(new)
+    (path / DATABASE_FILE).write_bytes(new)
 
 
 @pytest.mark.parametrize("pages", [slice(40960, 45056), slice(4096 * 50, None), slice(0, 40960)])
 async def test_torn_copy_is_rejected(tmp_path, pages):
     await make_torn_copy(tmp_path, pages)
     # SQLite itself does not detect the inconsistency.
-    with closing(sqlite3.connect(tmp_path / FILE)) as database:
+    with closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as database:
         query = "SELECT value, count(*) FROM records WHERE length(value) = 300 GROUP BY value"
         assert {value for value, number in database.execute(query)} == {b"old" * 100, b"new" * 100}
     with pytest.raises(StartError, match=r"copied while a node was writing.*`coterie backup`"):
@@ -82,17 +82,17 @@ async def test_copy_with_stale_free_list_is_rejected(tmp_path):
     records = [(b"%06d" % number, b"x" * 300) for number in range(RECORD_COUNT)]
     await commit_all(tmp_path / "a", records, [(key, None) for key, _ in records[::2]])
     Disk(tmp_path / "a").close()
-    data = bytearray((tmp_path / "a" / FILE).read_bytes())
+    data = bytearray((tmp_path / "a" / DATABASE_FILE).read_bytes())
     data[32:40] = (5).to_bytes(4, "big") + (1).to_bytes(4, "big")
     (tmp_path / "b").mkdir()
-    (tmp_path / "b" / FILE).write_bytes(data)
+    (tmp_path / "b" / DATABASE_FILE).write_bytes(data)
     with pytest.raises(StartError, match="copied while a node was writing"):
         Disk(tmp_path / "b")
 
 
 async def test_writes_by_a_release_without_checksums_are_accepted(tmp_path):
     await commit_all(tmp_path, [(b"a", b"1"), (EPOCH_KEY, b"\0\1")])
-    with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
+    with closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as database, database:
         database.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (b"a", b"2"))
         database.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (EPOCH_KEY, b"\0\2"))
     assert recovered(tmp_path) == {b"a": b"2", EPOCH_KEY: b"\0\2"}
@@ -102,10 +102,10 @@ async def test_writes_by_a_release_without_checksums_are_accepted(tmp_path):
 
 async def test_database_without_a_checksum_gets_one(tmp_path):
     await commit_all(tmp_path, [(b"a", b"1")])
-    with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
-        database.execute("DELETE FROM records WHERE key = ?", (RECORD,))
+    with closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as database, database:
+        database.execute("DELETE FROM records WHERE key = ?", (CHECKSUM_KEY,))
     await commit_all(tmp_path, [(b"b", b"1")])
-    with closing(sqlite3.connect(tmp_path / FILE)) as database, database:
+    with closing(sqlite3.connect(tmp_path / DATABASE_FILE)) as database, database:
         database.execute("DELETE FROM records WHERE key = ?", (b"a",))
     with pytest.raises(StartError):
         Disk(tmp_path)
@@ -117,8 +117,8 @@ async def test_sqlite_backup_works_on_an_open_database(tmp_path):
         disk.save([(b"a", b"1")])
         await disk.flush()
         with (
-            closing(sqlite3.connect(tmp_path / "data" / FILE, timeout=0)) as source,
-            closing(sqlite3.connect(tmp_path / "copy" / FILE)) as copy,
+            closing(sqlite3.connect(tmp_path / "data" / DATABASE_FILE, timeout=0)) as source,
+            closing(sqlite3.connect(tmp_path / "copy" / DATABASE_FILE)) as copy,
         ):
             source.backup(copy)
         disk.save([(b"b", b"2")])
@@ -139,7 +139,7 @@ sys.stdin.read()
 
 
 def test_locking_is_mutual_with_releases_that_have_no_lock_file(tmp_path):
-    command = [sys.executable, "-c", WITHOUT_LOCK_FILE, str(tmp_path / FILE)]
+    command = [sys.executable, "-c", WITHOUT_LOCK_FILE, str(tmp_path / DATABASE_FILE)]
     disk = Disk(tmp_path)
     other = subprocess.run(command, input="", capture_output=True, text=True, check=False)
     assert "database is locked" in other.stderr
@@ -155,7 +155,7 @@ async def copy_slowly(node, source, target):
     """Copy the files block by block, while the node commits many changes between blocks."""
     target.mkdir()
     entries = node.map("m")
-    for name in (FILE, WAL_FILE):
+    for name in (DATABASE_FILE, WAL_FILE):
         with (source / name).open("rb") as file, (target / name).open("wb") as copy:
             while block := file.read(2**18):
                 copy.write(block)
@@ -211,7 +211,7 @@ async def test_restoring_an_old_directory_does_not_roll_back_the_cluster(tmp_pat
             before = b.map("m").value
         shutil.rmtree(tmp_path / "a")
         (tmp_path / "old").rename(tmp_path / "a")
-        assert b"gone" in (tmp_path / "a" / FILE).read_bytes()
+        assert b"gone" in (tmp_path / "a" / DATABASE_FILE).read_bytes()
         async with Node(settings) as a:
             with trio.fail_after(60):
                 while a.digest() != b.digest():
@@ -222,7 +222,8 @@ async def test_restoring_an_old_directory_does_not_roll_back_the_cluster(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("copied", "warning"), [([FILE], "state.db-wal is missing"), ([FILE, WAL_FILE], "")]
+    ("copied", "warning"),
+    [([DATABASE_FILE], "state.db-wal is missing"), ([DATABASE_FILE, WAL_FILE], "")],
 )
 async def test_copy_without_its_wal_logs_a_warning(tmp_path, caplog, copied, warning):
     (tmp_path / "copy").mkdir()
@@ -243,7 +244,7 @@ async def test_read_records_checkpoints_the_wal_after_a_crash(tmp_path, caplog):
     async with running(tmp_path / "live") as disk:
         disk.save([(b"a", b"1")])
         await disk.flush()
-        for name in (FILE, WAL_FILE):
+        for name in (DATABASE_FILE, WAL_FILE):
             shutil.copy(tmp_path / "live" / name, tmp_path / "crashed")
     assert read_records(tmp_path / "crashed") == {b"a": b"1"}
     assert not (tmp_path / "crashed" / WAL_FILE).exists()

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coterie.node import Config, ConfigError, NodeError
-from coterie.node.config import HostName, place_of
+from coterie.node.config import HostName, resolve_data_dir
 
 
 def test_default_config_binds_loopback_on_the_documented_port() -> None:
@@ -323,7 +323,7 @@ def test_relative_data_dir_is_resolved_when_the_config_is_created(tmp_path, monk
     config = Config.local("shop", data_dir="var/shop")
     monkeypatch.chdir(removed)
     for equivalent in (config, replace(config, name="b"), pickle.loads(pickle.dumps(config))):
-        assert place_of(equivalent.data_dir) == tmp_path / "var" / "shop"
+        assert resolve_data_dir(equivalent.data_dir) == tmp_path / "var" / "shop"
         assert equivalent.data_dir == "var/shop"
     removed.rmdir()
     assert Config(data_dir=str(tmp_path)).data_dir == str(tmp_path)

@@ -19,7 +19,7 @@ import trio
 from coterie.gossip import MemberJoined, MemberLeft
 from coterie.gossip.effects import Readiness
 from coterie.node import Config, DiskError, Node, StartError, SyncTimeout
-from coterie.node.errors import ungrouped
+from coterie.node.errors import unwrap_single_exception
 from coterie.node.storage.disk import Disk
 from tests.node.test_node import config, until
 
@@ -28,7 +28,7 @@ from tests.node.test_node import config, until
 async def running(path: Path) -> AsyncIterator[Disk]:
     disk = Disk(path)
     try:
-        with ungrouped():
+        with unwrap_single_exception():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(disk.run)
                 yield disk

@@ -2,17 +2,17 @@
 
 import pytest
 
-from coterie.node.durations import seconds
+from coterie.node.durations import duration_seconds
 
 
 @pytest.mark.parametrize(
     ("text", "length"), [("500ms", 0.5), ("2s", 2.0), ("2", 2.0), ("1.5m", 90.0), ("1h", 3600.0)]
 )
 def test_valid_duration_is_parsed(text: str, length: float) -> None:
-    assert seconds(text) == length
+    assert duration_seconds(text) == length
 
 
 @pytest.mark.parametrize("text", ["", "s", "-1s", "1d", "1e3", "nan", "inf", "1 s", "9" * 400])
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not a valid duration"):
-        seconds(text)
+        duration_seconds(text)

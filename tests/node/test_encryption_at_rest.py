@@ -11,10 +11,10 @@ from contextlib import closing
 import pytest
 
 from coterie.node import BlockingNode, Config, Node, StartError
-from coterie.node.errors import ConfigError, NotYetError
+from coterie.node.errors import ConfigError, TransientConfigError
 from coterie.node.key_derivation import as_key, new_secret
-from coterie.node.storage.checksum import RECORD
-from coterie.node.storage.disk import FORMER, Disk, read_records
+from coterie.node.storage.checksum import CHECKSUM_KEY
+from coterie.node.storage.disk import LEGACY_DATABASE_FILE, Disk, read_records
 from coterie.node.storage.encryption import BUFFER_BYTES
 from coterie.node.storage.records import DELETE
 from tests.node.test_disk import running
@@ -141,12 +141,12 @@ async def test_legacy_database_copy_is_encrypted(tmp_path):
         await disk.flush()
     with closing(sqlite3.connect(tmp_path / "state.db")) as database, database:
         # Release 0.1.0 wrote no checksum.
-        database.execute(f"{DELETE} (?)", (RECORD,))
+        database.execute(f"{DELETE} (?)", (CHECKSUM_KEY,))
     Disk(tmp_path, [OLD_KEY]).close()
     Disk(tmp_path, [NEW_KEY, OLD_KEY]).close()
     assert readable(tmp_path, PLAINTEXTS) == []
     (tmp_path / "back").mkdir()
-    shutil.copy(tmp_path / FORMER, tmp_path / "back" / "state.db")
+    shutil.copy(tmp_path / LEGACY_DATABASE_FILE, tmp_path / "back" / "state.db")
     assert read_records(tmp_path / "back", [NEW_KEY]) == {b"dcarts": b"three pears"}
 
 
@@ -238,10 +238,10 @@ def test_modified_record_is_rejected(tmp_path):
 
 
 def test_disk_key_file_is_validated_and_a_missing_file_is_retryable(tmp_path):
-    with pytest.raises(NotYetError, match=r"^disk_key_file: cannot read .*No such file"):
+    with pytest.raises(TransientConfigError, match=r"^disk_key_file: cannot read .*No such file"):
         Config.load(environ={}, disk_key_file=tmp_path / "absent")
     (tmp_path / "key").write_bytes(b"\n")
-    with pytest.raises(NotYetError, match=r"is empty; try: run coterie keygen > FILE"):
+    with pytest.raises(TransientConfigError, match=r"is empty; try: run coterie keygen > FILE"):
         Config.load(environ={"COTERIE_DISK_KEY_FILE": str(tmp_path / "key")})
     (tmp_path / "key").write_bytes(b"# the key of 2026 is lost\n")
     with pytest.raises(ConfigError, match="contains no key; try: run coterie keygen"):

@@ -5,20 +5,20 @@ from __future__ import annotations
 import trio
 
 from coterie.crdt import CausalContext, HybridClock, LWWMap, Store
-from coterie.crdt.erasure import mark
-from coterie.node.storage.erasure import is_gone
-from tests.gossip.conversation import Conversation, where
+from coterie.crdt.erasure import write_barrier
+from coterie.node.storage.erasure import wait_until_erased
+from tests.gossip.conversation import VirtualNetwork, where
 
 
 async def confirms(store, seen):
     """Return whether the member with `store` confirms the erasure within a second."""
     with trio.move_on_after(1):
-        return await is_gone(store, None, lambda: None, seen, lambda: None)
+        return await wait_until_erased(store, None, lambda: None, seen, lambda: None)
     return False
 
 
 async def test_member_does_not_confirm_until_it_has_received_the_removal(autojump_clock):
-    cluster = Conversation()
+    cluster = VirtualNetwork()
     first, second, late = (cluster.peer(name, join=[where("n0")]) for name in ("n0", "n1", "n2"))
     cluster.until(cluster.settled, 30)
     first.open_value("people", LWWMap)["ann"] = "address"
@@ -27,7 +27,7 @@ async def test_member_does_not_confirm_until_it_has_received_the_removal(autojum
     cluster.cut(["n0", "n1"], ["n2"])
     first.store.remove([*first.store.entries])
     cluster.until(lambda: not second.open_value("people", LWWMap), 5)
-    seen = mark(second.store)
+    seen = write_barrier(second.store)
     assert not await confirms(late.store, seen)
     cluster.heal()
     cluster.until(lambda: cluster.settled() and cluster.agreed(), 60)

@@ -56,7 +56,7 @@ def closed_address(host: str) -> Address:
         return address_of(sock)
 
 
-async def read(sock: socket.socket) -> error_queue.Errors:
+async def read(sock: socket.socket) -> error_queue.IcmpErrors:
     with trio.fail_after(5):
         await trio.lowlevel.wait_readable(sock)
     return error_queue.read(sock)
@@ -192,7 +192,7 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
         assert peer is not None
         received: list[tuple[bytes, float]] = []
         probes: list[tuple[int, str]] = []
-        refused, on_refused = peer.refused, peer._prober.refused
+        refused, on_refused = peer.refused, peer._prober.on_port_unreachable
 
         def record_error(quoted: bytes, now: int) -> None:
             received.append((quoted, perf_counter()))
@@ -205,7 +205,7 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
             probes.append((sequence, target.target.name if target else ""))
             on_refused(sequence, now)
 
-        peer._prober.refused = record_probe  # type: ignore[method-assign]
+        peer._prober.on_port_unreachable = record_probe  # type: ignore[method-assign]
         with trio.fail_after(10):
             # There is no event to wait on, so poll.
             while not probes:  # noqa: ASYNC110

@@ -13,7 +13,7 @@ from coterie.sim import InvariantViolation
 RAISED = [
     errors.NodeError("it stopped", why="the disk is full", remedy="use another disk"),
     errors.ConfigError("bind", "'x' is not an address", remedy="127.0.0.1"),
-    errors.NotYetError("bind", "no address", why="the machine starts"),
+    errors.TransientConfigError("bind", "no address", why="the machine starts"),
     errors.CallTimeout("the call took longer than 1 s"),
     SyncTimeout(1, 3, ("web-2", "web-3")),
     NoSuchService("there is no 'api'", "web-1"),

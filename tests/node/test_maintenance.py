@@ -12,10 +12,10 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode, Config
 from coterie.crdt import OverLimit
-from coterie.crdt.store import DROPPED
+from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.node import ConfigError
-from coterie.node.storage.checksum import RECORD
-from coterie.node.storage.disk import FILE, FORMER
+from coterie.node.storage.checksum import CHECKSUM_KEY
+from coterie.node.storage.disk import DATABASE_FILE, LEGACY_DATABASE_FILE
 from coterie.node.subscriptions import EntryPut, Snapshot
 from tests.node.test_node import config
 from tests.node.waiting import until
@@ -121,7 +121,7 @@ def test_erase_waits_for_an_external_database_reader(two, tmp_path, caplog):
     a, b = two
     a.map("people")["ann"] = "address of ann"
     a.sync(acks=2, timeout=10)
-    with closing(sqlite3.connect(tmp_path / "b" / FILE, isolation_level=None)) as reader:
+    with closing(sqlite3.connect(tmp_path / "b" / DATABASE_FILE, isolation_level=None)) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT count(*) FROM records").fetchone()
         done = a.erase("people", "ann", timeout=2)
@@ -159,7 +159,7 @@ def test_verify_repairs_a_lost_entry(two):
     store, replication = b._runtime.peer.store, b._runtime.peer._replication
     # Wait until the writes are pushed, or the node would replicate the corruption as a removal.
     until(lambda: not replication._unpushed)
-    with b._door.held():
+    with b._lock.held():
         del store.entries[next(key for key in store.entries if b"k200" in key)]
         store.order.forget()
     assert "k200" not in b.map("m")
@@ -252,20 +252,20 @@ def test_pre_upgrade_database_is_retained_until_an_erasure(tmp_path):
     with BlockingNode(settings) as node:
         node.map("m")["k"] = "as it was"
     # Releases before 0.1.0 did not write this record.
-    with sqlite3.connect(tmp_path / FILE) as database:
-        database.execute("DELETE FROM records WHERE key = ?", (RECORD,))
+    with sqlite3.connect(tmp_path / DATABASE_FILE) as database:
+        database.execute("DELETE FROM records WHERE key = ?", (CHECKSUM_KEY,))
         before = dict(database.execute("SELECT key, value FROM records"))
     database.close()
     for _ in range(2):
         with BlockingNode(settings) as node:
             node.map("m")["k"] = "later"
-        with sqlite3.connect(tmp_path / FORMER) as database:
+        with sqlite3.connect(tmp_path / LEGACY_DATABASE_FILE) as database:
             assert dict(database.execute("SELECT key, value FROM records")) == before
         database.close()
-        assert (tmp_path / FORMER).stat().st_mode & 0o777 == 0o600
+        assert (tmp_path / LEGACY_DATABASE_FILE).stat().st_mode & 0o777 == 0o600
     with BlockingNode(settings) as node:
         assert node.erase("m").complete
-    assert not (tmp_path / FORMER).exists()
+    assert not (tmp_path / LEGACY_DATABASE_FILE).exists()
 
 
 def test_drop_cancels_the_expiry_of_a_name(two):
@@ -296,7 +296,7 @@ def test_large_value_is_dropped_in_slices(two):
     store.remove = lambda keys: steps.append(len(keys)) or remove(keys)
     a.drop("m")
     assert sum(steps) == 2500
-    assert max(steps) <= DROPPED
+    assert max(steps) <= DROP_SLICE_LEAVES
     a.counter("m").increment()
     a.sync(acks=2, timeout=20)
     assert b.names() == {"m": "counter"}

@@ -221,7 +221,7 @@ def test_signal_handler_can_call_a_blocking_node_at_any_line(every):
         assert handler.calls == CALLS
         workload.check()
         assert node.counter("sold").value == 40 == len(node.presence("shop"))
-        with node._door.held():
+        with node._lock.held():
             node._runtime.started_peer().check()
 
 
@@ -279,7 +279,7 @@ def test_non_deferrable_call_is_rejected_in_a_critical_section():
     with BlockingNode(config("a")) as node:
         seats = node.bounded("seats")
         seats.increment(5)
-        with node._door.held(), node._door.step:
+        with node._lock.held(), node._lock.critical_section:
             with pytest.raises(NodeError, match="nothing was changed"):
                 seats.decrement()
             with pytest.raises(NodeError, match="nothing was changed"):
@@ -297,8 +297,8 @@ def test_write_nested_in_a_read_wakes_the_node():
         node.set("s").add("x")
         watch = node.watch("visits", timeout=20)
         assert next(watch) == Snapshot({})
-        with node._door.held():
-            node._door.read(lambda _: node.counter("visits").increment(), None)
+        with node._lock.held():
+            node._lock.read(lambda _: node.counter("visits").increment(), None)
         assert next(watch) == CounterChanged("visits", 1)
 
 
@@ -360,6 +360,6 @@ def test_signal_handler_can_call_while_a_forked_child_rejoins():
 def test_call_soon_runs_the_callback_in_the_node_thread():
     threads = SimpleQueue()
     with BlockingNode(config("a")) as node:
-        lock = node._door
+        lock = node._lock
         lock.call(lock.call_soon, lambda: threads.put(get_ident()))
         assert threads.get(timeout=20) == lock.thread != get_ident()

@@ -20,7 +20,7 @@ from coterie.node.errors import ConfigError
 from coterie.node.network import seeds, udp
 from coterie.node.network.addresses import MAX_JOIN_ADDRESSES
 from coterie.node.network.seeds import Seeds
-from coterie.node.network.udp import bind, is_local, is_number
+from coterie.node.network.udp import bind, is_ip_address, is_local
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -72,7 +72,7 @@ async def test_all_addresses_of_all_names_are_returned(resolver: Resolver) -> No
         *addresses_of("10.0.0.2", port=2),
     ]
     assert seed_list._errors
-    assert not seed_list.unheard
+    assert not seed_list.never_resolved
 
 
 async def test_address_is_gone_only_when_no_seed_resolves_to_it(resolver: Resolver) -> None:
@@ -102,12 +102,12 @@ async def test_failing_name_is_logged_once_and_keeps_its_last_addresses(
     resolver.names = {"bad.test": error, "good.test": ["10.0.0.1"]}
     for _ in range(5):
         assert (await seed_list.look_up()).addresses == addresses_of("10.0.0.1")
-    assert seed_list.unheard
+    assert seed_list.never_resolved
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
     assert "cannot resolve bad.test, will retry" in caplog.text
     resolver.names["bad.test"] = ["10.0.0.2"]
     assert (await seed_list.look_up()).addresses == addresses_of("10.0.0.2", "10.0.0.1")
-    assert not seed_list.unheard
+    assert not seed_list.never_resolved
     resolver.names["bad.test"] = error
     for _ in range(5):
         assert await seed_list.look_up() == (addresses_of("10.0.0.2", "10.0.0.1"), [])
@@ -135,7 +135,7 @@ async def test_refresh_returns_immediately_without_names() -> None:
     seed_list = Seeds(["10.0.0.1", "[fd00::1]:5"], accept_all)
     assert not seed_list._errors
     with trio.fail_after(1):
-        await seed_list.look_on(lambda: True, lambda _: None)
+        await seed_list.refresh_forever(lambda: True, lambda _: None)
 
 
 async def test_late_dns_response_is_used_when_it_arrives(
@@ -146,9 +146,9 @@ async def test_late_dns_response_is_used_when_it_arrives(
     servers = NameServers(monkeypatch)
     seed_list = Seeds(["late.test", "mute.test"], accept_all)
     assert (await seed_list.look_up()).addresses == []
-    reported: list[seeds.Found] = []
+    reported: list[seeds.ResolvedSeeds] = []
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(seed_list.look_on, lambda: True, reported.append)
+        nursery.start_soon(seed_list.refresh_forever, lambda: True, reported.append)
         await until(lambda: sorted(servers.queries) == ["late.test", "mute.test"])
         servers.answer("late.test", "10.0.0.1")
         await until(lambda: reported)
@@ -191,7 +191,7 @@ class NameServers:
         monkeypatch.setattr(socket, "getaddrinfo", self._getaddrinfo)
 
     def _getaddrinfo(self, host: Any, port: Any, *args: Any, **kwargs: Any) -> list[Any]:
-        if is_number(str(host)) or kwargs.get("flags") or any(args[3:]):
+        if is_ip_address(str(host)) or kwargs.get("flags") or any(args[3:]):
             return self._real(host, port, *args, **kwargs)
         self.queries.append(host)
         with self._changed:
@@ -240,9 +240,9 @@ async def test_advertise_port_defaults_to_the_bound_port() -> None:
 def test_local_and_numeric_addresses_are_recognized() -> None:
     assert is_local("127.0.0.1")
     assert not is_local("192.0.2.77")
-    assert is_number("10.0.0.1")
-    assert is_number("fd00::1")
-    assert not is_number("a.test")
+    assert is_ip_address("10.0.0.1")
+    assert is_ip_address("fd00::1")
+    assert not is_ip_address("a.test")
 
 
 # Tests with a node.
@@ -290,7 +290,7 @@ async def test_node_follows_a_name_whose_addresses_change(resolver: Resolver) ->
 
 def join_addresses(node: Node) -> list[Address]:
     assert node._runtime.peer is not None
-    return [*node._runtime.peer._reconnect._joins]
+    return [*node._runtime.peer._reconnect._join_addresses]
 
 
 async def test_node_does_not_join_its_own_address(
@@ -312,7 +312,7 @@ async def test_node_does_not_join_its_own_address(
 async def test_lookup_result_is_ignored_after_leaving(resolver: Resolver) -> None:
     async with Node(config("gone", join=["a.test"])) as node:
         await node.leave()
-        node._runtime.join_resolved(seeds.Found(addresses_of("127.0.0.1"), []))
+        node._runtime.join_resolved(seeds.ResolvedSeeds(addresses_of("127.0.0.1"), []))
         assert join_addresses(node) == []
 
 
@@ -430,7 +430,7 @@ async def test_readiness_reason_is_cleared_when_another_member_joins() -> None:
 
 async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
     """Simulate a container that advertises a port without publishing it."""
-    monkeypatch.setattr(readiness, "UNANSWERED_AFTER", SECOND // 10)
+    monkeypatch.setattr(readiness, "UNREACHABLE_WARNING_DELAY_NS", SECOND // 10)
     # This socket never responds.
     with bind(Address("127.0.0.1", 0)) as other:
         advertised = f"127.0.0.1:{other.getsockname()[1]}"

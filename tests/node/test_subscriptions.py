@@ -6,15 +6,15 @@ import trio.testing
 
 from coterie.crdt import CausalContext, HybridClock, LWWMap, ORSet, PNCounter, Store
 from coterie.node.subscriptions import (
-    YET,
+    NO_ITEM,
     CounterChanged,
     ElementAdded,
     ElementRemoved,
     EntryDeleted,
     EntryPut,
     EventReader,
-    InTurn,
     Snapshot,
+    ThrottledReader,
     Watcher,
 )
 
@@ -34,7 +34,7 @@ def watch(store, since=None, prefix=""):
 
 def read(watcher):
     items = []
-    while (item := watcher.poll()) is not YET:
+    while (item := watcher.poll()) is not NO_ITEM:
         items.append(item)
     return items
 
@@ -145,7 +145,7 @@ async def test_throttled_readers_let_other_tasks_run():
 
     async def client(reader):
         nonlocal read
-        assert await anext(InTurn(reader)) == "event"
+        assert await anext(ThrottledReader(reader)) == "event"
         read += 1
 
     async with trio.open_nursery() as nursery:

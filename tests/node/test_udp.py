@@ -14,13 +14,13 @@ import trio
 from coterie.gossip import Address
 from coterie.node import Config, ConfigError, MemberFailed, Node
 from coterie.node.network.udp import (
-    advertised,
     bind,
     can_send,
     canonical_ip,
+    choose_advertised_host,
     is_local,
-    plain,
     source_address_for,
+    unmap_address,
 )
 
 
@@ -58,12 +58,12 @@ def test_dual_stack_socket_uses_unmapped_addresses():
 
 def test_addresses_are_normalized():
     assert (
-        plain("::ffff:10.0.0.5")
+        unmap_address("::ffff:10.0.0.5")
         == canonical_ip("::ffff:a00:5")
         == canonical_ip("10.0.0.5")
         == "10.0.0.5"
     )
-    assert plain("fd00::5") == canonical_ip("fd00:0::5") == "fd00::5"
+    assert unmap_address("fd00::5") == canonical_ip("fd00:0::5") == "fd00::5"
 
 
 def test_can_send_requires_the_same_family_or_a_dual_stack_socket():
@@ -75,7 +75,7 @@ def test_can_send_requires_the_same_family_or_a_dual_stack_socket():
 
 
 def test_specific_bind_address_is_advertised():
-    assert advertised(Address("127.0.0.3", 1), [Address("10.0.0.1", 1)]) == "127.0.0.3"
+    assert choose_advertised_host(Address("127.0.0.3", 1), [Address("10.0.0.1", 1)]) == "127.0.0.3"
 
 
 def test_is_local_recognizes_addresses_of_this_host():

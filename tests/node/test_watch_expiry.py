@@ -2,7 +2,7 @@
 
 from coterie.crdt import HybridClock, LWWMap, ORSet, Store
 from coterie.node.subscriptions import (
-    YET,
+    NO_ITEM,
     ElementAdded,
     ElementRemoved,
     EntryDeleted,
@@ -21,7 +21,7 @@ def test_expiry_is_reported_once_as_a_removal():
     store.open("m", LWWMap).put("k", 1, ttl=1)
     store.open("s", ORSet).add("x", ttl=1)
     assert [watcher.poll() for _ in range(3)] == [
-        EntryPut("m", "k", 1), ElementAdded("s", "x"), YET,
+        EntryPut("m", "k", 1), ElementAdded("s", "x"), NO_ITEM,
     ]  # fmt: skip
     wall[0] += 10**9
     store.ends.hide()
@@ -29,4 +29,4 @@ def test_expiry_is_reported_once_as_a_removal():
     assert sorted(changes[:2], key=repr) == [ElementRemoved("s", "x"), EntryDeleted("m", "k")]
     for key in list(store.ended):
         store.drop_ended(key, at_once=True)
-    assert [changes[2], watcher.poll()] == [YET, YET]
+    assert [changes[2], watcher.poll()] == [NO_ITEM, NO_ITEM]

@@ -11,12 +11,12 @@ import trio
 import trio.testing
 
 from coterie.gossip import Address, Peer, Transmit
-from coterie.gossip.members.reconnect import CommonPorts
+from coterie.gossip.members.reconnect import WellKnownPorts
 from coterie.node import Node
 from coterie.node.key_derivation import cluster_key
 from coterie.node.local_group import well_known_port
 from coterie.node.local_group.slots import Slots
-from coterie.node.local_group.well_known_port import CommonPort, common_ports
+from coterie.node.local_group.well_known_port import WellKnownPort, well_known_ports
 from tests.node import test_node
 from tests.node.test_udp import UNSHARE, networks
 from tests.node.workers import clean_up
@@ -106,15 +106,15 @@ def test_two_applications_and_an_agent_share_the_same_hosts(application):
 
 def test_derived_port_is_stable():
     """All releases must derive the same port."""
-    assert common_ports("shop") == common_ports("shop", ["10.0.0.1", "10.0.0.2:7847"])
-    assert common_ports("shop") == (7847, 27493)
-    assert common_ports("jobs") == (7847, 27708)
+    assert well_known_ports("shop") == well_known_ports("shop", ["10.0.0.1", "10.0.0.2:7847"])
+    assert well_known_ports("shop") == (7847, 27493)
+    assert well_known_ports("jobs") == (7847, 27708)
 
 
 def test_port_shared_by_all_seeds_overrides_the_derived_port():
-    assert common_ports("shop", ["10.0.0.1:21000", "[fd00::1]:21000"]).own == 21000
-    assert common_ports("shop", ["10.0.0.1:21000", "10.0.0.2"]) == common_ports("shop")
-    assert common_ports("shop", ["file:///etc/members"]) == common_ports("shop")
+    assert well_known_ports("shop", ["10.0.0.1:21000", "[fd00::1]:21000"]).app_port == 21000
+    assert well_known_ports("shop", ["10.0.0.1:21000", "10.0.0.2"]) == well_known_ports("shop")
+    assert well_known_ports("shop", ["file:///etc/members"]) == well_known_ports("shop")
 
 
 NOWHERE = Address("127.0.0.1", 9)
@@ -141,9 +141,9 @@ class Holder:
     def __init__(self, application, port, receive=print, *, own=False, peer=None):
         self._slots = Slots(application)
         self._running = trio.CancelScope()
-        ports = CommonPorts(0, port.port) if own else CommonPorts(port.port, 27000)
+        ports = WellKnownPorts(0, port.port) if own else WellKnownPorts(port.port, 27000)
         at = Address("127.0.0.1", 0), peer or make_peer(), ports, port.port
-        self.listener = CommonPort(*at, receive, lambda _: None)
+        self.listener = WellKnownPort(*at, receive, lambda _: None)
 
     async def run(self):
         async with self._slots.startup_lock():
@@ -251,7 +251,7 @@ async def test_join_response_is_sent_from_the_well_known_port(application, port)
         peer.start(0, [port])
         (request,) = [effect for effect in peer.effects() if isinstance(effect, Transmit)]
         async with Node(test_node.config("called")) as seed, trio.open_nursery() as nursery:
-            holder = Holder(application, port, seed._runtime.driver.receive_call)
+            holder = Holder(application, port, seed._runtime.driver.on_well_known_port_datagram)
             nursery.start_soon(holder.run)
             await test_node.until(lambda: holder.listener.is_open)
             joiner.send(request.datagram)

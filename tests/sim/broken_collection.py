@@ -4,11 +4,11 @@ The rule numbers refer to the module docstring of `coterie.gossip.replication.la
 """
 
 from coterie.crdt.lanes import LaneWriter
-from coterie.gossip.cluster_clock import CommonClock
-from coterie.gossip.coordination.quota_grants import Quotas
+from coterie.gossip.cluster_clock import ClusterClock
+from coterie.gossip.coordination.quota_grants import QuotaGrants
 from coterie.gossip.replication import absences, expiry
 from coterie.gossip.replication.absences import Absences
-from coterie.gossip.replication.counter_rights import Rights
+from coterie.gossip.replication.counter_rights import CounterRights
 from coterie.gossip.replication.lanes import YES, Lanes
 from coterie.gossip.replication.stability import Stability
 
@@ -119,18 +119,18 @@ def any_leave_counts_as_a_handoff(patch):
 
 def expires_by_its_own_clock(patch):
     """Drop expired entries without confirmation from a majority of clocks, as release 0.3.0 did."""
-    patch.setattr(CommonClock, "confirmed", CommonClock.certain)
-    patch.setattr(expiry, "OVERDUE_GRACE", 0)
+    patch.setattr(ClusterClock, "confirmed", ClusterClock.certain)
+    patch.setattr(expiry, "OVERDUE_GRACE_NS", 0)
 
 
 def remembers_its_start_by_the_wall_clock(patch):
     """Grant the quotas of a window twice if the wall clock was behind at startup."""
-    original = Quotas.__init__
+    original = QuotaGrants.__init__
 
     def init(self, shared, store, expected, uptime=None):
         original(self, shared, store, expected)
 
-    patch.setattr(Quotas, "__init__", init)
+    patch.setattr(QuotaGrants, "__init__", init)
 
 
 def a_successor_is_no_heir(patch):
@@ -139,7 +139,7 @@ def a_successor_is_no_heir(patch):
     def forget_heirs(self):
         self._inherited &= self._adopted.keys()
 
-    wrap(patch, Rights, "_update_inherited", forget_heirs)
+    wrap(patch, CounterRights, "_update_inherited", forget_heirs)
 
 
 def forgets_its_earlier_replicas_at_once(patch):

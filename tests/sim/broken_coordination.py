@@ -8,7 +8,7 @@ from coterie.gossip.member import replica_name
 
 def entries_belong_to_names(patch):
     """Keep the presence entries of an exited process if a new process has the same name."""
-    original = Presences._look_at_members
+    original = Presences._apply_membership
 
     def patched(self):
         before = dict(self._running)
@@ -18,25 +18,25 @@ def entries_belong_to_names(patch):
             if replica not in self._running and name in names:
                 self._running[replica] = name
                 for key, held in self._held.get(replica, {}).items():
-                    self._show(key, None, held)
+                    self._update_index(key, None, held)
 
-    patch.setattr(Presences, "_look_at_members", patched)
+    patch.setattr(Presences, "_apply_membership", patched)
 
 
 def keeps_entries_of_failed_members(patch):
     """Keep the presence entries of a failed member."""
-    original = Presences._look_at_members
+    original = Presences._apply_membership
 
     def patched(self):
         original(self)
         for claim in self._membership.failed():
-            replica = replica_name(claim.more)
+            replica = replica_name(claim.extensions)
             if replica not in self._running:
                 self._running[replica] = claim.name
                 for key, held in self._held.get(replica, {}).items():
-                    self._show(key, None, held)
+                    self._update_index(key, None, held)
 
-    patch.setattr(Presences, "_look_at_members", patched)
+    patch.setattr(Presences, "_apply_membership", patched)
 
 
 def leads_without_confirmation(patch):
@@ -72,11 +72,11 @@ def terms_use_the_wall_clock(patch):
 
 def never_refreshes_owners(patch):
     """Never refresh the cached list of members that may own keys."""
-    original = Ownership.forget
+    original = Ownership.clear_cache
 
     def forget(self):
         self._version = self._membership.version
         if not self._candidates:
             original(self)
 
-    patch.setattr(Ownership, "forget", forget)
+    patch.setattr(Ownership, "clear_cache", forget)

@@ -8,9 +8,9 @@ from coterie.crdt import BoundedCounter, CausalContext, ORSet, PNCounter, Store
 from coterie.crdt import kernel as kernel_module
 from coterie.crdt.batch import Missing
 from coterie.crdt.counter import _Row
-from coterie.crdt.fragment import NOTHING, Entry, Fragment, Mark, join_entries
+from coterie.crdt.fragment import EMPTY_CONTEXT, Entry, Fragment, KeyContext, join_entries
 from coterie.crdt.kernel import Kernel
-from coterie.gossip.replication.range_sync_client import Comparisons
+from coterie.gossip.replication.range_sync_client import RangeSyncClient
 from tests.crdt import broken_kernel
 
 
@@ -18,9 +18,9 @@ def does_not_send_removals(patch: Any) -> None:
     """Leave removals out of outgoing messages."""
     original = Store.leaf
 
-    def leaf(self: Store, key: bytes, spans: Any) -> tuple[Entry, Mark]:
+    def leaf(self: Store, key: bytes, spans: Any) -> tuple[Entry, KeyContext]:
         entry, mark = original(self, key, spans)
-        return entry, Mark(beyond=mark.beyond)
+        return entry, KeyContext(beyond=mark.beyond)
 
     patch.setattr(Store, "leaf", leaf)
 
@@ -29,7 +29,7 @@ def ignores_received_removals(patch: Any) -> None:
     """Keep a write even though the sender has seen and removed the write."""
 
     def joined(mine: Entry, seen: Any, ahead: Any, theirs: Entry, known: Any) -> Entry:
-        return join_entries(mine, seen, ahead, theirs, NOTHING)
+        return join_entries(mine, seen, ahead, theirs, EMPTY_CONTEXT)
 
     patch.setattr(kernel_module, "join_entries", joined)
 
@@ -38,7 +38,7 @@ def resurrects_removed_writes(patch: Any) -> None:
     """Accept a write as new even though it was already seen and removed."""
 
     def joined(mine: Entry, seen: Any, ahead: Any, theirs: Entry, known: Any) -> Entry:
-        return join_entries(mine, NOTHING, NOTHING, theirs, known)
+        return join_entries(mine, EMPTY_CONTEXT, EMPTY_CONTEXT, theirs, known)
 
     patch.setattr(kernel_module, "join_entries", joined)
 
@@ -134,25 +134,25 @@ def pull_response_omits_last_key(patch: Any) -> None:
 
 def batches_are_sent_in_parts(patch: Any) -> None:
     """Send each key of a batch separately."""
-    broken_kernel.sends_a_batch_in_parts(patch)
+    broken_kernel.splits_batches(patch)
 
 
 def batches_are_forwarded_in_parts(patch: Any) -> None:
     """Forget which remote writes belong to the same batch."""
-    broken_kernel.passes_a_batch_on_in_parts(patch)
+    broken_kernel.splits_forwarded_batches(patch)
 
 
 def range_sync_exposes_partial_batches(patch: Any) -> None:
     """Merge each range of a range sync on arrival, without buffering."""
-    original = Comparisons._begin_round
+    original = RangeSyncClient._begin_round
 
-    def begin(self: Comparisons) -> None:
+    def begin(self: RangeSyncClient) -> None:
         original(self)
-        self._kept = None
+        self._buffered_ranges = None
 
-    patch.setattr(Comparisons, "_begin_round", begin)
+    patch.setattr(RangeSyncClient, "_begin_round", begin)
 
 
 def rollback_skips_a_key(patch: Any) -> None:
     """Do not restore the last changed key when a batch is rolled back."""
-    broken_kernel.forgets_a_key_when_it_undoes(patch)
+    broken_kernel.skips_a_key_on_rollback(patch)

@@ -30,7 +30,7 @@ def leaves_legacy_file_unencrypted(patch: Any) -> None:
 _AT_REST_TESTS = "tests/node/test_encryption_at_rest.py::"
 
 CAUGHT_BY = {
-    saves_keyring_as_plaintext: _AT_REST_TESTS + "test_nothing_is_readable_on_a_sealed_disk[False]",
-    leaves_legacy_file_unencrypted: _AT_REST_TESTS
-    + "test_the_file_of_an_earlier_release_is_sealed_too",
+    saves_keyring_as_plaintext: _AT_REST_TESTS
+    + "test_encrypted_directory_contains_no_plaintext[False]",
+    leaves_legacy_file_unencrypted: _AT_REST_TESTS + "test_legacy_database_copy_is_encrypted",
 }

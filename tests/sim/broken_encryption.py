@@ -12,9 +12,9 @@ from typing import Any
 from coterie.gossip.encryption import keyring, keyring_sync, sessions
 from coterie.gossip.encryption.key_rotation import KeyRotation
 from coterie.gossip.encryption.keyring import Keyring
-from coterie.gossip.encryption.keyring_sync import Keys
-from coterie.gossip.encryption.secure_channel import Channel
-from coterie.gossip.encryption.sessions import Pair, Pairs
+from coterie.gossip.encryption.keyring_sync import KeyringSync
+from coterie.gossip.encryption.secure_channel import SecureChannel
+from coterie.gossip.encryption.sessions import Session, SessionTable
 from coterie.gossip.identity import Identity
 from coterie.gossip.inbox import Inbox
 from coterie.gossip.members.membership import Membership
@@ -24,133 +24,137 @@ from coterie.gossip.wire.messages import Join, decode_datagram
 
 def skips_replay_check(patch: Any) -> None:
     """Accept a session datagram every time it arrives."""
-    patch.setattr(Pair, "is_new", lambda self, number: True)
+    patch.setattr(Session, "is_new", lambda self, number: True)
 
 
 def advances_replay_window_before_decrypting(patch: Any) -> None:
     """Mark a sequence number as used before the datagram has been authenticated."""
-    original = Pair.is_new
+    original = Session.is_new
 
-    def is_new(self: Pair, number: int) -> bool:
+    def is_new(self: Session, number: int) -> bool:
         new = original(self, number)
         if new:
-            self.take(number)
+            self.mark_received(number)
         return new
 
-    patch.setattr(Pair, "is_new", is_new)
+    patch.setattr(Session, "is_new", is_new)
 
 
 def join_request_alone_adds_member(patch: Any) -> None:
     """Add the sender of a join request to the member table without a handshake."""
-    original = Inbox._open_call
+    original = Inbox._open_join
 
     def open_call(self: Inbox, datagram: bytes, source: Any, now: int) -> Any:
-        plain, _ = self._channel.open_call(datagram)
+        plain, _ = self._channel.decrypt_join(datagram)
         for message in decode_datagram(plain).messages:
             if isinstance(message, Join):
                 self._membership.apply(message.claim, now)
         return original(self, datagram, source, now)
 
-    patch.setattr(Inbox, "_open_call", open_call)
+    patch.setattr(Inbox, "_open_join", open_call)
 
 
 def accepts_legacy_envelope_from_any_member(patch: Any) -> None:
     """Accept the envelope of release 0.2.0 from a member that supports session keys."""
 
     def open_call(self: Inbox, datagram: bytes, _: Any, __: int) -> Any:
-        return decode_datagram(self._channel.open_call(datagram)[0])
+        return decode_datagram(self._channel.decrypt_join(datagram)[0])
 
-    patch.setattr(Inbox, "_open_call", open_call)
+    patch.setattr(Inbox, "_open_join", open_call)
 
 
 def accepts_keyring_from_expelled_member(patch: Any) -> None:
     """Accept a keyring whose author has been expelled."""
-    patch.setattr(keyring, "is_in", lambda key, out: False)
+    patch.setattr(keyring, "is_expelled", lambda key, out: False)
 
 
 def accepts_keyring_from_unknown_author(patch: Any) -> None:
     """Accept a keyring regardless of its author."""
-    patch.setattr(Keys, "_knows", lambda self, author: True)
+    patch.setattr(KeyringSync, "_is_known_author", lambda self, author: True)
 
 
 def keyring_version_outranks_expulsions(patch: Any) -> None:
     """Prefer the keyring with the higher version, regardless of expulsions."""
     patch.setattr(
-        keyring_sync, "later", lambda own, other, me: max(own, other, key=lambda k: k.order)
+        keyring_sync,
+        "merge_keyrings",
+        lambda own, other, me: max(own, other, key=lambda k: k.order),
     )
 
 
 def keeps_own_keyring_on_version_tie(patch: Any) -> None:
     """Keep the local keyring when two keyrings have the same version."""
-    original = keyring.later
+    original = keyring.merge_keyrings
 
     def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
-        same = (own.out, own.version) == (other.out, other.version)
+        same = (own.expulsions, own.version) == (other.expulsions, other.version)
         return own if same else original(own, other, me)
 
-    patch.setattr(keyring_sync, "later", later)
+    patch.setattr(keyring_sync, "merge_keyrings", later)
 
 
 def does_not_merge_expulsions(patch: Any) -> None:
     """Pick one keyring instead of merging when both sides of a partition have expelled a member."""
-    original = keyring.later
+    original = keyring.merge_keyrings
 
     def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
         winner = original(own, other, me)
         return winner if winner in (own, other) else max(own, other, key=lambda k: k.order)
 
-    patch.setattr(keyring_sync, "later", later)
+    patch.setattr(keyring_sync, "merge_keyrings", later)
 
 
 def merged_keyring_stays_open(patch: Any) -> None:
     """Admit any holder of a secret after both sides of a partition have expelled a member."""
-    original = keyring.later
+    original = keyring.merge_keyrings
 
     def later(own: Keyring, other: Keyring, me: Identity) -> Keyring:
         winner = original(own, other, me)
         return winner if winner in (own, other) else winner._replace(closed=False).signed(me)
 
-    patch.setattr(keyring_sync, "later", later)
+    patch.setattr(keyring_sync, "merge_keyrings", later)
 
 
 def keeps_expelled_members(patch: Any) -> None:
     """Keep the members that a new keyring does not list."""
-    patch.setattr(Pairs, "shut_others", lambda self, stay: None)
+    patch.setattr(SessionTable, "close_all_except", lambda self, stay: None)
     patch.setattr(Membership, "expel", lambda self, claim, now: None)
 
 
 def forgets_replay_windows_of_expelled_members(patch: Any) -> None:
     """Forget the sessions of an expelled member, so that its datagrams can be replayed."""
 
-    def shut_others(self: Pairs, stay: Collection[bytes]) -> None:
-        self._forget([pair for pair in self._pairs.values() if pair.other not in stay])
+    def shut_others(self: SessionTable, stay: Collection[bytes]) -> None:
+        self._forget([pair for pair in self._sessions.values() if pair.other not in stay])
 
-    patch.setattr(Pairs, "shut_others", shut_others)
+    patch.setattr(SessionTable, "close_all_except", shut_others)
 
 
 def accepts_claims_regardless_of_keyring(patch: Any) -> None:
     """Accept all claims from a sender that has a different keyring."""
-    patch.setattr(Keys, "_counts", lambda self, claim, sender, epoch: True)
+    patch.setattr(KeyringSync, "_accepts_claim", lambda self, claim, sender, epoch: True)
 
 
 def removed_secrets_are_forgotten(patch: Any) -> None:
     """Forget removed secrets, which locks out any member that missed a rotation."""
-    patch.setattr(Channel, "call_keys", lambda self: [*self._keys])
+    patch.setattr(SecureChannel, "join_keys", lambda self: [*self._keys])
 
 
 def removed_secrets_admit_anyone(patch: Any) -> None:
     """Let a removed secret admit members that the keyring does not list."""
-    patch.setattr(Channel, "lets_in", lambda self, key, member: True)
+    patch.setattr(SecureChannel, "admits", lambda self, key, member: True)
 
 
 def never_rotates_session_key(patch: Any) -> None:
     """Never rotate the key, so that a member resumed from a snapshot reuses sequence numbers."""
-    patch.setattr(KeyRotation, "renewed", lambda self, now: self._membership.me.more)
+    patch.setattr(
+        KeyRotation, "rotated_extensions", lambda self, now: self._membership.me.extensions
+    )
 
 
 def accepts_replies_from_expelled_members(patch: Any) -> None:
     """Accept an expelled member's replies to the datagrams sent to it."""
-    patch.setattr(Outbox, "_is_heard", lambda self, name: True)
+    patch.setattr(Outbox, "_may_skip_introduction", lambda self, name: True)
 
 
 def both_directions_have_one_key(patch: Any) -> None:
@@ -165,7 +169,7 @@ def both_directions_have_one_key(patch: Any) -> None:
 
 def nonces_ignore_the_plaintext(patch: Any) -> None:
     """Use purely random nonces, so that two clones of a running VM reuse a nonce."""
-    patch.setattr(sessions, "drawn_nonce", lambda entropy, key, plain, size: entropy(16)[:size])
+    patch.setattr(sessions, "generate_nonce", lambda entropy, key, plain, size: entropy(16)[:size])
 
 
 _TEST_DIR = "tests/gossip/encryption/"
@@ -175,21 +179,20 @@ _TWO_OPERATORS_TEST = _HISTORY_TESTS + "two_operators_on_two_sides_end_with_one_
 
 CAUGHT_BY = {
     accepts_legacy_envelope_from_any_member: _TEST_DIR
-    + "test_keys.py::test_who_has_the_secret_does_not_speak_for_a_member",
+    + "test_keys.py::test_cluster_secret_is_not_enough_to_impersonate_a_member",
     accepts_keyring_from_expelled_member: _TEST_DIR
-    + "test_keyring.py::test_who_is_expelled_cannot_name_itself_again",
-    both_directions_have_one_key: _TEST_DIR
-    + "test_pairs.py::test_a_datagram_that_is_sent_back_to_its_sender_does_not_open",
+    + "test_keyring.py::test_expelled_member_cannot_list_itself_again",
+    both_directions_have_one_key: _TEST_DIR + "test_pairs.py::test_reflected_datagram_is_rejected",
     nonces_ignore_the_plaintext: _TEST_DIR
-    + "test_pairs.py::test_two_copies_of_a_machine_use_no_nonce_for_two_texts",
+    + "test_pairs.py::test_clones_use_different_nonces_for_different_plaintexts",
     accepts_keyring_from_unknown_author: _TEST_DIR
-    + "test_keys.py::test_a_keyring_of_a_stranger_does_not_count",
+    + "test_keys.py::test_keyring_from_an_unknown_author_is_ignored",
     accepts_claims_regardless_of_keyring: _TEST_DIR + "test_keys.py::"
-    "test_a_member_with_another_keyring_speaks_for_itself_and_those_that_ours_names",
+    "test_sender_with_another_keyring_is_trusted_only_about_itself_and_listed_members",
     accepts_replies_from_expelled_members: _TEST_DIR
-    + "test_keys.py::test_an_expelled_member_that_is_spoken_to_is_not_heard",
+    + "test_keys.py::test_sending_to_an_expelled_member_does_not_reopen_its_session",
     never_rotates_session_key: _TEST_DIR + "test_keys.py::"
-    "test_a_member_that_goes_on_from_a_snapshot_is_told_and_renews_its_key",
+    "test_member_restored_from_a_snapshot_rotates_its_key",
     skips_replay_check: _THIEF_TEST + "[0]",
     advances_replay_window_before_decrypting: _THIEF_TEST + "[0]",
     join_request_alone_adds_member: _THIEF_TEST + "[0]",

@@ -15,26 +15,26 @@ from coterie.gossip import (
     MemberRecovered,
     MemberUpdated,
 )
-from coterie.gossip.encryption.secure_channel import Channel
-from coterie.gossip.local_health import Health
+from coterie.gossip.encryption.secure_channel import SecureChannel
+from coterie.gossip.local_health import LocalHealth
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members import membership
 from coterie.gossip.members.membership import Membership
-from coterie.gossip.members.quorum import Steady
+from coterie.gossip.members.quorum import Debounced
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.members.rumors import Rumors
 from coterie.gossip.members.suspicion import Suspicion
 from coterie.gossip.members.table_hashes import TableHashes
-from coterie.gossip.peer import _Exchange
+from coterie.gossip.peer import _HookDispatcher
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.probing.probe_order import ProbeOrder
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.replication import range_sync_client
-from coterie.gossip.replication.expiry import Endings
+from coterie.gossip.replication.expiry import EntryExpiry
 from coterie.gossip.replication.push_pull import Replication
 from coterie.gossip.timing import SECOND, Timing
 from coterie.gossip.wire import claims
-from coterie.gossip.wire.envelope import PAIR, Cipher
+from coterie.gossip.wire.envelope import SESSION_FORM, Cipher
 
 
 def no_refutation(patch: Any) -> None:
@@ -44,12 +44,12 @@ def no_refutation(patch: Any) -> None:
 
 def refutes_with_same_incarnation(patch: Any) -> None:
     """Refute without raising the incarnation, which makes the refutation ineffective."""
-    original = Membership._declare
+    original = Membership._announce
 
     def declare(self: Membership, me: Claim) -> None:
         original(self, me._replace(incarnation=self.me.incarnation))
 
-    patch.setattr(Membership, "_declare", declare)
+    patch.setattr(Membership, "_announce", declare)
 
 
 def accuser_raises_incarnation(patch: Any) -> None:
@@ -65,7 +65,7 @@ def accuser_raises_incarnation(patch: Any) -> None:
 
 def never_reconnects(patch: Any) -> None:
     """Never reconnect to failed members, so that partitions do not heal."""
-    patch.setattr(Reconnect, "_call_missing", lambda self, now: self.start(now))
+    patch.setattr(Reconnect, "_reconnect_round", lambda self, now: self.start(now))
 
 
 def suspicion_never_expires(patch: Any) -> None:
@@ -99,12 +99,12 @@ def no_new_epoch(patch: Any) -> None:
 
 def repeats_nonces_after_restart(patch: Any) -> None:
     """Start every boot with the same nonce."""
-    original = Channel.__init__
+    original = SecureChannel.__init__
 
-    def init(self: Channel, secret: bytes, entropy: Any, *others: Any) -> None:
+    def init(self: SecureChannel, secret: bytes, entropy: Any, *others: Any) -> None:
         original(self, secret, Random(secret).randbytes, *others)
 
-    patch.setattr(Channel, "__init__", init)
+    patch.setattr(SecureChannel, "__init__", init)
 
 
 def accepts_modified_datagrams(patch: Any) -> None:
@@ -114,16 +114,16 @@ def accepts_modified_datagrams(patch: Any) -> None:
 
     def patched(self: Cipher, sealed: bytes, form: bytes, *rest: bytes) -> bytes | None:
         plain = original(self, sealed, form, *rest)
-        if form == PAIR and plain is not None:
+        if form == SESSION_FORM and plain is not None:
             last[:] = [plain]
-        return last[0] if form == PAIR and last else plain
+        return last[0] if form == SESSION_FORM and last else plain
 
     patch.setattr(Cipher, "open", patched)
 
 
 def never_pulls(patch: Any) -> None:
     """Never pull missing data."""
-    patch.setattr(Replication, "_fall_behind", lambda self, name, context, now: None)
+    patch.setattr(Replication, "_schedule_pull", lambda self, name, context, now: None)
 
 
 def does_not_save_data(patch: Any) -> None:
@@ -147,7 +147,7 @@ def stale_claim_revives_failed_member(patch: Any) -> None:
     """List a failed member as alive again because of an old claim."""
     original = Membership.apply
 
-    def apply(self: Membership, claim: Claim, now: int, *, hearsay: bool = False) -> None:
+    def apply(self: Membership, claim: Claim, now: int, *, second_hand: bool = False) -> None:
         known = self.get(claim.name)
         if known is not None and known.state is State.FAILED and claim.state is State.ALIVE:
             self._table.pop(claim.name)
@@ -155,7 +155,7 @@ def stale_claim_revives_failed_member(patch: Any) -> None:
             for each in [*self._table.values()]:
                 self._table.pop(each.name)
                 self._store(each)
-        original(self, claim, now, hearsay=hearsay)
+        original(self, claim, now, second_hand=second_hand)
 
     patch.setattr(Membership, "apply", apply)
 
@@ -165,45 +165,45 @@ def stale_claim_revives_failed_member(patch: Any) -> None:
 
 def reports_join_twice(patch: Any) -> None:
     """Report `MemberJoined` twice."""
-    original = _Exchange.member_changed
+    original = _HookDispatcher.on_member_event
 
-    def patched(self: _Exchange, event: MemberEvent) -> None:
+    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
         for _ in range(1 + isinstance(event, MemberJoined)):
             original(self, event)
 
-    patch.setattr(_Exchange, "member_changed", patched)
+    patch.setattr(_HookDispatcher, "on_member_event", patched)
 
 
 def does_not_report_recovery(patch: Any) -> None:
     """Do not report `MemberRecovered`."""
-    original = _Exchange.member_changed
+    original = _HookDispatcher.on_member_event
 
-    def patched(self: _Exchange, event: MemberEvent) -> None:
+    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
         if not isinstance(event, MemberRecovered):
             original(self, event)
 
-    patch.setattr(_Exchange, "member_changed", patched)
+    patch.setattr(_HookDispatcher, "on_member_event", patched)
 
 
 def reports_leave_as_failure(patch: Any) -> None:
     """Report `MemberFailed` instead of `MemberLeft`."""
-    original = _Exchange.member_changed
+    original = _HookDispatcher.on_member_event
 
-    def patched(self: _Exchange, event: MemberEvent) -> None:
+    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
         original(self, MemberFailed(event.member) if isinstance(event, MemberLeft) else event)
 
-    patch.setattr(_Exchange, "member_changed", patched)
+    patch.setattr(_HookDispatcher, "on_member_event", patched)
 
 
 def does_not_report_new_tags(patch: Any) -> None:
     """Do not report `MemberUpdated`."""
-    original = _Exchange.member_changed
+    original = _HookDispatcher.on_member_event
 
-    def patched(self: _Exchange, event: MemberEvent) -> None:
+    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
         if not isinstance(event, MemberUpdated):
             original(self, event)
 
-    patch.setattr(_Exchange, "member_changed", patched)
+    patch.setattr(_HookDispatcher, "on_member_event", patched)
 
 
 def reaps_members_too_early(patch: Any) -> None:
@@ -214,7 +214,7 @@ def reaps_members_too_early(patch: Any) -> None:
         original(self, claim, now)
         if not claim.state.running:
             soon = now + 5 * SECOND
-            self._timers.set(("member", claim.name), soon, lambda _: self._forget(claim))
+            self._timers.set(("member", claim.name), soon, lambda _: self._reap(claim))
 
     patch.setattr(Membership, "_start_timers", start_timers)
 
@@ -257,8 +257,8 @@ def fails_member_after_one_icmp_error(patch: Any) -> None:
 
 def accuses_after_local_pause(patch: Any) -> None:
     """Blame peers for the acks missed during a local pause."""
-    patch.setattr(Health, "late", lambda self, due, now, waited: False)
-    patch.setattr(Health, "woken", lambda self, due, now: None)
+    patch.setattr(LocalHealth, "late", lambda self, due, now, waited: False)
+    patch.setattr(LocalHealth, "record_wakeup", lambda self, due, now: None)
 
 
 def nacks_are_ignored(patch: Any) -> None:
@@ -277,12 +277,12 @@ def nacks_are_not_sent(patch: Any) -> None:
 
 def freezes_quorum_view(patch: Any) -> None:
     """Never update the quorum view once it is known."""
-    original = Steady.look
+    original = Debounced.update
 
-    def patched(self: Steady, state: Any, now: int) -> bool:
+    def patched(self: Debounced, state: Any, now: int) -> bool:
         return self.state == "unknown" and original(self, state, now)
 
-    patch.setattr(Steady, "look", patched)
+    patch.setattr(Debounced, "update", patched)
 
 
 def probe_omits_accusation(patch: Any) -> None:
@@ -316,12 +316,12 @@ def trusts_single_failure_declaration(patch: Any) -> None:
 
 def never_drops_expired_entries(patch: Any) -> None:
     """Keep expired entries in memory and on disk."""
-    patch.setattr(Endings, "_end", lambda self, now: None)
+    patch.setattr(EntryExpiry, "_expire_slice", lambda self, now: None)
 
 
 def hashes_expiring_entries(patch: Any) -> None:
     """Treat an entry that has expired at only one member as a difference to repair."""
-    patch.setattr("coterie.crdt.leaf_hashes.lasting", lambda entry: entry)
+    patch.setattr("coterie.crdt.leaf_hashes.non_expiring", lambda entry: entry)
 
 
 def withholds_locally_expired_writes(patch: Any) -> None:
@@ -333,11 +333,11 @@ def withholds_locally_expired_writes(patch: Any) -> None:
 def range_match_never_goes_stale(patch: Any) -> None:
     """Treat a range as matching during a range sync, even though it has changed since."""
 
-    def patched(seen: Any, version: int, ranges: Any) -> range_sync_client.Agreed:
+    def patched(seen: Any, version: int, ranges: Any) -> range_sync_client.MatchingRanges:
         return original(seen, ANY, ranges)
 
-    original = range_sync_client.Agreed
-    patch.setattr(range_sync_client, "Agreed", patched)
+    original = range_sync_client.MatchingRanges
+    patch.setattr(range_sync_client, "MatchingRanges", patched)
 
 
 def treats_missing_leaves_as_matching(patch: Any) -> None:
@@ -353,32 +353,29 @@ _EXPIRY_TESTS = "tests/gossip/replication/test_expiry.py::"
 
 CAUGHT_BY = {
     believes_any_accuser: _ACCUSATION_TESTS
-    + "test_an_accusation_that_is_not_its_accusers_is_counted_and_not_believed",
-    believes_any_record: "tests/gossip/wire/test_messages.py::"
-    "test_a_record_that_its_subject_did_not_sign_is_passed_over",
-    counts_accusers_twice: _SUSPICION_TESTS + "test_the_same_accuser_counts_once",
+    + "test_accusation_with_invalid_signature_is_counted_and_ignored",
+    believes_any_record: "tests/gossip/wire/test_messages.py::test_forged_record_is_skipped",
+    counts_accusers_twice: _SUSPICION_TESTS + "test_duplicate_accuser_counts_once",
     fails_member_after_one_icmp_error: _SUSPICION_TESTS
-    + "test_several_refusals_end_the_wait_and_one_never_does",
-    accuses_after_local_pause: _WITNESS_TESTS + "test_a_late_verdict_is_void",
+    + "test_immediate_failure_needs_at_least_two_port_unreachable_reports",
+    accuses_after_local_pause: _WITNESS_TESTS
+    + "test_probe_is_void_if_its_deadline_timer_fires_late",
     nacks_are_ignored: _WITNESS_TESTS
-    + "test_when_all_witnesses_were_silent_the_verdict_falls_early",
-    nacks_are_not_sent: _WITNESS_TESTS
-    + "test_a_relay_says_after_80_percent_of_its_time_that_there_was_no_answer",
+    + "test_probe_concludes_early_when_every_relay_has_sent_a_nack",
+    nacks_are_not_sent: _WITNESS_TESTS + "test_relay_sends_a_nack_after_80_percent_of_the_timeout",
     probe_omits_accusation: "tests/gossip/test_peer.py::"
-    "test_the_probe_of_a_suspect_says_what_it_is_accused_of",
-    accepts_ack_from_any_epoch: _WITNESS_TESTS + "test_the_answer_of_another_boot_does_not_count",
+    "test_probe_of_a_suspect_carries_the_accusation",
+    accepts_ack_from_any_epoch: _WITNESS_TESTS + "test_ack_from_a_different_epoch_is_ignored",
     trusts_single_failure_declaration: _ACCUSATION_TESTS
-    + "test_nobody_is_believed_alone_who_says_that_a_member_has_failed",
+    + "test_single_failure_claim_only_starts_a_suspicion",
     never_drops_expired_entries: _EXPIRY_TESTS
-    + "test_every_member_drops_an_entry_without_a_datagram_more",
-    hashes_expiring_entries: "tests/crdt/test_expiry.py::"
-    "test_hashes_count_only_what_lasts_so_that_clocks_make_no_difference",
+    + "test_expiry_drops_entries_without_extra_datagrams",
+    hashes_expiring_entries: "tests/crdt/test_expiry.py::test_digest_excludes_expiring_writes",
     withholds_locally_expired_writes: "tests/crdt/test_expiry.py::"
-    "test_a_member_whose_clock_is_ahead_passes_on_what_has_ended_there",
+    "test_member_with_fast_clock_forwards_locally_expired_writes",
     range_match_never_goes_stale: _RANGE_SYNC_TESTS
-    + "test_an_old_message_during_a_comparison_brings_nothing_back",
-    treats_missing_leaves_as_matching: _RANGE_SYNC_TESTS
-    + "test_few_entries_need_no_hashes_of_ranges",
+    + "test_stale_delta_during_range_sync_does_not_resurrect_entry",
+    treats_missing_leaves_as_matching: _RANGE_SYNC_TESTS + "test_small_store_skips_range_hashes",
 }
 """Mutants rarely exposed by random plans, each with a unit test that catches it.
 

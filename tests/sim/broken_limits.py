@@ -7,108 +7,108 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.gossip.coordination.quota_borrowing import Shares
-from coterie.gossip.coordination.quota_grants import Quotas
-from coterie.gossip.coordination.rate_counters import Counts
+from coterie.gossip.coordination.quota_borrowing import ExactRateLimits
+from coterie.gossip.coordination.quota_grants import QuotaGrants
+from coterie.gossip.coordination.rate_counters import RateCounters
 from coterie.gossip.member import Claim
 from coterie.gossip.timing import SECOND
-from coterie.gossip.wire.messages import QuotasOf, ShareOf, ShareWanted
+from coterie.gossip.wire.messages import QuotaResponse, ShareRequest, ShareResponse
 
 
 def ignores_remote_counts(patch: Any) -> None:
     """Ignore the counts of other members."""
-    patch.setattr(Counts, "_add_up", lambda *_: None)
+    patch.setattr(RateCounters, "_sum_remote_counts", lambda *_: None)
 
 
 def publishes_counts_too_rarely(patch: Any) -> None:
     """Publish counts only once per second."""
-    patch.setattr("coterie.gossip.coordination.rate_counters.EVERY", SECOND)
+    patch.setattr("coterie.gossip.coordination.rate_counters.PUBLISH_INTERVAL_NS", SECOND)
 
 
 def regrants_quota_after_restart(patch: Any) -> None:
     """Grant quotas right after startup that the previous process may already have granted."""
-    original = Quotas._begin
+    original = QuotaGrants._start_embargo
 
-    def patched(self: Quotas) -> None:
+    def patched(self: QuotaGrants) -> None:
         original(self)
-        self._since = 0
+        self._embargo_until = 0
 
-    patch.setattr(Quotas, "_begin", patched)
+    patch.setattr(QuotaGrants, "_start_embargo", patched)
 
 
 def grants_quota_twice(patch: Any) -> None:
     """Grant the same quota to every requester."""
-    original = Quotas._promise
+    original = QuotaGrants._promise
 
-    def patched(self: Quotas, window: Any, *args: Any) -> list[int]:
+    def patched(self: QuotaGrants, window: Any, *args: Any) -> list[int]:
         self._promised.pop(window, None)
         return original(self, window, *args)
 
-    patch.setattr(Quotas, "_promise", patched)
+    patch.setattr(QuotaGrants, "_promise", patched)
 
 
 def grants_quota_without_majority(patch: Any) -> None:
     """Let exactly half of the expected members grant a quota."""
-    original = Quotas._count
+    original = QuotaGrants._count_votes
 
-    def patched(self: Quotas, *args: Any) -> None:
+    def patched(self: QuotaGrants, *args: Any) -> None:
         names = self.names
         self.names = names[1:] if len(names) % 2 == 0 else names
         original(self, *args)
         self.names = names
 
-    patch.setattr(Quotas, "_count", patched)
+    patch.setattr(QuotaGrants, "_count_votes", patched)
 
 
 def inherits_grants_of_previous_process(patch: Any) -> None:
     """Accept grants that were addressed to the previous process."""
-    original = Quotas.on_quotas
+    original = QuotaGrants.on_quota_response
 
-    def patched(self: Quotas, message: QuotasOf, sender: Claim, now: int) -> None:
+    def patched(self: QuotaGrants, message: QuotaResponse, sender: Claim, now: int) -> None:
         original(self, message._replace(replica=self.replica), sender, now)
 
-    patch.setattr(Quotas, "on_quotas", patched)
+    patch.setattr(QuotaGrants, "on_quota_response", patched)
 
 
 def keeps_lent_quota(patch: Any) -> None:
     """Do not subtract lent quota from the lender's share."""
-    original = Shares._give
+    original = ExactRateLimits._lend
 
-    def patched(self: Shares, message: ShareWanted) -> int:
+    def patched(self: ExactRateLimits, message: ShareRequest) -> int:
         lent = original(self, message)
         if lent:
             self._shares[message.key, message.window].used -= lent
         return lent
 
-    patch.setattr(Shares, "_give", patched)
+    patch.setattr(ExactRateLimits, "_lend", patched)
 
 
 def counts_duplicate_loans(patch: Any) -> None:
     """Count a response to a borrow request every time it arrives."""
-    original = Shares.on_share
+    original = ExactRateLimits.on_borrow_response
 
-    def patched(self: Shares, message: ShareOf, sender: Claim, now: int) -> None:
-        if message.number in self._questions:
-            self._questions[message.number].asked[sender.name] = None
+    def patched(self: ExactRateLimits, message: ShareResponse, sender: Claim, now: int) -> None:
+        if message.number in self._borrow_requests:
+            self._borrow_requests[message.number].asked[sender.name] = None
         original(self, message, sender, now)
 
-    patch.setattr(Shares, "on_share", patched)
+    patch.setattr(ExactRateLimits, "on_borrow_response", patched)
 
 
 def reopens_past_windows(patch: Any) -> None:
     """Allow a window to be used again after its usage has been discarded."""
-    original_share, original_promise = Shares._share, Quotas._promise
+    original_share, original_promise = ExactRateLimits._share, QuotaGrants._promise
 
-    def patched_share(self: Shares, *args: Any) -> Any:
-        self._over = 0
+    def patched_share(self: ExactRateLimits, *args: Any) -> Any:
+        self._discarded_until = 0
         return original_share(self, *args)
 
-    def patched_promise(self: Quotas, *args: Any) -> list[int]:
-        self._over = 0
+    def patched_promise(self: QuotaGrants, *args: Any) -> list[int]:
+        self._discarded_until = 0
         return original_promise(self, *args)
 
-    patch.setattr(Shares, "_share", patched_share)
-    patch.setattr(Quotas, "_promise", patched_promise)
+    patch.setattr(ExactRateLimits, "_share", patched_share)
+    patch.setattr(QuotaGrants, "_promise", patched_promise)
 
 
 _RATE_COUNTER_TESTS = "tests/gossip/coordination/test_rate_counters.py::"
@@ -116,12 +116,11 @@ _BORROWING_TESTS = "tests/gossip/coordination/test_quota_borrowing.py::"
 
 CAUGHT_BY = {
     publishes_counts_too_rarely: _RATE_COUNTER_TESTS
-    + "test_members_let_through_at_most_what_was_under_way_beside_the_rate[1]",
+    + "test_overshoot_is_bounded_by_hits_in_flight[1]",
     regrants_quota_after_restart: _BORROWING_TESTS
-    + "test_a_restarted_member_does_not_promise_again_what_it_may_have_promised",
-    grants_quota_without_majority: _BORROWING_TESTS
-    + "test_no_window_ever_has_more_than_the_rate[1]",
+    + "test_restarted_member_does_not_promise_quota_twice",
+    grants_quota_without_majority: _BORROWING_TESTS + "test_rate_is_never_exceeded_under_faults[1]",
     inherits_grants_of_previous_process: _BORROWING_TESTS
-    + "test_a_promise_to_the_process_before_is_not_ours",
-    reopens_past_windows: _BORROWING_TESTS + "test_a_window_is_never_used_again",
+    + "test_promise_to_previous_process_is_ignored",
+    reopens_past_windows: _BORROWING_TESTS + "test_discarded_window_is_never_reused",
 }

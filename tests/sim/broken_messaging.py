@@ -12,9 +12,9 @@ from coterie.gossip.members.membership import Membership
 from coterie.gossip.members.tombstones import Tombstones
 from coterie.gossip.messaging.broadcasts import Broadcasts
 from coterie.gossip.messaging.event_stream import EventStream
-from coterie.gossip.messaging.gap_repair import Repair
+from coterie.gossip.messaging.gap_repair import GapRepair
 from coterie.gossip.messaging.queries import Queries
-from coterie.gossip.probing.prober import Pending, Prober
+from coterie.gossip.probing.prober import PendingProbe, Prober
 from coterie.gossip.wire.query_filter import Where
 
 
@@ -48,14 +48,14 @@ def does_not_report_lost_events(patch: Any) -> None:
 
 def never_repairs_gaps(patch: Any) -> None:
     """Never request missing events."""
-    patch.setattr(Repair, "lack", lambda self, origin, stream, source, now: None)
-    patch.setattr(Repair, "check", lambda self: None)
+    patch.setattr(GapRepair, "request_missing", lambda self, origin, stream, source, now: None)
+    patch.setattr(GapRepair, "check", lambda self: None)
 
 
 def does_not_forward_events(patch: Any) -> None:
     """Neither forward nor repair events, so that they reach only some members."""
     never_repairs_gaps(patch)
-    patch.setattr(Broadcasts, "_pass_on", lambda self, frame, spare, now: None)
+    patch.setattr(Broadcasts, "_gossip", lambda self, frame, spare, now: None)
 
 
 def alters_payloads(patch: Any) -> None:
@@ -75,7 +75,7 @@ def ignores_query_filters(patch: Any) -> None:
 
 def delivers_duplicate_responses(patch: Any) -> None:
     """Deliver a duplicated response again."""
-    original = Queries._take
+    original = Queries._accept_response
 
     def take(self: Queries, answer: Any) -> None:
         open_ = self._open.get(answer.sequence)
@@ -83,12 +83,12 @@ def delivers_duplicate_responses(patch: Any) -> None:
             open_.answered.pop(answer.responder, None)
         original(self, answer)
 
-    patch.setattr(Queries, "_take", take)
+    patch.setattr(Queries, "_accept_response", take)
 
 
 def delivers_late_responses(patch: Any) -> None:
     """Deliver a response that arrives after the query has completed."""
-    original = Queries._take
+    original = Queries._accept_response
 
     def take(self: Queries, answer: Any) -> None:
         if answer.sequence not in self._open and answer.payload is not None:
@@ -96,12 +96,12 @@ def delivers_late_responses(patch: Any) -> None:
             self._emit(QueryAnswered(answer.sequence, answer.responder, (value or (None,))[0]))
         original(self, answer)
 
-    patch.setattr(Queries, "_take", take)
+    patch.setattr(Queries, "_accept_response", take)
 
 
 def completes_query_on_first_response(patch: Any) -> None:
     """Complete a query as soon as the first response arrives."""
-    patch.setattr(Queries, "_look", lambda self, number, open_: self._close(number))
+    patch.setattr(Queries, "_close_if_complete", lambda self, number, open_: self._close(number))
 
 
 def leaves_without_announcement(patch: Any) -> None:
@@ -126,14 +126,14 @@ def failure_outranks_forced_leave(patch: Any) -> None:
 
 def force_leave_removes_live_members(patch: Any) -> None:
     """Let a forced leave remove a member that is alive."""
-    patch.setattr(membership, "_GIVEN_UP", (State.ALIVE, State.SUSPECT, State.FAILED))
+    patch.setattr(membership, "_FORCE_LEAVE_STATES", (State.ALIVE, State.SUSPECT, State.FAILED))
 
 
 def tags_without_a_new_incarnation(patch: Any) -> None:
     """Change the tags without raising the incarnation."""
 
     def retag(self: Membership, tags: Any) -> None:
-        self._declare(self.me._replace(tags=tags))
+        self._announce(self.me._replace(tags=tags))
 
     patch.setattr(Membership, "retag", retag)
 
@@ -149,17 +149,17 @@ def epochs_are_not_compared(patch: Any) -> None:
 
 def blames_new_epoch_for_missed_probe(patch: Any) -> None:
     """Accuse a restarted member because its previous process did not acknowledge a probe."""
-    original = Prober._judge_probe
+    original = Prober._conclude_probe
 
-    def judge(self: Prober, pending: Pending, now: int) -> None:
+    def judge(self: Prober, pending: PendingProbe, now: int) -> None:
         known = self._membership.get(pending.target.name)
         if known:
             pending.target = known
         original(self, pending, now)
 
-    patch.setattr(Prober, "_judge_probe", judge)
+    patch.setattr(Prober, "_conclude_probe", judge)
 
 
 def ignores_member_tombstones(patch: Any) -> None:
     """Accept any old claim about a reaped member."""
-    patch.setattr(Tombstones, "of", lambda self, claim: None)
+    patch.setattr(Tombstones, "last_version", lambda self, claim: None)

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from coterie.gossip.coordination import services
-from coterie.gossip.coordination.services import Services
+from coterie.gossip.coordination.services import ServiceCatalog
 from coterie.gossip.member import State
 
 
@@ -15,11 +15,11 @@ def keeps_services_of_departed_members(patch):
 
 def restores_deregistered_services(patch):
     """Restore a missing local record even if the application has deregistered it."""
-    original = Services.delete
+    original = ServiceCatalog.delete
 
     def delete(self, instance):
         records = dict(self._mine)
         original(self, instance)
         self._mine = records
 
-    patch.setattr(Services, "delete", delete)
+    patch.setattr(ServiceCatalog, "delete", delete)

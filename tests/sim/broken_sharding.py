@@ -7,51 +7,51 @@ for each of them.
 from functools import partial
 
 from coterie.gossip.sharding import coordinator, rebalancing
-from coterie.gossip.sharding.coordinator import Requests
+from coterie.gossip.sharding.coordinator import ShardCoordinator
 from coterie.gossip.sharding.placement import Placement
-from coterie.gossip.sharding.rebalancing import Copy, Shards
+from coterie.gossip.sharding.rebalancing import ShardReplica, ShardReplicas
 
 
 def drops_replica_without_handoff(patch):
     """Drop a replica that is no longer assigned to the member, without confirming the handoff."""
-    original = Shards._to_ask
+    original = ShardReplicas._plan_round
 
     def patched(self, *args):
         asked = original(self, *args)
-        for number in [number for number, replica in self.copies.items() if replica.gives_up]:
+        for number in [number for number, replica in self.copies.items() if replica.is_handing_off]:
             self._drop(number)
             asked.pop(number, None)
         return asked
 
-    patch.setattr(Shards, "_to_ask", patched)
+    patch.setattr(ShardReplicas, "_plan_round", patched)
 
 
 def acks_write_before_replication(patch):
     """Acknowledge a write as soon as the first replica is stored."""
-    original = Requests._spread
+    original = ShardCoordinator._replicate
 
     def patched(self, job, now):
         job.need = 1
         original(self, job, now)
 
-    patch.setattr(Requests, "_spread", patched)
+    patch.setattr(ShardCoordinator, "_replicate", patched)
 
 
 def new_replica_is_complete_immediately(patch):
     """Serve reads from a new replica before it has received the data."""
-    patch.setattr(rebalancing, "Copy", partial(Copy, whole=True))
+    patch.setattr(rebalancing, "ShardReplica", partial(ShardReplica, whole=True))
 
 
 def outgoing_replica_misses_writes(patch):
     """Stop updating a replica during its handoff, but keep serving reads from it."""
-    patch.setattr(Placement, "whole_at", lambda self, shard: self.holders(shard))
-    original = Shards._take
+    patch.setattr(Placement, "complete_replica_members", lambda self, shard: self.holders(shard))
+    original = ShardReplicas._merge_shard
 
     def patched(self, number, data):
-        if number not in self.copies or not self.copies[number].gives_up:
+        if number not in self.copies or not self.copies[number].is_handing_off:
             original(self, number, data)
 
-    patch.setattr(Shards, "_take", patched)
+    patch.setattr(ShardReplicas, "_merge_shard", patched)
 
 
 def partition_reports_entries_as_absent(patch):
@@ -61,11 +61,11 @@ def partition_reports_entries_as_absent(patch):
 
 def applies_delayed_writes(patch):
     """Let a long-delayed request overwrite later writes."""
-    patch.setattr(coordinator, "LATE", 2**62)
-    patch.setattr(rebalancing, "KEEP", 0)
+    patch.setattr(coordinator, "MAX_WRITE_AGE_NS", 2**62)
+    patch.setattr(rebalancing, "TOMBSTONE_RETENTION_NS", 0)
 
 
 def read_ignores_own_writes(patch):
     """Read from the first complete replica, even if it is missing the reader's own writes."""
-    patch.setattr(Requests, "here", lambda *_: None)
-    patch.setattr(coordinator, "ABSENT_OR_FOUND", coordinator.OWN)
+    patch.setattr(ShardCoordinator, "get_local", lambda *_: None)
+    patch.setattr(coordinator, "AUTHORITATIVE", coordinator.HAS_OWN_WRITES)

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from coterie.sim.canaries import protocol_defects
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.swarm import draw
 from tests.sim import broken_collection as collection
 from tests.sim import broken_coordination as coordination
@@ -52,7 +52,7 @@ class Mutant:
         with pytest.MonkeyPatch.context() as patch:
             self.inject(patch)
             for seed in range(first, first + seeds):
-                violations = play(draw(seed)).violations
+                violations = run_plan(draw(seed)).violations
                 if violations:
                     found = violations[0]
                     if isinstance(found.__cause__, OUTDATED_MUTANT_ERRORS):

@@ -15,9 +15,9 @@ from typing import Any
 import trio
 
 from coterie.gossip import Address
-from coterie.node.network.error_queue import Errors
+from coterie.node.network.error_queue import IcmpErrors
 from coterie.node.network.udp import bind
-from coterie.node.system import Machine
+from coterie.node.system import System
 from coterie.sim import Faults
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.network import Network
@@ -65,7 +65,7 @@ class Relay:
         self._socket.close()
 
 
-class RelayedMachine(Machine):
+class RelayedMachine(System):
     """The real operating system, except that all datagrams go through the relay."""
 
     def __init__(self, relay: Relay) -> None:
@@ -82,7 +82,7 @@ class RelayedMachine(Machine):
         """Wait until the real socket is readable."""
         await super().readable(sock.real)
 
-    def errors(self, sock: RelayedSocket) -> Errors:
+    def errors(self, sock: RelayedSocket) -> IcmpErrors:
         """Return the real socket's errors. The relay accepts everything, so there are none."""
         return super().errors(sock.real)
 

@@ -19,7 +19,7 @@ import pytest
 import trio
 
 from coterie.node import Config, Node
-from coterie.node.system import place
+from coterie.node.system import install_system_factory
 from coterie.sim import Faults, Simulation
 from coterie.sim.app import SimulatedCluster, run
 from coterie.sim.environment.event_queue import SECOND
@@ -123,7 +123,7 @@ async def run_on_sockets(
 ) -> list[tuple[list[str], frozenset[str]]]:
     """Run a shorter scenario on loopback, and return each node's final members and data."""
     relay = Relay(nodes, seed, faults)
-    place(lambda _: RelayedMachine(relay))
+    install_system_factory(lambda _: RelayedMachine(relay))
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         nursery.start_soon(relay.run)
         stack.callback(relay.close)

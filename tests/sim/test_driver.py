@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.sim import SimError, Simulation
-from coterie.sim.environment.host import INBOX_MAX
+from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY
 
 
 def converged_cluster(nodes: int = 3) -> Simulation:
@@ -47,14 +47,14 @@ def test_socket_buffers_datagrams_during_a_pause() -> None:
 def test_socket_buffer_is_bounded() -> None:
     sim = converged_cluster(nodes=3)
     sim["n1"].pause()
-    for number in range(2 * INBOX_MAX):
+    for number in range(2 * DEFAULT_INBOX_CAPACITY):
         sim["n0"].set("s").add(number)
         sim.run(0.01)
-    [host] = [host for host in sim._world.hosts if host.name == "n1"]
-    assert len(host.inbox) == INBOX_MAX
+    [host] = [host for host in sim._driver.hosts if host.name == "n1"]
+    assert len(host.inbox) == DEFAULT_INBOX_CAPACITY
     sim["n1"].resume()
     sim.run_until(lambda s: s.converged(), timeout=60.0)
-    assert len(sim["n1"].set("s")) == 2 * INBOX_MAX
+    assert len(sim["n1"].set("s")) == 2 * DEFAULT_INBOX_CAPACITY
 
 
 def test_nodes_with_empty_disks_find_each_other_without_n0() -> None:
@@ -73,7 +73,7 @@ def test_leaving_process_rejects_writes_and_then_exits() -> None:
     sim["n1"].leave()
     with pytest.raises(SimError, match="process on n1 has exited or is leaving"):
         cart.add("too late")
-    [host] = [host for host in sim._world.hosts if host.name == "n1"]
+    [host] = [host for host in sim._driver.hosts if host.name == "n1"]
     assert host.peer is not None  # The leave is still in progress.
     sim.run(5.0)
     assert host.peer is None

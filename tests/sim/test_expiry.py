@@ -5,13 +5,13 @@ from random import Random
 import pytest
 
 from coterie.crdt import LWWMap, LWWRegister, ORSet
-from coterie.gossip.cluster_clock import CommonClock
+from coterie.gossip.cluster_clock import ClusterClock
 from coterie.gossip.internal_maps import InternalMap
-from coterie.gossip.replication.expiry import KEEP
+from coterie.gossip.replication.expiry import EXPIRED_RETENTION_NS
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.invariants.oracle import Oracle
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.swarm import draw
 
 
@@ -43,7 +43,7 @@ def test_clock_skew_does_not_change_the_expiry_time():
 @pytest.mark.parametrize("confirms_time", [True, False])
 def test_brief_jump_of_all_clocks_does_not_delete_unexpired_entries(monkeypatch, confirms_time):
     if not confirms_time:
-        monkeypatch.setattr(CommonClock, "certain", CommonClock.__call__)
+        monkeypatch.setattr(ClusterClock, "certain", ClusterClock.__call__)
     sim = converged_cluster()
     sim["n0"].map("sessions").put("k", 1, ttl=600)
     sim.run(15)
@@ -51,7 +51,7 @@ def test_brief_jump_of_all_clocks_does_not_delete_unexpired_entries(monkeypatch,
     for by in (7200, -7200):
         for name in ("n1", "n2"):
             sim[name].jump(by)
-        sim.run(KEEP / SECOND + 5)
+        sim.run(EXPIRED_RETENTION_NS / SECOND + 5)
     assert sessions(sim) == [{"k": 1} if confirms_time else {}] * 2
     # The guarantees allow the loss when a majority of the clocks is wrong.
     assert not sim.violations()
@@ -133,7 +133,7 @@ def add_random_ttls(patch):
 )
 def test_invariants_hold_in_random_plans_with_ttls(monkeypatch, seed):
     add_random_ttls(monkeypatch)
-    assert not play(draw(seed)).violations
+    assert not run_plan(draw(seed)).violations
 
 
 def test_jump_of_both_clocks_does_not_shorten_the_ttl_of_own_entries():

@@ -6,19 +6,19 @@ from typing import Any
 
 import pytest
 
-from coterie.gossip.messaging.queries import MAX_OPEN
+from coterie.gossip.messaging.queries import MAX_OPEN_QUERIES
 from coterie.sim import InvariantViolation, SimError, Simulation
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.plans.actions import ACTIONS
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 
 FULL_CORE_SEED = 2
 """With this seed, the core of a three-node cluster includes all three nodes."""
 
 
 def others(sim: Simulation, name: str) -> list[Any]:
-    return [host for host in sim._world.hosts if host.name != name]
+    return [host for host in sim._driver.hosts if host.name != name]
 
 
 def running_cluster(nodes: int = 4, seed: int = 1) -> Simulation:
@@ -46,9 +46,9 @@ def test_late_and_declined_responses_are_not_returned() -> None:
 
 def test_query_is_rejected_above_the_limit_or_while_paused() -> None:
     sim = running_cluster()
-    for _ in range(MAX_OPEN):
+    for _ in range(MAX_OPEN_QUERIES):
         sim["n0"].query("weather", timeout=60.0, think=100.0)
-    with pytest.raises(SimError, match=f"more than {MAX_OPEN} queries"):
+    with pytest.raises(SimError, match=f"more than {MAX_OPEN_QUERIES} queries"):
         sim["n0"].query("weather", timeout=60.0)
     sim["n1"].pause()
     with pytest.raises(SimError, match="paused"):
@@ -60,7 +60,7 @@ def test_tags_reach_all_members_and_unchanged_tags_are_a_no_op() -> None:
     assert sim["n2"].set_tags({"zone": "a"})
     assert not sim["n2"].set_tags({"zone": "a"})
     sim.run(1.0)
-    for host in sim._world.hosts:
+    for host in sim._driver.hosts:
         assert host.peer is not None
         assert {m.name: dict(m.tags) for m in host.peer.members()}["n2"] == {"zone": "a"}
     sim.check()
@@ -72,7 +72,7 @@ def test_wrong_hash_of_large_tags_violates_own_record() -> None:
     sim["n2"].set_tags({"zone": "a" * 2000})
     sim.run(1.0)
     sim.check()
-    table = sim._world.hosts[0].peer._membership  # type: ignore[union-attr]
+    table = sim._driver.hosts[0].peer._membership  # type: ignore[union-attr]
     known = table.get("n2")
     assert known is not None
     assert known.tags_hash
@@ -123,7 +123,7 @@ def test_rejoin_after_a_graceful_leave_is_not_a_fault() -> None:
     sim.run(5.0)
     sim["n2"].restart()
     sim.run(30.0)
-    assert sim._world.calm
+    assert sim._driver.calm
     assert sim.converged()
     sim.check()
 
@@ -135,6 +135,6 @@ def test_converged_core_has_delivered_all_broadcasts() -> None:
         Step(6.0, "broadcast", {"node": "n1", "topic": "t", "payload": "what is lost?"}),
         Step(6.0, "set_tags", {"node": "n1", "tags": {"zone": "b"}}),
     )
-    outcome = play(Plan(nodes=3, seconds=30.0, seed=FULL_CORE_SEED, settle=60.0, steps=steps))
+    outcome = run_plan(Plan(nodes=3, seconds=30.0, seed=FULL_CORE_SEED, settle=60.0, steps=steps))
     assert outcome.violations == ()
     assert outcome.simulation.unheard() == []

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.swarm import draw
 from tests.marks import few
 from tests.sim.mutants import MUTANTS, Mutant
@@ -68,7 +68,7 @@ def test_mutant_list_is_large_enough_and_has_unique_names() -> None:
 
 
 def test_harmless_mutant_survives() -> None:
-    assert play(draw(219)).violations == ()
+    assert run_plan(draw(219)).violations == ()
     assert Mutant(lambda patch: None).caught(seeds=1, first=219) is None
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from coterie.gossip import MemberFailed
 from coterie.sim import Faults, SimError, Simulation
-from coterie.sim.environment.trace import NOBODY, Kind
+from coterie.sim.environment.trace import NO_INDEX, Kind
 
 
 def converged(sim: Simulation) -> bool:
@@ -140,7 +140,7 @@ def test_node_starts_from_a_cloned_disk() -> None:
     sim.partition({"n1"})
     sim["n1"].restart(disk=sim["n2"].snapshot())
     assert sim["n1"].set("s").value == {"from n2"}
-    [first, second] = [sim._world.hosts[index].peer for index in (1, 2)]
+    [first, second] = [sim._driver.hosts[index].peer for index in (1, 2)]
     assert first is not None
     assert second is not None
     # Two members now have the same identity, which the protocols must resolve.
@@ -174,12 +174,12 @@ def test_fast_clock_fires_timers_more_often() -> None:
 
 def test_increased_drift_reschedules_the_pending_timer() -> None:
     sim = converged_cluster()
-    host = sim._world.hosts[1]
+    host = sim._driver.hosts[1]
     before = host.due
     sim["n1"].drift(9.0)
     assert before is not None
     assert host.due is not None
-    assert sim._world.queue.now <= host.due < before
+    assert sim._driver.queue.now <= host.due < before
 
 
 def test_monotonic_jump_fires_pending_timers() -> None:
@@ -231,7 +231,7 @@ def test_overloaded_process_drops_datagrams_and_is_suspected() -> None:
     sim["n1"].slow(3.0, inbox=4)
     sim.run(60.0)
     assert sim.befell["inbox full"] > 0
-    assert len(sim._world.hosts[1].inbox) <= 4
+    assert len(sim._driver.hosts[1].inbox) <= 4
     assert [event for _, _, event in sim.events if event.member.name == "n1"][4:]
     sim["n1"].slow(0.0)
     sim.run_until(converged, timeout=60.0)
@@ -252,7 +252,7 @@ def test_slow_process_recovers_from_pauses_and_restarts() -> None:
     sim.run_until(converged, timeout=60.0)
     sim["n1"].leave()
     sim.run(30.0)
-    assert sim._world.hosts[1].peer is None
+    assert sim._driver.hosts[1].peer is None
     assert sim["n0"].members()["n1"] == "left"
 
 
@@ -276,7 +276,7 @@ def test_nat_rebinding_causes_no_failures() -> None:
     for _ in range(10):
         sim["n1"].rebind()
         sim.run(3.0)
-    sources = {str(host.seen_as) for host in sim._world.hosts}
+    sources = {str(host.source_address) for host in sim._driver.hosts}
     assert sources == {"10.0.0.1:7847", "100.64.0.10:1024", "10.0.0.3:7847"}
     assert not [event for _, _, event in sim.events if isinstance(event, MemberFailed)]
     sim["n1"].set("s").add("x")
@@ -295,7 +295,7 @@ def test_replies_to_an_expired_nat_address_are_lost() -> None:
         sim["n1"].rebind()
     lost = [record for record in sim.log[before:] if record.kind is Kind.LOSE]
     assert lost
-    assert {(record.node, record.peer) for record in lost} == {(0, NOBODY)}
+    assert {(record.node, record.peer) for record in lost} == {(0, NO_INDEX)}
 
 
 def test_node_behind_a_nat_is_unreachable_until_its_address_is_forwarded() -> None:
@@ -303,7 +303,7 @@ def test_node_behind_a_nat_is_unreachable_until_its_address_is_forwarded() -> No
     sim["n1"].rebind(forwarded=False)
     sim["n0"].set("s").add("x")
     sim.run(60.0)
-    assert any(record.kind is Kind.LOSE and record.peer == NOBODY for record in sim.log)
+    assert any(record.kind is Kind.LOSE and record.peer == NO_INDEX for record in sim.log)
     sim.heal()
     sim.run_until(converged, timeout=60.0)
     sim["n2"].rebind(forwarded=False)

@@ -11,11 +11,11 @@ from coterie.sim.app import SimulatedCluster, run
 from coterie.sim.app.network import Wire
 from coterie.sim.environment.host import address_of
 from coterie.sim.environment.link import Link
-from coterie.sim.environment.network import QUOTED, Network
+from coterie.sim.environment.network import ICMP_QUOTED_BYTES, Network
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.environment.trace import Kind, Record, Trace
 from coterie.sim.partitions import isolate
-from coterie.sim.search.fault_classes import WEATHER
+from coterie.sim.search.fault_classes import BACKGROUND_FAULTS
 
 DELAY = 500_000
 
@@ -42,7 +42,7 @@ def test_host_returns_icmp_errors_for_a_crashed_process() -> None:
     for refusal, answer in zip(refused_datagrams(sim), icmp_errors(sim), strict=True):
         assert (answer.node, answer.peer) == (refusal.peer, refusal.node)
         assert answer.at == refusal.at + DELAY
-        assert answer.payload == refusal.payload[:QUOTED]
+        assert answer.payload == refusal.payload[:ICMP_QUOTED_BYTES]
         assert sim.log[answer.cause] is refusal
 
 
@@ -105,7 +105,7 @@ def test_cut_returns_icmp_errors_only_if_it_refuses(refuses: bool) -> None:
     cut_off = [r for r in sim.log if r.kind is Kind.LOSE]
     answers = [(r.node, r.peer, r.payload) for r in icmp_errors(sim)]
     assert cut_off
-    assert answers == [(r.node, r.peer, r.payload[:QUOTED]) for r in cut_off if refuses]
+    assert answers == [(r.node, r.peer, r.payload[:ICMP_QUOTED_BYTES]) for r in cut_off if refuses]
 
 
 @pytest.mark.parametrize(
@@ -136,12 +136,12 @@ def test_rejecting_firewall_does_not_create_a_second_majority(
             at = sim.now + installed_in * position / len(links)
             sim.at(at, lambda sim, link=link: sim.cut([link], refuses=True))
         sim.run(60.0)
-        views = [host.peer.quorum for host in sim._world.hosts if host.peer]
+        views = [host.peer.quorum for host in sim._driver.hosts if host.peer]
         assert [view.state for view in views] == ["minority"] * 3 + ["majority"] * 4
         assert {view.expected for view in views[:3]} == {7}
         sim.heal()
         sim.run(60.0)
-        assert {host.peer.quorum.expected for host in sim._world.hosts if host.peer} == {7}
+        assert {host.peer.quorum.expected for host in sim._driver.hosts if host.peer} == {7}
 
 
 def test_icmp_error_to_an_expired_address_is_lost() -> None:
@@ -166,7 +166,7 @@ def test_icmp_errors_wait_in_the_inbox_of_a_busy_process(stop: str) -> None:
     else:
         sim["n0"].slow(5.0)
     sim.run(0.01)
-    host = sim._world.hosts[0]
+    host = sim._driver.hosts[0]
     assert len(icmp_errors(sim, 0)) >= 1
     assert [source for _, source, _ in host.inbox] == [None] * len(icmp_errors(sim, 0))
     if stop == "pause":
@@ -182,7 +182,7 @@ def test_full_inbox_drops_icmp_errors() -> None:
     sim["n0"].set("s").add("x")
     sim.run(0.0002)
     sim["n0"].slow(5.0, inbox=1)
-    sim._world.hosts[0].inbox.append((b"", sim._world.hosts[1].address, 0))
+    sim._driver.hosts[0].inbox.append((b"", sim._driver.hosts[1].address, 0))
     sim.run(0.01)
     assert refused_datagrams(sim)
     assert icmp_errors(sim) == []
@@ -205,7 +205,7 @@ def test_run_with_icmp_errors_is_deterministic() -> None:
 
 def icmp_delays(faults: Faults, count: int = 2000) -> list[int | None]:
     network = Network(2, 3, faults)
-    return [network.refuse(0, 1, 0) for _ in range(count)]
+    return [network.icmp_delay(0, 1, 0) for _ in range(count)]
 
 
 @pytest.mark.parametrize("faults", [Faults(silent=0.3), Faults(loss=0.3)])
@@ -231,7 +231,7 @@ def test_icmp_errors_do_not_change_the_outcomes_of_datagrams() -> None:
         for _ in range(500):
             seen.append(bool(network.carry(0, 1, b"x")))
             if refusals:
-                network.refuse(0, 1, 0)
+                network.icmp_delay(0, 1, 0)
         return seen
 
     assert deliveries(refusals=True) == deliveries(refusals=False)
@@ -239,14 +239,14 @@ def test_icmp_errors_do_not_change_the_outcomes_of_datagrams() -> None:
 
 def test_firewall_alone_does_not_count_as_a_datagram_fault() -> None:
     assert not Faults(silent=1.0).chancy
-    assert Link(1, (0, 1), Faults(silent=1.0)).refuse(Network(2, 1, Faults()).befell) is None
+    assert Link(1, (0, 1), Faults(silent=1.0)).refuse(Network(2, 1, Faults()).fault_counts) is None
     network = Network(2, 1, Faults(silent=1.0))
     network.carry(0, 1, b"x")
     assert network._links == {}
 
 
 def test_random_plans_use_complete_and_partial_firewalls() -> None:
-    drawn = [WEATHER["firewalls"](stream(seed, "a test"))["silent"] for seed in range(50)]
+    drawn = [BACKGROUND_FAULTS["firewalls"](stream(seed, "a test"))["silent"] for seed in range(50)]
     assert drawn.count(1.0) > 10
     assert len(set(drawn)) > 10
 

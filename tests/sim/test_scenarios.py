@@ -9,7 +9,7 @@ import pytest
 
 from coterie.gossip import MemberFailed
 from coterie.sim import Simulation
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.plans.saved_plans import load
 
 SCENARIO_DIR = Path(__file__).parents[2] / "examples" / "scenarios"
@@ -19,7 +19,7 @@ LONG = {"back-after-a-day", "flapping-member", "thundering-join"}
 
 def run_scenario(name: str) -> Simulation:
     """Run a scenario, wait for convergence without forced healing, and check the invariants."""
-    outcome = play(replace(load(SCENARIO_DIR / f"{name}.toml").plan, settle=0.0))
+    outcome = run_plan(replace(load(SCENARIO_DIR / f"{name}.toml").plan, settle=0.0))
     assert outcome.violations == ()
     assert all(not mark.endswith("(nothing to do)") for mark in outcome.marks)
     sim = outcome.simulation
@@ -46,7 +46,7 @@ def test_at_least_ten_scenarios_exist_and_each_has_a_title() -> None:
     [pytest.param(name, marks=pytest.mark.long) if name in LONG else name for name in NAMES],
 )
 def test_scenario_converges_with_and_without_forced_healing(name: str) -> None:
-    assert play(load(SCENARIO_DIR / f"{name}.toml").plan).violations == ()
+    assert run_plan(load(SCENARIO_DIR / f"{name}.toml").plan).violations == ()
     run_scenario(name)
 
 

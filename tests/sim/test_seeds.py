@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from coterie.sim.canaries import planted
-from coterie.sim.cli.sources import named
+from coterie.sim.cli.sources import load_seed_or_file
 from coterie.sim.plans.plan import Plan, PlanError, Step
-from coterie.sim.plans.runner import play
-from coterie.sim.plans.saved_plans import FOLDER, Saved, load, toml
+from coterie.sim.plans.runner import run_plan
+from coterie.sim.plans.saved_plans import SAVED_PLANS_DIR, SavedPlan, load, to_toml
 from coterie.sim.search.swarm import draw
 
 ROOT = Path(__file__).parents[2]
-FILES = sorted([*(ROOT / FOLDER).glob("*.json"), *(ROOT / FOLDER).glob("*.toml")])
-SAVED = Saved(
+FILES = sorted([*(ROOT / SAVED_PLANS_DIR).glob("*.json"), *(ROOT / SAVED_PLANS_DIR).glob("*.toml")])
+SAVED = SavedPlan(
     Plan(
         nodes=3,
         seed=-7,
@@ -36,11 +36,11 @@ SAVED = Saved(
 def test_saved_plan_round_trips(tmp_path: Path, name: str) -> None:
     SAVED.save(tmp_path / name)
     assert load(tmp_path / name) == SAVED
-    assert named(str(tmp_path / name)) == SAVED
+    assert load_seed_or_file(str(tmp_path / name)) == SAVED
 
 
 def test_toml_has_one_line_per_step() -> None:
-    text = toml(SAVED.to_data())
+    text = to_toml(SAVED.to_data())
     assert tomllib.loads(text) == SAVED.to_data()
     assert '  {at = 1.5, do = "partition", groups = [["n0"], ["n1"]], one_way = true},' in (
         text.splitlines()
@@ -49,13 +49,13 @@ def test_toml_has_one_line_per_step() -> None:
 
 def test_generated_plans_round_trip_in_both_formats(tmp_path: Path) -> None:
     for seed in range(20):
-        saved = Saved(draw(seed))
-        assert Saved.from_data(json.loads(json.dumps(saved.to_data()))) == saved
-        assert Saved.from_data(tomllib.loads(toml(saved.to_data()))) == saved
+        saved = SavedPlan(draw(seed))
+        assert SavedPlan.from_data(json.loads(json.dumps(saved.to_data()))) == saved
+        assert SavedPlan.from_data(tomllib.loads(to_toml(saved.to_data()))) == saved
 
 
 def test_numeric_argument_is_treated_as_a_seed() -> None:
-    assert named("-3") == Saved(draw(-3))
+    assert load_seed_or_file("-3") == SavedPlan(draw(-3))
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_saved_seeds_exist() -> None:
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_saved_plan_no_longer_violates_an_invariant(path: Path) -> None:
-    assert play(load(path).plan).violations == ()
+    assert run_plan(load(path).plan).violations == ()
 
 
 @pytest.mark.parametrize(
@@ -113,5 +113,5 @@ def test_saved_plan_no_longer_violates_an_invariant(path: Path) -> None:
 def test_saved_plan_violates_its_invariant_with_its_canary(path: Path) -> None:
     saved = load(path)
     with planted(saved.canary):
-        broken = {violation.invariant for violation in play(saved.plan).violations}
+        broken = {violation.invariant for violation in run_plan(saved.plan).violations}
     assert saved.invariant in broken

@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from random import Random
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError
-from coterie.bench.agents import Journal
+from coterie.bench.agents import AgentLog
 from coterie.cli.demo.cluster import Agent, Cluster, block
 from tests.soak.growth import Member, figures, grown
 from tests.soak.load import Load, wait_for
@@ -96,7 +96,7 @@ class Soak:
     def roll(self) -> None:
         """Restart agents one by one."""
         for agent in self.movable:
-            agent.end()
+            agent.terminate()
             agent.wait(SETTLE_TIMEOUT_SECONDS)
             self.expect(lambda agent=agent: agent.pid is None, f"{agent.name} has left")
             self.start(agent)
@@ -187,10 +187,10 @@ class Soak:
     def judge(self) -> None:
         """Check in the logs that no running agent was declared failed."""
         for agent in self.agents:
-            journal = Journal(agent.log)
+            journal = AgentLog(agent.log)
             journal.read()
             journal.close()
-            for at, name, state in journal.noticed:
+            for at, name, state in journal.state_changes:
                 if state == "failed" and not any(
                     begin <= at <= end and name in names for begin, end, names in self.excused
                 ):

@@ -16,7 +16,7 @@ import trio
 from coterie.cli.demo.cluster import Agent
 from coterie.gossip import Address
 from coterie.node import Config, Node
-from coterie.sim.invariants.bounds import excess
+from coterie.sim.invariants.bounds import oversized_collections
 
 SLACK = {"MiB of memory": 6.0, "MiB on the disk": 6.0}
 """The allowed growth of each measurement, because allocators and journals grow in steps.
@@ -105,4 +105,4 @@ class Member(threading.Thread):
         assert self._node is not None
         # Only simulated hosts have an inbox.
         host = SimpleNamespace(inbox=())
-        return list(excess(host, self._node._runtime.started_peer(), members))  # type: ignore[arg-type]
+        return list(oversized_collections(host, self._node._runtime.started_peer(), members))  # type: ignore[arg-type]

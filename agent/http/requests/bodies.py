@@ -24,13 +24,13 @@ from starlette.types import Message, Receive, Scope, Send
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.schemas import Schema
 from coterie.crdt.values import element_to_key
-from coterie.node.durations import seconds
-from coterie.node.json_values import plain as plain  # noqa: PLC0414
-from coterie.node.json_values import plain_key as plain_key  # noqa: PLC0414
+from coterie.node.durations import duration_seconds
+from coterie.node.json_values import to_json_key as to_json_key  # noqa: PLC0414
+from coterie.node.json_values import to_json_value as to_json_value  # noqa: PLC0414
 
 U = TypeVar("U")
 
-BODY_BYTES_MAX = 4 * 1024 * 1024
+MAX_BODY_BYTES = 4 * 1024 * 1024
 
 GENERIC_MEDIA_TYPES = (
     "",
@@ -168,29 +168,29 @@ def coalesce(fragments: Iterator[str]) -> Iterator[str]:
 def jsonable(value: Any) -> Any:
     """Convert a replicated value to JSON-compatible data.
 
-    Unlike `plain`, this accepts sets and converts them to lists in canonical order.
+    Unlike `to_json_value`, this accepts sets and converts them to lists in canonical order.
     """
     match value:
         case frozenset():
-            return [plain(element) for element in sorted(value, key=element_to_key)]
+            return [to_json_value(element) for element in sorted(value, key=element_to_key)]
         case Mapping():
-            return {plain_key(key): jsonable(item) for key, item in value.items()}
+            return {to_json_key(key): jsonable(item) for key, item in value.items()}
         case _:
-            return plain(value)
+            return to_json_value(value)
 
 
 BODY_COMPLETE_KEY = "coterie.whole"
 """ASGI scope key. The value is true if the server has already buffered the entire request body."""
 
 
-GONE = "coterie.gone"
+DISCONNECT_CALLBACK_KEY = "coterie.gone"
 """ASGI scope key, present for HTTP/2 only. The value is a function that registers a callback to run
 when the client resets the stream or disconnects.
 """
 
 
-async def whole_body(
-    scope: Scope, receive: Receive, max_bytes: int = BODY_BYTES_MAX
+async def read_request_body(
+    scope: Scope, receive: Receive, max_bytes: int = MAX_BODY_BYTES
 ) -> bytes | Problem:
     """Return the request body like `read_body`, with fast paths for the common cases.
 
@@ -208,7 +208,7 @@ async def whole_body(
     return await read_body(receive, max_bytes)
 
 
-async def read_body(receive: Receive, max_bytes: int = BODY_BYTES_MAX) -> bytes | Problem:
+async def read_body(receive: Receive, max_bytes: int = MAX_BODY_BYTES) -> bytes | Problem:
     """Return the complete request body, or a `Problem` if it is truncated, late or too large.
 
     A body larger than `max_bytes` is still read to the end and then discarded, because a client
@@ -329,7 +329,7 @@ def query_duration(request: Request, name: str, default: U) -> float | U:
     """Return a duration parameter such as ``?timeout=2s`` in seconds, or `default` if absent."""
     text = request.query_params.get(name)
     try:
-        return default if text is None else seconds(text)
+        return default if text is None else duration_seconds(text)
     except ValueError as error:
         raise Problem(400, f"{name}: {error}") from None
 
@@ -353,7 +353,7 @@ def parse_int(text: str, error_message: str, *, minimum: int = 0, max_digits: in
     raise Problem(400, error_message)
 
 
-def acks(text: str) -> int | Literal["majority", "all"]:
+def parse_acks(text: str) -> int | Literal["majority", "all"]:
     """Parse the number of members that must acknowledge a write.
 
     Call this before writing, so that an invalid value leaves the data unchanged.

@@ -97,7 +97,7 @@ class IdempotencyCache:
         self._node = node
         recovered = (
             (key.removeprefix(RECORD_KEY_PREFIX), Record.parse(data))
-            for key, data in internal_api.records(node).items()
+            for key, data in internal_api.recovered_records(node).items()
             if key.startswith(RECORD_KEY_PREFIX)
         )
         self._records = OrderedDict(sorted(recovered, key=lambda item: item[1].created_at))
@@ -159,7 +159,7 @@ class IdempotencyCache:
 
     def _store(self, key: bytes, fingerprint: bytes, content: Content) -> None:
         self._records[key] = record = _new_record(fingerprint, content)
-        internal_api.save(self._node, RECORD_KEY_PREFIX + key, record.pack())
+        internal_api.save_record(self._node, RECORD_KEY_PREFIX + key, record.pack())
 
     def _evict(self) -> None:
         """Drop expired records, and the oldest records beyond `MAX_RECORDS`."""
@@ -169,7 +169,7 @@ class IdempotencyCache:
             if len(self._records) <= MAX_RECORDS and now - record.created_at < RECORD_TTL_SECONDS:
                 return
             del self._records[key]
-            internal_api.save(self._node, RECORD_KEY_PREFIX + key, None)
+            internal_api.save_record(self._node, RECORD_KEY_PREFIX + key, None)
 
 
 async def _hashes(request: Request, header: str) -> tuple[bytes, bytes]:

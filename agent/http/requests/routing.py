@@ -41,7 +41,7 @@ class PathRoutes(NamedTuple):
     routes: dict[str, Route]
 
 
-class Routing:
+class Router:
     """An ASGI application that dispatches each request to the matching route."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
@@ -170,15 +170,15 @@ def check_parameters(route: Route, query: bytes) -> None:
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 
-TOKEN = "coterie.token"  # noqa: S105
+TOKEN_KEY = "coterie.token"  # noqa: S105
 """ASGI scope key for the client's `Token`. Present only if the agent requires tokens."""
 
 
-USER = "coterie.user"
+PEER_UID_KEY = "coterie.user"
 """Key in the ASGI connection state for the user ID of the peer of a Unix socket."""
 
 
-class Need(NamedTuple):
+class RequiredScope(NamedTuple):
     """The authorization that a route requires when the agent uses tokens.
 
     Reads require the scope `read`, and writes of data require `write`. Operations that change the
@@ -215,21 +215,23 @@ def authenticate(header: str | None, token_file: TokenFile) -> Token:
     return token
 
 
-class RouteFor(Route):
+class AuthorizedRoute(Route):
     """A route that checks the scope and prefix of the client's token before calling the handler."""
 
-    def __init__(self, path: str, endpoint: Endpoint, method: str, required_scope: Need) -> None:
+    def __init__(
+        self, path: str, endpoint: Endpoint, method: str, required_scope: RequiredScope
+    ) -> None:
         super().__init__(path, endpoint, methods=[method])
         self.required_scope = required_scope
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        token: Token | None = scope.get(TOKEN)
+        token: Token | None = scope.get(TOKEN_KEY)
         if token is not None:
             required, body = self.required_scope, b""
             if token.prefix and required.name.startswith("."):
                 body = await Request(scope, receive).body()
                 receive = replay_body(body, receive)
-            if reason := token.refusal(
+            if reason := token.denial_reason(
                 required.scope, lambda: _requested_names(required.name, scope, body)
             ):
                 raise auth_error(
@@ -240,7 +242,9 @@ class RouteFor(Route):
 
 
 def _requested_names(source: str, scope: Scope, body: bytes) -> list[Any]:
-    """Extract the names that `source` (see `Need.name`) points to. A missing name is None."""
+    """Extract the names that `source` (see `RequiredScope.name`) points to. A missing name is
+    None.
+    """
     if source == "*":
         return []
     if source.startswith("."):
@@ -252,11 +256,11 @@ def _requested_names(source: str, scope: Scope, body: bytes) -> list[Any]:
     return [scope["path_params"].get(source)]
 
 
-def who(scope: Scope) -> str | int:
+def client_identity(scope: Scope) -> str | int:
     """Return the client's identity for the audit log: a token name, a Unix user ID or "local"."""
-    if TOKEN in scope:
-        return f"token {scope[TOKEN].name}"
-    user: int | None = scope.get("state", {}).get(USER)
+    if TOKEN_KEY in scope:
+        return f"token {scope[TOKEN_KEY].name}"
+    user: int | None = scope.get("state", {}).get(PEER_UID_KEY)
     return "local" if user is None else user
 
 
@@ -266,11 +270,11 @@ def route(request: str, scope: tokens.Scope, name: str = "") -> Callable[[F], F]
     Args:
         request: The HTTP method and path pattern, such as ``GET /v1/members/{name:text}``.
         scope: The token scope that the route requires.
-        name: Where to find the name that must match the token's prefix; see `Need.name`.
+        name: Where to find the name that must match the token's prefix; see `RequiredScope.name`.
     """
 
     def mark(method: F) -> F:
-        route_specs = [*getattr(method, "route_specs", ()), (request, Need(scope, name))]
+        route_specs = [*getattr(method, "route_specs", ()), (request, RequiredScope(scope, name))]
         method.route_specs = route_specs  # type: ignore[attr-defined]
         return method
 
@@ -286,10 +290,10 @@ class Resource:
     def __init__(self, node: Node) -> None:
         self.node = node
 
-    def routes(self) -> list[RouteFor]:
+    def routes(self) -> list[AuthorizedRoute]:
         """Return a route for every `route` decorator on the methods of this class."""
         return [
-            RouteFor(path, getattr(self, name), method, required)
+            AuthorizedRoute(path, getattr(self, name), method, required)
             for name, member in vars(type(self)).items()
             for request, required in getattr(member, "route_specs", ())
             for method, path in [request.split(" ")]

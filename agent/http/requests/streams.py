@@ -1,7 +1,7 @@
 """Server-sent event streams.
 
-An idle stream sends a comment every `KEEP_ALIVE` seconds, so the client can distinguish it from a
-dead connection. Every stream ends when the node leaves the cluster.
+An idle stream sends a comment every `KEEP_ALIVE_SECONDS` seconds, so the client can distinguish it
+from a dead connection. Every stream ends when the node leaves the cluster.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import trio
 from starlette.responses import Response
 
-from coterie.agent.http.requests.bodies import StreamResponse, jsonable, plain_key
+from coterie.agent.http.requests.bodies import StreamResponse, jsonable, to_json_key
 from coterie.agent.http.requests.serializers import event_object, instance_object
 from coterie.gossip import MemberEvent, UserEvent, UserEventsLost
 from coterie.node.coordination.presence import Arrived, Departed
@@ -25,16 +25,16 @@ from coterie.node.subscriptions import (
     ElementRemoved,
     EntryDeleted,
     EntryPut,
-    InTurn,
     Lagged,
     Reader,
     Snapshot,
+    ThrottledReader,
     ValueChanged,
 )
 
 EVENT_STREAM = "text/event-stream"
 
-KEEP_ALIVE = 10.0
+KEEP_ALIVE_SECONDS = 10.0
 """Idle time in seconds after which a stream sends a keep-alive comment."""
 
 
@@ -63,7 +63,7 @@ def sse_response(reader: Reader[Any], on_close: Callable[[], None] = lambda: Non
 
     `on_close` is called when the stream has ended.
     """
-    return StreamResponse(format_events(InTurn(reader)), EVENT_STREAM, on_close)
+    return StreamResponse(format_events(ThrottledReader(reader)), EVENT_STREAM, on_close)
 
 
 class LargeEvent(NamedTuple):
@@ -84,7 +84,7 @@ async def format_events(
     yield ": here\n\n"
     while True:
         event = None
-        with trio.move_on_after(KEEP_ALIVE):
+        with trio.move_on_after(KEEP_ALIVE_SECONDS):
             try:
                 event = await anext(reader)
             except (StopAsyncIteration, NodeClosed):
@@ -118,5 +118,5 @@ def stream_object(event: Any) -> dict[str, Any]:
     content = {"kind": EVENT_KINDS[type(event)]}
     for name in event.__slots__:
         if name not in HIDDEN_FIELDS:
-            content[name] = (plain_key if name == "key" else jsonable)(getattr(event, name))
+            content[name] = (to_json_key if name == "key" else jsonable)(getattr(event, name))
     return content

@@ -7,11 +7,11 @@ import trio
 from coterie.agent.consul import blocking_queries
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
 from coterie.agent.consul.endpoints import _route_candidates
-from tests.agent.discovery.listeners import doors, until
+from tests.agent.discovery.listeners import discovery_agent, until
 
 
 async def test_recursive_delete_spans_multiple_batches():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         entries = agent.node.map("consul.kv")
         for number in range(300):
             entries.put(f"old/{number}/{'x' * 3800}", "")
@@ -21,7 +21,7 @@ async def test_recursive_delete_spans_multiple_batches():
 
 
 async def test_key_can_contain_thousands_of_slashes():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         key = "a/" * 1500
         assert (await agent.ask("PUT", f"kv/{key}", "x")).value is True
         assert await agent.get(f"kv/{key}?keys") == [key]
@@ -42,7 +42,7 @@ async def test_cache_size_limit_includes_keys(monkeypatch):
 
 async def test_node_endpoints_list_instances_shared_with_other_members():
     """A node lists an instance even if another member has registered the same address."""
-    async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
+    async with discovery_agent() as a, discovery_agent(name="b", join=[str(a.node.address)]) as b:
         for agent in (a, b):
             check = {"TTL": "1h", "Status": "passing"}
             service = {"Name": "web", "Port": 80, "Address": "192.0.2.1", "Check": check}
@@ -60,7 +60,7 @@ async def test_node_endpoints_list_instances_shared_with_other_members():
 
 
 async def test_concurrent_event_fires_each_return_their_own_event():
-    async with doors() as agent, trio.open_nursery() as nursery:
+    async with discovery_agent() as agent, trio.open_nursery() as nursery:
         fired = {}
 
         async def fire(payload):
@@ -73,6 +73,6 @@ async def test_concurrent_event_fires_each_return_their_own_event():
 
 
 async def test_registration_rejects_non_list_checks():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         reply = await agent.ask("PUT", "agent/service/register", '{"Name": "x", "Checks": 5}')
         assert (reply.status, b"must be a list" in reply.body) == (400, True)

@@ -15,7 +15,12 @@ from coterie.agent.access import tokens
 from coterie.agent.consul import application
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
 from coterie.node.service_definitions import MAX_CHECKS
-from tests.agent.discovery.listeners import count_blocked_queries, doors, read_response, until
+from tests.agent.discovery.listeners import (
+    count_blocked_queries,
+    discovery_agent,
+    read_response,
+    until,
+)
 
 WEB = {"Name": "web", "ID": "web/1", "Port": 80, "Tags": ["x", "y"], "Meta": {"zone": "eu"}}
 CROSS_SITE_NAVIGATION = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}
@@ -28,7 +33,7 @@ def without_indexes(row):
 
 
 async def test_registered_service_appears_in_every_listing():
-    async with doors(tags={"rack": "7"}) as agent:
+    async with discovery_agent(tags={"rack": "7"}) as agent:
         await agent.put("agent/service/register", WEB | TTL | {"Weights": {"Passing": 5}})
 
         async def get(path):
@@ -99,9 +104,9 @@ async def test_coordinates_reproduce_rtt_between_other_members():
         adjusted = between + one["Adjustment"] + other["Adjustment"]
         return adjusted if adjusted > 0 else between
 
-    async with doors() as a, AsyncExitStack() as stack:
+    async with discovery_agent() as a, AsyncExitStack() as stack:
         for name in ("b", "c"):
-            await stack.enter_async_context(doors(name=name, join=[str(a.node.address)]))
+            await stack.enter_async_context(discovery_agent(name=name, join=[str(a.node.address)]))
 
         async def agrees():
             """Compare both estimates. A probe between the two reads can make them differ."""
@@ -114,7 +119,7 @@ async def test_coordinates_reproduce_rtt_between_other_members():
 
 
 async def test_health_endpoint_filters_by_tag_status_and_expression():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         await agent.put("agent/service/register", WEB | {"ID": "1"})
         failing = {"Checks": [{"TTL": "60s"}], "Tags": ["x"], "ID": "2", "Port": 81}
         await agent.put("agent/service/register", WEB | failing)
@@ -140,7 +145,7 @@ async def test_health_endpoint_filters_by_tag_status_and_expression():
 
 
 async def test_service_lookup_is_case_insensitive():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         first = await agent.ask("GET", "health/service/ORDERSERVICE")
         assert first.value == []
         results = []
@@ -164,7 +169,7 @@ async def test_service_lookup_is_case_insensitive():
 
 
 async def test_near_parameter_sorts_instances_by_rtt(monkeypatch):
-    async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
+    async with discovery_agent() as a, discovery_agent(name="b", join=[str(a.node.address)]) as b:
         a.node.services.register("web", port=1)
         b.node.services.register("web", port=2)
 
@@ -180,7 +185,7 @@ async def test_near_parameter_sorts_instances_by_rtt(monkeypatch):
 
 
 async def test_blocking_query_returns_when_response_changes():
-    async with doors() as agent, trio.open_nursery() as nursery:
+    async with discovery_agent() as agent, trio.open_nursery() as nursery:
         await agent.put("agent/service/register", WEB | TTL)
         first = await agent.ask("GET", "health/service/web")
         results, answered = [], trio.Event()
@@ -228,7 +233,7 @@ async def test_cache_is_bypassed_while_changes_are_unrecorded():
 
 
 async def test_blocking_query_with_foreign_index_returns_immediately():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         with trio.fail_after(10):
             reply = await agent.ask("GET", f"health/service/web?index={2**60}&wait=10m")
             assert reply.value == []
@@ -238,7 +243,7 @@ async def test_blocking_query_with_foreign_index_returns_immediately():
 
 
 async def test_blocking_query_ends_when_client_disconnects():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         index = (await agent.ask("GET", "catalog/services")).index
         stream = await trio.open_tcp_stream(*agent.consul)
         request = f"GET /v1/catalog/services?index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -253,7 +258,7 @@ async def test_blocking_query_ends_when_client_disconnects():
 
 
 async def test_registration_accepts_legacy_client_formats():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         old = {"name": "old", "port": 1, "tags": None, "script": None, "EnableTagOverride": True}
         old |= {"check": {"ttl": "1m", "deregister_critical_service_after": "90m", "NoSuch": 1}}
         await agent.put("agent/service/register/", old | {"proxy": {}, "tagged_addresses": {}})
@@ -279,7 +284,7 @@ async def test_go_zero_values_are_treated_as_unset():
     zero_values = {"TTL": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": 0, "Name": ""}
     zero_values |= {"Args": None, "Header": {}, "Status": "", "CheckID": "0"}
     check = zero_values | {"TCP": "127.0.0.1:1", "Interval": "10s"}
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         service = {"Name": "go", "Tags": ["", "v1"], "Meta": {"a": None, "b": ""}, "Check": check}
         await agent.put("agent/service/register", service)
         (found,) = await agent.get("catalog/service/go")
@@ -290,7 +295,7 @@ async def test_go_zero_values_are_treated_as_unset():
 
 
 async def test_reregistration_keeps_separately_added_checks():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         await agent.put("agent/service/register", WEB | TTL)
         added = {"ServiceID": "web/1", "ID": "disk", "Name": "disk", "TTL": "60s"}
         await agent.put("agent/check/register", added)
@@ -315,7 +320,7 @@ async def test_reregistration_keeps_separately_added_checks():
 
 
 async def test_alias_check_mirrors_service_or_member():
-    async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
+    async with discovery_agent() as a, discovery_agent(name="b", join=[str(a.node.address)]) as b:
         await a.put("agent/service/register", WEB | {"Check": {"Name": "own", "TTL": "60s"}})
 
         async def register(agent, name, **alias):
@@ -354,7 +359,7 @@ async def test_alias_check_mirrors_service_or_member():
 
 async def test_host_level_alias_check_recovers_with_its_service():
     """A host-level alias also applies to its target, which must not keep it critical."""
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         await agent.put("agent/service/register", WEB | TTL)
         await agent.put("agent/check/register", {"Name": "web", "AliasService": "web/1"})
         await agent.put("agent/check/register", {"Name": "machine", "AliasNode": "a"})
@@ -375,7 +380,7 @@ async def test_host_level_alias_check_recovers_with_its_service():
 
 async def test_duplicate_check_id_is_replaced_except_for_ttl_checks():
     check = {"ID": "api", "TCP": "127.0.0.1:1", "Interval": "10s"}
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         for name in ("web", "db", "db"):
             await agent.put("agent/service/register", {"Name": name, "Check": check})
         ids = {row["ServiceID"]: row["CheckID"] for row in await agent.get("health/state/critical")}
@@ -397,7 +402,7 @@ async def test_duplicate_check_id_is_replaced_except_for_ttl_checks():
     ],
 )
 async def test_invalid_boolean_parameter_is_rejected(method, path):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         await agent.put("agent/service/register", WEB)
         reply = await agent.ask(method, path)
         assert (reply.status, b"nvalid value" in reply.body or b"Missing" in reply.body) == (
@@ -408,7 +413,7 @@ async def test_invalid_boolean_parameter_is_rejected(method, path):
 
 
 async def test_maintenance_is_a_critical_check():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         await agent.put("agent/service/register", WEB)
         await agent.put("agent/service/maintenance/web/1?enable=true&reason=an+update")
         (check,) = await agent.get("health/checks/web")
@@ -468,7 +473,7 @@ async def test_maintenance_is_a_critical_check():
     ],
 )
 async def test_rejected_request_has_status_and_plain_text_reason(method, path, body, status, text):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         reply = await agent.ask(method, path, body)
         assert (reply.status, text in reply.body.decode()) == (status, True), reply
         assert reply.headers["content-type"].startswith("text/plain")
@@ -476,7 +481,7 @@ async def test_rejected_request_has_status_and_plain_text_reason(method, path, b
 
 
 async def test_responses_have_date_and_allow_headers():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         for method, path, status, allow in (
             ("DELETE", "catalog/services", 405, "GET"),
             ("PATCH", "kv/a", 405, "GET, PUT, DELETE"),
@@ -492,7 +497,7 @@ async def test_responses_have_date_and_allow_headers():
 
 
 async def test_hash_based_blocking_query_returns_when_row_changes():
-    async with doors() as agent, trio.open_nursery() as nursery:
+    async with discovery_agent() as agent, trio.open_nursery() as nursery:
         await agent.put("agent/service/register", WEB | TTL)
         first = await agent.ask("GET", "agent/service/web/1")
         known = first.headers["x-consul-contenthash"]
@@ -527,7 +532,7 @@ async def assert_status(agent, path, status):
 
 
 async def test_deregistering_service_of_another_member_returns_404():
-    async with doors() as a, doors(name="b", join=[str(a.node.address)]) as b:
+    async with discovery_agent() as a, discovery_agent(name="b", join=[str(a.node.address)]) as b:
         a.node.services.register("web")
         await until(partial(b.get, "catalog/service/web"))
         reply = await b.ask("PUT", "agent/service/deregister/web")
@@ -535,7 +540,7 @@ async def test_deregistering_service_of_another_member_returns_404():
 
 
 async def test_kv_store_is_backed_by_replicated_map():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         entries = agent.node.map("consul.kv")
         missing = await agent.ask("GET", "kv/app/theme")
         assert (missing.status, missing.body) == (404, b"")
@@ -569,7 +574,7 @@ async def test_kv_store_is_backed_by_replicated_map():
 
 
 async def test_kv_blocking_query_wakes_only_for_matching_keys():
-    async with doors() as agent, trio.open_nursery() as nursery:
+    async with discovery_agent() as agent, trio.open_nursery() as nursery:
         answered, finished = trio.open_memory_channel(9)
         paths = ("kv/a?", "kv/b?recurse", "kv/c?")
 
@@ -594,7 +599,7 @@ async def test_kv_blocking_query_wakes_only_for_matching_keys():
 
 
 async def test_fired_events_are_broadcast_and_listed():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         broadcasts = agent.node.broadcasts("deploy")
         fired = (await agent.ask("PUT", "event/fire/deploy", "v1.2")).value
         assert (await anext(broadcasts)).payload == "v1.2"
@@ -618,10 +623,10 @@ async def test_fired_events_are_broadcast_and_listed():
 
 
 async def test_token_scope_and_prefix_are_enforced(tmp_path):
-    issued = {scope: tokens.new(scope, name=scope) for scope in ("read", "write")}
-    issued["web"] = tokens.new("write", prefix="web", name="web")
+    issued = {scope: tokens.generate_token(scope, name=scope) for scope in ("read", "write")}
+    issued["web"] = tokens.generate_token("write", prefix="web", name="web")
     (tmp_path / "tokens").write_text("\n".join(token.line() for _, token in issued.values()))
-    async with doors(http_tokens=tmp_path / "tokens") as agent:
+    async with discovery_agent(http_tokens=tmp_path / "tokens") as agent:
 
         async def status(method, path, token, body=""):
             return (await agent.ask(method, path, body, token)).status
@@ -667,12 +672,12 @@ async def test_token_scope_and_prefix_are_enforced(tmp_path):
     ],
 )  # fmt: skip
 async def test_cross_site_browser_requests_are_rejected(headers, method, path, status):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         assert (await agent.ask(method, path, "", headers)).status == status
 
 
 async def test_keep_alive_connection_handles_all_request_forms():
-    async with doors() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
+    async with discovery_agent() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
         head = await agent.request_on(stream, "HEAD", "catalog/datacenters")
         assert (head.status, head.headers["content-length"]) == (200, "7")
         chunks = "PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -697,7 +702,7 @@ async def test_keep_alive_connection_handles_all_request_forms():
 
 
 async def test_request_can_be_pipelined_behind_blocking_query():
-    async with doors() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
+    async with discovery_agent() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
         index = (await agent.ask("GET", "catalog/services")).index
         paths = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
         requests = [f"GET /v1/{path} HTTP/1.1\r\nHost: localhost\r\n\r\n" for path in paths]
@@ -719,7 +724,7 @@ async def test_request_can_be_pipelined_behind_blocking_query():
     ],
 )
 async def test_malformed_or_oversized_request_is_rejected(request_, status):
-    async with doors() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
+    async with discovery_agent() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stream.send_all, request_ + b"x" * (status == 413) * 2_000_000)
             with trio.fail_after(10):
@@ -733,7 +738,7 @@ async def test_malformed_or_oversized_request_is_rejected(request_, status):
 
 async def test_catalog_read_waits_for_initial_sync(monkeypatch):
     monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 0.05)
-    async with doors(join=["127.0.0.1:1"]) as agent:
+    async with discovery_agent(join=["127.0.0.1:1"]) as agent:
         assert not agent.node.readiness.ready
         reply = await agent.ask("GET", "catalog/services")
         assert (reply.status, b"No cluster leader" in reply.body) == (500, True)

@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 import pytest
 import trio
 
-from tests.agent.discovery.listeners import doors
+from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.discovery.test_clients import free_ports, get
 
 CONSUL = shutil.which("consul")
@@ -170,7 +170,7 @@ def differences(expected, actual, where=""):
 
 
 async def test_responses_match_real_consul(consul_port):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         mismatches = []
         for method, path, body in REQUESTS:
             text = json.dumps(body) if isinstance(body, dict) else body

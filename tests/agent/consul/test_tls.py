@@ -6,16 +6,16 @@ import pytest
 import trio
 
 from coterie.agent.access import tokens
-from tests.agent.certificates import authority, signed
-from tests.agent.discovery.listeners import count_blocked_queries, doors, until
-from tests.agent.http.elsewhere import ADDRESSES, from_outside
+from tests.agent.certificates import make_ca, make_cert
+from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, until
+from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
 from tests.node.test_udp import networks
 
 
 @pytest.fixture(scope="module")
 def ca(tmp_path_factory):
     """Create a certificate authority in a temporary directory."""
-    return authority(tmp_path_factory.mktemp("certificates"))
+    return make_ca(tmp_path_factory.mktemp("certificates"))
 
 
 async def connect_tls(agent, ca, client=None):
@@ -29,9 +29,9 @@ async def connect_tls(agent, ca, client=None):
 
 
 async def test_blocking_query_works_over_https(ca):
-    server = signed(ca, "server")
+    server = make_cert(ca, "server")
     async with (
-        doors(http_cert=server.cert, http_key=server.key) as agent,
+        discovery_agent(http_cert=server.cert, http_key=server.key) as agent,
         await connect_tls(agent, ca) as stream,
     ):
         first = await agent.request_on(stream, "GET", "catalog/services")
@@ -54,8 +54,8 @@ async def test_blocking_query_works_over_https(ca):
 
 
 async def test_https_blocking_query_handles_pipelining_and_disconnect(ca):
-    server = signed(ca, "server")
-    async with doors(http_cert=server.cert, http_key=server.key) as agent:
+    server = make_cert(ca, "server")
+    async with discovery_agent(http_cert=server.cert, http_key=server.key) as agent:
         stream = await connect_tls(agent, ca)
         index = (await agent.request_on(stream, "GET", "catalog/services")).index
         paths = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
@@ -77,9 +77,9 @@ async def test_https_blocking_query_handles_pipelining_and_disconnect(ca):
 
 
 async def test_mutual_tls_disables_plaintext_on_loopback(ca):
-    server, client = signed(ca, "server"), signed(ca, "client", host="DNS:client")
+    server, client = make_cert(ca, "server"), make_cert(ca, "client", host="DNS:client")
     settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": ca.cert}
-    async with doors(**settings) as agent:
+    async with discovery_agent(**settings) as agent:
         reply = await agent.ask("GET", "catalog/services")
         assert (reply.status, b"CONSUL_HTTP_SSL" in reply.body) == (400, True)
         async with await connect_tls(agent, ca, client) as stream:
@@ -91,8 +91,8 @@ async def test_mutual_tls_disables_plaintext_on_loopback(ca):
 
 @networks
 def test_remote_clients_must_use_https(ca, tmp_path):
-    server = signed(ca, "server", host=f"IP:{ADDRESSES[0]}")
-    text, token = tokens.new("read")
+    server = make_cert(ca, "server", host=f"IP:{ADDRESSES[0]}")
+    text, token = tokens.generate_token("read")
     (tmp_path / "tokens").write_text(token.line())
     options = ["--consul", "0.0.0.0:8500", "--http-tokens", str(tmp_path / "tokens")]
     options += ["--http-cert", str(server.cert), "--http-key", str(server.key)]
@@ -109,7 +109,7 @@ def test_remote_clients_must_use_https(ca, tmp_path):
         "--cacert",
         str(ca.cert),
     ]
-    plain, secure = from_outside(
+    plain, secure = run_outside_agent_network(
         options, [[*curl, f"http://{address}"], [*curl, f"https://{address}"]]
     )
     assert "speaks HTTPS" in plain

@@ -36,7 +36,7 @@ async def all_pages(fetch, **query):
     while start is not None:
         status, page = await fetch("GET", "/v1/dashboard/data", start=start, **query)
         assert status == 200, page
-        assert len(page["rows"]) <= browsing.ROWS
+        assert len(page["rows"]) <= browsing.MAX_PAGE_ROWS
         pages.append(page["rows"])
         start = page["next"]
     return pages
@@ -75,7 +75,7 @@ async def test_long_value_is_truncated_in_list_and_readable_in_full(fetch):
     await fetch("PUT", "/v1/maps/m/long", value.encode())
     _, page = await fetch("GET", "/v1/dashboard/data", name="m", type="map")
     (row,) = page["rows"]
-    assert (row["text"], row["cut_from"]) == (value[: browsing.SHOWN], 5002)
+    assert (row["text"], row["cut_from"]) == (value[: browsing.MAX_PREVIEW_CHARS], 5002)
     place = page["path"][0]["place"]
     status, full = await fetch("GET", "/v1/dashboard/text", place=place, start=row["start"])
     assert (status, full) == (200, {"text": value})

@@ -6,12 +6,12 @@ from http.client import HTTPConnection
 
 import trio
 
-from coterie.agent.http.dashboard import FOLDER
+from coterie.agent.http.dashboard import STATIC_DIR
 from tests.agent.http.served import served
 
 
 def test_vendored_files_match_their_recorded_hashes():
-    vendor = FOLDER / "vendor"
+    vendor = STATIC_DIR / "vendor"
     rows = re.findall(
         r"^\| `(\S+)` \|.*\((\S+)\) \| `(\w+)` \|$",
         (vendor / "README.md").read_text(),
@@ -24,7 +24,7 @@ def test_vendored_files_match_their_recorded_hashes():
 
 
 def test_dashboard_has_no_external_resources_or_inline_code():
-    for path in [*FOLDER.glob("*.js"), *FOLDER.glob("*.css"), *FOLDER.glob("*.html")]:
+    for path in [*STATIC_DIR.glob("*.js"), *STATIC_DIR.glob("*.css"), *STATIC_DIR.glob("*.html")]:
         text = path.read_text()
         assert not re.search(
             r"https?://|innerHTML|@import|url\((?!#)|\sstyle=|<script>|<style", text

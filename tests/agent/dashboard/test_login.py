@@ -10,8 +10,8 @@ from threading import Thread
 import pytest
 import trio
 
-from coterie.agent.access.tokens import new
-from tests.agent.certificates import authority, signed
+from coterie.agent.access.tokens import generate_token
+from tests.agent.certificates import make_ca, make_cert
 from tests.agent.dashboard.browser import needs_browser
 from tests.agent.http.served import served
 
@@ -19,7 +19,7 @@ from tests.agent.http.served import served
 @pytest.fixture
 def tokens(tmp_path):
     """Return a token file, followed by the secrets of its admin token and its read token."""
-    created = [new("admin", name="ops"), new("read", "shop/", "screen")]
+    created = [generate_token("admin", name="ops"), generate_token("read", "shop/", "screen")]
     file = tmp_path / "tokens"
     file.write_text("".join(f"{token.line()}\n" for _, token in created))
     return file, *(secret for secret, _ in created)
@@ -165,7 +165,7 @@ async def test_login_persists_until_logout_or_revocation(chromium, tokens):
 async def test_dashboard_works_over_https(chromium, tokens, tmp_path):
     """With TLS the browser uses HTTP/2, so all requests and streams share one connection."""
     file, ops, _ = tokens
-    cert = signed(authority(tmp_path), "server")
+    cert = make_cert(make_ca(tmp_path), "server")
     async with served(http_tokens=file, http_cert=cert.cert, http_key=cert.key) as address:
 
         def check():

@@ -16,11 +16,11 @@ from coterie.agent.process.log_format import LoggedEvent, RecentEvents
 from coterie.gossip import Address
 from coterie.gossip.effects import QuorumView, Trouble
 from coterie.node import Node
-from coterie.node.diagnosis.process_stats import VITALS, vitals
+from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
 from coterie.node.driver import clock
 from coterie.node.log_events import log_event
-from coterie.node.system import Machine, place
-from coterie.node.warning_messages import sentence
+from coterie.node.system import System, install_system_factory
+from coterie.node.warning_messages import format_warning
 from tests.node.test_node import config, until
 
 SECOND = 1_000_000_000
@@ -39,10 +39,10 @@ def serve_stats(node, ahead=0):
     """Make `node` respond to stats queries like an agent, with its clock `ahead` seconds fast."""
 
     def answer(question):
-        stats = vitals(node._runtime.started_peer(), question.payload)
+        stats = collect_process_stats(node._runtime.started_peer(), question.payload)
         return stats | {"clock": stats["clock"] + ahead * SECOND}
 
-    node.answer(VITALS, answer)
+    node.answer(PROCESS_STATS_TOPIC, answer)
 
 
 async def findings_of(node, check):
@@ -113,14 +113,16 @@ async def test_loss_of_large_datagrams_is_reported():
         def sendto(self, data, to):
             return len(data) if len(data) > 750 else super().sendto(data, to)
 
-    class LowMtuSystem(Machine):
+    class LowMtuSystem(System):
         def listen(self, address):
             sock, reached = super().listen(address)
             link = LowMtuSocket(sock.family, sock.type, fileno=sock.detach())
             link.setblocking(False)
             return link, reached
 
-    place(lambda settings: LowMtuSystem() if settings.name == "narrow" else Machine())
+    install_system_factory(
+        lambda settings: LowMtuSystem() if settings.name == "narrow" else System()
+    )
     async with (
         Node(config("one")) as one,
         Node(config("narrow", join=[str(one.address)])) as narrow,
@@ -134,13 +136,15 @@ async def test_loss_of_large_datagrams_is_reported():
 
 async def test_member_with_wrong_secret_is_reported_with_datagram_count():
     log = logging.getLogger("coterie")
-    log.addHandler(doctor.RECENT)
+    log.addHandler(doctor.RECENT_EVENTS)
     try:
         async with Node(config("one", secret="a" * 64)) as one:
             async with Node(config("two", secret="b" * 64, join=[str(one.address)])) as two:
-                warning = sentence(Trouble("unreadable", two.address, "")).text
+                warning = format_warning(Trouble("unreadable", two.address, "")).text
                 await until(
-                    lambda: any(warning in logged.message for logged in doctor.RECENT.since(0))
+                    lambda: any(
+                        warning in logged.message for logged in doctor.RECENT_EVENTS.since(0)
+                    )
                 )
             content = await examine(one)
         messages = [
@@ -150,7 +154,7 @@ async def test_member_with_wrong_secret_is_reported_with_datagram_count():
         # The source must not be reported a second time.
         assert "datagrams" not in {each["check"] for each in content["findings"]}
     finally:
-        log.removeHandler(doctor.RECENT)
+        log.removeHandler(doctor.RECENT_EVENTS)
 
 
 async def test_undecryptable_datagrams_are_counted_per_source():
@@ -209,7 +213,7 @@ async def test_logged_warning_is_reported_with_its_age():
     record = logging.makeLogRecord({"msg": "%s has no settings", "args": ("a.toml",)})
     vars(record).update(log_event("settings.empty", "path"))
     record.levelno, record.created = logging.WARNING, record.created - 180
-    doctor.RECENT.emit(record)
+    doctor.RECENT_EVENTS.emit(record)
     async with Node(config("one")) as one:
         assert await findings_of(one, "settings.empty") == ["3 min ago: a.toml has no settings"]
 
@@ -242,7 +246,7 @@ async def test_secret_mismatch_warnings_for_one_host_are_merged(monkeypatch):
     kinds = ["unread", "unreadable", "unreadable"]
     addresses = ["10.0.0.9:7847", "10.0.0.9:7847", "10.0.0.9:50000"]
     messages = [
-        sentence(Trouble(kind, Address.parse(address), "")).text
+        format_warning(Trouble(kind, Address.parse(address), "")).text
         for kind, address in zip(kinds, addresses, strict=True)
     ]
     logged = [
@@ -251,7 +255,7 @@ async def test_secret_mismatch_warnings_for_one_host_are_merged(monkeypatch):
         )
         for text, address in zip(messages, addresses, strict=True)
     ]
-    monkeypatch.setattr(doctor.RECENT, "since", lambda *_: logged)
+    monkeypatch.setattr(doctor.RECENT_EVENTS, "since", lambda *_: logged)
     async with Node(config("one")) as one:
         (finding,) = await findings_of(one, "secret.differs")
         assert finding.partition(" s ago: ")[2] == messages[1]

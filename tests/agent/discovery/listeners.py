@@ -9,7 +9,7 @@ import trio
 from coterie import Config, Node
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.consul.blocking_queries import ChangeTracker
-from coterie.agent.discovery_listeners import opened
+from coterie.agent.discovery_listeners import open_discovery_listeners
 
 
 class Reply(NamedTuple):
@@ -39,7 +39,7 @@ class DiscoveryAgent:
         self.dns = interfaces.dns_address
         self.consul = interfaces.consul_address
 
-    async def ask(self, method, path, body="", headers=None):
+    async def http_request(self, method, path, body="", headers=None):
         """Send a request on a new connection."""
         async with await trio.open_tcp_stream(*self.consul) as stream:
             return await self.request_on(stream, method, path, body, headers)
@@ -56,11 +56,11 @@ class DiscoveryAgent:
 
     async def get(self, path):
         """Send a GET that must succeed and return the decoded body."""
-        return (await self.ask("GET", path)).value
+        return (await self.http_request("GET", path)).value
 
     async def put(self, path, body=None):
         """Send a PUT that must succeed."""
-        reply = await self.ask("PUT", path, "" if body is None else json.dumps(body))
+        reply = await self.http_request("PUT", path, "" if body is None else json.dumps(body))
         assert reply.status == 200, reply
 
 
@@ -105,14 +105,14 @@ async def receive_more(stream):
 
 
 @asynccontextmanager
-async def doors(**settings):
+async def discovery_agent(**settings):
     """Run a node that serves DNS and the Consul API on free ports."""
     defaults = {"name": "a", "bind": "127.0.0.1:0", "profile": "local"}
     config = Config(**defaults | {"dns": "127.0.0.1:0", "consul": "127.0.0.1:0"} | settings)
     certificates = None
     if config.http_cert is not None:
         certificates = Certificates(config.http_cert, config.http_key, config.http_client_ca)
-    with opened(config) as interfaces:
+    with open_discovery_listeners(config) as interfaces:
         async with Node(config) as node, trio.open_nursery() as nursery:
             nursery.start_soon(interfaces.serve, node, certificates)
             yield DiscoveryAgent(node, interfaces)

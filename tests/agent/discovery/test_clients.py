@@ -1,4 +1,4 @@
-"""Tests of common third-party clients, configured as in `docs/instead-of-consul.md`.
+"""Tests of common third-party clients, configured as in `docs/how-to/consul.md`.
 
 A service has one instance on each of three agents, and every client queries the first agent. The
 clients share a single scenario because each takes seconds to start.
@@ -26,10 +26,10 @@ import pytest
 import trio
 
 from coterie.agent.consul.application import Application
-from tests.agent.discovery.listeners import count_blocked_queries, doors, until
+from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, until
 from tests.programs import need
 
-PAGE = Path(__file__).parents[3] / "docs" / "instead-of-consul.md"
+PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "consul.md"
 NAMES = "abc"
 CONVERGENCE_TIMEOUT_SECONDS = 40.0
 """Maximum time for a client to see a change on a busy host. Traefik retries an unresponsive agent
@@ -311,7 +311,7 @@ async def test_blocked_client_sends_no_requests_until_change(tmp_path, monkeypat
         return await handle(self, request)
 
     monkeypatch.setattr(Application, "handle", recording_handle)
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         for name in ("web", "db"):
             agent.node.services.register(name, port=1)
         with ExitStack() as stack:

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from coterie.agent.dns import responder as dns_responder
 from coterie.agent.dns import zone as dns_zone
 from coterie.node.discovery.registry import Services
-from tests.agent.discovery.listeners import doors, until
+from tests.agent.discovery.listeners import discovery_agent, until
 
 
 async def resolve(agent, name, kind="A", *, tcp=False, payload=None, host=None):
@@ -49,7 +49,7 @@ def register(agent, name="web", count=3, **more):
 
 
 async def test_service_resolves_by_every_name_form():
-    async with doors(cluster="Fra") as agent:
+    async with discovery_agent(cluster="Fra") as agent:
         register(agent, tags=["Blue", "v1.2"], count=2)
         register(agent, "com.example.Orders", count=1)
         both = ["127.0.0.1", "127.0.0.2"]
@@ -73,13 +73,13 @@ async def test_service_resolves_by_every_name_form():
 
 @pytest.mark.parametrize("address", ["web-1.node.consul", "xy.addr.consul", "x.consul"])
 async def test_instance_address_can_be_name_in_zone(address):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent, address=address, count=1)
         assert await record_strings(agent, "web.service.consul", "SRV") == [f"1 1 80 {address}."]
 
 
 async def test_instance_address_naming_member_resolves_to_ip():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent, address="A.node.dc1.consul.", count=1)
         assert await record_strings(agent, "web.service.consul") == ["127.0.0.1"]
         assert await record_strings(agent, "web.service.consul", "SRV") == [
@@ -88,7 +88,7 @@ async def test_instance_address_naming_member_resolves_to_ip():
 
 
 async def test_internal_error_affects_only_one_query(monkeypatch, caplog):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent, count=1)
         with monkeypatch.context() as broken:
             broken.setattr(dns_responder, "_section", None)
@@ -99,7 +99,7 @@ async def test_internal_error_affects_only_one_query(monkeypatch, caplog):
 
 
 async def test_member_list_is_cached_for_unknown_names(monkeypatch):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         listed, members = [], Services.members
         monkeypatch.setattr(Services, "members", lambda self: listed.append(1) or members(self))
         for n in range(5):
@@ -110,7 +110,9 @@ async def test_member_list_is_cached_for_unknown_names(monkeypatch):
 
 
 async def test_members_have_address_txt_and_ptr_records():
-    async with doors(name="Web-1.example.org", tags={"rack": "7", "long": "x" * 300}) as agent:
+    async with discovery_agent(
+        name="Web-1.example.org", tags={"rack": "7", "long": "x" * 300}
+    ) as agent:
         name = "web-1.example.org.node.consul"
         assert await record_strings(agent, name) == ["127.0.0.1"]
         long = f'"long={"x" * 250}" "{"x" * 50}"'
@@ -141,7 +143,7 @@ async def test_members_have_address_txt_and_ptr_records():
     ],
 )
 async def test_negative_answers_are_not_cacheable(name, kind, code):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent)
         query = dns.message.make_query(name, dns.rdatatype.from_text(kind))
         host, port = agent.dns
@@ -156,7 +158,7 @@ async def test_negative_answers_are_not_cacheable(name, kind, code):
 
 async def test_empty_non_terminals_exist():
     """Many resolvers query parent names first and stop on NXDOMAIN."""
-    async with doors(name="a.rack7", cluster="fra") as agent:
+    async with discovery_agent(name="a.rack7", cluster="fra") as agent:
 
         async def code(name, kind="A"):
             reply = await resolve(agent, name, kind)
@@ -185,13 +187,13 @@ async def test_empty_non_terminals_exist():
             assert await code(name) == "NXDOMAIN", name
         agent.node.services.deregister("com.example.Orders")
         assert await code("orders.service.consul") == "NXDOMAIN"
-    async with doors(bind="[::1]:0") as agent:
+    async with discovery_agent(bind="[::1]:0") as agent:
         reply = await resolve(agent, "0.0.0.0.ip6.arpa", "PTR")
         assert reply.rcode() == dns.rcode.NOERROR
 
 
 async def test_unhealthy_instances_are_omitted():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent, check={"ttl": "1m", "status": "passing"})
         assert len(await record_strings(agent, "web.service.consul")) == 3
         agent.node.services.report("service:web1", "critical")
@@ -208,7 +210,7 @@ async def test_unhealthy_instances_are_omitted():
 
 
 async def test_service_names_differing_only_in_case_are_merged():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         agent.node.services.register("Web", port=80, address="127.0.0.1")
         agent.node.services.register("web", port=81, address="127.0.0.2")
         assert await record_strings(agent, "WEB.service.consul") == ["127.0.0.1", "127.0.0.2"]
@@ -221,7 +223,7 @@ async def test_service_names_differing_only_in_case_are_merged():
 
 
 async def test_local_registration_is_visible_immediately():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         services = agent.node._runtime.started_peer().services
         zone = dns_zone.Zone(agent.node, "dc1")
         responder = dns_responder.Responder(zone, lambda: True, lambda: services.is_stale)
@@ -234,7 +236,7 @@ async def test_local_registration_is_visible_immediately():
 
 
 async def test_cached_answer_is_invalidated_only_by_its_service(monkeypatch):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         made, find = [], dns_zone.Zone.find
         monkeypatch.setattr(
             dns_zone.Zone, "find", lambda *args: made.append(str(args[1])) or find(*args)
@@ -270,7 +272,7 @@ async def test_answer_cache_is_bounded(monkeypatch):
 
 
 async def test_cached_answer_echoes_query_id_and_case():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent)
         responder = dns_responder.Responder(
             dns_zone.Zone(agent.node, "dc1"), lambda: True, lambda: False
@@ -287,7 +289,7 @@ async def test_cached_answer_echoes_query_id_and_case():
 
 
 async def test_each_srv_record_has_address_even_if_shared():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         for n in range(3):
             address = "::1" if n == 2 else "127.0.0.1"
             agent.node.services.register("web", id=str(n), port=80 + n, address=address, weight=7)
@@ -310,7 +312,7 @@ async def section_counts(agent, name, kind):
 
 
 async def test_udp_response_is_truncated_and_tcp_response_is_complete():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent, count=200)
         small = await resolve(agent, "web.service.consul")
         assert small.flags & dns.flags.TC
@@ -324,7 +326,7 @@ async def test_udp_response_is_truncated_and_tcp_response_is_complete():
 
 
 async def test_first_record_is_evenly_distributed():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         register(agent, count=4)
         first = Counter()
         for _ in range(400):
@@ -335,7 +337,7 @@ async def test_first_record_is_evenly_distributed():
 
 
 async def test_hostname_address_is_returned_as_cname():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         agent.node.services.register("db", port=5432, address="db.example.org")
         assert await record_strings(agent, "db.service.consul") == ["db.example.org."]
         assert await record_strings(agent, "db.service.consul", "SRV") == [
@@ -352,7 +354,7 @@ async def test_hostname_address_is_returned_as_cname():
 
 
 async def test_queries_fail_after_node_leaves():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         assert await record_strings(agent, "a.node.consul") == ["127.0.0.1"]
         assert await agent.get("kv/?keys") == []
         await agent.node.leave()
@@ -361,18 +363,18 @@ async def test_queries_fail_after_node_leaves():
 
 
 async def test_response_is_sent_from_queried_address():
-    async with doors(dns="0.0.0.0:0") as agent:
+    async with discovery_agent(dns="0.0.0.0:0") as agent:
         register(agent, count=1)
         for host in ("127.0.0.1", "127.0.0.9"):
             assert await record_strings(agent, "web.service.consul", host=host) == ["127.0.0.1"]
-    async with doors(dns="[::]:0") as agent:
+    async with discovery_agent(dns="[::]:0") as agent:
         register(agent, count=1)
         for host in ("127.0.0.9", "::1"):
             assert await record_strings(agent, "web.service.consul", host=host) == ["127.0.0.1"]
 
 
 async def test_query_returns_servfail_before_initial_sync():
-    async with doors(join=["127.0.0.1:1"]) as agent:
+    async with discovery_agent(join=["127.0.0.1:1"]) as agent:
         reply = await resolve(agent, "web.service.consul")
         assert reply.rcode() == dns.rcode.SERVFAIL
 

@@ -13,7 +13,7 @@ from coterie.crdt import OverLimit
 from coterie.node import ConfigError
 from coterie.node import internal_api as inner
 from coterie.node import service_definitions as definitions
-from tests.agent.discovery.listeners import doors, until
+from tests.agent.discovery.listeners import discovery_agent, until
 from tests.node.discovery.test_registry import until_seen
 from tests.node.test_node import config
 
@@ -133,7 +133,7 @@ def test_invalid_check_settings_are_rejected(settings, why):
 
 
 async def test_consul_api_registers_host_level_checks():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         await agent.put("agent/service/register", {"Name": "web", "Port": 80})
         body = {"Name": "disk usage", "TTL": "1h", "Notes": "of /"}
         await agent.put("agent/check/register", body)
@@ -176,7 +176,7 @@ async def dns_rcode(agent, name):
 
 
 async def test_node_maintenance_appears_as_host_check():
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         await agent.put("agent/maintenance?enable=true&reason=new+disks")
         await agent.put("agent/service/register", {"Name": "web"})
         (check,) = (await agent.get("agent/checks")).values()
@@ -199,17 +199,20 @@ async def test_node_maintenance_appears_as_host_check():
     ],
 )
 async def test_invalid_check_registration_is_rejected(body, status, text):
-    async with doors() as agent:
+    async with discovery_agent() as agent:
         reply = await agent.ask("PUT", "agent/check/register", json.dumps(body))
         assert (reply.status, text in reply.body.decode()) == (status, True), reply
         assert await agent.get("agent/checks") == {}
 
 
 async def test_prefixed_token_cannot_modify_host_checks(tmp_path):
-    issued = {"all": tokens.new("write"), "web": tokens.new("write", prefix="web")}
+    issued = {
+        "all": tokens.generate_token("write"),
+        "web": tokens.generate_token("write", prefix="web"),
+    }
     (tmp_path / "tokens").write_text("\n".join(token.line() for _, token in issued.values()))
     body = json.dumps({"Name": "disk", "TTL": "1m"})
-    async with doors(http_tokens=tmp_path / "tokens") as agent:
+    async with discovery_agent(http_tokens=tmp_path / "tokens") as agent:
         for name, status in (("web", 403), ("all", 200)):
             token = {"X-Consul-Token": issued[name][0]}
             reply = await agent.ask("PUT", "agent/check/register", body, token)

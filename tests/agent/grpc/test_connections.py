@@ -9,7 +9,7 @@ import trio
 from h2.connection import H2Connection
 from h2.events import ResponseReceived
 
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from coterie.agent.daemon import serve
 from coterie.agent.diagnosis.report import tasks
 from coterie.agent.grpc.health import v1 as health
@@ -17,10 +17,10 @@ from coterie.agent.grpc.reflection import v1 as reflection
 from coterie.agent.grpc.stubs import Stub
 from coterie.agent.grpc.values import to_message, v1
 from coterie.agent.http.requests import streams
-from coterie.agent.process.listeners import opened
+from coterie.agent.process.listeners import open_listeners
 from coterie.agent.server import application as server
 from coterie.node import Config
-from tests.agent.certificates import authority, signed
+from tests.agent.certificates import make_ca, make_cert
 from tests.agent.grpc.calling import SECONDS, Agent, fails, with_agent
 from tests.agent.http.served import served
 from tests.node.test_node import until
@@ -42,7 +42,7 @@ async def test_bidirectional_stream_responds_before_next_request():
 
 async def test_rejected_and_aborted_calls_report_reason(tmp_path, monkeypatch):
     monkeypatch.setattr(streams, "KEEP_ALIVE_SECONDS", 0.05)
-    secret, token = new("admin")
+    secret, token = generate_token("admin")
     file = tmp_path / "tokens"
     file.write_text(token.line())
     credentials = [("authorization", f"Bearer {secret}")]
@@ -57,7 +57,7 @@ async def test_rejected_and_aborted_calls_report_reason(tmp_path, monkeypatch):
             )
         changes = agent.data.Watch(v1.WatchRequest(), timeout=SECONDS, metadata=credentials)
         next(changes)
-        file.write_text(new("admin")[1].line())
+        file.write_text(generate_token("admin")[1].line())
         with fails(grpc.StatusCode.UNAUTHENTICATED, "no longer valid"):
             list(changes)
 
@@ -65,7 +65,7 @@ async def test_rejected_and_aborted_calls_report_reason(tmp_path, monkeypatch):
 
 
 async def test_plaintext_client_gets_https_required_error(tmp_path):
-    server = signed(authority(tmp_path), "server")
+    server = make_cert(make_ca(tmp_path), "server")
 
     def check(agent):
         with fails(grpc.StatusCode.INVALID_ARGUMENT, "speaks HTTPS"):
@@ -77,7 +77,7 @@ async def test_plaintext_client_gets_https_required_error(tmp_path):
 async def test_health_port_requires_no_token(tmp_path):
     """Kubernetes gRPC probes support neither TLS nor metadata."""
     file = tmp_path / "tokens"
-    file.write_text(new("admin")[1].line())
+    file.write_text(generate_token("admin")[1].line())
     config = Config(
         name="agent", bind="127.0.0.1:0", http="127.0.0.1:0", health="127.0.0.1:0", http_tokens=file
     )
@@ -94,7 +94,7 @@ async def test_health_port_requires_no_token(tmp_path):
             with fails(grpc.StatusCode.UNIMPLEMENTED):
                 agent.get("a")
 
-    with opened(config) as listeners:
+    with open_listeners(config) as listeners:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, config, listeners)
             await trio.to_thread.run_sync(check, listeners.health.getsockname()[1])

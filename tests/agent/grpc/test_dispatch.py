@@ -11,22 +11,22 @@ import grpc
 import pytest
 import trio
 
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from coterie.agent.grpc.descriptors import FILES, services
 from coterie.agent.grpc.framing import CallResponse
 from coterie.agent.grpc.health import v1 as health
 from coterie.agent.grpc.reflection import v1 as reflection
-from coterie.agent.grpc.service import NEEDS
+from coterie.agent.grpc.service import REQUIRED_SCOPES
 from coterie.agent.grpc.stubs import Stub
 from coterie.agent.grpc.values import to_message, v1
-from coterie.agent.http.requests.bodies import GONE
-from tests.agent.certificates import authority, signed
+from coterie.agent.http.requests.bodies import DISCONNECT_CALLBACK_KEY
+from tests.agent.certificates import make_ca, make_cert
 from tests.agent.grpc.calling import SECONDS, Agent, fails, with_agent
 from tests.agent.http.served import served
 
 ROOT = Path(__file__).parents[3]
 PROTOS = ROOT / "agent" / "grpc"
-PAGE = ROOT / "docs" / "grpc.md"
+PAGE = ROOT / "docs" / "reference" / "grpc.md"
 PLUGIN = shutil.which("grpc_ruby_plugin")
 
 ADDRESS = "127.0.0.1:7848"
@@ -43,7 +43,7 @@ def test_descriptor_set_matches_proto_files(tmp_path):
 
 def test_every_rpc_declares_required_scope():
     calls = {f"/{name}/{call.name}" for name, found in services().items() for call in found.methods}
-    assert calls == set(NEEDS)
+    assert calls == set(REQUIRED_SCOPES)
 
 
 def example(language):
@@ -92,7 +92,7 @@ class Client:
         self.sent = []
         named = [(name.encode(), value.encode()) for name, value in headers.items()]
         self.scope = {"type": "http", "path": "/", "http_version": "2", "headers": named}
-        self.scope[GONE] = lambda callback: setattr(self, "disconnect", callback)
+        self.scope[DISCONNECT_CALLBACK_KEY] = lambda callback: setattr(self, "disconnect", callback)
         self.incoming, self.receive = trio.open_memory_channel(10)
         self.incoming.send_nowait({"type": "http.request", "body": b"\0\0\0\0\0"})
 
@@ -185,11 +185,11 @@ async def test_missing_protobuf_error_names_the_extra(monkeypatch):
 
 
 async def test_token_scope_and_prefix_are_enforced_over_tls(tmp_path):
-    ca = authority(tmp_path)
-    server, file = signed(ca, "server"), tmp_path / "tokens"
+    ca = make_ca(tmp_path)
+    server, file = make_cert(ca, "server"), tmp_path / "tokens"
     issued = {
-        "reader": new("read", name="reader"),
-        "till": new("write", "shop/", "till"),
+        "reader": generate_token("read", name="reader"),
+        "till": generate_token("write", "shop/", "till"),
     }
     file.write_text("".join(f"{token.line()}\n" for _, token in issued.values()))
     settings = {"http_cert": server.cert, "http_key": server.key, "http_tokens": file}
@@ -231,7 +231,7 @@ async def test_token_scope_and_prefix_are_enforced_over_tls(tmp_path):
 
 async def test_unix_socket_requires_no_token(tmp_path):
     tokens = tmp_path / "tokens"
-    tokens.write_text(new("admin")[1].line())
+    tokens.write_text(generate_token("admin")[1].line())
 
     def check(agent):
         assert agent.write(name="a", counter={"increment": 1}).int_value == 1

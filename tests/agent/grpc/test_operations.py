@@ -31,4 +31,4 @@ def test_every_operation_has_rpc(name, operation):
         found = operation.name in change.fields_by_name
         if "ttl" in operation.query:
             assert "ttl_seconds" in change.fields_by_name
-    assert found != bool(operation.not_in.get("grpc"))
+    assert found != bool(operation.omitted_from.get("grpc"))

@@ -14,7 +14,7 @@ ADDRESSES = "10.9.0.2", "fd09::2"
 """The agent's IPv4 and IPv6 addresses, as seen from outside its namespace."""
 
 
-def from_outside(options, commands):
+def run_outside_agent_network(options, commands):
     """Start an agent with `options`, run `commands` outside its network, and return outputs."""
     line = [*UNSHARE, sys.executable, "-m", __name__, json.dumps([options, commands])]
     done = subprocess.run(

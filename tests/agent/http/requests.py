@@ -12,7 +12,7 @@ from coterie.cli.demo.cluster import Agent
 Reply = tuple[int, str, Any]
 
 
-def ask(
+def http_request(
     agent: Agent,
     method: str,
     target: str,
@@ -33,7 +33,7 @@ def ask(
 
 def request_value(agent: Agent, method: str, target: str, body: bytes | str | None = None) -> Any:
     """Send a request, assert that the status is 200, and return the `value` field."""
-    status, kind, content = ask(agent, method, target, body)
+    status, kind, content = http_request(agent, method, target, body)
     assert (status, kind) == (200, "application/json"), content
     return content["value"]
 

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from coterie.agent.daemon import serve
-from coterie.agent.process.listeners import opened
+from coterie.agent.process.listeners import open_listeners
 from coterie.node import Config
 
 
@@ -13,7 +13,7 @@ from coterie.node import Config
 async def served(**settings):
     """Run an agent with `settings`, and yield its HTTP address without the scheme."""
     config = Config(name="agent", bind="127.0.0.1:0", **{"http": "127.0.0.1:0"} | settings)
-    with opened(config) as listeners:
+    with open_listeners(config) as listeners:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, config, listeners)
             yield listeners.url("").removeprefix("://")

@@ -14,20 +14,20 @@ from starlette.requests import Request
 from starlette.routing import Route
 
 from coterie.agent.http.requests.problems import Problem, translate_errors
-from coterie.agent.http.requests.routing import Routing
+from coterie.agent.http.requests.routing import Router
 from coterie.agent.server.application import AgentRoutes
 from coterie.cli.demo.cluster import Agent
 from coterie.gossip import Address, Member
 from coterie.gossip.effects import Readiness
 from coterie.node import Config
 from coterie.node.node_lock import ValueClosed
-from tests.agent.http.requests import ask, assert_problem, raw_exchange, request_value
+from tests.agent.http.requests import assert_problem, http_request, raw_exchange, request_value
 from tests.agent.http.served import served
 from tests.node.waiting import until
 
 
 def test_status_reports_agent_identity_and_cluster_view(agent: Agent) -> None:
-    status, _, content = ask(agent, "GET", "/v1/status")
+    status, _, content = http_request(agent, "GET", "/v1/status")
     assert status == 200
     assert content["name"] == "solo"
     assert content["address"] == agent.gossip
@@ -37,16 +37,16 @@ def test_status_reports_agent_identity_and_cluster_view(agent: Agent) -> None:
     assert content["quorum"].keys() == {"state", "present", "expected", "missing"}
     assert content["data"].keys() == {"memory", "memory_limit", "disk", "disk_limit"}
     assert set(content["statistics"]) >= {"datagrams_sent", "bytes_sent", "dropped"}
-    assert content["digest"] == ask(agent, "GET", "/v1/digest")[2]["digest"]
+    assert content["digest"] == http_request(agent, "GET", "/v1/digest")[2]["digest"]
 
 
 @pytest.mark.parametrize("target", ["/v1", "/v1/nothing", "/v1/status/", "/v1/sets/s/a/b"])
 def test_unknown_path_returns_404(agent: Agent, target: str) -> None:
-    assert_problem(ask(agent, "GET", target), 404)
+    assert_problem(http_request(agent, "GET", target), 404)
 
 
 def test_unsupported_method_returns_405(agent: Agent) -> None:
-    assert_problem(ask(agent, "DELETE", "/v1/status"), 405)
+    assert_problem(http_request(agent, "DELETE", "/v1/status"), 405)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_405_response_lists_allowed_methods(agent: Agent, target: str, methods: 
 
 
 def test_non_utf8_path_returns_400(agent: Agent) -> None:
-    assert_problem(ask(agent, "GET", "/v1/counters/%ff"), 400)
+    assert_problem(http_request(agent, "GET", "/v1/counters/%ff"), 400)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_non_utf8_path_returns_400(agent: Agent) -> None:
     ],
 )
 def test_cross_origin_request_is_rejected(agent: Agent, headers: dict[str, str]) -> None:
-    assert_problem(ask(agent, "GET", "/v1/status", headers=headers), 403)
+    assert_problem(http_request(agent, "GET", "/v1/status", headers=headers), 403)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_cross_origin_request_is_rejected(agent: Agent, headers: dict[str, str])
 def test_local_clients_and_same_origin_pages_are_served(
     agent: Agent, headers: dict[str, str]
 ) -> None:
-    assert ask(agent, "GET", "/v1/status", headers=headers)[0] == 200
+    assert http_request(agent, "GET", "/v1/status", headers=headers)[0] == 200
 
 
 @pytest.mark.parametrize(
@@ -139,34 +139,48 @@ CURL_HEADERS = {"User-Agent": "curl/7.88.1"}
 def test_trailing_slash_from_normalizing_client_is_rejected(
     agent: Agent, method: str, target: str
 ) -> None:
-    names = ask(agent, "GET", "/v1/names")
-    problem = assert_problem(ask(agent, method, target, "{}", CURL_HEADERS), 400)
+    names = http_request(agent, "GET", "/v1/names")
+    problem = assert_problem(http_request(agent, method, target, "{}", CURL_HEADERS), 400)
     assert "?key=" in problem["detail"]
-    assert ask(agent, "GET", "/v1/names") == names
+    assert http_request(agent, "GET", "/v1/names") == names
 
 
 @pytest.mark.parametrize("name", [".", "..", "", "a/b", "%2E"])
 def test_names_and_keys_can_be_passed_in_query(agent: Agent, name: str) -> None:
     query = urlencode({"key": name})
-    assert ask(agent, "PUT", f"/v1/maps/queried?{query}", "1", CURL_HEADERS)[0] == 200
+    assert http_request(agent, "PUT", f"/v1/maps/queried?{query}", "1", CURL_HEADERS)[0] == 200
     assert request_value(agent, "GET", "/v1/maps/queried") == {name: 1}
-    assert ask(agent, "GET", f"/v1/maps/queried?{query}", None, CURL_HEADERS)[2] == {"value": 1}
-    assert ask(agent, "DELETE", f"/v1/maps/queried?{query}", None, CURL_HEADERS)[0] == 200
+    assert http_request(agent, "GET", f"/v1/maps/queried?{query}", None, CURL_HEADERS)[2] == {
+        "value": 1
+    }
+    assert http_request(agent, "DELETE", f"/v1/maps/queried?{query}", None, CURL_HEADERS)[0] == 200
     query = urlencode({"name": name, "element": name})
-    assert ask(agent, "PUT", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {"value": [name]}
-    assert ask(agent, "DELETE", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {"value": []}
+    assert http_request(agent, "PUT", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {
+        "value": [name]
+    }
+    assert http_request(agent, "DELETE", f"/v1/sets?{query}", None, CURL_HEADERS)[2] == {
+        "value": []
+    }
 
 
 def test_name_consisting_of_dot_is_dropped_via_query(agent: Agent) -> None:
     for name in ("", "."):
-        assert ask(agent, "PUT", f"/v1/sets?{urlencode({'name': name})}&element=x")[0] == 200
+        assert (
+            http_request(agent, "PUT", f"/v1/sets?{urlencode({'name': name})}&element=x")[0] == 200
+        )
     assert (
         "?name="
-        in assert_problem(ask(agent, "DELETE", "/v1/names/", None, CURL_HEADERS), 400)["detail"]
+        in assert_problem(http_request(agent, "DELETE", "/v1/names/", None, CURL_HEADERS), 400)[
+            "detail"
+        ]
     )
-    assert ask(agent, "DELETE", "/v1/names?name=.", None, CURL_HEADERS)[2] == {"dropped": "."}
-    assert ask(agent, "GET", "/v1/sets?name=", None, CURL_HEADERS)[2] == {"value": ["x"]}
-    assert ask(agent, "DELETE", "/v1/names?name=", None, CURL_HEADERS)[2] == {"dropped": ""}
+    assert http_request(agent, "DELETE", "/v1/names?name=.", None, CURL_HEADERS)[2] == {
+        "dropped": "."
+    }
+    assert http_request(agent, "GET", "/v1/sets?name=", None, CURL_HEADERS)[2] == {"value": ["x"]}
+    assert http_request(agent, "DELETE", "/v1/names?name=", None, CURL_HEADERS)[2] == {
+        "dropped": ""
+    }
 
 
 @pytest.mark.parametrize(
@@ -177,29 +191,35 @@ def test_ambiguous_dot_path_does_not_modify_other_value(
 ) -> None:
     # A normalizing client sends this path for /v1/sets/./another.
     target = f"/v1/{kind}/another"
-    assert ask(agent, "PUT", f"/v1/{kind}/another/x", "1", CURL_HEADERS)[0] == 200
+    assert http_request(agent, "PUT", f"/v1/{kind}/another/x", "1", CURL_HEADERS)[0] == 200
     before = request_value(agent, "GET", target)
-    assert ask(agent, "PUT", f"/v1/{kind}?name=.&key=another", "1", CURL_HEADERS)[0] == 200
-    assert "?name=" in assert_problem(ask(agent, method, target, body, CURL_HEADERS), 400)["detail"]
+    assert http_request(agent, "PUT", f"/v1/{kind}?name=.&key=another", "1", CURL_HEADERS)[0] == 200
+    assert (
+        "?name="
+        in assert_problem(http_request(agent, method, target, body, CURL_HEADERS), 400)["detail"]
+    )
     assert request_value(agent, "GET", target) == before
-    assert ask(agent, method, f"/v1/{kind}?name=another", body, CURL_HEADERS)[0] == 200
+    assert http_request(agent, method, f"/v1/{kind}?name=another", body, CURL_HEADERS)[0] == 200
     assert request_value(agent, "GET", target) != before
-    assert ask(agent, method, target, body)[0] == 200
-    assert ask(agent, "DELETE", f"/v1/{kind}?name=.&key=another", None, CURL_HEADERS)[0] == 200
-    assert ask(agent, method, target, body, CURL_HEADERS)[0] == 200
+    assert http_request(agent, method, target, body)[0] == 200
+    assert (
+        http_request(agent, "DELETE", f"/v1/{kind}?name=.&key=another", None, CURL_HEADERS)[0]
+        == 200
+    )
+    assert http_request(agent, method, target, body, CURL_HEADERS)[0] == 200
 
 
 def test_agent_logs_when_it_becomes_ready(agent: Agent) -> None:
-    until(lambda: ask(agent, "GET", "/readyz")[0] == 200)
+    until(lambda: http_request(agent, "GET", "/readyz")[0] == 200)
     until(lambda: " /readyz is 200: no other member answered\n" in agent.log.read_text())
 
 
 def test_faults_route_accepts_only_valid_addresses(agent: Agent) -> None:
     body = '{"block": ["127.0.0.1:9"]}'
-    assert ask(agent, "PUT", "/v1/faults", body)[2] == {"block": ["127.0.0.1:9"]}
-    assert ask(agent, "PUT", "/v1/faults", '{"block": []}')[2] == {"block": []}
-    assert_problem(ask(agent, "PUT", "/v1/faults", '{"block": ["nonsense"]}'), 400)
-    assert_problem(ask(agent, "PUT", "/v1/faults", '{"block": [1]}'), 400)
+    assert http_request(agent, "PUT", "/v1/faults", body)[2] == {"block": ["127.0.0.1:9"]}
+    assert http_request(agent, "PUT", "/v1/faults", '{"block": []}')[2] == {"block": []}
+    assert_problem(http_request(agent, "PUT", "/v1/faults", '{"block": ["nonsense"]}'), 400)
+    assert_problem(http_request(agent, "PUT", "/v1/faults", '{"block": [1]}'), 400)
 
 
 READY = Readiness(ready=True, reason="")
@@ -262,7 +282,7 @@ async def test_write_to_leaving_node_returns_503():
 
     sent = []
     scope = {"type": "http", "method": "PUT", "path": "/write", "headers": [], "query_string": b""}
-    await Routing([Route("/write", write, methods=["PUT"])])(scope, None, send)
+    await Router([Route("/write", write, methods=["PUT"])])(scope, None, send)
     assert sent[0]["status"] == 503
 
 
@@ -290,7 +310,9 @@ async def test_every_stream_ends_when_node_leaves():
 
     async with served() as address, trio.open_nursery() as nursery:
         agent = SimpleNamespace(http=f"http://{address}")
-        paths = (await trio.to_thread.run_sync(ask, agent, "GET", "/openapi.json"))[2]["paths"]
+        paths = (await trio.to_thread.run_sync(http_request, agent, "GET", "/openapi.json"))[2][
+            "paths"
+        ]
         kinds = {
             path: list(methods["get"]["responses"]["200"]["content"])
             for path, methods in paths.items()
@@ -306,4 +328,4 @@ async def test_every_stream_ends_when_node_leaves():
         for path in streams:
             nursery.start_soon(trio.to_thread.run_sync, read_stream, address, path, all_started)
         await trio.to_thread.run_sync(all_started.wait, 20)
-        assert (await trio.to_thread.run_sync(ask, agent, "POST", "/v1/leave"))[0] == 200
+        assert (await trio.to_thread.run_sync(http_request, agent, "POST", "/v1/leave"))[0] == 200

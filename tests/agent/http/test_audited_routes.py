@@ -7,12 +7,12 @@ import grpc
 import pytest
 import trio
 
-from coterie.agent.auditing.inspection import latest
-from coterie.agent.auditing.log import audit_at
+from coterie.agent.auditing.inspection import latest_records
+from coterie.agent.auditing.log import get_audit_log
 from coterie.agent.consul import application
 from coterie.agent.consul.endpoints import Routes
 from coterie.agent.grpc import service
-from tests.agent.discovery.listeners import doors
+from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.grpc.calling import with_agent
 from tests.agent.http.served import served
 
@@ -24,7 +24,7 @@ BODIES = "{}", "[]", '["a"]', '{"name": "\\ud800", "topic": "\\ud800", "key": "\
 @pytest.fixture
 def log(tmp_path):
     yield tmp_path / "audit.log"
-    audit_at(tmp_path / "audit.log").close()
+    get_audit_log(tmp_path / "audit.log").close()
 
 
 async def test_every_http_route_responds_and_mutations_are_audited(log):
@@ -51,7 +51,7 @@ async def test_every_http_route_responds_and_mutations_are_audited(log):
                     assert status < 500, (method, target, body)
                     request_count += 1
                     if method != "GET" and not path.startswith("/v1/limits"):
-                        (record,) = latest([log], None, None, 1)
+                        (record,) = latest_records([log], None, None, 1)
                         assert record["result"] == str(status), (method, target, record)
         assert request_count > 100
 
@@ -63,7 +63,7 @@ async def test_every_grpc_method_responds_and_mutations_are_audited(log):
     def check(agent):
         begun = {
             path: agent.channel.stream_stream(path)(iter([b""]), timeout=2)
-            for path in service.NEEDS
+            for path in service.REQUIRED_SCOPES
         }
         codes = {path: call.code() for path, call in begun.items()}
         expected = {
@@ -76,7 +76,7 @@ async def test_every_grpc_method_responds_and_mutations_are_audited(log):
         assert {path: code for path, code in codes.items() if code not in expected} == {}
 
     await with_agent(check, audit=log)
-    done = {each["do"] for each in latest([log], None, None, 99)}
+    done = {each["do"] for each in latest_records([log], None, None, 99)}
     # An empty `Write` has no names, so it produces no record.
     assert done == {"broadcast", "drop", "enter", "lead", "query"}
 
@@ -90,7 +90,7 @@ async def test_every_consul_endpoint_responds_and_mutations_are_audited(log, mon
         return Routes(*parts)
 
     monkeypatch.setattr(application, "Routes", routes)
-    async with doors(audit=log) as agent:
+    async with discovery_agent(audit=log) as agent:
         # Wait until the Consul listener is up.
         await agent.get("catalog/datacenters")
         for route, endpoint in known.items():
@@ -99,6 +99,6 @@ async def test_every_consul_endpoint_responds_and_mutations_are_audited(log, mon
                 reply = await agent.ask(method, f"{path}a/b" if path[-1] == "/" else path, body)
                 assert reply.status < 500, (route, body, reply)
                 if endpoint.scope != "read":
-                    (record,) = latest([log], None, None, 1)
+                    (record,) = latest_records([log], None, None, 1)
                     assert record["result"] == str(reply.status), (route, body, record)
     assert len(known) > 30

@@ -8,10 +8,10 @@ import grpc
 import pytest
 import trio
 
-from coterie.agent.auditing.inspection import latest
-from coterie.agent.auditing.log import audit_at
+from coterie.agent.auditing.inspection import latest_records
+from coterie.agent.auditing.log import get_audit_log
 from coterie.agent.client import AgentProblemError, Client
-from tests.agent.discovery.listeners import doors
+from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.grpc.calling import fails, with_agent
 from tests.agent.http.served import served
 
@@ -41,7 +41,7 @@ async def test_http_changes_are_audited_and_unsearchable_after_erasure(tmp_path)
             with Client(address) as agent:
                 await trio.to_thread.run_sync(use, agent)
     finally:
-        audit_at(log).close()
+        get_audit_log(log).close()
 
 
 async def test_grpc_and_consul_changes_are_audited(tmp_path):
@@ -55,13 +55,13 @@ async def test_grpc_and_consul_changes_are_audited(tmp_path):
 
     try:
         await with_agent(call, audit=log)
-        async with doors(audit=log) as agent:
+        async with discovery_agent(audit=log) as agent:
             await agent.put("kv/ann", "1")
             await agent.get("kv/ann")
             await agent.put("agent/service/register", {"Name": "web"})
             await agent.put("agent/check/register", {"Name": "disk", "TTL": "1m"})
             await agent.put("agent/check/pass/disk")
-        records = latest([log], None, None, 9)
+        records = latest_records([log], None, None, 9)
         assert [(each["via"], each["do"], each["result"]) for each in records] == [
             ("grpc", "write", "OK"),
             ("grpc", "write", "FAILED_PRECONDITION"),
@@ -70,8 +70,8 @@ async def test_grpc_and_consul_changes_are_audited(tmp_path):
             ("consul", "put agent/check/register", "200"),
             ("consul", "put agent/check/pass", "200"),
         ]
-        assert latest([log], "visits", None, 9) == records[:2]
-        assert latest([log], "web", None, 9) == records[3:4]
-        assert latest([log], "disk", None, 9) == records[5:]
+        assert latest_records([log], "visits", None, 9) == records[:2]
+        assert latest_records([log], "web", None, 9) == records[3:4]
+        assert latest_records([log], "disk", None, 9) == records[5:]
     finally:
-        audit_at(log).close()
+        get_audit_log(log).close()

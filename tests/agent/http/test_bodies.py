@@ -6,15 +6,15 @@ import socket
 
 import pytest
 
-from coterie.agent.http.requests.bodies import plain, plain_key
+from coterie.agent.http.requests.bodies import to_json_key, to_json_value
 from coterie.cli.demo.cluster import Agent
-from tests.agent.http.requests import ask, assert_problem, raw_exchange, request_value
+from tests.agent.http.requests import assert_problem, http_request, raw_exchange, request_value
 from tests.node.waiting import until
 
 
 def test_agent_without_seeds_is_ready(agent: Agent) -> None:
-    assert ask(agent, "GET", "/healthz")[0] == 200
-    assert ask(agent, "GET", "/readyz")[0] == 200
+    assert http_request(agent, "GET", "/healthz")[0] == 200
+    assert http_request(agent, "GET", "/readyz")[0] == 200
 
 
 def test_truncated_body_changes_nothing(agent: Agent) -> None:
@@ -32,7 +32,7 @@ def test_truncated_body_changes_nothing(agent: Agent) -> None:
 
 
 def test_oversized_body_returns_413(agent: Agent) -> None:
-    problem = assert_problem(ask(agent, "PUT", "/v1/maps/large/x", b" " * 5_000_000), 413)
+    problem = assert_problem(http_request(agent, "PUT", "/v1/maps/large/x", b" " * 5_000_000), 413)
     assert problem["title"] == "Content Too Large"
 
 
@@ -50,24 +50,26 @@ def test_error_response_reaches_client_that_sends_large_body(agent: Agent) -> No
     request_value(agent, "POST", "/v1/counters/refuses", '{"increment": 1}')
     body = json.dumps("x" * 3_000_000)
     for _ in range(5):
-        assert_problem(ask(agent, "PUT", "/v1/maps/refuses/key", body), 409)
-        assert_problem(ask(agent, "PUT", "/v1/nothing", body), 404)
-        assert_problem(ask(agent, "PUT", "/v1/status", body), 405)
-        assert_problem(ask(agent, "PUT", "/v1/maps/m/key", body, {"Host": "coterie.example"}), 403)
+        assert_problem(http_request(agent, "PUT", "/v1/maps/refuses/key", body), 409)
+        assert_problem(http_request(agent, "PUT", "/v1/nothing", body), 404)
+        assert_problem(http_request(agent, "PUT", "/v1/status", body), 405)
+        assert_problem(
+            http_request(agent, "PUT", "/v1/maps/m/key", body, {"Host": "coterie.example"}), 403
+        )
 
 
 def test_integral_float_is_accepted_as_integer(agent: Agent) -> None:
     assert request_value(agent, "POST", "/v1/counters/whole", '{"increment": 1.0}') == 1
     assert request_value(agent, "POST", "/v1/counters/whole", '{"increment": 2e1}') == 21
-    assert_problem(ask(agent, "POST", "/v1/counters/whole", '{"increment": 1e300}'), 400)
+    assert_problem(http_request(agent, "POST", "/v1/counters/whole", '{"increment": 1e300}'), 400)
 
 
 def test_bytes_and_non_finite_floats_are_encoded_as_json() -> None:
-    assert plain({"a": (b"\x00", math.inf), b"\xff": math.nan}) == {
+    assert to_json_value({"a": (b"\x00", math.inf), b"\xff": math.nan}) == {
         "a": [{"base64": "AA=="}, {"float": "inf"}],
         "base64:/w==": {"float": "nan"},
     }
-    assert plain_key("text") == "text"
+    assert to_json_key("text") == "text"
 
 
 @pytest.mark.parametrize(
@@ -81,5 +83,5 @@ def test_bytes_and_non_finite_floats_are_encoded_as_json() -> None:
     ],
 )
 def test_content_headers_matter_only_for_invalid_json(agent, headers, status):
-    assert ask(agent, "PUT", "/v1/registers/named", '{"a": 1}', headers)[0] == 200
-    assert_problem(ask(agent, "PUT", "/v1/registers/named", "<a/>", headers), status)
+    assert http_request(agent, "PUT", "/v1/registers/named", '{"a": 1}', headers)[0] == 200
+    assert_problem(http_request(agent, "PUT", "/v1/registers/named", "<a/>", headers), status)

@@ -8,12 +8,12 @@ import pytest
 
 from coterie import BlockingNode, Config
 from coterie.agent.client import Client
-from tests.agent.http.requests import ask, assert_problem
+from tests.agent.http.requests import assert_problem, http_request
 from tests.node.waiting import until
 
 
 def ok(agent, method, target, body=None):
-    status, kind, content = ask(agent, method, target, body)
+    status, kind, content = http_request(agent, method, target, body)
     assert (status, kind) == (200, "application/json"), content
     return content
 
@@ -40,11 +40,11 @@ def test_repeated_put_renews_presence_entry_without_duplicating_it(agents, topic
     ok(one, "PUT", f"{target}?ttl=1m", "2")
     ok(one, "DELETE", f"{target}?id=other")
     until(lambda: entries(two, topic) == [{**row, "data": 2}])
-    assert_problem(ask(one, "DELETE", f"{target}?id=other"), 404)
-    assert_problem(ask(two, "DELETE", target), 404)
+    assert_problem(http_request(one, "DELETE", f"{target}?id=other"), 404)
+    assert_problem(http_request(two, "DELETE", target), 404)
     assert ok(two, "GET", target)["entries"] == [{**row, "data": 2}]
     ok(one, "DELETE", target)
-    assert_problem(ask(one, "GET", target), 404)
+    assert_problem(http_request(one, "GET", target), 404)
 
 
 def test_presence_entry_expires_and_can_be_added_again(agents, topic):
@@ -93,7 +93,7 @@ def test_presence_entry_lasts_until_request_closes_or_entry_is_removed(agents, t
 def test_agents_agree_on_key_owners_and_apply_filters(agents):
     one, two = agents
     ok(one, "PUT", "/v1/tags", '{"zone": "eu-1"}')
-    until(lambda: ask(two, "GET", "/v1/owners/k?where=zone~eu-*")[0] == 200)
+    until(lambda: http_request(two, "GET", "/v1/owners/k?where=zone~eu-*")[0] == 200)
     found = ok(two, "GET", "/v1/owners/k?where=zone=eu-1")
     assert ([owner["name"] for owner in found["owners"]], found["mine"]) == (["one"], False)
     first = ok(one, "GET", "/v1/owners/device%2017")
@@ -104,15 +104,15 @@ def test_agents_agree_on_key_owners_and_apply_filters(agents):
     both = ok(one, "GET", "/v1/owners/device%2017?n=5&zones=zone")
     assert sorted(owner["name"] for owner in both["owners"]) == ["one", "two"]
     assert both["mine"] is True
-    assert_problem(ask(one, "GET", "/v1/owners/k?weights=absent"), 404)
+    assert_problem(http_request(one, "GET", "/v1/owners/k?weights=absent"), 404)
 
 
 def test_leased_candidates_lead_in_succession(agents, topic):
     one, two = agents
-    assert_problem(ask(one, "GET", f"/v1/leaders/{topic}"), 404)
+    assert_problem(http_request(one, "GET", f"/v1/leaders/{topic}"), 404)
     first = ok(one, "PUT", f"/v1/leaders/{topic}/a?ttl=1m&timeout=20s")
     assert (first["leading"], first["candidate"]) == (True, "a")
-    until(lambda: ask(two, "GET", f"/v1/leaders/{topic}")[0] == 200)
+    until(lambda: http_request(two, "GET", f"/v1/leaders/{topic}")[0] == 200)
     leader = ok(two, "GET", f"/v1/leaders/{topic}")
     assert (leader["term"], leader["member"]["name"]) == (first["term"], "one")
     waiting = ok(two, "PUT", f"/v1/leaders/{topic}/a?ttl=1m")
@@ -122,8 +122,8 @@ def test_leased_candidates_lead_in_succession(agents, topic):
     assert second["leading"]
     assert second["term"] > first["term"]
     ok(two, "DELETE", f"/v1/leaders/{topic}/a")
-    assert_problem(ask(two, "DELETE", f"/v1/leaders/{topic}/a"), 404)
-    until(lambda: ask(one, "GET", f"/v1/leaders/{topic}")[0] == 404)
+    assert_problem(http_request(two, "DELETE", f"/v1/leaders/{topic}/a"), 404)
+    until(lambda: http_request(one, "GET", f"/v1/leaders/{topic}")[0] == 404)
 
 
 def test_streaming_candidates_lead_in_succession_even_on_same_agent(agents, topic):
@@ -166,9 +166,9 @@ def test_streaming_candidates_lead_in_succession_even_on_same_agent(agents, topi
     ],
 )
 def test_invalid_request_returns_400_and_acquires_nothing(agents, method, target, body):
-    assert_problem(ask(agents[0], method, target, body), 400)
+    assert_problem(http_request(agents[0], method, target, body), 400)
     assert entries(agents[0], "t") == []
-    assert_problem(ask(agents[0], "GET", "/v1/leaders/l"), 404)
+    assert_problem(http_request(agents[0], "GET", "/v1/leaders/l"), 404)
 
 
 def test_dot_names_can_be_passed_in_query(agents):
@@ -177,7 +177,7 @@ def test_dot_names_can_be_passed_in_query(agents):
     assert [row["entry"] for row in ok(one, "GET", "/v1/presence?name=.")["entries"]] == [".."]
     assert ok(one, "GET", "/v1/owners?key=..")["key"] == ".."
     client = {"User-Agent": "curl"}
-    assert_problem(ask(one, "PUT", "/v1/presence/t/?ttl=1m", headers=client), 400)
+    assert_problem(http_request(one, "PUT", "/v1/presence/t/?ttl=1m", headers=client), 400)
 
 
 def test_leader_is_notified_when_its_agent_leaves(agents, topic):

@@ -12,17 +12,17 @@ from coterie.agent.client import AgentProblemError, Client
 from coterie.agent.http.data import DataRoutes
 from coterie.agent.http.requests import bodies
 from coterie.agent.http.requests.idempotency import IdempotencyCache
-from coterie.agent.http.requests.routing import Routing
+from coterie.agent.http.requests.routing import Router
 from coterie.agent.http.requests.streams import format_events
 from coterie.agent.http.watching import FilteredChanges
 from coterie.agent.server.application import AgentRoutes
 from coterie.cli.demo.cluster import Agent
-from coterie.crdt.key_index import SORTED_AT_ONCE as STEP
+from coterie.crdt.key_index import SORT_SLICE_KEYS as STEP
 from coterie.node import Config, Node
-from coterie.node.subscriptions import InParts
-from tests.agent.http.requests import ask, assert_problem, request_value
+from coterie.node.subscriptions import IncrementalWatch
+from tests.agent.http.requests import assert_problem, http_request, request_value
 from tests.agent.http.served import served
-from tests.cli.running import Output, printed, run
+from tests.cli.running import Output, run, run_ok
 
 
 def test_counter_accepts_positive_and_negative_increments(agent: Agent) -> None:
@@ -51,8 +51,8 @@ def test_counter_accepts_positive_and_negative_increments(agent: Agent) -> None:
     ],
 )
 def test_counter_rejects_invalid_increment(agent: Agent, body: str | bytes) -> None:
-    assert_problem(ask(agent, "POST", "/v1/counters/refused", body), 400)
-    assert "refused" not in ask(agent, "GET", "/v1/names")[2]["names"]
+    assert_problem(http_request(agent, "POST", "/v1/counters/refused", body), 400)
+    assert "refused" not in http_request(agent, "GET", "/v1/names")[2]["names"]
 
 
 def test_set_elements_can_be_any_string(agent: Agent) -> None:
@@ -64,9 +64,9 @@ def test_set_elements_can_be_any_string(agent: Agent) -> None:
 
 
 def test_absent_element_or_key_returns_404(agent: Agent) -> None:
-    assert_problem(ask(agent, "DELETE", "/v1/sets/s2/bob"), 404)
-    assert_problem(ask(agent, "DELETE", "/v1/maps/m2/bob"), 404)
-    assert_problem(ask(agent, "GET", "/v1/maps/m2/bob"), 404)
+    assert_problem(http_request(agent, "DELETE", "/v1/sets/s2/bob"), 404)
+    assert_problem(http_request(agent, "DELETE", "/v1/maps/m2/bob"), 404)
+    assert_problem(http_request(agent, "GET", "/v1/maps/m2/bob"), 404)
 
 
 def test_map_stores_any_json_value(agent: Agent) -> None:
@@ -97,14 +97,14 @@ def test_map_stores_any_json_value(agent: Agent) -> None:
     ],
 )
 def test_map_rejects_invalid_or_unrepresentable_value(agent: Agent, body: str | bytes) -> None:
-    digest = ask(agent, "GET", "/v1/digest")
-    assert_problem(ask(agent, "PUT", "/v1/maps/refused-map/key", body), 400)
-    assert ask(agent, "GET", "/v1/digest") == digest
+    digest = http_request(agent, "GET", "/v1/digest")
+    assert_problem(http_request(agent, "PUT", "/v1/maps/refused-map/key", body), 400)
+    assert http_request(agent, "GET", "/v1/digest") == digest
 
 
 def test_map_entries_can_be_selected_by_key_range(agent: Agent) -> None:
     entries = {key: key.upper() for key in ("a1", "a2", "b1", "b2", "b3", "c1")}
-    assert ask(agent, "PUT", "/v1/maps/m3", json.dumps(entries))[2] == {"updated": 6}
+    assert http_request(agent, "PUT", "/v1/maps/m3", json.dumps(entries))[2] == {"updated": 6}
 
     def selected(query: str) -> list[str]:
         return list(request_value(agent, "GET", f"/v1/maps/m3?{query}"))
@@ -115,36 +115,38 @@ def test_map_entries_can_be_selected_by_key_range(agent: Agent) -> None:
     assert selected("prefix=b&start=b2&stop=b3") == ["b2"]
     assert selected("start=b&limit=2") == ["b1", "b2"]
     assert selected("limit=0") == []
-    assert_problem(ask(agent, "GET", "/v1/maps/m3?limit=-1"), 400)
+    assert_problem(http_request(agent, "GET", "/v1/maps/m3?limit=-1"), 400)
 
 
 def test_map_update_is_atomic(agent: Agent) -> None:
-    assert_problem(ask(agent, "PUT", "/v1/maps/m4", '{"a": 1, "b": 18446744073709551616}'), 400)
-    assert_problem(ask(agent, "PUT", "/v1/maps/m4", "[]"), 400)
+    assert_problem(
+        http_request(agent, "PUT", "/v1/maps/m4", '{"a": 1, "b": 18446744073709551616}'), 400
+    )
+    assert_problem(http_request(agent, "PUT", "/v1/maps/m4", "[]"), 400)
     assert request_value(agent, "GET", "/v1/maps/m4") == {}
 
 
 def test_reading_does_not_create_name(agent: Agent) -> None:
     for kind in "counters", "sets", "maps":
         request_value(agent, "GET", f"/v1/{kind}/never-written")
-    assert "never-written" not in ask(agent, "GET", "/v1/names")[2]["names"]
+    assert "never-written" not in http_request(agent, "GET", "/v1/names")[2]["names"]
 
 
 def test_names_are_listed_with_their_types(agent: Agent) -> None:
     request_value(agent, "POST", "/v1/counters/listed%2Fc", '{"increment": 1}')
     request_value(agent, "PUT", "/v1/sets/listed%2Fs/x")
     request_value(agent, "PUT", "/v1/maps/listed%2Fm/x", "1")
-    names = ask(agent, "GET", "/v1/names?prefix=listed/")[2]["names"]
+    names = http_request(agent, "GET", "/v1/names?prefix=listed/")[2]["names"]
     assert names == {"listed/c": "counter", "listed/m": "map", "listed/s": "set"}
 
 
 def test_type_mismatch_returns_409(agent: Agent) -> None:
     request_value(agent, "PUT", "/v1/sets/typed/x")
-    digest = ask(agent, "GET", "/v1/digest")
-    assert_problem(ask(agent, "GET", "/v1/counters/typed"), 409)
-    assert_problem(ask(agent, "POST", "/v1/counters/typed", '{"increment": 1}'), 409)
-    assert_problem(ask(agent, "PUT", "/v1/maps/typed/x", "1"), 409)
-    assert ask(agent, "GET", "/v1/digest") == digest
+    digest = http_request(agent, "GET", "/v1/digest")
+    assert_problem(http_request(agent, "GET", "/v1/counters/typed"), 409)
+    assert_problem(http_request(agent, "POST", "/v1/counters/typed", '{"increment": 1}'), 409)
+    assert_problem(http_request(agent, "PUT", "/v1/maps/typed/x", "1"), 409)
+    assert http_request(agent, "GET", "/v1/digest") == digest
 
 
 def test_write_waits_for_acks(diskless: Agent) -> None:
@@ -156,7 +158,7 @@ def test_write_waits_for_acks(diskless: Agent) -> None:
         == 2
     )
     short = "/v1/counters/acked?acks=2&timeout=50ms"
-    problem = assert_problem(ask(diskless, "POST", short, '{"increment": 1}'), 503)
+    problem = assert_problem(http_request(diskless, "POST", short, '{"increment": 1}'), 503)
     assert (problem["reached"], problem["wanted"]) == (1, 2)
     # The write that timed out was not rolled back.
     assert request_value(diskless, "GET", "/v1/counters/acked") == 3
@@ -164,10 +166,13 @@ def test_write_waits_for_acks(diskless: Agent) -> None:
 
 def test_ack_timeout_returns_202_with_prefer_respond_async(diskless: Agent) -> None:
     short, later = "/v1/counters/later?acks=2&timeout=50ms", {"Prefer": "respond-async, wait=1"}
-    response = ask(diskless, "POST", short, '{"increment": 1}', later)
+    response = http_request(diskless, "POST", short, '{"increment": 1}', later)
     assert response[::2] == (202, {"reached": 1, "wanted": 2, "missing": []})
     enough = "/v1/counters/later?acks=1"
-    assert ask(diskless, "POST", enough, '{"increment": 1}', later)[::2] == (200, {"value": 2})
+    assert http_request(diskless, "POST", enough, '{"increment": 1}', later)[::2] == (
+        200,
+        {"value": 2},
+    )
 
 
 @pytest.mark.parametrize(
@@ -188,33 +193,35 @@ def test_write_returns_204_with_prefer_return_minimal(
     agent: Agent, method: str, target: str, body: str | None
 ) -> None:
     headers = {"Prefer": "return=minimal"}
-    assert ask(agent, method, target, body, headers) == (204, None, None)
+    assert http_request(agent, method, target, body, headers) == (204, None, None)
 
 
 def test_set_accepts_bulk_add(agent: Agent) -> None:
     elements = [f"{number:05}" for number in range(10_000)]
-    assert ask(agent, "PUT", "/v1/sets/many", json.dumps(elements))[2] == {"updated": 10_000}
+    assert http_request(agent, "PUT", "/v1/sets/many", json.dumps(elements))[2] == {
+        "updated": 10_000
+    }
     assert request_value(agent, "GET", "/v1/sets/many") == elements
-    assert ask(agent, "PUT", "/v1/sets/many", "[]")[2] == {"updated": 0}
+    assert http_request(agent, "PUT", "/v1/sets/many", "[]")[2] == {"updated": 0}
 
 
 def test_cli_adds_several_elements_in_one_command(agent: Agent, capsys: Output) -> None:
-    assert printed(capsys, "set", "add", "cart", "milk", "eggs") == ""
-    output = printed(capsys, "set", "add", "cart", "tea", "rice", "-o", "json")
+    assert run_ok(capsys, "set", "add", "cart", "milk", "eggs") == ""
+    output = run_ok(capsys, "set", "add", "cart", "tea", "rice", "-o", "json")
     assert sorted(json.loads(output)["value"]) == ["eggs", "milk", "rice", "tea"]
 
 
 @pytest.mark.parametrize("body", ["", "{}", '"a"', '["a", 1]', '["a", null]'])
 def test_bulk_add_with_invalid_element_adds_nothing(agent: Agent, body: str) -> None:
-    assert_problem(ask(agent, "PUT", "/v1/sets/refused-set", body), 400)
+    assert_problem(http_request(agent, "PUT", "/v1/sets/refused-set", body), 400)
     long = json.dumps(["a", "x" * 100_000])
-    assert_problem(ask(agent, "PUT", "/v1/sets/refused-set", long), 400)
+    assert_problem(http_request(agent, "PUT", "/v1/sets/refused-set", long), 400)
     assert request_value(agent, "GET", "/v1/sets/refused-set") == []
 
 
 @pytest.mark.parametrize("query", ["acks=0", "acks=-1", "acks=most", "acks=1&timeout=soon"])
 def test_invalid_acks_or_timeout_prevents_write(agent: Agent, query: str) -> None:
-    assert_problem(ask(agent, "PUT", f"/v1/sets/unacked/x?{query}"), 400)
+    assert_problem(http_request(agent, "PUT", f"/v1/sets/unacked/x?{query}"), 400)
     assert request_value(agent, "GET", "/v1/sets/unacked") == []
 
 
@@ -222,7 +229,7 @@ def test_invalid_acks_or_timeout_prevents_write(agent: Agent, query: str) -> Non
     "path", ["/v1/names?prefix=", "/v1/maps/m?prefix=", "/v1/maps/m?start=", "/v1/maps/m?stop="]
 )
 def test_overlong_key_parameter_returns_400(agent: Agent, path: str) -> None:
-    status, _, problem = ask(agent, "GET", path + "x" * 5000)
+    status, _, problem = http_request(agent, "GET", path + "x" * 5000)
     assert status == 400
     assert "longer than 4096" in problem["detail"]
 
@@ -264,7 +271,7 @@ async def test_bulk_read_or_write_yields_to_other_tasks(
         for n in range(2_000):
             node.set("set").add(f"{n:05}")
         scope = {"type": "http", "method": method, "headers": [], "query_string": b"", "path": path}
-        routes = Routing(DataRoutes(node, IdempotencyCache(node)).routes())
+        routes = Router(DataRoutes(node, IdempotencyCache(node)).routes())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(count_schedulings)
             await routes(scope, receive, send)
@@ -327,7 +334,7 @@ async def test_snapshot_is_sent_in_slices_before_concurrent_changes(
         node.set("set").add("x")
         node.counter("counter").increment()
         node.ormap("ormap").counter("inner").increment(2)
-        found = format_events(FilteredChanges(InParts(node.watch()), None))
+        found = format_events(FilteredChanges(IncrementalWatch(node.watch()), None))
         parts = [await anext(found) for _ in range(8)]
         assert parts.pop(0) == ": here\n\n"
         node.map("map").put("00000", "late")

@@ -11,11 +11,11 @@ import pytest
 import trio
 
 from coterie.agent.daemon import serve
-from coterie.agent.process.listeners import opened
+from coterie.agent.process.listeners import open_listeners
 from coterie.agent.server import application as server
 from coterie.agent.server import middleware
 from coterie.node import Config
-from tests.agent.http.elsewhere import ADDRESSES, from_outside
+from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
 from tests.node.test_udp import networks
 
 CURL = ["curl", "-s", "--noproxy", "*", "--max-time", "5", "-o", "/dev/null", "-w", "%{http_code}"]
@@ -36,7 +36,7 @@ def test_pod_is_probed_from_outside_its_network():
     codes |= {f"{ipv4}:7849/metrics": "200", f"{ipv4}:7849/v1/members": "404"}
     # The API port listens only on the pod's loopback interface.
     codes[f"{ipv4}:7848/healthz"] = "000"
-    results = from_outside(
+    results = run_outside_agent_network(
         ["--health", "[::]:7849"], [[*CURL, f"http://{target}"] for target in codes]
     )
     assert dict(zip(codes, results, strict=True)) == codes
@@ -46,7 +46,7 @@ def test_pod_is_probed_from_outside_its_network():
 async def ports():
     """Run an agent in this process, and yield its API port and its health port."""
     config = Config(name="agent", bind="127.0.0.1:0", http="127.0.0.1:0", health="127.0.0.1:0")
-    with opened(config) as listeners:
+    with open_listeners(config) as listeners:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, config, listeners)
             yield listeners.http.getsockname()[1], listeners.health.getsockname()[1]

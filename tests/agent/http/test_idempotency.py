@@ -13,7 +13,7 @@ from coterie.agent.http.requests.idempotency import IdempotencyCache
 from coterie.agent.http.requests.problems import Problem
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Config, Node
-from tests.agent.http.requests import ask, assert_problem, request_value
+from tests.agent.http.requests import assert_problem, http_request, request_value
 from tests.node.waiting import until
 
 ORDER = {"Idempotency-Key": "order-17"}
@@ -22,47 +22,50 @@ ORDER = {"Idempotency-Key": "order-17"}
 def test_write_retried_after_503_is_applied_once(diskless: Agent) -> None:
     target = "/v1/counters/orders?acks=2&timeout=50ms"
     for _ in range(3):
-        response = ask(diskless, "POST", target, '{"increment": 1}', ORDER)
+        response = http_request(diskless, "POST", target, '{"increment": 1}', ORDER)
         assert assert_problem(response, 503)["reached"] == 1
     assert request_value(diskless, "GET", "/v1/counters/orders") == 1
     request_value(diskless, "POST", "/v1/counters/orders", '{"increment": 1}')
-    held = ask(diskless, "POST", "/v1/counters/orders?acks=1", '{"increment": 1}', ORDER)
+    held = http_request(diskless, "POST", "/v1/counters/orders?acks=1", '{"increment": 1}', ORDER)
     assert held[::2] == (200, {"value": 1}), "expected the cached response, not the current value"
 
 
 def test_key_reused_for_different_request_returns_422(agent: Agent) -> None:
     key = {"Idempotency-Key": "one"}
-    assert ask(agent, "POST", "/v1/counters/one", '{"increment": 1}', key)[0] == 200
-    assert_problem(ask(agent, "POST", "/v1/counters/one", '{"increment": 2}', key), 422)
-    assert_problem(ask(agent, "POST", "/v1/counters/two", '{"increment": 1}', key), 422)
+    assert http_request(agent, "POST", "/v1/counters/one", '{"increment": 1}', key)[0] == 200
+    assert_problem(http_request(agent, "POST", "/v1/counters/one", '{"increment": 2}', key), 422)
+    assert_problem(http_request(agent, "POST", "/v1/counters/two", '{"increment": 1}', key), 422)
     assert request_value(agent, "GET", "/v1/counters/one") == 1
     assert request_value(agent, "GET", "/v1/counters/two") == 0
 
 
 def test_rejected_request_can_be_retried_with_same_key(agent: Agent) -> None:
     key = {"Idempotency-Key": "refused"}
-    assert_problem(ask(agent, "DELETE", "/v1/sets/again/x", None, key), 404)
+    assert_problem(http_request(agent, "DELETE", "/v1/sets/again/x", None, key), 404)
     request_value(agent, "PUT", "/v1/sets/again/x")
     # The retry has nothing left to remove, but gets the original response instead of a 404.
     for _ in range(2):
-        assert ask(agent, "DELETE", "/v1/sets/again/x", None, key)[::2] == (200, {"value": []})
+        assert http_request(agent, "DELETE", "/v1/sets/again/x", None, key)[::2] == (
+            200,
+            {"value": []},
+        )
 
 
 def test_retry_gets_same_response_even_if_large(agent: Agent) -> None:
     key, text = {"Idempotency-Key": "long"}, json.dumps("x" * 10_000)
-    first = ask(agent, "PUT", "/v1/maps/long/key", text, key)
+    first = http_request(agent, "PUT", "/v1/maps/long/key", text, key)
     request_value(agent, "PUT", "/v1/maps/long/key", "1")
-    assert ask(agent, "PUT", "/v1/maps/long/key", text, key) == first
+    assert http_request(agent, "PUT", "/v1/maps/long/key", text, key) == first
     assert request_value(agent, "GET", "/v1/maps/long/key") == 1
 
 
 def test_retry_after_agent_crash_is_not_applied_again(agent: Agent) -> None:
     key, target = {"Idempotency-Key": "killed"}, "/v1/counters/killed?acks=1"
-    first = ask(agent, "POST", target, '{"increment": 1}', key)
+    first = http_request(agent, "POST", target, '{"increment": 1}', key)
     agent.kill()
     agent.start(join=[])
     until(agent.is_ready)
-    assert ask(agent, "POST", target, '{"increment": 1}', key) == first
+    assert http_request(agent, "POST", target, '{"increment": 1}', key) == first
     assert request_value(agent, "GET", "/v1/counters/killed") == 1
 
 
@@ -118,30 +121,34 @@ async def test_oldest_and_expired_records_are_evicted(
 
 def test_retry_at_different_agent_is_not_applied_again(agents: list[Agent]) -> None:
     key = {"Idempotency-Key": "everywhere"}
-    first = ask(agents[0], "POST", "/v1/counters/everywhere?acks=all", '{"increment": 1}', key)
+    first = http_request(
+        agents[0], "POST", "/v1/counters/everywhere?acks=all", '{"increment": 1}', key
+    )
     assert first[::2] == (200, {"value": 1})
     for agent in agents[1:]:
-        again = ask(agent, "POST", "/v1/counters/everywhere", '{"increment": 1}', key)
+        again = http_request(agent, "POST", "/v1/counters/everywhere", '{"increment": 1}', key)
         assert again[::2] == first[::2]
-        assert_problem(ask(agent, "POST", "/v1/counters/everywhere", '{"increment": 2}', key), 422)
+        assert_problem(
+            http_request(agent, "POST", "/v1/counters/everywhere", '{"increment": 2}', key), 422
+        )
     assert {request_value(agent, "GET", "/v1/counters/everywhere") for agent in agents} == {1}
-    names = ask(agents[0], "GET", "/v1/names")[2]["names"]
+    names = http_request(agents[0], "GET", "/v1/names")[2]["names"]
     assert not [name for name in names if "coterie" in name]
 
 
 def test_key_parameter_is_part_of_fingerprint_but_acks_is_not(agent: Agent) -> None:
     key = {"Idempotency-Key": "query"}
-    assert ask(agent, "PUT", "/v1/maps/queried?key=a", "1", key)[0] == 200
-    assert_problem(ask(agent, "PUT", "/v1/maps/queried?key=b", "1", key), 422)
-    assert ask(agent, "PUT", "/v1/maps/queried?key=a&acks=1", "1", key)[0] == 200
+    assert http_request(agent, "PUT", "/v1/maps/queried?key=a", "1", key)[0] == 200
+    assert_problem(http_request(agent, "PUT", "/v1/maps/queried?key=b", "1", key), 422)
+    assert http_request(agent, "PUT", "/v1/maps/queried?key=a&acks=1", "1", key)[0] == 200
 
 
 def test_record_does_not_retain_erased_value(agent: Agent) -> None:
     key = {"Idempotency-Key": "private"}
     for _ in range(2):
-        response = ask(agent, "PUT", "/v1/maps/people/ann", '"a private matter"', key)
+        response = http_request(agent, "PUT", "/v1/maps/people/ann", '"a private matter"', key)
         assert response[::2] == (200, {"value": "a private matter"})
-    assert ask(agent, "POST", "/v1/erase", '{"name": "people"}')[2]["complete"]
+    assert http_request(agent, "POST", "/v1/erase", '{"name": "people"}')[2]["complete"]
     files = [path for path in agent.directory.rglob("state*") if path.is_file()]
     assert files
     assert not [path for path in files if b"a private matter" in path.read_bytes()]
@@ -150,5 +157,7 @@ def test_record_does_not_retain_erased_value(agent: Agent) -> None:
 @pytest.mark.parametrize("query", ["key=%C3%BC", "key=x&more=%FF"])
 def test_idempotent_request_accepts_non_ascii_query(agent, query):
     for _ in range(2):
-        response = ask(agent, "PUT", f"/v1/maps/texts?{query}", "1", {"Idempotency-Key": query})
+        response = http_request(
+            agent, "PUT", f"/v1/maps/texts?{query}", "1", {"Idempotency-Key": query}
+        )
         assert response[::2] == (200, {"value": 1})

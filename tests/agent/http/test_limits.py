@@ -9,7 +9,7 @@ from starlette.requests import Request
 
 from coterie import Node
 from coterie.agent.http.coordination import LimitRoutes
-from tests.agent.http.requests import ask, assert_problem
+from tests.agent.http.requests import assert_problem, http_request
 from tests.agent.http.test_coordination import ok
 from tests.node.test_node import config
 from tests.node.waiting import until
@@ -46,7 +46,7 @@ VALID_LIMIT = "rate=3&per=60"
     ],
 )
 def test_invalid_limit_parameters_return_400(agents, query):
-    assert_problem(ask(agents[0], "POST", f"/v1/limits/login/ann?{query}"), 400)
+    assert_problem(http_request(agents[0], "POST", f"/v1/limits/login/ann?{query}"), 400)
 
 
 async def test_exact_limit_eventually_admits_hit():

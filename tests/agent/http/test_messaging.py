@@ -15,7 +15,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
-from coterie.cli.subcommands.messaging import condition, words
+from coterie.cli.subcommands.messaging import format_stream_item, parse_tag_filter
 
 
 def coterie(agent: Agent, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -159,19 +159,25 @@ def test_monitor_streams_membership_events_logs_and_broadcasts(agents: list[Agen
 
 def test_monitor_formats_each_event_kind_as_text() -> None:
     address = {"name": "one", "address": "127.0.0.1:1"}
-    assert words({"kind": "member", "event": "MemberFailed", "member": address}) == (
+    assert format_stream_item({"kind": "member", "event": "MemberFailed", "member": address}) == (
         "MemberFailed one 127.0.0.1:1"
     )
     event = {"kind": "event", "topic": "t", "origin": "one", "payload": "x", "sequence": 1}
-    assert words(event) == 'event t from one: "x"'
-    assert words({"kind": "lost", "origin": "one", "missed": 3}) == "3 events from one were lost"
-    assert words({"kind": "lagged", "missed": 3}) == "3 lines were dropped: the client fell behind"
-    assert words({"kind": "log", "level": "INFO", "message": "left"}) == "INFO left"
+    assert format_stream_item(event) == 'event t from one: "x"'
+    assert (
+        format_stream_item({"kind": "lost", "origin": "one", "missed": 3})
+        == "3 events from one were lost"
+    )
+    assert (
+        format_stream_item({"kind": "lagged", "missed": 3})
+        == "3 lines were dropped: the client fell behind"
+    )
+    assert format_stream_item({"kind": "log", "level": "INFO", "message": "left"}) == "INFO left"
 
 
 def test_tag_conditions_are_parsed() -> None:
-    assert condition("role=web=1") == ("tags", "role", "web=1")
-    assert condition("role~web*") == ("patterns", "role", "web*")
+    assert parse_tag_filter("role=web=1") == ("tags", "role", "web=1")
+    assert parse_tag_filter("role~web*") == ("patterns", "role", "web*")
     for text in ("role", "=web", "~", ""):
         with pytest.raises(Exception, match="TAG=TEXT or TAG~PATTERN"):
-            condition(text)
+            parse_tag_filter(text)

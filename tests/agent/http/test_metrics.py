@@ -1,4 +1,4 @@
-"""Tests for the agent's metrics, including their agreement with `docs/metrics.md`."""
+"""Tests for the agent's metrics, including their agreement with `docs/reference/metrics.md`."""
 
 import re
 import time
@@ -16,7 +16,7 @@ from coterie.agent.http.metrics import (
 )
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Node
-from tests.agent.http.requests import ask
+from tests.agent.http.requests import http_request
 from tests.node.test_node import config, until
 
 ROOT = Path(__file__).parents[3]
@@ -57,7 +57,7 @@ async def test_documentation_lists_exactly_the_exported_metrics(tmp_path):
         for name, family in found.items()
         if not name.startswith("process_")
     ]
-    page = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    page = (ROOT / "docs" / "reference" / "metrics.md").read_text("utf-8")
     row = r"^\| `(coterie_\w+)(?:\{([\w, ]+)\})?` \| (\w+) \| (.*) \|$"
     table = re.findall(row, page, re.MULTILINE)
     assert [(name, kind, meaning) for name, _, kind, meaning in table] == rows
@@ -106,9 +106,9 @@ async def test_member_activity_is_counted():
 
 def test_requests_are_counted_by_route(agent: Agent) -> None:
     for target in ("/v1/maps/m/one", "/v1/maps/m/two", "/v1/nothing"):
-        ask(agent, "GET", target)
-    ask(agent, "PATCH", "/v1/tags")
-    ask(agent, "GET", "/healthz", headers={"Host": "evil.example"})
+        http_request(agent, "GET", target)
+    http_request(agent, "PATCH", "/v1/tags")
+    http_request(agent, "GET", "/healthz", headers={"Host": "evil.example"})
     with urlopen(f"{agent.http}/metrics", timeout=10) as response:
         assert response.headers["content-type"] == MEDIA_TYPE
         family = families(response.read().decode())["coterie_http_requests_total"]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coterie.bench.agents import mebibytes
-from tests.agent.http.requests import ask, assert_problem
+from tests.agent.http.requests import assert_problem, http_request
 from tests.node.waiting import until
 
 HUGE = b"x" * (4 * 1024 * 1024 + 1)
@@ -58,11 +58,15 @@ def misuse(agent, operations):
     for method, target in operations:
         for body in BODIES:
             if not _is_valid_body(target, body):
-                assert 400 <= ask(agent, method, target, body)[0] < 500, (method, target, body)
+                assert 400 <= http_request(agent, method, target, body)[0] < 500, (
+                    method,
+                    target,
+                    body,
+                )
         for page in CROSS_ORIGIN_HEADERS:
-            assert_problem(ask(agent, method, target, "1", page), 403)
-    assert_problem(ask(agent, "PUT", "/v1/maps/misused/key", HUGE), 413)
-    assert_problem(ask(agent, "PUT", "/v1/maps/misused/%ff", "1"), 400)
+            assert_problem(http_request(agent, method, target, "1", page), 403)
+    assert_problem(http_request(agent, "PUT", "/v1/maps/misused/key", HUGE), 413)
+    assert_problem(http_request(agent, "PUT", "/v1/maps/misused/%ff", "1"), 400)
     head = b"PUT /v1/maps/misused/key HTTP/1.1\r\nHost: localhost\r\n"
     assert b" 400 " in send_raw(agent, b"\x00\x01 nonsense\r\n\r\n")
     assert b" 400 " in send_raw(agent, head + b"Content-Length: many\r\n\r\n")
@@ -80,7 +84,7 @@ def misuse(agent, operations):
         # This client stalls in the middle of its body and then disconnects.
         slow = stack.enter_context(connect(agent))
         slow.sendall(head + b"Content-Length: 100\r\n\r\n1")
-        assert ask(agent, "GET", "/healthz")[0] == 200
+        assert http_request(agent, "GET", "/healthz")[0] == 200
 
 
 def _is_valid_body(target, body):
@@ -99,23 +103,23 @@ def count_fds(agent):
 )
 def test_misuse_changes_no_data_and_leaks_no_resources(agents, seconds):
     agent, other = agents
-    operations = [*operations_with_body(ask(agent, "GET", "/openapi.json")[2])]
+    operations = [*operations_with_body(http_request(agent, "GET", "/openapi.json")[2])]
     assert len(operations) > 15
     # Warm up, so that lazy imports do not count as memory growth.
     misuse(agent, operations)
-    digest, open_files = ask(agent, "GET", "/v1/digest")[2], count_fds(agent)
+    digest, open_files = http_request(agent, "GET", "/v1/digest")[2], count_fds(agent)
     memory = mebibytes(agent.pid, "Private_")
     deadline = time.monotonic() + seconds
     for _ in cycle([None]):
         misuse(agent, operations)
         if time.monotonic() >= deadline:
             break
-    assert ask(agent, "GET", "/v1/digest")[2] == digest
+    assert http_request(agent, "GET", "/v1/digest")[2] == digest
     until(lambda: count_fds(agent) <= open_files)
     assert mebibytes(agent.pid, "Private_") < memory + 8
     for each in agent, other:
-        members = ask(each, "GET", "/v1/members")[2]["members"]
+        members = http_request(each, "GET", "/v1/members")[2]["members"]
         assert [member["state"] for member in members] == ["alive", "alive"]
-        why = ask(each, "GET", f"/v1/members/{agent.name}/why")[2]
+        why = http_request(each, "GET", f"/v1/members/{agent.name}/why")[2]
         assert why["cases"] == [], "the agent must never have been suspected"
     assert "Traceback" not in Path(agent.log).read_text()

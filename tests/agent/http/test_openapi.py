@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from coterie.agent.server import application
-from tests.agent.http.requests import ask
+from tests.agent.http.requests import http_request
 from tests.agent.http.served import served
 
 TYPES = "counters|gcounters|bounded|flags|registers|mvregisters|sets|maps|ormaps"
@@ -21,13 +21,15 @@ EXCLUDED_PATHS = (
 
 async def test_document_describes_every_route(monkeypatch):
     known = []
-    routing = application.Routing
+    routing = application.Router
     monkeypatch.setattr(
         application, "Router", lambda routes: routing(known.extend(routes) or known)
     )
     async with served() as address:
         agent = type("Agent", (), {"http": f"http://{address}"})
-        status, _, document = await trio.to_thread.run_sync(ask, agent, "GET", "/openapi.json")
+        status, _, document = await trio.to_thread.run_sync(
+            http_request, agent, "GET", "/openapi.json"
+        )
     assert status == 200
     operations = {
         (path, method) for path, methods in document["paths"].items() for method in methods
@@ -91,4 +93,4 @@ def test_agent_conforms_to_openapi_document(agent, tmp_path, paths, phases):
         cwd=tmp_path, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout
-    assert ask(agent, "GET", "/healthz")[0] == 200
+    assert http_request(agent, "GET", "/healthz")[0] == 200

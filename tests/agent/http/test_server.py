@@ -26,7 +26,7 @@ from coterie.agent.daemon import serve
 from coterie.agent.http.requests import bodies
 from coterie.agent.process.listeners import Listeners, listen
 from coterie.agent.server import application as server
-from coterie.agent.server.connections import IDLE_SECONDS, ListenerOptions, Server
+from coterie.agent.server.connections import IDLE_TIMEOUT_SECONDS, ListenerOptions, Server
 from coterie.agent.server.http1 import Http1
 from coterie.gossip import Address
 from coterie.node import Config
@@ -197,7 +197,7 @@ async def test_new_client_evicts_exactly_one_idle_connection(
 
     with socket.create_server(("127.0.0.1", 0)) as listener, trio.fail_after(20):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
-            acceptor = Server(5, IDLE_SECONDS)
+            acceptor = Server(5, IDLE_TIMEOUT_SECONDS)
             nursery.start_soon(acceptor.accept, listener, ListenerOptions(nursery, app))
             clients = []
             for _ in range(6):
@@ -218,7 +218,7 @@ async def test_idle_timeout_exceeds_load_balancer_timeouts(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         async with trio.open_nursery() as nursery:
-            acceptor = Server(9, IDLE_SECONDS)
+            acceptor = Server(9, IDLE_TIMEOUT_SECONDS)
             nursery.start_soon(acceptor.accept, listener, ListenerOptions(nursery, app))
             nursery.start_soon(acceptor.close_idle)
             async with await trio.open_tcp_stream(*listener.getsockname()) as client:

@@ -6,12 +6,14 @@ import json
 import pytest
 
 from coterie.agent.client import Client
-from tests.agent.http.requests import ask, assert_problem
+from tests.agent.http.requests import assert_problem, http_request
 from tests.node.waiting import until
 
 
 def ok(agent, method, target, body=None):
-    status, kind, content = ask(agent, method, target, None if body is None else json.dumps(body))
+    status, kind, content = http_request(
+        agent, method, target, None if body is None else json.dumps(body)
+    )
     assert (status, kind) == (200, "application/json"), content
     return content
 
@@ -50,10 +52,10 @@ def test_registered_service_is_discovered_by_remote_agent(clean):
     assert sd_target["labels"]["__meta_coterie_meta_a_b"] == "c"
     assert sd_target["labels"]["__meta_coterie_tags"] == ",v1,"
     assert ok(two, "GET", "/v1/sd/prometheus?service=other") == []
-    assert assert_problem(ask(two, "DELETE", target), 409)["member"] == "one"
-    assert_problem(ask(two, "PUT", report, '{"status": "passing", "output": ""}'), 409)
+    assert assert_problem(http_request(two, "DELETE", target), 409)["member"] == "one"
+    assert_problem(http_request(two, "PUT", report, '{"status": "passing", "output": ""}'), 409)
     ok(one, "DELETE", target)
-    assert_problem(ask(one, "DELETE", target), 404)
+    assert_problem(http_request(one, "DELETE", target), 404)
     until(lambda: ok(two, "GET", "/v1/services")["services"] == [])
 
 
@@ -85,7 +87,9 @@ def test_watch_starts_with_current_instances(clean):
 def test_invalid_registration_is_rejected_and_changes_nothing(agents, body, status, expected):
     assert (
         expected
-        in assert_problem(ask(agents[0], "PUT", "/v1/services/web/web", body), status)["detail"]
+        in assert_problem(http_request(agents[0], "PUT", "/v1/services/web/web", body), status)[
+            "detail"
+        ]
     )
     assert ok(agents[0], "GET", "/v1/services?own=true")["instances"] == []
 
@@ -111,10 +115,10 @@ def test_host_check_is_visible_everywhere_but_writable_only_locally(clean):
         "warning",
         {key: value for key, value in registered.items() if key != "member"},
     ]
-    assert_problem(ask(two, "PUT", "/v1/checks/disk%2Fa/report", json.dumps(report)), 404)
-    assert_problem(ask(two, "DELETE", "/v1/checks/disk%2Fa"), 404)
-    assert_problem(ask(one, "PUT", "/v1/checks/x", '{"command": "true"}'), 403)
-    assert_problem(ask(one, "PUT", "/v1/checks/x", '{"ttl": "soon"}'), 400)
-    assert_problem(ask(one, "PUT", "/v1/checks/x", "[]"), 400)
+    assert_problem(http_request(two, "PUT", "/v1/checks/disk%2Fa/report", json.dumps(report)), 404)
+    assert_problem(http_request(two, "DELETE", "/v1/checks/disk%2Fa"), 404)
+    assert_problem(http_request(one, "PUT", "/v1/checks/x", '{"command": "true"}'), 403)
+    assert_problem(http_request(one, "PUT", "/v1/checks/x", '{"ttl": "soon"}'), 400)
+    assert_problem(http_request(one, "PUT", "/v1/checks/x", "[]"), 400)
     assert ok(one, "DELETE", "/v1/checks?name=disk%2Fa") == registered
     until(lambda: ok(two, "GET", "/v1/checks")["checks"] == [])

@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.agent.client import AgentProblemError
-from tests.agent.http.requests import ask
+from tests.agent.http.requests import http_request
 
 
 def path(agent, *parts):
@@ -36,9 +36,9 @@ def test_map_is_read_page_by_page(agent):
 def test_conditional_writes_are_rejected(agent):
     body, header = b"1", {"If-None-Match": "*"}
     for method in ("PUT", "DELETE"):
-        assert ask(agent, method, "/v1/sharded/m/k", body, header)[0] == 400
+        assert http_request(agent, method, "/v1/sharded/m/k", body, header)[0] == 400
 
 
 @pytest.mark.parametrize("query", ["limit=0", "limit=x", "after=x", "after=1.xy", "after=5000.00"])
 def test_invalid_page_parameters_return_400(agent, query):
-    assert ask(agent, "GET", f"/v1/sharded/pages?{query}")[0] == 400
+    assert http_request(agent, "GET", f"/v1/sharded/pages?{query}")[0] == 400

@@ -16,13 +16,13 @@ import pytest
 import trio
 
 from coterie.agent.access.certificates import Certificates
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from coterie.agent.client import AgentUnreachableError, Client
 from coterie.cli.diagnosis import offline_checks
 from coterie.cli.diagnosis.offline_checks import Ports
 from coterie.node import ConfigError
-from tests.agent.certificates import authority, openssl, signed
-from tests.agent.http.elsewhere import ADDRESSES, from_outside
+from tests.agent.certificates import make_ca, make_cert, openssl
+from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
 from tests.agent.http.served import served
 from tests.cli.running import run
 from tests.node.test_udp import networks
@@ -31,7 +31,7 @@ from tests.node.test_udp import networks
 @pytest.fixture(scope="module")
 def issuer(tmp_path_factory):
     """Create a certificate authority in a temporary directory."""
-    return authority(tmp_path_factory.mktemp("certificates"))
+    return make_ca(tmp_path_factory.mktemp("certificates"))
 
 
 def agent_name(client):
@@ -45,7 +45,7 @@ def curl(*arguments):
 
 
 async def test_agent_with_certificate_serves_only_https(issuer):
-    server = signed(issuer, "server")
+    server = make_cert(issuer, "server")
     async with served(http_cert=server.cert, http_key=server.key) as address:
 
         def check():
@@ -77,7 +77,7 @@ async def test_agent_with_certificate_serves_only_https(issuer):
 )
 async def test_alpn_prefers_http2(issuer, offered, negotiated):
     """Go proxies offer both protocols and send gRPC over whichever is negotiated."""
-    server = signed(issuer, "server")
+    server = make_cert(issuer, "server")
     async with served(http_cert=server.cert, http_key=server.key) as address:
         host, port = address.split(":")
         context = ssl.create_default_context(cafile=issuer.cert)
@@ -109,7 +109,7 @@ def served_common_name(address, ca):
 async def test_renewed_certificate_applies_to_new_connections_and_keeps_existing_open(
     issuer, tmp_path, caplog
 ):
-    first, second = signed(issuer, "first"), signed(issuer, "second")
+    first, second = make_cert(issuer, "first"), make_cert(issuer, "second")
     cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
     shutil.copy(first.cert, cert)
     shutil.copy(first.key, key)
@@ -137,8 +137,8 @@ async def test_renewed_certificate_applies_to_new_connections_and_keeps_existing
 
 
 async def test_client_certificate_is_required_when_client_ca_is_set(issuer, tmp_path):
-    server, client = signed(issuer, "server"), signed(issuer, "client", host="DNS:client")
-    other_ca = authority(tmp_path)
+    server, client = make_cert(issuer, "server"), make_cert(issuer, "client", host="DNS:client")
+    other_ca = make_ca(tmp_path)
     settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": issuer.cert}
     async with served(**settings) as address:
 
@@ -157,7 +157,7 @@ async def test_client_certificate_is_required_when_client_ca_is_set(issuer, tmp_
 
 
 async def test_expired_certificate_is_reported_by_client_and_agent(issuer, caplog):
-    old = signed(issuer, "old", days=-1)
+    old = make_cert(issuer, "old", days=-1)
     async with served(http_cert=old.cert, http_key=old.key) as address:
 
         def check():
@@ -170,20 +170,21 @@ async def test_expired_certificate_is_reported_by_client_and_agent(issuer, caplo
 
 
 async def test_doctor_reports_rejected_certificate(issuer, monkeypatch, capsys):
-    old = signed(issuer, "old", days=-1)
+    old = make_cert(issuer, "old", days=-1)
     monkeypatch.setattr(offline_checks, "local_agent_pids", lambda: iter([os.getpid()]))
     monkeypatch.setattr(Ports, "listen_addresses", lambda *_: [])
     async with served(http_cert=old.cert, http_key=old.key) as address:
         arguments = ("doctor", "--agent", f"https://{address}", "--ca", str(issuer.cert))
         assert await trio.to_thread.run_sync(run, *arguments) == 1
     assert capsys.readouterr().out == (
-        f"agent: cannot reach https://{address} (cannot verify the agent's certificate: certificate has"
+        f"agent: cannot reach https://{address} (cannot verify the agent's certificate:"
+        " certificate has"
         " expired); try: renew the certificate in the agent's http_cert\n"
     )
 
 
 def test_certificate_expiry_is_logged_once_before_and_once_after(issuer, monkeypatch, caplog):
-    pair, now = signed(issuer, "soon", days=20), time.time()
+    pair, now = make_cert(issuer, "soon", days=20), time.time()
     certificates = Certificates(pair.cert, pair.key, None)
     for days, expected in ((0, [0, 0]), (7, [1, 0]), (21, [1, 1])):
         monkeypatch.setattr(time, "time", lambda days=days: now + days * 86400)
@@ -193,7 +194,7 @@ def test_certificate_expiry_is_logged_once_before_and_once_after(issuer, monkeyp
 
 
 async def test_metrics_and_doctor_report_certificate_expiry(issuer):
-    pair = signed(issuer, "soon", days=2)
+    pair = make_cert(issuer, "soon", days=2)
     async with served(http_cert=pair.cert, http_key=pair.key) as address:
 
         def check():
@@ -211,7 +212,7 @@ async def test_metrics_and_doctor_report_certificate_expiry(issuer):
 
 
 def test_invalid_certificate_or_key_error_names_the_setting(issuer, tmp_path):
-    server = signed(issuer, "server")
+    server = make_cert(issuer, "server")
     locked = tmp_path / "locked.key"
     openssl("pkey", "-in", server.key, "-aes128", "-passout", "pass:word", "-out", locked)
     absent = tmp_path / "absent"
@@ -230,14 +231,14 @@ def test_invalid_certificate_or_key_error_names_the_setting(issuer, tmp_path):
 
 
 def test_world_readable_key_logs_warning(issuer, caplog):
-    pair = signed(issuer, "open")
+    pair = make_cert(issuer, "open")
     pair.key.chmod(0o644)
     Certificates(pair.cert, pair.key, None)
     assert "is world-readable" in caplog.text
 
 
 def test_agent_with_unusable_certificate_does_not_start(issuer):
-    server = signed(issuer, "server")
+    server = make_cert(issuer, "server")
     line = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--http", "127.0.0.1:0"]
     line += ["--http-cert", server.cert, "--http-key", issuer.key]
     done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=60)
@@ -250,8 +251,8 @@ def test_agent_with_unusable_certificate_does_not_start(issuer):
 def test_remote_operator_needs_token_and_trusted_ca(issuer, tmp_path):
     """Follow the steps of the guide, using two network namespaces."""
     host = ADDRESSES[0]
-    server = signed(issuer, "outside", host=f"IP:{host},IP:{ADDRESSES[1]}")
-    secret, token = new("read", name="ops")
+    server = make_cert(issuer, "outside", host=f"IP:{host},IP:{ADDRESSES[1]}")
+    secret, token = generate_token("read", name="ops")
     tokens, mine = tmp_path / "tokens", tmp_path / "ops.token"
     tokens.write_text(token.line())
     mine.write_text(secret)
@@ -266,7 +267,7 @@ def test_remote_operator_needs_token_and_trusted_ca(issuer, tmp_path):
         ["curl", "-sS", "--max-time", "5", f"https://{host}:7848/v1/members"],
     ]
     texts = [[str(word) for word in arguments] for arguments in (options, *commands)]
-    table, same, forbidden, unknown, untrusted = from_outside(texts[0], texts[1:])
+    table, same, forbidden, unknown, untrusted = run_outside_agent_network(texts[0], texts[1:])
     assert "pod" in table
     assert "pod" in same
     assert "the token 'ops' has scope read, but admin is required" in forbidden

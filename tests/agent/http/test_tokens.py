@@ -9,7 +9,7 @@ from http.client import HTTPConnection, IncompleteRead
 import pytest
 import trio
 
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from coterie.agent.client import AgentProblemError, Client
 from coterie.agent.http.requests import streams
 from coterie.agent.server import application
@@ -20,11 +20,11 @@ from tests.agent.http.served import served
 def tokens(tmp_path):
     """Return a token file with every kind of token, and the token secrets by name."""
     issued = {
-        "reader": new("read", name="reader"),
-        "writer": new("write", name="writer"),
-        "admin": new("admin", name="admin"),
-        "till": new("write", "shop/", "till"),
-        "screen": new("read", "shop/", "screen"),
+        "reader": generate_token("read", name="reader"),
+        "writer": generate_token("write", name="writer"),
+        "admin": generate_token("admin", name="admin"),
+        "till": generate_token("write", "shop/", "till"),
+        "screen": generate_token("read", "shop/", "screen"),
     }
     file = tmp_path / "tokens"
     file.write_text("".join(f"{token.line()}\n" for _, token in issued.values()))
@@ -53,7 +53,13 @@ async def test_missing_or_invalid_token_returns_401(tokens, caplog):
                 assert (status, challenge) == (401, 'Bearer realm="coterie"')
                 assert problem["status"] == 401
                 assert "bearer token" in problem["detail"]
-            for wrong in ("", "x", new("admin")[0], secrets["admin"][:-1], secrets["admin"] + "x"):
+            for wrong in (
+                "",
+                "x",
+                generate_token("admin")[0],
+                secrets["admin"][:-1],
+                secrets["admin"] + "x",
+            ):
                 status, challenge, problem = token_request(address, wrong, "GET", "/v1/status")
                 assert (status, challenge) == (401, 'Bearer realm="coterie", error="invalid_token"')
                 assert not wrong or wrong not in problem["detail"].split()
@@ -203,7 +209,7 @@ async def test_client_reports_token_revoked_during_stream(tokens, monkeypatch):
 
 async def test_cluster_and_agent_changes_require_admin_scope(tokens, monkeypatch):
     found = []
-    routing = application.Routing
+    routing = application.Router
     monkeypatch.setattr(
         application, "Router", lambda routes: routing(found.extend(routes) or found)
     )

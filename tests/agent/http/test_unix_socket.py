@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from coterie.agent.access.tokens import new
+from coterie.agent.access.tokens import generate_token
 from coterie.agent.client import AgentProblemError, Client
-from coterie.agent.process.listeners import listening_at
+from coterie.agent.process.listeners import listen_unix
 from coterie.node import Config, ConfigError, StartError
 from tests.agent.http.served import served
 
@@ -37,7 +37,7 @@ async def test_cli_and_curl_reach_agent_over_unix_socket(tmp_path):
 
 async def test_unix_socket_needs_no_token_when_tcp_port_does(tmp_path):
     tokens, path = tmp_path / "tokens", tmp_path / "coterie.sock"
-    tokens.write_text(new("admin")[1].line())
+    tokens.write_text(generate_token("admin")[1].line())
     async with served(http=f"127.0.0.1:0,unix:{path}", http_tokens=tokens) as address:
 
         def check():
@@ -56,7 +56,7 @@ def test_socket_permissions_follow_umask_and_exclude_others(tmp_path, umask, mod
     path = tmp_path / "coterie.sock"
     before = os.umask(umask)
     try:
-        with listening_at(path):
+        with listen_unix(path):
             assert path.stat().st_mode & 0o777 == mode
     finally:
         assert os.umask(before) == umask
@@ -67,14 +67,14 @@ def test_only_stale_socket_is_replaced(tmp_path):
     line = [sys.executable, "-P", "-m", "coterie", "agent", "--dev", "--http", f"unix:{path}"]
     with subprocess.Popen(line, stderr=subprocess.PIPE, text=True) as agent:
         assert f"http=unix:{path}\n" in next(line for line in agent.stderr if "ready:" in line)
-        with pytest.raises(StartError, match="already in use"), listening_at(path):
+        with pytest.raises(StartError, match="already in use"), listen_unix(path):
             pass
         agent.send_signal(signal.SIGKILL)
     assert path.is_socket()
-    with listening_at(path), socket.socket(socket.AF_UNIX) as client:
+    with listen_unix(path), socket.socket(socket.AF_UNIX) as client:
         client.connect(str(path))
     path.write_text("a file")
-    with pytest.raises(StartError, match="already in use"), listening_at(path):
+    with pytest.raises(StartError, match="already in use"), listen_unix(path):
         pass
     assert path.read_text() == "a file"
 

@@ -7,27 +7,29 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.agent.http.requests import ask, assert_problem, request_value
+from tests.agent.http.requests import assert_problem, http_request, request_value
 
 
 def test_gcounter_rejects_negative_increment(agent):
     assert request_value(agent, "GET", "/v1/gcounters/grows") == 0
     assert request_value(agent, "POST", "/v1/gcounters/grows", '{"increment": 3}') == 3
-    assert_problem(ask(agent, "POST", "/v1/gcounters/grows", '{"increment": -1}'), 400)
+    assert_problem(http_request(agent, "POST", "/v1/gcounters/grows", '{"increment": -1}'), 400)
     assert request_value(agent, "GET", "/v1/gcounters/grows") == 3
 
 
 def test_bounded_counter_never_goes_below_zero(agent):
     seats = "/v1/bounded/seats"
-    assert ask(agent, "POST", seats, '{"increment": 5}')[2] == {"value": 5, "rights": 5}
-    assert ask(agent, "POST", seats, '{"increment": -2}')[2] == {"value": 3, "rights": 3}
-    too_few = assert_problem(ask(agent, "POST", seats, '{"increment": -4}'), 409)
+    assert http_request(agent, "POST", seats, '{"increment": 5}')[2] == {"value": 5, "rights": 5}
+    assert http_request(agent, "POST", seats, '{"increment": -2}')[2] == {"value": 3, "rights": 3}
+    too_few = assert_problem(http_request(agent, "POST", seats, '{"increment": -4}'), 409)
     assert too_few["rights"] == 3
     assert too_few["detail"].startswith("this replica has rights to 3, but needs 4: ")
-    assert ask(agent, "GET", seats)[2] == {"value": 3, "rights": 3}
+    assert http_request(agent, "GET", seats)[2] == {"value": 3, "rights": 3}
     itself = json.dumps({"amount": 1, "to": "solo"})
-    assert ask(agent, "POST", f"{seats}/transfer", itself)[2] == {"value": 3, "rights": 3}
-    assert_problem(ask(agent, "POST", f"{seats}/transfer", '{"amount": 4, "to": "solo-2"}'), 404)
+    assert http_request(agent, "POST", f"{seats}/transfer", itself)[2] == {"value": 3, "rights": 3}
+    assert_problem(
+        http_request(agent, "POST", f"{seats}/transfer", '{"amount": 4, "to": "solo-2"}'), 404
+    )
 
 
 def test_flag_accepts_only_booleans(agent):
@@ -35,7 +37,7 @@ def test_flag_accepts_only_booleans(agent):
     assert request_value(agent, "PUT", "/v1/flags/beta", "true") is True
     assert request_value(agent, "PUT", "/v1/flags/beta", "false") is False
     for body in "1", "null", '"true"', "":
-        assert_problem(ask(agent, "PUT", "/v1/flags/beta", body), 400)
+        assert_problem(http_request(agent, "PUT", "/v1/flags/beta", body), 400)
 
 
 def test_registers_store_any_json_value(agent):
@@ -51,12 +53,14 @@ def test_registers_store_any_json_value(agent):
 def test_set_membership_is_checked_per_element(agent):
     request_value(agent, "PUT", "/v1/sets/guests/ann")
     assert request_value(agent, "GET", "/v1/sets/guests/ann") == "ann"
-    assert_problem(ask(agent, "GET", "/v1/sets/guests/bo"), 404)
+    assert_problem(http_request(agent, "GET", "/v1/sets/guests/bo"), 404)
 
 
 def test_map_is_cleared_by_one_request(agent):
     entries = {f"{number}": number for number in range(500)}
-    assert ask(agent, "PUT", "/v1/maps/emptied", json.dumps(entries))[2] == {"updated": 500}
+    assert http_request(agent, "PUT", "/v1/maps/emptied", json.dumps(entries))[2] == {
+        "updated": 500
+    }
     assert request_value(agent, "DELETE", "/v1/maps/emptied") == {}
 
 
@@ -72,17 +76,20 @@ def test_ormap_is_read_and_changed_by_path(agent):
         {"path": ["ann", "drink"], "mvregister": "tea"},
         {"path": ["bo/b", "paid"], "flag": True},
     ]
-    assert ask(agent, "POST", CART, json.dumps(changes))[2] == {"updated": 5}
+    assert http_request(agent, "POST", CART, json.dumps(changes))[2] == {"updated": 5}
     ann = {"drink": ["tea"], "milk": 2, "note": {"text": "ripe"}, "tags": ["large", "weekly"]}
     assert request_value(agent, "GET", CART) == {"ann": ann, "bo/b": {"paid": True}}
-    assert ask(agent, "GET", f"{CART}/ann/milk")[2] == {"type": "counter", "value": 2}
-    assert ask(agent, "GET", f"{CART}/bo%2Fb/paid")[2] == {"type": "flag", "value": True}
-    assert_problem(ask(agent, "GET", f"{CART}/ann/milk/more"), 404)
-    assert ask(agent, "POST", CART, '{"path": ["ann", "milk"], "reset": true}')[0] == 200
-    assert ask(agent, "POST", CART, '{"path": ["ann", "tags"], "remove": ["large"]}')[0] == 200
-    assert ask(agent, "GET", f"{CART}/ann/tags")[2] == {"type": "set", "value": ["weekly"]}
-    assert ask(agent, "DELETE", f"{CART}/ann")[0] == 200
-    assert_problem(ask(agent, "DELETE", f"{CART}/ann"), 404)
+    assert http_request(agent, "GET", f"{CART}/ann/milk")[2] == {"type": "counter", "value": 2}
+    assert http_request(agent, "GET", f"{CART}/bo%2Fb/paid")[2] == {"type": "flag", "value": True}
+    assert_problem(http_request(agent, "GET", f"{CART}/ann/milk/more"), 404)
+    assert http_request(agent, "POST", CART, '{"path": ["ann", "milk"], "reset": true}')[0] == 200
+    assert (
+        http_request(agent, "POST", CART, '{"path": ["ann", "tags"], "remove": ["large"]}')[0]
+        == 200
+    )
+    assert http_request(agent, "GET", f"{CART}/ann/tags")[2] == {"type": "set", "value": ["weekly"]}
+    assert http_request(agent, "DELETE", f"{CART}/ann")[0] == 200
+    assert_problem(http_request(agent, "DELETE", f"{CART}/ann"), 404)
     assert request_value(agent, "GET", CART) == {"bo/b": {"paid": True}}
     assert request_value(agent, "DELETE", CART) == {}
 
@@ -106,13 +113,15 @@ def test_ormap_is_read_and_changed_by_path(agent):
     ],
 )
 def test_ormap_changes_are_atomic(agent, change, status):
-    before = ask(agent, "PUT", "/v1/flags/unrelated", "true")[0]
+    before = http_request(agent, "PUT", "/v1/flags/unrelated", "true")[0]
     assert before == 200
-    assert ask(agent, "POST", "/v1/ormaps/whole", '{"path": ["n"], "increment": 1}')[0] == 200
-    digest = ask(agent, "GET", "/v1/digest")
+    assert (
+        http_request(agent, "POST", "/v1/ormaps/whole", '{"path": ["n"], "increment": 1}')[0] == 200
+    )
+    digest = http_request(agent, "GET", "/v1/digest")
     body = json.dumps([{"path": ["other"], "increment": 1}, change])
-    assert_problem(ask(agent, "POST", "/v1/ormaps/whole", body), status)
-    assert ask(agent, "GET", "/v1/digest") == digest
+    assert_problem(http_request(agent, "POST", "/v1/ormaps/whole", body), status)
+    assert http_request(agent, "GET", "/v1/digest") == digest
 
 
 KINDS = {
@@ -136,23 +145,27 @@ def test_every_type_can_be_listed_and_deleted(agent, kind, name):
     # Identify as a client that removes dot segments from paths.
     curl_headers = {"User-Agent": "curl/7.88.1"}
     target = f"/v1/{kind}?{urlencode({'name': name})}"
-    assert ask(agent, method, target, body, curl_headers)[0] == 200
+    assert http_request(agent, method, target, body, curl_headers)[0] == 200
     another = "flags" if kind != "flags" else "sets"
-    assert_problem(ask(agent, "GET", target.replace(kind, another, 1), None, curl_headers), 409)
-    assert_problem(ask(agent, "DELETE", target.replace(kind, another, 1), None, curl_headers), 409)
-    assert ask(agent, "GET", f"/v1/{kind}?prefix={name}")[2]["names"] == {name: type_}
-    assert ask(agent, "DELETE", target, None, curl_headers)[0] == 200
+    assert_problem(
+        http_request(agent, "GET", target.replace(kind, another, 1), None, curl_headers), 409
+    )
+    assert_problem(
+        http_request(agent, "DELETE", target.replace(kind, another, 1), None, curl_headers), 409
+    )
+    assert http_request(agent, "GET", f"/v1/{kind}?prefix={name}")[2]["names"] == {name: type_}
+    assert http_request(agent, "DELETE", target, None, curl_headers)[0] == 200
     # A cleared collection still exists until its name is dropped.
-    ask(agent, "DELETE", f"/v1/names?{urlencode({'name': name})}")
-    assert ask(agent, "GET", f"/v1/{kind}?prefix={name}")[2]["names"] == {}
+    http_request(agent, "DELETE", f"/v1/names?{urlencode({'name': name})}")
+    assert http_request(agent, "GET", f"/v1/{kind}?prefix={name}")[2]["names"] == {}
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_internal_names_are_rejected(agent, kind):
     own = urlencode({"name": "\0coterie requests"})
     for method in "GET", "DELETE", KINDS[kind][1]:
-        assert_problem(ask(agent, method, f"/v1/{kind}?{own}", KINDS[kind][2]), 400)
-    assert_problem(ask(agent, "DELETE", f"/v1/names?{own}"), 400)
+        assert_problem(http_request(agent, method, f"/v1/{kind}?{own}", KINDS[kind][2]), 400)
+    assert_problem(http_request(agent, "DELETE", f"/v1/names?{own}"), 400)
 
 
 ETAG_TARGETS = {"/v1/registers/tagged": "1", "/v1/maps/tagged-map/key": "1", "/v1/flags/on": "true"}
@@ -169,22 +182,24 @@ def status_and_etag(agent, target, **headers):
 
 @pytest.mark.parametrize("target", ETAG_TARGETS)
 def test_conditional_requests_compare_etags(agent, target):
-    assert ask(agent, "PUT", target, ETAG_TARGETS[target])[0] == 200
+    assert http_request(agent, "PUT", target, ETAG_TARGETS[target])[0] == 200
     _, tag = status_and_etag(agent, target)
     assert status_and_etag(agent, target, If_None_Match=tag) == (304, tag)
     assert status_and_etag(agent, target, If_None_Match='"other"') == (200, tag)
-    assert_problem(ask(agent, "PUT", target, "false", {"If-Match": '"other"'}), 412)
-    assert_problem(ask(agent, "PUT", target, "false", {"If-None-Match": "*"}), 412)
+    assert_problem(http_request(agent, "PUT", target, "false", {"If-Match": '"other"'}), 412)
+    assert_problem(http_request(agent, "PUT", target, "false", {"If-None-Match": "*"}), 412)
     assert status_and_etag(agent, target) == (200, tag)
-    assert ask(agent, "PUT", target, "false", {"If-Match": f'"other", {tag}'})[0] == 200
-    assert_problem(ask(agent, "PUT", target, "false", {"If-Match": tag}), 412)
+    assert http_request(agent, "PUT", target, "false", {"If-Match": f'"other", {tag}'})[0] == 200
+    assert_problem(http_request(agent, "PUT", target, "false", {"If-Match": tag}), 412)
 
 
 def test_if_none_match_creates_entry_only_if_absent(agent):
     if_absent = {"If-None-Match": "*"}
-    assert ask(agent, "PUT", "/v1/maps/jobs/nightly", '"web-1"', if_absent)[0] == 200
-    assert_problem(ask(agent, "PUT", "/v1/maps/jobs/nightly", '"web-2"', if_absent), 412)
-    assert_problem(ask(agent, "DELETE", "/v1/maps/jobs/weekly", None, {"If-Match": "*"}), 412)
+    assert http_request(agent, "PUT", "/v1/maps/jobs/nightly", '"web-1"', if_absent)[0] == 200
+    assert_problem(http_request(agent, "PUT", "/v1/maps/jobs/nightly", '"web-2"', if_absent), 412)
+    assert_problem(
+        http_request(agent, "DELETE", "/v1/maps/jobs/weekly", None, {"If-Match": "*"}), 412
+    )
     assert request_value(agent, "GET", "/v1/maps/jobs/nightly") == "web-1"
 
 
@@ -232,7 +247,7 @@ INITIAL_WRITES = {
 
 
 def test_every_write_evaluates_preconditions(agent):
-    paths = ask(agent, "GET", "/openapi.json")[2]["paths"]
+    paths = http_request(agent, "GET", "/openapi.json")[2]["paths"]
     conditional = {
         (method.upper(), path)
         for path, operations in paths.items()
@@ -244,35 +259,40 @@ def test_every_write_evaluates_preconditions(agent):
         kind, name = path.split("/")[2], f"conditional-{number}"
         first, part, content = INITIAL_WRITES["counters" if kind == "names" else kind]
         own = f"/v1/{'counters' if kind == 'names' else kind}/{name}"
-        assert ask(agent, first, own + part, content)[0] == 200
+        assert http_request(agent, first, own + part, content)[0] == 200
         target = path.format(name=name, element="a", key="a", path="a")
-        before = ask(agent, "GET", own)[2]
-        assert_problem(ask(agent, method, target, body, {"If-Match": '"other"'}), 412)
-        assert_problem(ask(agent, method, target, body, {"If-None-Match": "*"}), 412)
-        assert ask(agent, "GET", own)[2] == before
+        before = http_request(agent, "GET", own)[2]
+        assert_problem(http_request(agent, method, target, body, {"If-Match": '"other"'}), 412)
+        assert_problem(http_request(agent, method, target, body, {"If-None-Match": "*"}), 412)
+        assert http_request(agent, "GET", own)[2] == before
         read = target if "a" in target.split("/")[4:] else own
         _, tag = status_and_etag(agent, read)
-        assert ask(agent, method, target, body, {"If-Match": tag})[0] == 200, (method, path)
+        assert http_request(agent, method, target, body, {"If-Match": tag})[0] == 200, (
+            method,
+            path,
+        )
 
 
 @pytest.mark.parametrize("kind", INITIAL_WRITES)
 def test_if_none_match_creates_value_only_if_absent(agent, kind):
     method, part, body = INITIAL_WRITES[kind]
     target, if_absent = f"/v1/{kind}/made-once-{kind}", {"If-None-Match": "*"}
-    assert_problem(ask(agent, method, target + part, body, {"If-Match": "*"}), 412)
-    assert ask(agent, method, target + part, body, if_absent)[0] == 200
-    assert_problem(ask(agent, method, target + part, body, if_absent), 412)
-    assert ask(agent, method, target + part, body, {"If-Match": "*"})[0] == 200
-    assert ask(agent, "DELETE", target)[0] == 200
-    assert ask(agent, method, target + part, body, if_absent)[0] == 200
+    assert_problem(http_request(agent, method, target + part, body, {"If-Match": "*"}), 412)
+    assert http_request(agent, method, target + part, body, if_absent)[0] == 200
+    assert_problem(http_request(agent, method, target + part, body, if_absent), 412)
+    assert http_request(agent, method, target + part, body, {"If-Match": "*"})[0] == 200
+    assert http_request(agent, "DELETE", target)[0] == 200
+    assert http_request(agent, method, target + part, body, if_absent)[0] == 200
 
 
 def test_misspelled_parameter_is_rejected_and_changes_nothing(agent):
     for query, suggestion in ("ackz=3", "acks"), ("tll=30s", "ttl"), ("Timeout=1s", "timeout"):
-        body = assert_problem(ask(agent, "PUT", f"/v1/registers/misspelt?{query}", "1"), 400)
+        body = assert_problem(
+            http_request(agent, "PUT", f"/v1/registers/misspelt?{query}", "1"), 400
+        )
         assert f"did you mean {suggestion}?" in body["detail"]
-    assert "misspelt" not in ask(agent, "GET", "/v1/names")[2]["names"]
-    assert ask(agent, "PUT", "/v1/registers/misspelt?_=17&utm=x", "1")[0] == 200
+    assert "misspelt" not in http_request(agent, "GET", "/v1/names")[2]["names"]
+    assert http_request(agent, "PUT", "/v1/registers/misspelt?_=17&utm=x", "1")[0] == 200
 
 
 @pytest.mark.parametrize(
@@ -285,7 +305,10 @@ def test_misspelled_parameter_is_rejected_and_changes_nothing(agent):
     ],
 )
 def test_invalid_json_error_explains_cause(agent, body, expected):
-    assert expected in assert_problem(ask(agent, "PUT", "/v1/registers/theme", body), 400)["detail"]
+    assert (
+        expected
+        in assert_problem(http_request(agent, "PUT", "/v1/registers/theme", body), 400)["detail"]
+    )
 
 
 def test_watch_streams_changes_and_resumes_without_loss(agent):
@@ -317,5 +340,7 @@ def test_watch_streams_changes_and_resumes_without_loss(agent):
         response.readline()
         response.readline()
         assert event(response)[0] == {"kind": "removed", "name": "watched", "element": "a"}
-    assert_problem(ask(agent, "GET", "/v1/watch?name=a&prefix=b"), 400)
-    assert_problem(ask(agent, "GET", "/v1/watch", headers={"Last-Event-ID": "nonsense"}), 400)
+    assert_problem(http_request(agent, "GET", "/v1/watch?name=a&prefix=b"), 400)
+    assert_problem(
+        http_request(agent, "GET", "/v1/watch", headers={"Last-Event-ID": "nonsense"}), 400
+    )

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from coterie.agent.command_handlers import missing
+from coterie.agent.command_handlers import missing_command_warnings
 from coterie.gossip import Address, Member
 from coterie.gossip.effects import NameConflict, Trouble
 from coterie.node.config import Config
 from coterie.node.log_events import OTHER, RETIRED_EVENTS, event_of, log_event
-from coterie.node.warning_messages import WORDS, conflict, sentence
+from coterie.node.warning_messages import WARNING_TEMPLATES, format_name_conflict, format_warning
 
 ROOT = Path(__file__).parents[3]
 LEVELS = {"info", "warning", "error", "exception", "critical", "log"}
@@ -54,28 +54,28 @@ def test_event_name_does_not_depend_on_message():
     assert event_with({"msg": "leaving"}) == (OTHER, {})
 
 
-@pytest.mark.parametrize("kind", WORDS)
+@pytest.mark.parametrize("kind", WARNING_TEMPLATES)
 def test_warning_fields_match_its_message(kind):
-    text, extra = sentence(Trouble(kind, Address("10.0.0.9", 7847), "web-1"))
+    text, extra = format_warning(Trouble(kind, Address("10.0.0.9", 7847), "web-1"))
     expected = {"address": "10.0.0.9:7847", "member": "web-1"}
     assert event_with(extra)[1] == {name: each for name, each in expected.items() if each in text}
 
 
 def test_missing_command_warning_has_event_name():
-    (message,) = missing(Config(on_query={"load": "/nowhere/load --all"}))
+    (message,) = missing_command_warnings(Config(on_query={"load": "/nowhere/load --all"}))
     assert event_with(message.extra)[0] == "command.missing"
 
 
 def test_name_conflict_event_has_both_addresses():
     member = Member("web-1", "ab", Address("10.0.0.5", 7847), "alive", 0, {}, None)
-    message = conflict(NameConflict(member, Address("10.0.0.9", 7847)))
+    message = format_name_conflict(NameConflict(member, Address("10.0.0.9", 7847)))
     values = {"member": "web-1", "address": "10.0.0.5:7847", "rival": "10.0.0.9:7847"}
     assert event_with(message.extra) == ("name.conflict", values)
 
 
 def test_manual_lists_all_events_and_fields(calls):
-    text = (ROOT / "docs" / "diagnosing.md").read_text("utf-8")
-    _, _, table = text.partition("| event | values |")
+    text = (ROOT / "docs" / "reference" / "log-events.md").read_text("utf-8")
+    _, _, table = text.partition("| Event | Fields |")
     rows = dict(re.findall(r"^\| `([a-z_.]+)` \|(.*?)\|", table, re.MULTILINE))
     expected = {OTHER: set()}
     for _, call in calls:
@@ -83,8 +83,8 @@ def test_manual_lists_all_events_and_fields(calls):
             case ast.Call(func=ast.Name(id="log_event"), args=[ast.Constant(value=name), *fields]):
                 names = [*(each.value for each in fields), *(each.arg for each in call.keywords)]
                 expected.setdefault(name, set()).update(names)
-    for kind in WORDS:
-        name, fields = event_with(sentence(Trouble(kind, Address("::1", 1), "a")).extra)
+    for kind in WARNING_TEMPLATES:
+        name, fields = event_with(format_warning(Trouble(kind, Address("::1", 1), "a")).extra)
         expected.setdefault(name, set()).update(fields)
     assert {event: {*re.findall(r"`(\w+)`", values)} for event, values in rows.items()} == expected
     assert not RETIRED_EVENTS & expected.keys()

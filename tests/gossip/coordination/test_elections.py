@@ -21,7 +21,7 @@ class Election:
             if candidacy.leads:
                 self.terms.append((self.sim.now, candidacy.term))
 
-        now = self.sim._world.queue.now
+        now = self.sim._driver.queue.now
         self.candidacies[name] = peer.elections.stand(
             "job", now, majority=self.majority, notify=notify
         )
@@ -75,7 +75,7 @@ def test_failover_is_immediate_when_leader_leaves(sim):
     (first,) = election.leaders()
     sim[first].leave()
     assert sim.run_until(lambda _: election.leaders(), timeout=5) < 0.2
-    assert "leaves" in election.candidacies[first].over
+    assert "leaves" in election.candidacies[first].end_reason
 
 
 def test_partition_elects_two_leaders_and_later_term_wins(sim):
@@ -92,7 +92,7 @@ def test_partition_elects_two_leaders_and_later_term_wins(sim):
     sim.run_until(lambda _: election.leaders() == [second], timeout=30)
     sim.run(2)
     assert election.observed_leaders() == [second] * 5
-    assert "later term" in election.candidacies[first].over
+    assert "later term" in election.candidacies[first].end_reason
 
 
 def test_majority_election_has_leader_only_on_majority_side():

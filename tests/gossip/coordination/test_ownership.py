@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.gossip.coordination.ownership import Choice, Ownership
+from coterie.gossip.coordination.ownership import OwnerSelection, Ownership
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.query_filter import where
@@ -53,7 +53,7 @@ def test_members_own_keys_in_proportion_to_their_weights():
     ownership = ownership_among(
         "a", "b", "c", tags={"a": {"cpus": "4"}, "b": {"cpus": "1"}, "c": {"cpus": "?"}}
     )
-    owned = Counter(ownership.owner(key, Choice(weights="cpus")) for key in KEYS)
+    owned = Counter(ownership.owner(key, OwnerSelection(weights="cpus")) for key in KEYS)
     assert owned.keys() == {"a", "b"}
     assert 3.5 < owned["a"] / owned["b"] < 4.6
 
@@ -64,7 +64,7 @@ def test_owners_are_spread_across_zones():
         "a", "b", "c", "d", tags={name: {"zone": z} for name, z in zones.items()}
     )
     for key in KEYS[:200]:
-        owners = ownership.owners(key, 5, Choice(zones="zone"))
+        owners = ownership.owners(key, 5, OwnerSelection(zones="zone"))
         assert {zones[name] for name in owners[:3]} == {"x", "y", "z"}
         assert owners[0] == ownership.owner(key)
 
@@ -73,10 +73,10 @@ def test_only_selected_members_own_keys():
     ownership = ownership_among(
         "a", "b", "c", tags={"a": {"role": "worker"}, "b": {"role": "worker"}}
     )
-    workers = Choice(where(tags={"role": "worker"}))
+    workers = OwnerSelection(where(tags={"role": "worker"}))
     assert {ownership.owner(key, workers) for key in KEYS} == {"a", "b"}
-    assert ownership.owner("key", Choice(where(names=["nobody"]))) is None
-    assert ownership.owners("key", 2, Choice(where(names=["nobody"]))) == []
+    assert ownership.owner("key", OwnerSelection(where(names=["nobody"]))) is None
+    assert ownership.owners("key", 2, OwnerSelection(where(names=["nobody"]))) == []
 
 
 def test_keys_of_different_types_hash_differently():

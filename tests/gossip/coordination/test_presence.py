@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.gossip.coordination.presence import GRACE
+from coterie.gossip.coordination.presence import ORPHAN_GRACE_NS
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 
@@ -80,10 +80,10 @@ def test_entries_of_exited_processes_are_garbage_collected(sim):
     sim["n1"].crash()
     sim.run(1)
     sim["n1"].restart()
-    held = [presences(sim, node.name)._held for node in sim.nodes]
+    held = [presences(sim, node.name)._entries_by_replica for node in sim.nodes]
     assert all(held[at] for at in (0, 2, 3))
-    sim.run(GRACE / SECOND + 5)
-    assert all(not presences(sim, node.name)._held for node in sim.nodes)
+    sim.run(ORPHAN_GRACE_NS / SECOND + 5)
+    assert all(not presences(sim, node.name)._entries_by_replica for node in sim.nodes)
     assert len({node.digest() for node in sim.nodes}) == 1
 
 
@@ -100,14 +100,14 @@ def test_member_restores_its_garbage_collected_entries(sim):
 def test_interrupted_refresh_leaves_indexes_consistent(sim, monkeypatch):
     presence = presences(sim, "n0")
     presence.add("lobby", "ann")
-    show = presence._show
+    show = presence._update_index
 
     def interrupted(*args):
         show(*args)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(presence, "_show", interrupted)
+        patch.setattr(presence, "_update_index", interrupted)
         with pytest.raises(KeyboardInterrupt):
             presence.entries("lobby")
     assert presence.entries("lobby") == ["ann"]
@@ -123,7 +123,7 @@ def test_blocked_garbage_collection_does_not_spin():
     sim["n1"].restart()
     for name in ("n0", "n1", "n2"):
         # Block background writes, as a long handoff does.
-        sim[name]._peer()._maps.leaves = True
+        sim[name]._peer()._maps.is_leaving = True
     sim.run(150.0)
     sim.check()
     assert sim["n0"].present("lobby") == []

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.gossip.coordination import quota_borrowing
 from coterie.gossip.timing import SECOND
-from coterie.gossip.wire.messages import KEY_BYTES, QuotasOf
+from coterie.gossip.wire.messages import KEY_BYTES, QuotaResponse
 from coterie.sim import Faults, Simulation
 
 WINDOW_NS = 2 * SECOND
@@ -18,7 +18,7 @@ def hit(node, n=1, key=KEY, length=WINDOW_NS):
     """Hit the limit at `node`, and perform the resulting effects."""
     peer, now = node._peer(), node._host.clocks.monotonic()
     result = peer.shares.hit(key, length, RATE, n, now, lambda: None)
-    node._world.perform(node._host, peer, now)
+    node._driver.perform(node._host, peer, now)
     return result
 
 
@@ -48,12 +48,12 @@ class LoadGenerator:
             now = node._host.clocks.monotonic()
             result.append(limits.hit(KEY, WINDOW_NS, RATE, n, now, decided))
             decided()
-            sim._world.perform(node._host, node._peer(), now)
+            sim._driver.perform(node._host, node._peer(), now)
         sim.at(sim.now + self.pause * self.random.uniform(0.1, 2), self.hit)
 
     def run(self, windows):
         """Run for `windows` complete windows, and return the amount admitted in each."""
-        first = self.sim._world.hosts[0].clocks.wall() // WINDOW_NS + 1
+        first = self.sim._driver.hosts[0].clocks.wall() // WINDOW_NS + 1
         self.sim.run(2 * (windows + 1))
         return [self.admitted.get(window, 0) for window in range(first, first + windows)]
 
@@ -174,8 +174,8 @@ def test_promise_to_previous_process_is_ignored():
     sender = sim["n0"]._peer()._membership.get("n1")
     for replica in (b"x" * 9, quotas.replica):
         assert ballot.won == []
-        response = QuotasOf(quotas._group, length, number, replica, (0,))
-        quotas.on_quotas(response, sender, sim["n0"]._host.clocks.monotonic())
+        response = QuotaResponse(quotas._group, length, number, replica, (0,))
+        quotas.on_quota_response(response, sender, sim["n0"]._host.clocks.monotonic())
     assert ballot.won == [0]
     assert result.admitted
 
@@ -222,7 +222,7 @@ def test_borrow_requests_back_off_when_quota_is_exhausted():
     sim = cluster()
     sim.run(8)
     long_window = 60 * SECOND
-    sim.run(60 - sim._world.hosts[0].clocks.wall() / SECOND % 60 + 1)
+    sim.run(60 - sim._driver.hosts[0].clocks.wall() / SECOND % 60 + 1)
     assert hit(sim["n0"], RATE, length=long_window).admitted is None
     sim.run(0.1)
     before = sim["n0"]._peer().shares._number
@@ -249,7 +249,7 @@ def test_discarded_window_is_never_reused():
 
 
 def test_hits_on_new_keys_are_rejected_when_table_is_full(monkeypatch):
-    monkeypatch.setattr(quota_borrowing, "KEYS_MAX", 100)
+    monkeypatch.setattr(quota_borrowing, "MAX_TRACKED_SHARES", 100)
     sim = cluster(nodes=1)
     sim.run(8)
     keys = [b"%012d" % number for number in range(150)]

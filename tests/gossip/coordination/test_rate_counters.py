@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from coterie.gossip.coordination import rate_counters
-from coterie.gossip.coordination.rate_counters import EVERY
+from coterie.gossip.coordination.rate_counters import PUBLISH_INTERVAL_NS
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.sim import Faults, Simulation
@@ -14,7 +14,7 @@ WINDOW_NS = 10 * SECOND
 RATE = 20
 KEY = b"k" * KEY_BYTES
 
-PROPAGATION_DELAY_S = EVERY / SECOND + 0.06
+PROPAGATION_DELAY_S = PUBLISH_INTERVAL_NS / SECOND + 0.06
 """Time for a count to reach all members: the publication interval plus the network delay."""
 
 
@@ -116,8 +116,8 @@ def test_hits_of_crashed_member_still_count():
 
 
 def test_key_flood_uses_bounded_memory_and_does_not_disturb_membership(monkeypatch):
-    monkeypatch.setattr(rate_counters, "KEYS_MAX", 3000)
-    monkeypatch.setattr(rate_counters, "SHARED_MAX", 500)
+    monkeypatch.setattr(rate_counters, "MAX_COUNTED_KEYS", 3000)
+    monkeypatch.setattr(rate_counters, "MAX_PUBLISHED_KEYS", 500)
     sim = cluster(nodes=4)
     flooded = sim["n0"]._peer().counts
     for step in range(40):

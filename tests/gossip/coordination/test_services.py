@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.gossip.coordination import services as module
-from coterie.gossip.coordination.services import Record
+from coterie.gossip.coordination.services import ServiceRecord
 from coterie.gossip.timing import SECOND, Timing
 from coterie.sim import Simulation
 
@@ -14,13 +14,13 @@ def services(sim, name):
 
 def record(name, port=80, **overrides):
     fields = {"address": "", "tags": [], "meta": {}, "weight": 1, "maintenance": None}
-    return Record(name=name, port=port, **fields | {"checks": [], "rest": {}} | overrides)
+    return ServiceRecord(name=name, port=port, **fields | {"checks": [], "rest": {}} | overrides)
 
 
 def found(sim, name="web"):
     """Return, for each running member, the providers and IDs of the instances it can see."""
     return [
-        [(each.member, each.id) for each in services(sim, node.name).found(name)]
+        [(each.member, each.id) for each in services(sim, node.name).find_instances(name)]
         for node in sim.nodes
         if node.running
     ]
@@ -29,8 +29,8 @@ def found(sim, name="web"):
 @pytest.fixture
 def sim(monkeypatch):
     """Create a three-member cluster whose service timers take minutes instead of hours."""
-    monkeypatch.setattr(module, "RENEW", 60 * SECOND)
-    monkeypatch.setattr(module, "LOOK", 10 * SECOND)
+    monkeypatch.setattr(module, "RENEW_INTERVAL_NS", 60 * SECOND)
+    monkeypatch.setattr(module, "CLOCK_CHECK_INTERVAL_NS", 10 * SECOND)
     simulation = Simulation(nodes=3, seed=5, timing=Timing(hide_services_after=120 * SECOND))
     simulation.run_until(Simulation.converged, timeout=60)
     return simulation
@@ -215,10 +215,10 @@ def test_provider_reverts_records_written_by_another_member(sim):
     provider, impostor = services(sim, "n1"), services(sim, "n2")
     impostor._map.put(f"{provider._provider_id}/a", module.pack([*record("web", port=2)]), 60)
     sim.run(1)
-    assert services(sim, "n0").found("web")[0].record.port == 2
+    assert services(sim, "n0").find_instances("web")[0].record.port == 2
     impostor._map.put(f"{provider._provider_id}/b", module.pack([*record("web", port=3)]), 60)
     sim.run(40)
-    assert [each.record.port for each in services(sim, "n0").found("web")] == [1]
+    assert [each.record.port for each in services(sim, "n0").find_instances("web")] == [1]
     assert list(provider.own()) == ["a"]
 
 

@@ -1,14 +1,14 @@
 """Tests that unused election names and presence topics are garbage-collected."""
 
-from coterie.gossip.cluster_clock import EVEN_FOR
+from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
 from coterie.gossip.coordination.elections import LAST_TERM_TTL_S
-from tests.gossip.conversation import SECOND, Conversation
+from tests.gossip.conversation import SECOND, VirtualNetwork
 
 NAME_COUNT = 40
 
 
 def test_unused_names_cost_no_work_and_no_memory_after_30_days():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(2)
     talk.run(30)
     before = sum(talk.woken.values())
@@ -25,14 +25,20 @@ def test_unused_names_cost_no_work_and_no_memory_after_30_days():
     talk.run(30)
     for peer in peers:
         presences, store = peer.presences, peer.store
-        tables = presences._topics, presences._followers, presences._held, store.log, store.removals
+        tables = (
+            presences._topics,
+            presences._followers,
+            presences._entries_by_replica,
+            store.log,
+            store.removals,
+        )
         assert not any(tables)
         # Only the last term of each election remains.
         assert len(peer.store.entries) == NAME_COUNT
     before = sum(talk.woken.values())
     talk.run(60)
     assert sum(talk.woken.values()) - before < idle + NAME_COUNT // 4
-    talk.run(EVEN_FOR / SECOND)
+    talk.run(TRUSTED_AFTER_NS / SECOND)
     talk.ahead.update({peer.name: round(LAST_TERM_TTL_S * SECOND) for peer in peers})
-    talk.run(EVEN_FOR / SECOND + 120)
+    talk.run(TRUSTED_AFTER_NS / SECOND + 120)
     assert [len(peer.store.entries) for peer in peers] == [0, 0]

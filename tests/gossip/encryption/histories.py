@@ -13,9 +13,9 @@ from coterie.gossip import Peer, Transmit
 from coterie.gossip.encryption.keyring import Expulsion, Keyring
 from coterie.gossip.identity import member_id
 from coterie.gossip.member import Address
-from coterie.gossip.wire.envelope import CALL, decode_notice
-from coterie.sim.invariants.replays import state_of
-from tests.gossip.conversation import Conversation, where
+from coterie.gossip.wire.envelope import JOIN_FORM, decode_notice
+from coterie.sim.invariants.replays import replay_sensitive_state
+from tests.gossip.conversation import VirtualNetwork, where
 
 REPLAYS_PER_SECOND = 10
 
@@ -25,7 +25,7 @@ def secret(name: str) -> bytes:
     return name.encode().ljust(32, b".")
 
 
-class History(Conversation):
+class History(VirtualNetwork):
     """A network on which an attacker replays datagrams."""
 
     def __init__(self, seed: int, names: Collection[str]) -> None:
@@ -52,30 +52,30 @@ class History(Conversation):
     def replay(self, honest: Collection[str]) -> None:
         """Replay a random datagram to its recipient or another member, possibly renumbered."""
         datagram, source, to = self.random.choice(self.recorded)
-        forged = datagram[:1] != CALL and self.random.random() < 0.2
+        forged = datagram[:1] != JOIN_FORM and self.random.random() < 0.2
         if forged:
             datagram = datagram[:9] + b"\x7f" + datagram[10:]
         peer = self.peers[self.random.choice([*honest])]
         if self.random.random() < 0.6:
             peer = next((p for p in self.peers.values() if p.address == to), peer)
-        is_late = peer.address == to and datagram not in self.accepted and datagram[:1] != CALL
+        is_late = peer.address == to and datagram not in self.accepted and datagram[:1] != JOIN_FORM
         if peer.name not in honest or (is_late and not forged):
             return
         # Flush deferred work first, so that it is not attributed to the replay.
         peer.receive(b"", source, self.now)
         self._perform(peer)
-        before = state_of(peer)
+        before = replay_sensitive_state(peer)
         peer.receive(datagram, source, self.now)
         sent = [e.datagram for e in peer._outbox.effects if isinstance(e, Transmit)]
-        after = state_of(peer)
+        after = replay_sensitive_state(peer)
         changed = [name for name in after if after[name] != before[name]]
         if changed:
             self.violations.append(f"a replay changed {changed}")
-        if sum(map(len, sent)) > (len(datagram) if datagram[:1] == CALL else 0):
+        if sum(map(len, sent)) > (len(datagram) if datagram[:1] == JOIN_FORM else 0):
             self.violations.append("a replay was amplified")
         self._perform(peer)
 
-    def give(self, peer: Peer, datagram: bytes, source: Address) -> None:
+    def deliver(self, peer: Peer, datagram: bytes, source: Address) -> None:
         """Deliver `datagram`, and record whether the peer accepted it."""
         dropped = peer._drops.total()
         peer.receive(datagram, source, self.now)
@@ -119,8 +119,8 @@ class History(Conversation):
             for c in peer._membership.claims()
             if c.name in gone
         }
-        ring = Keyring((secret(new),), version, stay=frozenset(stay), out=frozenset(out))
-        peer.keys._take(ring.signed(peer._membership.identity), self.now)
+        ring = Keyring((secret(new),), version, members=frozenset(stay), expulsions=frozenset(out))
+        peer.keys._adopt(ring.signed(peer._membership.identity), self.now)
         peer.keys._spread(self.now)
         self._perform(peer)
 
@@ -181,7 +181,7 @@ def expel_during_partition(seed: int) -> list[str]:
     net.run_with_replays(10, honest)
     net.restart("m1", "m0")
     net.run_with_replays(10, honest)
-    sessions = net.peers["m0"]._channel.pairs._pairs.values()
+    sessions = net.peers["m0"]._channel.sessions._sessions.values()
     for session in sessions:
         session.sent += 5000
     net.run_with_replays(5, honest)

@@ -1,12 +1,12 @@
 """Expelling a member that has not been seen since a restart."""
 
-from tests.gossip.conversation import Conversation, where
+from tests.gossip.conversation import VirtualNetwork, where
 
 NEW = b"2" * 32
 
 
 def test_absent_member_can_be_expelled():
-    net = Conversation()
+    net = VirtualNetwork()
     for number in range(3):
         net.peer(f"n{number}", join=[where("n0")] if number else (), recovered={})
     net.until(net.settled, 10)
@@ -18,9 +18,9 @@ def test_absent_member_can_be_expelled():
     net.until(lambda: [member.name for member in one.absent()] == ["n2"], 60)
 
     one.keys.expel(["n2"], NEW, net.now)
-    one._settle(net.now)
+    one._run_pending_work(net.now)
     net._perform(one)
-    net.until(lambda: not one.keys.others(), 5)
+    net.until(lambda: not one.keys.unsynced_members(), 5)
     assert one.absent() == ()
     net.peer("n2", join=[where("n0")], recovered=disks["n2"])
     net.run(20)

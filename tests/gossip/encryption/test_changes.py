@@ -5,7 +5,7 @@ import pytest
 from coterie.crdt import CrdtError
 from coterie.gossip.effects import Trouble
 from coterie.gossip.encryption.secure_channel import DAY
-from tests.gossip.conversation import SECRET, WALL, Conversation, where
+from tests.gossip.conversation import SECRET, WALL, VirtualNetwork, where
 
 SECOND_SECRET, THIRD_SECRET = b"2" * 32, b"3" * 32
 
@@ -13,7 +13,7 @@ SECOND_SECRET, THIRD_SECRET = b"2" * 32, b"3" * 32
 @pytest.fixture
 def net():
     """Return a cluster of four members with disks."""
-    net = Conversation()
+    net = VirtualNetwork()
     for number in range(4):
         net.peer(f"n{number}", join=[where("n0")] if number else (), recovered={})
     net.until(net.settled, 10)
@@ -24,9 +24,9 @@ def change(net, name, command, *args):
     """Run a keyring command on the member `name`, and wait until every member has the result."""
     peer = net.peers[name]
     getattr(peer.keys, command)(*args, net.now)
-    peer._settle(net.now)
+    peer._run_pending_work(net.now)
     net._perform(peer)
-    net.until(lambda: not peer.keys.others(), 5)
+    net.until(lambda: not peer.keys.unsynced_members(), 5)
 
 
 def secrets(net):
@@ -51,7 +51,7 @@ def test_both_secrets_admit_members_until_one_is_removed(net):
     net.run(20)
     assert [member.name for member in late.members()] == ["late"]
     assert "unread" in warnings(net, "late")
-    assert net.told("MemberFailed") == net.told("MemberSuspected") == []
+    assert net.member_events("MemberFailed") == net.member_events("MemberSuspected") == []
 
 
 def test_expelled_member_cannot_rejoin_by_restarting_or_renaming(net):

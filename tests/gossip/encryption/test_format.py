@@ -8,19 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.gossip.encryption.sessions import INTRODUCED_BYTES, WINDOW, Pairs
+from coterie.gossip.encryption.sessions import INTRODUCTION_OVERHEAD, REPLAY_WINDOW, SessionTable
 from coterie.gossip.wire.envelope import (
     HEAD_BYTES,
-    INTRODUCTION,
+    INTRODUCTION_FORM,
     MAX_DATAGRAM,
     MAX_PLAIN,
-    PAIR,
+    SESSION_FORM,
     Dropped,
-    call_key,
+    derive_join_key,
 )
 
 KNOWN = json.loads(Path(__file__).parents[2].joinpath("vectors/channel.json").read_text())
-KEY = call_key(b"a secret")
+KEY = derive_join_key(b"a secret")
 
 
 def hexadecimal(name):
@@ -28,12 +28,12 @@ def hexadecimal(name):
 
 
 def session_table(seed):
-    return Pairs(Random(seed).randbytes)
+    return SessionTable(Random(seed).randbytes)
 
 
 def decrypt(receiver, datagram, key=KEY):
     plain, session, number = receiver.open(datagram, lambda: [key])
-    receiver.take(session, number)
+    receiver.accept(session, number)
     return plain
 
 
@@ -47,10 +47,10 @@ def drop_reason(receiver, datagram, key=KEY):
 def established():
     """Return two session tables that have exchanged datagrams, and the session in the first."""
     alice, bob = session_table(1), session_table(2)
-    session = alice.to(bob.public)
-    alice.open_to(session)
+    session = alice.session_for(bob.public)
+    alice.authorize(session)
     decrypt(bob, alice.seal(session, b"hello", KEY))
-    decrypt(alice, bob.seal(bob.to(alice.public), b"hello", KEY))
+    decrypt(alice, bob.seal(bob.session_for(alice.public), b"hello", KEY))
     return alice, bob, session
 
 
@@ -58,39 +58,41 @@ def established():
 def test_known_answers(known):
     names = ("a", "b") if known["from"] == "a" else ("b", "a")
     draws = [hexadecimal(names[0]), bytes.fromhex(known["salt"])]
-    sender = Pairs(lambda _: draws.pop(0))
-    receiver = Pairs(lambda _: hexadecimal(names[1]))
-    session = sender.to(receiver.public)
+    sender = SessionTable(lambda _: draws.pop(0))
+    receiver = SessionTable(lambda _: hexadecimal(names[1]))
+    session = sender.session_for(receiver.public)
     expected = KNOWN[f"{names[0]} to {names[1]}"]
     assert (session.key.hex(), session.hint.hex()) == (expected["key"], expected["hint"])
-    session.sent, session.answered = known["number"] - 1, not known["introduction"]
-    key = call_key(hexadecimal("secret"))
+    session.sent, session.is_established = known["number"] - 1, not known["introduction"]
+    key = derive_join_key(hexadecimal("secret"))
     assert key == hexadecimal("key of the secret")
     datagram = sender.seal(session, bytes.fromhex(known["plain"]), key)
     assert datagram.hex() == known["datagram"]
-    receiver.open_to(receiver.to(sender.public))
+    receiver.authorize(receiver.session_for(sender.public))
     assert decrypt(receiver, datagram, key).hex() == known["plain"]
 
 
-@given(st.binary(min_size=1, max_size=MAX_PLAIN - INTRODUCED_BYTES))
+@given(st.binary(min_size=1, max_size=MAX_PLAIN - INTRODUCTION_OVERHEAD))
 def test_any_plaintext_round_trips(plain):
     alice, bob = session_table(1), session_table(2)
-    datagram = alice.seal(alice.to(bob.public), plain, KEY)
+    datagram = alice.seal(alice.session_for(bob.public), plain, KEY)
     assert len(datagram) <= MAX_DATAGRAM
     assert decrypt(bob, datagram) == plain
 
 
 def test_sender_uses_introductions_until_it_gets_a_response(established):
     alice, bob, session = established
-    assert alice.seal(session, b"", KEY)[:1] == PAIR
+    assert alice.seal(session, b"", KEY)[:1] == SESSION_FORM
     newcomer = session_table(3)
-    assert newcomer.seal(newcomer.to(bob.public), b"", KEY)[:1] == INTRODUCTION
+    assert newcomer.seal(newcomer.to(bob.public), b"", KEY)[:1] == INTRODUCTION_FORM
 
 
 @given(st.permutations(range(8)))
 def test_datagrams_are_accepted_once_in_any_order(order):
     alice, bob = session_table(1), session_table(2)
-    datagrams = [alice.seal(alice.to(bob.public), b"%d" % number, KEY) for number in range(8)]
+    datagrams = [
+        alice.seal(alice.session_for(bob.public), b"%d" % number, KEY) for number in range(8)
+    ]
     for number in order:
         assert decrypt(bob, datagrams[number]) == b"%d" % number
         assert drop_reason(bob, datagrams[number]) == "repeated"
@@ -99,7 +101,7 @@ def test_datagrams_are_accepted_once_in_any_order(order):
 def test_datagram_behind_the_replay_window_is_dropped(established):
     alice, bob, session = established
     late = alice.seal(session, b"late", KEY)
-    session.sent += WINDOW
+    session.sent += REPLAY_WINDOW
     assert decrypt(bob, alice.seal(session, b"now", KEY)) == b"now"
     assert drop_reason(bob, late) == "repeated"
 
@@ -114,13 +116,13 @@ def test_forged_datagram_does_not_consume_a_sequence_number(established):
 @pytest.mark.parametrize("answered", [True, False])
 def test_any_bit_flip_or_truncation_is_rejected(established, answered):
     alice, bob, session = established
-    session.answered = answered
+    session.is_established = answered
     datagram = alice.seal(session, b"plain", KEY)
     for offset in range(1, len(datagram)):
         for bit in range(8):
             altered = bytearray(datagram)
             altered[offset] ^= 1 << bit
-            if not answered and HEAD_BYTES <= offset < HEAD_BYTES + INTRODUCED_BYTES:
+            if not answered and HEAD_BYTES <= offset < HEAD_BYTES + INTRODUCTION_OVERHEAD:
                 # Skip the encrypted public key, which an established session does not depend on.
                 continue
             assert drop_reason(bob, bytes(altered)) in ("unopened", "unpaired")
@@ -136,7 +138,7 @@ def test_only_the_intended_recipient_can_decrypt(established):
     introduction = session_table(4)
     first = introduction.seal(introduction.to(bob.public), b"plain", KEY)
     assert drop_reason(session_table(3), first) == "unpaired"
-    assert drop_reason(bob, first, call_key(b"another secret")) == "unopened"
+    assert drop_reason(bob, first, derive_join_key(b"another secret")) == "unopened"
 
 
 def test_previous_key_decrypts_until_the_next_rotation(established):
@@ -151,10 +153,10 @@ def test_previous_key_decrypts_until_the_next_rotation(established):
 def test_closed_session_requires_an_introduction_and_still_rejects_replays(established):
     alice, bob, session = established
     before = alice.seal(session, b"before", KEY)
-    session.answered = False
+    session.is_established = False
     introduction = alice.seal(session, b"introduction", KEY)
     assert decrypt(bob, introduction) == b"introduction"
-    bob.shut_others([])
+    bob.close_all_except([])
     assert drop_reason(bob, before) == "unpaired"
     assert drop_reason(bob, introduction) == "repeated"
     assert decrypt(bob, alice.seal(session, b"again", KEY)) == b"again"
@@ -162,4 +164,4 @@ def test_closed_session_requires_an_introduction_and_still_rejects_replays(estab
 
 def test_low_order_public_key_does_not_raise():
     alice = session_table(1)
-    assert alice.seal(alice.to(bytes(32)), b"plain", KEY)
+    assert alice.seal(alice.session_for(bytes(32)), b"plain", KEY)

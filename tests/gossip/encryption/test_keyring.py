@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.gossip.encryption.keyring import Expulsion, Keyring, decode, later
+from coterie.gossip.encryption.keyring import Expulsion, Keyring, decode, merge_keyrings
 from coterie.gossip.identity import member_id
 from tests.gossip.conversation import identity
 
@@ -20,9 +20,9 @@ def next_keyring(ring, by, *, expels=()):
     """Return the successor of `ring`, issued by the member `by`."""
     secret = (b"%d%s" % (ring.version + 1, by.encode())).ljust(32, b".")
     out = frozenset(Expulsion(IDS[name], 1) for name in expels)
-    stay = frozenset(IDS.values()) - {expulsion.member for expulsion in ring.out | out}
+    stay = frozenset(IDS.values()) - {expulsion.member for expulsion in ring.expulsions | out}
     secrets = (secret,) if expels else (*ring.secrets[-3:], secret)
-    unsigned = Keyring(secrets, ring.version + 1, stay=stay, out=ring.out | out)
+    unsigned = Keyring(secrets, ring.version + 1, members=stay, expulsions=ring.expulsions | out)
     return unsigned.signed(identity(by))
 
 
@@ -32,7 +32,7 @@ def test_keyring_round_trips_and_is_signed():
     assert ring.is_genuine
     assert not ring._replace(secrets=(bytes(32),)).is_genuine
     assert not ring._replace(author=identity("a").key).is_genuine
-    assert ring.mark != FIRST.mark == 0
+    assert ring.fingerprint != FIRST.fingerprint == 0
 
 
 @given(st.binary(max_size=300), st.integers(0, 300), st.integers(1, 255))
@@ -51,27 +51,31 @@ def test_expulsions_take_precedence_over_versions():
     for _ in range(5):
         often = next_keyring(often, "a")
     once = next_keyring(FIRST, "b", expels=["c"])
-    assert later(often, once, identity("d")) == later(once, often, identity("d")) == once
+    assert (
+        merge_keyrings(often, once, identity("d"))
+        == merge_keyrings(once, often, identity("d"))
+        == once
+    )
 
 
 def test_keyring_from_an_expelled_author_loses():
     theirs = next_keyring(FIRST, "c", expels=["a", "b"])
     ours = next_keyring(FIRST, "a", expels=["c"])
-    assert later(ours, theirs, identity("b")) == ours
+    assert merge_keyrings(ours, theirs, identity("b")) == ours
 
 
 def test_expelled_member_cannot_list_itself_again():
     ring = next_keyring(FIRST, "a", expels=["c"])
-    forged = ring._replace(version=9, stay=frozenset(IDS.values())).signed(identity("c"))
+    forged = ring._replace(version=9, members=frozenset(IDS.values())).signed(identity("c"))
     assert not forged.is_genuine
 
 
 def test_concurrent_expulsions_produce_a_closed_keyring():
     one, other = next_keyring(FIRST, "a", expels=["c"]), next_keyring(FIRST, "b", expels=["d"])
-    both = later(one, other, identity("a"))
+    both = merge_keyrings(one, other, identity("a"))
     assert both.closed
-    assert both.out == one.out | other.out
-    assert both.stay == {IDS["a"], IDS["b"]}
+    assert both.expulsions == one.out | other.expulsions
+    assert both.members == {IDS["a"], IDS["b"]}
     assert both.secrets in (one.secrets, other.secrets)
 
 
@@ -85,9 +89,9 @@ def test_repeated_merging_converges(seed):
         expels = random.sample("cd", random.randrange(2))
         rings[name] = next_keyring(rings[name], name, expels=expels)
         if random.random() < 0.3:
-            rings["a"] = later(rings["a"], rings["b"], identity("a"))
+            rings["a"] = merge_keyrings(rings["a"], rings["b"], identity("a"))
     for _ in range(4):
         one, other = random.sample("ab", 2)
-        rings[one] = later(rings[one], rings[other], identity(one))
-        rings[other] = later(rings[other], rings[one], identity(other))
+        rings[one] = merge_keyrings(rings[one], rings[other], identity(one))
+        rings[other] = merge_keyrings(rings[other], rings[one], identity(other))
     assert rings["a"] == rings["b"]

@@ -1,22 +1,29 @@
 """Keyring propagation between real peers: admission, expulsion and which claims are trusted."""
 
 from coterie.gossip import Peer
-from coterie.gossip.encryption.keyring import Keyring, is_in
+from coterie.gossip.encryption.keyring import Keyring, is_expelled
 from coterie.gossip.member import Recipient
 from coterie.gossip.wire.claims import encode_claim
-from coterie.gossip.wire.messages import Ack, Claims, KeyringOf, Opened, Probe, encode_claims
-from tests.gossip.conversation import Conversation, claim, identity, where
+from coterie.gossip.wire.messages import (
+    Ack,
+    Claims,
+    DecodedDatagram,
+    KeyringUpdate,
+    Probe,
+    encode_claims,
+)
+from tests.gossip.conversation import VirtualNetwork, claim, identity, where
 
 NEW, OTHER = b"a new secret for tests, 32 bytes", b"one more secret for tests, of 32"
 
 
-def expel(net: Conversation, by: Peer, name: str, secret: bytes = NEW) -> None:
+def expel(net: VirtualNetwork, by: Peer, name: str, secret: bytes = NEW) -> None:
     by.keys.expel([name], secret, net.now)
     net._perform(by)
 
 
-def members(count: int) -> Conversation:
-    net = Conversation()
+def members(count: int) -> VirtualNetwork:
+    net = VirtualNetwork()
     for index in range(count):
         net.peer(f"n{index}", join=[where("n0")] if index else (), recovered={})
     net.until(net.settled, 30)
@@ -41,9 +48,9 @@ def test_member_that_left_can_be_expelled() -> None:
     net.leave(gone)
     net.run(3)
     expel(net, net.peers["n0"], "n2")
-    assert is_in(gone._membership.me.key, net.peers["n0"].keys.ring.out)
+    assert is_expelled(gone._membership.me.key, net.peers["n0"].keys.ring.expulsions)
     net.peers["n0"].keys.add(OTHER, net.now)
-    assert len(net.peers["n0"].keys.ring.stay) == 2
+    assert len(net.peers["n0"].keys.ring.members) == 2
 
 
 def test_cluster_secret_is_not_enough_to_impersonate_a_member() -> None:
@@ -51,9 +58,9 @@ def test_cluster_secret_is_not_enough_to_impersonate_a_member() -> None:
     peer, friend = net.peers.values()
     impostor = net.puppet("liar")
     impostor.name, impostor.epoch = friend.name, friend._membership.me.epoch
-    impostor.says(peer, Probe(1, peer.name, bytes(8), bytes(8), 0))
+    impostor.sends(peer, Probe(1, peer.name, bytes(8), bytes(8), 0))
     net.run(0.01)
-    assert impostor.heard(Ack) == []
+    assert impostor.take_received(Ack) == []
     assert peer.statistics().dropped == {"unpaired": 1}
 
 
@@ -62,7 +69,7 @@ def test_keyring_outside_a_session_is_dropped() -> None:
     peer = net.peers["n0"]
     before, legacy = peer.keys.ring, net.friend(peer)
     ring = Keyring((OTHER,), 9).signed(identity(legacy.name))
-    legacy.says(peer, KeyringOf(ring.encode()))
+    legacy.sends(peer, KeyringUpdate(ring.encode()))
     assert peer.keys.ring == before
     assert peer.statistics().dropped == {"unpaired": 1}
 
@@ -73,8 +80,8 @@ def test_keyring_from_an_unknown_author_is_ignored() -> None:
     peer.keys.add(NEW, net.now)
     net._perform(peer)
     before = peer.keys.ring
-    ring = Keyring((OTHER,), 9, stay=before.stay).signed(identity("stranger"))
-    peer.keys.on_keyring(KeyringOf(ring.encode()), Recipient(friend.address, friend.name), 0)
+    ring = Keyring((OTHER,), 9, members=before.members).signed(identity("stranger"))
+    peer.keys.on_keyring(KeyringUpdate(ring.encode()), Recipient(friend.address, friend.name), 0)
     assert peer.keys.ring == before
 
 
@@ -86,7 +93,7 @@ def test_sender_with_another_keyring_is_trusted_only_about_itself_and_listed_mem
     me = friend._membership.me
     claims = (claim("stranger"), me, claim("newcomer"))
     for sender, accepted in ((me, (me,)), (claims[2], (me, claims[2]))):
-        opened = Opened(sender.name, sender.epoch, 0, (Claims(claims),), {})
+        opened = DecodedDatagram(sender.name, sender.epoch, 0, (Claims(claims),), {})
         reply_to = Recipient(friend.address, sender.name)
         assert peer.keys.filter_datagram(opened, reply_to, net.now).messages[0].claims == accepted
 
@@ -106,7 +113,9 @@ def test_chunked_claims_cannot_reintroduce_an_expelled_member() -> None:
 def test_sending_to_an_expelled_member_does_not_reopen_its_session(monkeypatch) -> None:
     net = members(3)
     peer, attacker = net.peers["n0"], net.peers["n2"]
-    monkeypatch.setattr(attacker._key_rotation, "renewed", lambda _: attacker._membership.me.more)
+    monkeypatch.setattr(
+        attacker._key_rotation, "rotated_extensions", lambda _: attacker._membership.me.extensions
+    )
     expel(net, peer, "n2")
     # Rotate the key, so that the next datagram starts a new session.
     peer._key_rotation.rotate(net.now)
@@ -120,12 +129,12 @@ def test_sending_to_an_expelled_member_does_not_reopen_its_session(monkeypatch) 
 def test_member_restored_from_a_snapshot_rotates_its_key() -> None:
     net = members(3)
     peer = net.peers["n0"]
-    sessions = [*peer._channel.pairs._pairs.values()]
+    sessions = [*peer._channel.sessions._sessions.values()]
     for session in sessions:
         session.sent += 5000
     net.run(5)
     for session in sessions:
         session.sent -= 5000
-    key = peer._channel.pairs.public
-    net.until(lambda: peer._channel.pairs.public != key, 60)
+    key = peer._channel.sessions.public
+    net.until(lambda: peer._channel.sessions.public != key, 60)
     net.until(net.settled, 20)

@@ -8,7 +8,7 @@ import pytest
 from coterie.gossip import Timing
 from coterie.gossip.identity import is_proven
 from coterie.gossip.member import Claim
-from coterie.gossip.rate_limit import REFUTATIONS
+from coterie.gossip.rate_limit import REFUTATION_BURST
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import decode_frame
 from tests.gossip.conversation import SECOND, accused, claim, identity
@@ -52,7 +52,7 @@ def test_refutations_are_rate_limited() -> None:
         now = tick * SECOND // 50
         table.wait(now)
         table.hear(accused(table.me, "sue"), now=now)
-    assert table.me.incarnation <= REFUTATIONS + 2 * 10 + 1
+    assert table.me.incarnation <= REFUTATION_BURST + 2 * 10 + 1
     table.wait(20 * SECOND)
     last = accused(table.me, "sue", FAILED)
     table.hear(last, now=20 * SECOND)
@@ -62,11 +62,11 @@ def test_refutations_are_rate_limited() -> None:
 
 def test_rate_limited_refutation_is_sent_later() -> None:
     table = Table()
-    for _ in range(REFUTATIONS + 1):
+    for _ in range(REFUTATION_BURST + 1):
         table.hear(accused(table.me, "sue"))
-    assert table.me.incarnation == REFUTATIONS
+    assert table.me.incarnation == REFUTATION_BURST
     table.wait(SECOND)
-    assert table.me.incarnation == REFUTATIONS + 1
+    assert table.me.incarnation == REFUTATION_BURST + 1
 
 
 # Suspicion.
@@ -156,7 +156,7 @@ def test_suspicion_timeout_restarts_if_its_timer_fires_late() -> None:
 
 def simulate_lag(table: Table, now: int) -> None:
     """Report a timer that fired late at time `now`."""
-    table.health.woken(now - LAN.late - 1, now)
+    table.health.record_wakeup(now - LAN.late - 1, now)
 
 
 def test_lagging_member_does_not_declare_failures() -> None:
@@ -175,7 +175,7 @@ def test_lagging_member_declares_failures_again_after_an_ack() -> None:
     table = Table()
     table.hear(bob(), bob(SUSPECT))
     simulate_lag(table, SHORT)
-    table.health.better()
+    table.health.record_success()
     table.wait(LONG)
     assert table.state("bob") is FAILED
 
@@ -283,7 +283,7 @@ def test_failure_is_gossiped_with_enough_accusations_to_convince_peers() -> None
     table, other = Table(), Table()
     for each in (table, other):
         each.hear(bob())
-        each.hear(claim("me", epoch=1), hearsay=True)
+        each.hear(claim("me", epoch=1), second_hand=True)
     table.hear(bob(SUSPECT), bob(FAILED, by="ann"))
     frames = [encode_claim(c) for c in (bob(FAILED, by="ann"), bob(SUSPECT))]
     rumors = table.news()
@@ -352,9 +352,9 @@ def test_suspect_whose_process_exited_fails_after_one_gossip_interval() -> None:
 def test_second_hand_failure_claim_only_starts_a_suspicion() -> None:
     table = Table()
     table.hear(bob())
-    table.hear(bob(FAILED), hearsay=True)
+    table.hear(bob(FAILED), second_hand=True)
     assert table.state("bob") is SUSPECT
-    table.hear(bob(FAILED), bob(FAILED, by="ann"), now=1, hearsay=True)
+    table.hear(bob(FAILED), bob(FAILED, by="ann"), now=1, second_hand=True)
     table.wait(LONG - 1)
     assert table.state("bob") is SUSPECT
     table.wait(LONG)
@@ -365,7 +365,7 @@ def test_second_hand_accusation_is_not_a_confirmation() -> None:
     """Table sync repeats old state, which must not shorten the timeout."""
     table = Table()
     table.hear(bob(), bob(SUSPECT))
-    table.hear(*(bob(SUSPECT, by=name) for name in CROWD), hearsay=True)
+    table.hear(*(bob(SUSPECT, by=name) for name in CROWD), second_hand=True)
     suspicion = table.suspicions.get("bob")
     assert suspicion is not None
     assert [*suspicion.accusers] == ["sue"]
@@ -373,8 +373,8 @@ def test_second_hand_accusation_is_not_a_confirmation() -> None:
 
 def test_second_hand_joins_and_leaves_are_accepted() -> None:
     table = Table()
-    table.hear(claim("eve"), hearsay=True)
-    table.hear(claim("eve", state=LEFT), hearsay=True)
+    table.hear(claim("eve"), second_hand=True)
+    table.hear(claim("eve", state=LEFT), second_hand=True)
     assert table.state("eve") is LEFT
     assert table.events() == [("Joined", "eve"), ("Left", "eve")]
 
@@ -382,19 +382,19 @@ def test_second_hand_joins_and_leaves_are_accepted() -> None:
 def test_second_hand_claims_do_not_add_failed_or_departed_members() -> None:
     """Otherwise, new members would reintroduce entries that the cluster has already reaped."""
     table = Table()
-    table.hear(bob(FAILED), claim("eve", state=LEFT), hearsay=True)
+    table.hear(bob(FAILED), claim("eve", state=LEFT), second_hand=True)
     assert table.get("bob") is None
     assert table.get("eve") is None
 
 
 def test_second_hand_claim_is_gossiped_only_if_it_needs_a_refutation() -> None:
     table = Table()
-    table.hear(claim("eve"), bob(FAILED), hearsay=True)
+    table.hear(claim("eve"), bob(FAILED), second_hand=True)
     assert not table.rumors
-    table.hear(bob(SUSPECT), hearsay=True)
+    table.hear(bob(SUSPECT), second_hand=True)
     assert not table.rumors
-    table.hear(bob(incarnation=1), hearsay=True)
-    table.hear(bob(SUSPECT, 1), hearsay=True)
+    table.hear(bob(incarnation=1), second_hand=True)
+    table.hear(bob(SUSPECT, 1), second_hand=True)
     assert len(table.rumors) == 1
 
 

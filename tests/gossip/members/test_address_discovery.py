@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from coterie.gossip import Address, Peer
-from coterie.gossip.member import State, at_also, has_disk, second_address
+from coterie.gossip.member import State, encode_second_address, has_disk, second_address
 from coterie.gossip.members.address_discovery import ADDRESS_RETRANSMITS, AddressFrom
-from coterie.gossip.wire.messages import Join, Seen
-from tests.gossip.conversation import Conversation, accused, claim
+from coterie.gossip.wire.messages import Join, ObservedAddress
+from tests.gossip.conversation import VirtualNetwork, accused, claim
 from tests.gossip.frames import frame
 from tests.gossip.table import LAN, LONG, Table
 
@@ -20,7 +20,7 @@ def at(host: str) -> Address:
     return Address(host, 7847)
 
 
-class NatNetwork(Conversation):
+class NatNetwork(VirtualNetwork):
     """A network in which each peer is reachable at its `real` addresses, whatever it advertises."""
 
     def __init__(self, **real: list[str]) -> None:
@@ -74,7 +74,7 @@ def test_guessed_address_is_corrected_by_the_first_response(announced: Address) 
     assert net.addresses() == {"a": {"10.9.0.1"}, "b": {"10.9.0.2"}, "c": {"10.9.0.3"}}
     net.run(60)
     assert net.settled()
-    assert net.told("MemberSuspected") == net.told("MemberFailed") == []
+    assert net.member_events("MemberSuspected") == net.member_events("MemberFailed") == []
 
 
 def test_seed_member_learns_its_address_from_joiners() -> None:
@@ -85,7 +85,7 @@ def test_seed_member_learns_its_address_from_joiners() -> None:
     net.run(1)
     assert first.address == at("10.9.0.1")
     net.run(30)
-    assert net.told("MemberSuspected") == []
+    assert net.member_events("MemberSuspected") == []
 
 
 def test_configured_address_never_changes() -> None:
@@ -99,30 +99,30 @@ def test_configured_address_never_changes() -> None:
 
 
 def test_guess_is_corrected_once_and_never_to_loopback_or_a_proxy_port() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("a", address=at("10.9.0.1"), address_from=GUESS)
     puppet = net.friend(peer)
-    puppet.says(peer, Seen("127.0.0.1", 7847))
+    puppet.sends(peer, ObservedAddress("127.0.0.1", 7847))
     assert peer.address == at("10.9.0.1")
-    puppet.says(peer, Seen("172.17.0.1", 45678))
+    puppet.sends(peer, ObservedAddress("172.17.0.1", 45678))
     assert peer.address == at("10.9.0.1"), "a proxy's address must not be adopted"
-    puppet.says(peer, Seen("10.9.0.77", 7847))
+    puppet.sends(peer, ObservedAddress("10.9.0.77", 7847))
     assert peer.address == at("10.9.0.77")
-    puppet.says(peer, Seen("10.9.0.78", 7847))
+    puppet.sends(peer, ObservedAddress("10.9.0.78", 7847))
     assert peer.address == at("10.9.0.77"), "a guess is corrected only once"
 
 
 def test_response_on_a_temporary_port_adds_the_member_but_keeps_the_address() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("a", address=CONTAINER_ADDRESS, address_from=GUESS)
     puppet = net.puppet("b")
-    for message in (Join(puppet.claim, 1), Seen("10.9.0.1", 45678)):
+    for message in (Join(puppet.claim, 1), ObservedAddress("10.9.0.1", 45678)):
         peer.receive(puppet.sealed(frame(message)), puppet.address, net.now, aside=True)
     net._perform(peer)
     net.run(0.01)
     assert [member.name for member in peer.members()] == ["a", "b"]
     assert peer.address == CONTAINER_ADDRESS
-    assert puppet.heard(Join), "the peer must send a join request from its gossip port"
+    assert puppet.take_received(Join), "the peer must send a join request from its gossip port"
 
 
 def test_dual_stack_member_connects_ipv4_and_ipv6_members() -> None:
@@ -133,7 +133,7 @@ def test_dual_stack_member_connects_ipv4_and_ipv6_members() -> None:
     net.run(5)
     assert net.views()["both"] == dict.fromkeys(("both", "new", "old"), "alive")
     net.run(120)
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
     assert {str(view) for view in net.views().values()} == {str(net.views()["both"])}
 
 
@@ -143,7 +143,7 @@ def test_dual_stack_members_keep_their_advertised_family() -> None:
     net.start("b", at("fd00:9::2"), "10.9.0.1", "fd00:9::1", by=GUESS)
     net.run(20)
     assert net.addresses() == {"a": {"fd00:9::1"}, "b": {"fd00:9::2"}}
-    assert net.told("MemberSuspected") == []
+    assert net.member_events("MemberSuspected") == []
 
 
 def test_restarted_container_does_not_conflict_with_its_previous_process() -> None:
@@ -161,16 +161,16 @@ def test_restarted_container_does_not_conflict_with_its_previous_process() -> No
 
 
 def test_corrected_address_is_retransmitted() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("a", address=CONTAINER_ADDRESS, address_from=GUESS)
     puppet = net.friend(peer)
-    puppet.heard(Join)
+    puppet.take_received(Join)
     net.run(0.6)
-    assert len(puppet.heard(Join)) == 1
+    assert len(puppet.take_received(Join)) == 1
     net._ends[at("10.9.0.1")] = peer
-    puppet.says(peer, Seen("10.9.0.1", 7847))
+    puppet.sends(peer, ObservedAddress("10.9.0.1", 7847))
     net.run(3)
-    advertised = [join.claim.address for join in puppet.heard(Join)]
+    advertised = [join.claim.address for join in puppet.take_received(Join)]
     assert advertised == [at("10.9.0.1")] * (1 + ADDRESS_RETRANSMITS)
 
 
@@ -208,8 +208,8 @@ class DualStackNetwork(NatNetwork):
 def test_second_address_round_trips_through_the_claim() -> None:
     for second in (at("10.9.0.1"), at("fd00::1")):
         for before in (bytes(9), bytes(9) + b"d"):
-            assert second_address(before + at_also(second) + b"later") == second
-            assert has_disk(before + at_also(second)) == before.endswith(b"d")
+            assert second_address(before + encode_second_address(second) + b"later") == second
+            assert has_disk(before + encode_second_address(second)) == before.endswith(b"d")
     for extensions in (
         b"",
         bytes(9),
@@ -223,8 +223,12 @@ def test_second_address_round_trips_through_the_claim() -> None:
 def test_reused_address_maps_to_the_second_address_of_the_live_member() -> None:
     """Simulate a new container that reuses an address of a previous container."""
     table, address = Table(), at("10.9.0.1")
-    previous = claim("a", address=address, epoch=1, more=bytes(9) + at_also(at("fd00::1")))
-    current = claim("b", address=address, epoch=2, more=bytes(9) + at_also(at("fd00::2")))
+    previous = claim(
+        "a", address=address, epoch=1, more=bytes(9) + encode_second_address(at("fd00::1"))
+    )
+    current = claim(
+        "b", address=address, epoch=2, more=bytes(9) + encode_second_address(at("fd00::2"))
+    )
     table.hear(previous, current)
     assert table.second_addresses == {address: at("fd00::2")}
     table.hear(accused(previous, state=State.FAILED))
@@ -241,7 +245,7 @@ def test_single_stack_members_reach_a_member_with_two_addresses() -> None:
     net.start_member("old", "10.9.0.1", one_family=True)
     net.start_member("new", "fd00::1", one_family=True)
     net.run(30)
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
     both = net.peers["new"].member("both")
     assert (both.address, both.second_address) == (at("10.9.0.1"), at("fd00::1"))
 
@@ -256,4 +260,4 @@ def test_members_fall_back_to_the_working_ip_family() -> None:
         net.broken = {("a", "b", ipv6_down), ("b", "a", ipv6_down)}
         net.run(30)
         assert net.settled()
-        assert net.told("MemberFailed") == []
+        assert net.member_events("MemberFailed") == []

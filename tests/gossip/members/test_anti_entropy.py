@@ -7,50 +7,56 @@ from types import SimpleNamespace
 from coterie.gossip import Timing
 from coterie.gossip.member import Claim, Recipient, State
 from coterie.gossip.members.anti_entropy import AntiEntropy
-from coterie.gossip.wire.messages import CLAIMS_MAX, Ack, Buckets, Claims, encode_seen
+from coterie.gossip.wire.messages import (
+    MAX_CLAIMS_PER_FRAME,
+    Ack,
+    Buckets,
+    Claims,
+    encode_observed_address,
+)
 from tests.gossip.components import shared
-from tests.gossip.conversation import SECOND, WALL, Conversation, claim, hashes, resigned
+from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, claim, hashes, resigned
 from tests.gossip.table import LAN, ME, Table
 
 
 def test_table_sync_spreads_a_claim_that_was_never_gossiped() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(4)
     net.run(10)
     hidden = claim("hidden", state=State.ALIVE)
     # A second-hand claim is not gossiped.
-    peers[2]._membership.apply(hidden, net.now, hearsay=True)
+    peers[2]._membership.apply(hidden, net.now, second_hand=True)
     assert not peers[2]._membership.rumors
     net.until(lambda: all("hidden" in view for view in net.views().values()), 10)
 
 
 def test_table_sync_runs_despite_continuous_gossip() -> None:
     """Simulate a busy cluster, which always has a rumor in flight."""
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend, other = net.friend(peer), net.friend(peer, "other")
     for number in range(200):
-        other.says(peer, Claims((resigned(other.claim, incarnation=number + 1),)))
-        friend.says(peer, Ack(0, *(hashes(peer)[0], b"another!")))
+        other.sends(peer, Claims((resigned(other.claim, incarnation=number + 1),)))
+        friend.sends(peer, Ack(0, *(hashes(peer)[0], b"another!")))
         net.run(0.1)
-    assert friend.heard(Buckets)
+    assert friend.take_received(Buckets)
 
 
 def test_joiner_learns_a_table_larger_than_one_response() -> None:
     """Each response is a fresh random sample of several hundred claims."""
-    net = Conversation(timing=Timing(probe_interval=600 * SECOND))
+    net = VirtualNetwork(timing=Timing(probe_interval=600 * SECOND))
     peer = net.peer("n0")
     friend = net.friend(peer)
     for at in range(0, 800, 4):
         many = [claim(f"m{i:04}", epoch=WALL) for i in range(at, at + 4)]
-        friend.says(peer, Claims(tuple(many)))
+        friend.sends(peer, Claims(tuple(many)))
     net.run(60)
     joiner = net.peer("n1", join=[peer.address])
     known = list[int]()
     for _ in range(60):
         net.run(0.5)
         known.append(len(joiner.members()))
-        joiner._reconnect.call(Recipient(peer.address))
+        joiner._reconnect.send_join(Recipient(peer.address))
         net._perform(joiner)
     assert known[0] < 803
     assert known[-1] == 803
@@ -63,7 +69,7 @@ class RecordingOutbox(SimpleNamespace):
         self.claims, self.arguments = claims, (limit, call)
 
     def send(self, to: Recipient, seen: bytes) -> None:
-        assert seen == encode_seen(to.address)
+        assert seen == encode_observed_address(to.address)
 
 
 def test_join_response_samples_only_as_many_claims_as_fit() -> None:
@@ -72,10 +78,10 @@ def test_join_response_samples_only_as_many_claims_as_fit() -> None:
     anti_entropy = AntiEntropy(shared(table, LAN, table.clock, outbox))
     sent_claims = []
     for _ in range(40):
-        anti_entropy.send_table(Recipient(ME.address), 7, whole=False)
+        anti_entropy.send_table(Recipient(ME.address), 7, full=False)
         assert outbox.arguments == (1, 7)
         assert outbox.claims[0] == table.me
-        assert len(outbox.claims) in (CLAIMS_MAX, CLAIMS_MAX + 1)
+        assert len(outbox.claims) in (MAX_CLAIMS_PER_FRAME, MAX_CLAIMS_PER_FRAME + 1)
         sent_claims += outbox.claims
     # Repeated responses eventually cover every member.
     assert len(set(sent_claims)) == 301
@@ -83,7 +89,7 @@ def test_join_response_samples_only_as_many_claims_as_fit() -> None:
 
 def test_member_learns_about_a_force_leave_missed_during_a_partition() -> None:
     """Use a partition that is too short to be detected but outlasts the gossip."""
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(6)
     net.kill("n1")
     net.until(lambda: all(view["n1"] == "failed" for view in net.views().values()), 30)
@@ -97,15 +103,15 @@ def test_member_learns_about_a_force_leave_missed_during_a_partition() -> None:
 
 
 def test_range_sync_does_not_suppress_table_sync() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     net.run(3)
     # The friend never responds, so the range sync stays in progress.
-    peer._replication.comparisons.begin(friend.claim, net.now)
-    assert not friend.heard(Buckets)
+    peer._replication.range_sync_client.begin(friend.claim, net.now)
+    assert not friend.take_received(Buckets)
     for _ in range(30):
-        friend.says(peer, Ack(0, hashes(peer)[0], b"another!"))
+        friend.sends(peer, Ack(0, hashes(peer)[0], b"another!"))
         net.run(0.1)
     assert peer.is_comparing
-    assert friend.heard(Buckets)
+    assert friend.take_received(Buckets)

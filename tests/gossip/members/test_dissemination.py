@@ -26,7 +26,7 @@ class Harness:
         outbox: Any = self
         self.dissemination = Dissemination(shared(self.table, TIMING, self.timers, outbox))
         for name in others:
-            self.table.apply(claim(name, address=where(name)), 0, hearsay=True)
+            self.table.apply(claim(name, address=where(name)), 0, second_hand=True)
 
     def send(self, to: Claim) -> None:
         self.sent.append((self.now, to.address))

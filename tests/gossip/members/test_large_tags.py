@@ -10,12 +10,12 @@ import pytest
 from coterie.gossip import Peer
 from coterie.gossip.member import MAX_TAGS, MAX_TAGS_BYTES, State
 from coterie.gossip.members.tag_cache import hash_of
-from coterie.gossip.members.tag_sync import encoded
+from coterie.gossip.members.tag_sync import encode_tags
 from coterie.gossip.timing import SECOND, Timing
-from coterie.gossip.wire.envelope import CALL
-from coterie.gossip.wire.messages import Claims, TagsOf, TagsWanted
+from coterie.gossip.wire.envelope import JOIN_FORM
+from coterie.gossip.wire.messages import Claims, TagsRequest, TagsResponse
 from coterie.gossip.wire.query_filter import where as selection
-from tests.gossip.conversation import WALL, Conversation, Puppet, claim, resigned, where
+from tests.gossip.conversation import WALL, Puppet, VirtualNetwork, claim, resigned, where
 from tests.gossip.frames import frame
 from tests.gossip.members.test_tag_sync import tags_seen_by
 
@@ -24,37 +24,37 @@ LARGE = {f"key {number}": "v" * 70 for number in range(10)}
 MAX_SIZE_TAGS = {f"{number:03}": "" for number in range(MAX_TAGS - 1)} | {
     "most": "w" * (MAX_TAGS_BYTES - 4 - 3 * (MAX_TAGS - 1))
 }
-PAIRS, OTHER_PAIRS = encoded(LARGE), encoded(LARGE | {"more": ""})
+PAIRS, OTHER_PAIRS = encode_tags(LARGE), encode_tags(LARGE | {"more": ""})
 
 
-def retag(net: Conversation, peer: Peer, tags: dict[str, str]) -> None:
+def retag(net: VirtualNetwork, peer: Peer, tags: dict[str, str]) -> None:
     peer.set_tags(tags, net.now)
     net._plan_wake(peer)
 
 
-def all_see(net: Conversation, of: str, tags: dict[str, str]) -> bool:
+def all_see(net: VirtualNetwork, of: str, tags: dict[str, str]) -> bool:
     views = [{m.name: m.tags for m in peer.members()} for peer in net.peers.values()]
     return all(view.get(of) == tags for view in views)
 
 
-def notified_members(net: Conversation, about: str) -> list[str]:
-    return sorted(who for _, who, _, _ in net.told("MemberUpdated", about))
+def notified_members(net: VirtualNetwork, about: str) -> list[str]:
+    return sorted(who for _, who, _, _ in net.member_events("MemberUpdated", about))
 
 
-def peer_with_missing_tags(tags: Any = PAIRS) -> tuple[Conversation, Peer, Puppet]:
+def peer_with_missing_tags(tags: Any = PAIRS) -> tuple[VirtualNetwork, Peer, Puppet]:
     """Return a peer whose friend has replaced its inline tags with the hash of large `tags`."""
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     small = resigned(friend.claim, tags=(("role", "web"),), incarnation=1)
-    friend.says(peer, Claims((small,)))
+    friend.sends(peer, Claims((small,)))
     large = resigned(small, tags=(), tags_hash=hash_of(tags), incarnation=2)
-    friend.says(peer, Claims((large,)))
+    friend.sends(peer, Claims((large,)))
     return net, peer, friend
 
 
 def test_large_tags_reach_every_member_with_one_update_event() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("n0", tags=MAX_SIZE_TAGS)
     for number in range(1, 5):
         net.peer(f"n{number}", join=[where("n0")])
@@ -65,7 +65,7 @@ def test_large_tags_reach_every_member_with_one_update_event() -> None:
 
 @pytest.mark.parametrize(("loss", "limit"), [(0.0, 0.5), (0.3, 8)])
 def test_large_tag_changes_propagate_quickly(loss: float, limit: float) -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(12)
     net.loss = loss
     for tags in (LARGE, MAX_SIZE_TAGS, {"role": "web"}, LARGE):
@@ -78,11 +78,11 @@ def test_previous_tags_remain_visible_until_the_fetch_completes() -> None:
     assert tags_seen_by(net, "n0", "friend") == {"role": "web"}
     assert notified_members(net, "friend") == ["n0"]
     net.run(0.1)
-    friend.expects(TagsWanted("friend", hash_of(PAIRS)))
-    friend.says(peer, TagsOf("friend", PAIRS))
+    friend.expects(TagsRequest("friend", hash_of(PAIRS)))
+    friend.sends(peer, TagsResponse("friend", PAIRS))
     assert tags_seen_by(net, "n0", "friend") == LARGE
     assert notified_members(net, "friend") == ["n0", "n0"]
-    friend.says(peer, TagsOf("friend", PAIRS))
+    friend.sends(peer, TagsResponse("friend", PAIRS))
     # A duplicate response emits no further event.
     assert notified_members(net, "friend") == ["n0", "n0"]
 
@@ -90,14 +90,14 @@ def test_previous_tags_remain_visible_until_the_fetch_completes() -> None:
 def test_tags_with_the_wrong_hash_are_rejected_and_retried_with_backoff() -> None:
     net, peer, friend = peer_with_missing_tags()
     for name, tags in (("friend", OTHER_PAIRS), ("friend", ()), ("n0", PAIRS), ("nobody", PAIRS)):
-        friend.says(peer, TagsOf(name, tags))
+        friend.sends(peer, TagsResponse(name, tags))
     assert tags_seen_by(net, "n0", "friend") == {"role": "web"}
     assert peer.tags == {}
     net.run(30)
-    assert 15 <= len(friend.heard(TagsWanted)) <= 17
+    assert 15 <= len(friend.take_received(TagsRequest)) <= 17
     # The retries continue at a much lower rate.
     net.run(320)
-    assert 10 <= len(friend.heard(TagsWanted)) <= 20
+    assert 10 <= len(friend.take_received(TagsRequest)) <= 20
 
 
 def test_unobtainable_tags_do_not_starve_other_fetches() -> None:
@@ -114,26 +114,26 @@ def test_unobtainable_tags_do_not_starve_other_fetches() -> None:
     latecomer = resigned(
         claim("behind", address=friend.address), tags=(), tags_hash=hash_of(OTHER_PAIRS)
     )
-    friend.says(peer, Claims((latecomer,)))
+    friend.sends(peer, Claims((latecomer,)))
     net.run(20)
-    requested = [message.name for message in friend.heard(TagsWanted)]
+    requested = [message.name for message in friend.take_received(TagsRequest)]
     assert requested.count("behind") >= 2
     assert requested.count("friend") >= 2
 
 
 def test_new_member_does_not_inherit_tags_from_the_previous_name_holder() -> None:
     net, peer, friend = peer_with_missing_tags()
-    friend.says(peer, TagsOf("friend", PAIRS))
+    friend.sends(peer, TagsResponse("friend", PAIRS))
     last = resigned(friend.claim, tags_hash=hash_of(PAIRS), incarnation=2, state=State.LEFT)
-    friend.says(peer, Claims((last,)))
+    friend.sends(peer, Claims((last,)))
     assert tags_seen_by(net, "n0", "friend") == LARGE
     successor = resigned(last, "another", tags_hash=hash_of(OTHER_PAIRS), epoch=2 * WALL)
-    friend.says(peer, Claims((successor,)))
+    friend.sends(peer, Claims((successor,)))
     assert tags_seen_by(net, "n0", "friend") == {}
 
 
 def test_tags_of_an_unreachable_owner_are_fetched_from_peers() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(6)
     apart = {where("n0"), where("n5")}
     net.blocked = lambda a, b: {a, b} == apart
@@ -144,40 +144,40 @@ def test_tags_of_an_unreachable_owner_are_fetched_from_peers() -> None:
 def test_only_the_latest_tags_are_fetched() -> None:
     net, peer, friend = peer_with_missing_tags()
     third = resigned(friend.claim, tags=(), tags_hash=hash_of(OTHER_PAIRS), incarnation=3)
-    friend.says(peer, Claims((third,)))
+    friend.sends(peer, Claims((third,)))
     net.run(0.1)
-    friend.expects(TagsWanted("friend", hash_of(OTHER_PAIRS)))
+    friend.expects(TagsRequest("friend", hash_of(OTHER_PAIRS)))
     fourth = resigned(third, tags=(("a", "b"),), tags_hash=b"", incarnation=4)
-    friend.says(peer, Claims((fourth,)))
+    friend.sends(peer, Claims((fourth,)))
     net.run(5)
-    assert friend.heard(TagsWanted) == []
+    assert friend.take_received(TagsRequest) == []
     assert tags_seen_by(net, "n0", "friend") == {"a": "b"}
 
 
 def test_tag_response_goes_only_to_the_advertised_address() -> None:
     """Replay a request from a different address, which must not receive the response."""
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0", tags=LARGE)
     friend, third_party = net.friend(peer), net.puppet("stranger")
-    request = TagsWanted("n0", hash_of(PAIRS))
-    net.give(peer, friend.sealed(frame(request)), third_party.address)
-    third_party.says(peer, request)
+    request = TagsRequest("n0", hash_of(PAIRS))
+    net.deliver(peer, friend.sealed(frame(request)), third_party.address)
+    third_party.sends(peer, request)
     net.run(0.1)
-    assert third_party.heard(TagsOf) == []
-    assert friend.heard(TagsOf) == [TagsOf("n0", PAIRS)]
+    assert third_party.take_received(TagsResponse) == []
+    assert friend.take_received(TagsResponse) == [TagsResponse("n0", PAIRS)]
 
 
 def test_tag_requests_are_rate_limited() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0", tags=LARGE)
     friend = net.friend(peer)
     for _ in range(200):
-        friend.says(peer, TagsWanted("n0", hash_of(PAIRS)))
+        friend.sends(peer, TagsRequest("n0", hash_of(PAIRS)))
     assert peer.statistics().dropped["rate"] > 100
 
 
 def test_queries_select_by_large_tags() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     retag(net, peers[1], LARGE)
     net.until(lambda: all_see(net, "n1", LARGE), 1)
@@ -187,7 +187,7 @@ def test_queries_select_by_large_tags() -> None:
 
 
 def test_large_tags_are_discarded_when_the_member_is_reaped() -> None:
-    net = Conversation(timing=Timing(reap_after=60 * SECOND))
+    net = VirtualNetwork(timing=Timing(reap_after=60 * SECOND))
     peers = net.cluster(3)
     retag(net, peers[1], LARGE)
     net.until(lambda: all_see(net, "n1", LARGE), 1)
@@ -196,19 +196,19 @@ def test_large_tags_are_discarded_when_the_member_is_reaped() -> None:
     net.run(55)
     assert cache.lookup("n1", hash_of(PAIRS)) is not None
     net.run(10)
-    assert (cache.lookup("n1", hash_of(PAIRS)), cache.lacking) == (None, {})
+    assert (cache.lookup("n1", hash_of(PAIRS)), cache.missing) == (None, {})
 
 
 def test_unchanged_tags_are_not_refetched_after_a_restart() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = [net.peer("n0"), net.peer("n1", join=[where("n0")], tags=MAX_SIZE_TAGS)]
     net.until(lambda: all_see(net, "n1", MAX_SIZE_TAGS), 1)
     disk = net.disks.get("n1")
     net.kill("n1")
-    net.listening = True
+    net.capturing = True
     net.peer("n1", join=[where("n0")], tags=MAX_SIZE_TAGS, recovered=disk)
     net.until(net.settled, 5)
     net.run(1)
     assert tags_seen_by(net, "n0", "n1") == MAX_SIZE_TAGS
-    assert max([len(datagram) for datagram in net.wire if datagram[:1] != CALL]) < 1000
+    assert max([len(datagram) for datagram in net.wire if datagram[:1] != JOIN_FORM]) < 1000
     assert peers[0].tags == {}

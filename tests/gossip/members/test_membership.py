@@ -14,7 +14,7 @@ from coterie.gossip import Address, Timing
 from coterie.gossip.identity import is_genuine, member_id
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members import membership as module
-from coterie.gossip.members.membership import EPOCH_MAX
+from coterie.gossip.members.membership import MAX_EPOCH
 from coterie.gossip.wire.fields import U64
 from tests.gossip.conversation import SECOND, accused, claim, identity, resigned
 from tests.gossip.table import (
@@ -186,10 +186,10 @@ def test_foreign_key_cannot_exhaust_the_epoch_range() -> None:
     A far-future epoch is an attempt to leave the member no higher epoch to refute with.
     """
     table = Table()
-    table.hear(claim("me", epoch=EPOCH_MAX - 1, state=LEFT, holder="thief"))
-    assert table.me.epoch == EPOCH_MAX
-    table.hear(claim("me", epoch=EPOCH_MAX + 1, state=LEFT, holder="thief"))
-    assert table.me.epoch == EPOCH_MAX
+    table.hear(claim("me", epoch=MAX_EPOCH - 1, state=LEFT, holder="thief"))
+    assert table.me.epoch == MAX_EPOCH
+    table.hear(claim("me", epoch=MAX_EPOCH + 1, state=LEFT, holder="thief"))
+    assert table.me.epoch == MAX_EPOCH
 
 
 def test_member_with_a_1970_clock_overrides_its_previous_epoch():
@@ -225,7 +225,7 @@ def test_every_local_claim_is_signed() -> None:
 def test_name_of_a_live_member_cannot_be_taken_over() -> None:
     """Check that the holder keeps the name, and is challenged only by a key with a later epoch."""
     table, contested = Table(), list[tuple[Claim, Claim]]()
-    table.ear.is_contested = lambda known, successor, _: contested.append((known, successor))
+    table.ear.on_name_contested = lambda known, successor, _: contested.append((known, successor))
     table.hear(bob(epoch=2))
     older = claim("bob", epoch=1, holder="thief")
     newer = claim("bob", epoch=9, holder="thief", address=Address("10.6.6.6", 6))
@@ -243,7 +243,7 @@ def test_rename_retires_the_previous_name() -> None:
     renamed = claim("bob-2", epoch=2, holder="bob")
     table.hear(bob(epoch=1), renamed)
     assert table.get("bob") is None
-    table.hear(bob(epoch=1), bob(epoch=1), hearsay=True)
+    table.hear(bob(epoch=1), bob(epoch=1), second_hand=True)
     # The previous name is available again, even to an earlier epoch.
     table.hear(claim("bob", epoch=1, holder="heir"))
     assert [claim.name for claim in table.others()][-2:] == ["bob-2", "bob"]
@@ -356,7 +356,7 @@ def test_full_table_rejects_and_counts_new_members(monkeypatch: pytest.MonkeyPat
     table = Table(known=("sue",), timing=Timing(verdicts=1))
     table.hear(*(claim(f"m{i}") for i in range(6)))
     assert [c.name for c in table.claims()] == ["me", "sue", "m0", "m1"]
-    assert table.refused == 4
+    assert table.rejected_members == 4
     table.hear(claim("m0", state=FAILED))
     assert table.state("m0") is FAILED
 
@@ -393,7 +393,7 @@ def test_rejecting_a_member_takes_constant_time(
             patch.setattr(State, "running", property(recording_running(lookups)))
             table.apply(claim("stranger"), 0)
         lookup_counts.append(len(lookups))
-        assert table.refused == 1
+        assert table.rejected_members == 1
     assert lookup_counts[0] == lookup_counts[1]
 
 
@@ -405,7 +405,7 @@ def test_second_failure_is_preceded_by_a_second_suspicion_event() -> None:
     events = [event for event, name in table.events() if name == "bob"]
     assert events == ["Joined", "Suspected", "Failed", "Suspected", "Failed"]
     ended = {"refuted": 0, "failed": 2, "left": 0, "restarted": 0}
-    assert (table.suspicions.begun, table.suspicions.ended) == (2, ended)
+    assert (table.suspicions.total_opened, table.suspicions.ended) == (2, ended)
 
 
 def test_failed_and_departed_members_are_reaped_unless_they_recover() -> None:
@@ -423,7 +423,7 @@ def test_tombstone_blocks_stale_claims() -> None:
     table.hear(bob(incarnation=2), bob(LEFT, 2))
     table.wait(60 * SECOND)
     table.hear(bob(incarnation=1))
-    table.hear(bob(incarnation=2), hearsay=True)
+    table.hear(bob(incarnation=2), second_hand=True)
     table.hear(bob(FAILED, 2), bob(LEFT, 2))
     assert table.get("bob") is None
 
@@ -431,7 +431,7 @@ def test_tombstone_blocks_stale_claims() -> None:
 def test_reaped_member_must_answer_a_challenge_to_rejoin() -> None:
     table = Table(timing=Timing(reap_after=60 * SECOND))
     challenges: list[tuple[Claim, Claim]] = []
-    table.ear.is_contested = lambda known, successor, _: challenges.append((known, successor))
+    table.ear.on_name_contested = lambda known, successor, _: challenges.append((known, successor))
     table.hear(bob(incarnation=2), bob(LEFT, 2))
     table.wait(60 * SECOND)
     table.hear(bob(incarnation=2))
@@ -483,7 +483,7 @@ def test_force_leave_rejects_unknown_local_and_departed_members() -> None:
 def test_members_are_listed_by_name_with_all_fields() -> None:
     table = Table(resigned(ME, "me", tags=(("role", "web"),)), known=("sue",))
     table.hear(claim("zoe"), bob(SUSPECT, 3))
-    table.rtt.note("bob", SECOND // 4)
+    table.rtt.record("bob", SECOND // 4)
     first, me, _, last = table.members()
     assert (first.name, first.state, first.incarnation, first.rtt) == ("bob", "suspect", 3, 0.25)
     assert (me.name, me.state, me.tags) == ("me", "alive", {"role": "web"})

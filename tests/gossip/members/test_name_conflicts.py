@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from coterie.gossip.effects import Readiness
-from tests.gossip.conversation import Conversation, where
+from tests.gossip.conversation import VirtualNetwork, where
 
 
 def test_conflicting_members_both_report_the_conflict_without_a_refutation_loop() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     twin = net.peer("n1", address=where("xx"), join=[where("n0")])
     net.run(10)
@@ -18,12 +18,12 @@ def test_conflicting_members_both_report_the_conflict_without_a_refutation_loop(
     assert 2 <= len(net.conflicts) <= 14  # Each side reports at most every ten seconds.
     assert claims_before == [peers[1]._membership.me, twin._membership.me]
     assert (net.sent - sent) / 60 < 60
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
 
 
 def test_conflict_with_the_only_seed_is_reported() -> None:
     """Simulate two processes on the same host that both use the hostname as their name."""
-    net = Conversation()
+    net = VirtualNetwork()
     first = net.peer("n0")
     net.run(1)
     second = net.peer("n0", address=where("xx"), join=[first.address])
@@ -33,7 +33,7 @@ def test_conflict_with_the_only_seed_is_reported() -> None:
 
 
 def test_joiner_is_not_ready_while_its_name_conflicts_with_the_seed() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     first = net.peer("n0")
     net.run(1)
     second = net.peer("n0", address=where("xx"), join=[first.address])

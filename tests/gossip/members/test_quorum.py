@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from coterie.gossip import Peer, QuorumChanged, QuorumView
 from coterie.gossip.member import State
-from coterie.gossip.members.quorum import STABLE_AFTER_NS, Steady
+from coterie.gossip.members.quorum import STABLE_AFTER_NS, Debounced
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.messages import Claims, Join
-from tests.gossip.conversation import SECOND, Conversation, claim, where
+from tests.gossip.conversation import SECOND, VirtualNetwork, claim, where
 
 STABLE_AFTER_S = STABLE_AFTER_NS / SECOND
 
@@ -24,9 +24,9 @@ def states(peers: list[Peer]) -> list[str]:
 
 def cluster(
     count: int, timing: Timing | None = None, **options: Any
-) -> tuple[Conversation, list[Peer]]:
+) -> tuple[VirtualNetwork, list[Peer]]:
     """Start a cluster, and run until the quorum view is stable."""
-    net = Conversation(timing=timing)
+    net = VirtualNetwork(timing=timing)
     joins = [where("n0")]
     peers = [net.peer(f"n{i}", join=joins if i else (), **options) for i in range(count)]
     net.until(net.settled, 30)
@@ -38,25 +38,25 @@ def cluster(
 
 
 def test_debounced_state_changes_after_the_hold_time() -> None:
-    debounced = Steady(5)
-    assert [debounced.look("majority", now) for now in (0, 3, 4, 5, 6)] == [0, 0, 0, 1, 0]
+    debounced = Debounced(5)
+    assert [debounced.update("majority", now) for now in (0, 3, 4, 5, 6)] == [0, 0, 0, 1, 0]
     assert debounced.state == "majority"
     assert debounced.deadline is None
 
 
 def test_debounced_state_ignores_flapping() -> None:
-    debounced = Steady(5, "majority")
+    debounced = Debounced(5, "majority")
     for now in range(0, 100, 4):
-        assert not debounced.look("minority", now)
+        assert not debounced.update("minority", now)
         assert debounced.deadline == now + 5
-        assert not debounced.look("majority", now + 2)
+        assert not debounced.update("majority", now + 2)
     assert debounced.state == "majority"
 
 
 @given(st.lists(st.tuples(st.sampled_from(["majority", "minority", "unknown"]), st.integers(0, 9))))
 def test_debounced_state_matches_a_reference_model(samples: list[tuple[Any, int]]) -> None:
     """Compare with a model that stores every sample and measures the last run of equal states."""
-    debounced, now = Steady(10), 0
+    debounced, now = Debounced(10), 0
     past: list[tuple[Any, int]] = []
     shown = "unknown"
     for state, delay in samples:
@@ -68,7 +68,7 @@ def test_debounced_state_matches_a_reference_model(samples: list[tuple[Any, int]
                 current_run = past[index + 1 :]
         if now - current_run[0][1] >= 10:
             shown = state
-        debounced.look(state, now)
+        debounced.update(state, now)
         assert debounced.state == shown
 
 
@@ -76,7 +76,7 @@ def test_debounced_state_matches_a_reference_model(samples: list[tuple[Any, int]
 
 
 def test_view_is_unknown_until_the_first_state_is_stable() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     net.run(STABLE_AFTER_S - 0.1)
     assert peer.quorum == QuorumView("unknown", 1, 1)
@@ -85,7 +85,7 @@ def test_view_is_unknown_until_the_first_state_is_stable() -> None:
 
 
 def test_view_is_unknown_without_a_join_response_unless_a_count_is_configured() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     alone = net.peer("n0", join=[where("n9")])
     counting = net.peer("n1", join=[where("n9")], expected=3)
     net.run(60)
@@ -116,9 +116,9 @@ def test_even_split_has_no_majority() -> None:
 def test_suspect_counts_as_present_until_it_fails() -> None:
     net, peers = cluster(2)
     net.kill("n1")
-    net.until(lambda: net.told("MemberSuspected") != [], 10)
+    net.until(lambda: net.member_events("MemberSuspected") != [], 10)
     assert peers[0].quorum == QuorumView("majority", 2, 2)
-    net.until(lambda: net.told("MemberFailed") != [], 10)
+    net.until(lambda: net.member_events("MemberFailed") != [], 10)
     assert peers[0].quorum == QuorumView("majority", 1, 2)
     net.run(STABLE_AFTER_S - 0.1)
     assert states(peers[:1]) == ["majority"]
@@ -170,7 +170,7 @@ def test_exited_process_is_no_longer_expected() -> None:
 
 def test_short_lived_replacement_processes_are_no_longer_expected() -> None:
     """Redeploy a service repeatedly, without letting its processes leave gracefully."""
-    net = Conversation(seed=3)
+    net = VirtualNetwork(seed=3)
     net.refuses = True
     survivor = net.peer("n0")
     for deploy in range(6):
@@ -294,7 +294,7 @@ def test_force_leave_updates_the_view_of_every_member() -> None:
         assert peers[0].force_leave(name, net.now)
         assert not peers[0].force_leave(name, net.now)
     # An empty datagram makes the driver reschedule the peer's wake-up.
-    net.give(peers[0], b"", where("n1"))
+    net.deliver(peers[0], b"", where("n1"))
     net.run(STABLE_AFTER_S + 5)
     assert [peer.quorum for peer in peers[:2]] == [QuorumView("majority", 2, 2)] * 2
 
@@ -325,7 +325,7 @@ def test_members_from_a_previous_run_are_expected_until_the_reap_timeout() -> No
     assert restarted.quorum == QuorumView("majority", 2, 2)
 
 
-def restart(net: Conversation, *names: str) -> list[Peer]:
+def restart(net: VirtualNetwork, *names: str) -> list[Peer]:
     """Kill the named peers, and restart them from their disks."""
     for name in names:
         net.kill(name)
@@ -336,7 +336,7 @@ def restart(net: Conversation, *names: str) -> list[Peer]:
     return restarted
 
 
-def leave(net: Conversation, *names: str) -> None:
+def leave(net: VirtualNetwork, *names: str) -> None:
     """Make the named peers leave in sequence."""
     for name in names:
         net.leave(net.peers[name])
@@ -353,7 +353,7 @@ def test_last_member_to_leave_is_missing_after_a_restart_until_force_leave() -> 
         assert [(member.name, member.state) for member in peer.absent()] == [("n2", "failed")]
     assert first.force_leave("n2", net.now)
     # An empty datagram makes the driver reschedule the peer's wake-up.
-    net.give(first, b"", where("n1"))
+    net.deliver(first, b"", where("n1"))
     net.run(1)
     for _ in range(2):
         assert [peer.quorum.missing for peer in (first, second)] == [(), ()]
@@ -390,7 +390,7 @@ def test_known_leaves_survive_a_restart() -> None:
 
 
 def test_quorum_change_is_emitted_once() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     changes = []
     for second in range(1, 60):
@@ -402,13 +402,13 @@ def test_quorum_change_is_emitted_once() -> None:
 def test_expected_members_are_bounded_under_forged_claims(monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate an attacker who has the cluster secret and invents members."""
     monkeypatch.setattr("coterie.gossip.members.quorum.MAX_MEMBERS", 20)
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     liar = net.friend(peer, "liar")
     for number in range(100):
-        liar.says(peer, Claims((claim(f"f{number}", address=where("f")),)))
-        liar.says(peer, Claims((claim(f"f{number}", state=State.FAILED, accuser="liar"),)))
-    liar.says(peer, Join(liar.claim, 1))
+        liar.sends(peer, Claims((claim(f"f{number}", address=where("f")),)))
+        liar.sends(peer, Claims((claim(f"f{number}", state=State.FAILED, accuser="liar"),)))
+    liar.sends(peer, Join(liar.claim, 1))
     assert len(peer._quorum._known) == 20
     peer._quorum.forget("f1")
     assert len(peer._quorum._known) == 19

@@ -5,39 +5,39 @@ from __future__ import annotations
 import pytest
 
 from coterie.gossip.member import MAX_TAGS_BYTES
-from tests.gossip.conversation import Conversation
+from tests.gossip.conversation import VirtualNetwork
 
 
-def tags_seen_by(net: Conversation, by: str, of: str) -> dict[str, str]:
+def tags_seen_by(net: VirtualNetwork, by: str, of: str) -> dict[str, str]:
     return next(dict(m.tags) for m in net.peers[by].members() if m.name == of)
 
 
 def test_tag_change_reaches_peers_and_emits_an_update_event() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     peers[0].set_tags({"role": "web"}, net.now)
     net._plan_wake(peers[0])
     assert peers[0].tags == {"role": "web"}
     net.until(lambda: all(tags_seen_by(net, f"n{i}", "n0") == {"role": "web"} for i in range(3)), 3)
-    assert sorted(who for _, who, _, _ in net.told("MemberUpdated", "n0")) == ["n1", "n2"]
+    assert sorted(who for _, who, _, _ in net.member_events("MemberUpdated", "n0")) == ["n1", "n2"]
     net.until(net.settled, 10)
 
 
 def test_simultaneous_tag_changes_are_coalesced() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(2)
     for number in range(5):
         peers[0].set_tags({"n": f"{number}"}, net.now)
         assert peers[0].tags == {"n": f"{number}"}
     net._plan_wake(peers[0])
     net.run(2)
-    assert len(net.told("MemberUpdated", "n0")) == 1
+    assert len(net.member_events("MemberUpdated", "n0")) == 1
     assert [member.incarnation for member in peers[1].members()] == [1, 0]
     assert tags_seen_by(net, "n1", "n0") == {"n": "4"}
 
 
 def test_unchanged_tags_do_not_raise_the_incarnation() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0", tags={"a": "1"})
     net.run(1)
     peer.set_tags({"a": "1"}, net.now)
@@ -50,7 +50,7 @@ def test_unchanged_tags_do_not_raise_the_incarnation() -> None:
     "tags", [{"k": "v" * MAX_TAGS_BYTES}, {f"{n}": "" for n in range(257)}, {"k": "\ud800"}]
 )
 def test_invalid_tags_are_rejected_without_side_effects(tags: dict[str, str]) -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0", tags={"a": "1"})
     with pytest.raises(ValueError):  # noqa: PT011  # Each case has a different message.
         peer.set_tags(tags, net.now)
@@ -60,7 +60,7 @@ def test_invalid_tags_are_rejected_without_side_effects(tags: dict[str, str]) ->
 
 
 def test_refutation_preserves_updated_tags() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(2)
     peers[0].set_tags({"role": "web"}, net.now)
     net._plan_wake(peers[0])
@@ -77,7 +77,7 @@ def test_refutation_preserves_updated_tags() -> None:
 
 
 def test_leaving_member_ignores_tag_changes() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(2)
     # Without an ack, the member stays in the leaving phase.
     net.cut(["n0"], ["n1"])

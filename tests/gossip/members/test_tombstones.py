@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from coterie.crdt.fragment import NOTHING
+from coterie.crdt.fragment import EMPTY_CONTEXT
 from coterie.gossip import Timing
 from coterie.gossip.member import State
 from coterie.gossip.wire.messages import Claims, Join, Probe, Pull
-from tests.crdt.messages import told
-from tests.gossip.conversation import SECOND, Conversation, claim, where
+from tests.crdt.messages import encode_message
+from tests.gossip.conversation import SECOND, VirtualNetwork, claim, where
 
 
 def test_failed_members_are_reaped_everywhere_despite_churn() -> None:
-    net = Conversation(timing=Timing(reap_after=30 * SECOND))
+    net = VirtualNetwork(timing=Timing(reap_after=30 * SECOND))
     net.cluster(4)
     for number in range(12):
         name = f"x{number}"
@@ -26,13 +26,17 @@ def test_failed_members_are_reaped_everywhere_despite_churn() -> None:
 
 def test_state_from_late_messages_is_discarded_when_the_sender_is_reaped() -> None:
     """Otherwise, every departed member could leak memory for the lifetime of the process."""
-    net = Conversation(timing=Timing(reap_after=60 * SECOND))
+    net = VirtualNetwork(timing=Timing(reap_after=60 * SECOND))
     peer = net.peer("n0")
     friend = net.friend(peer)
-    friend.says(peer, Claims((claim("friend", state=State.LEFT, address=friend.address),)))
-    nothing = told(NOTHING)
-    friend.says(peer, Probe(1, "n0", bytes(8), bytes(8), 0), Pull(7, 1, nothing))
-    tables = (peer._replication._seen, peer._replication._answered, peer._anti_entropy._heard)
+    friend.sends(peer, Claims((claim("friend", state=State.LEFT, address=friend.address),)))
+    nothing = encode_message(EMPTY_CONTEXT)
+    friend.sends(peer, Probe(1, "n0", bytes(8), bytes(8), 0), Pull(7, 1, nothing))
+    tables = (
+        peer._replication._member_contexts,
+        peer._replication._latest_sessions,
+        peer._anti_entropy._remote_hashes,
+    )
     assert all("friend" in table for table in tables)
     net.run(70)
     assert not any("friend" in table for table in tables)
@@ -40,22 +44,22 @@ def test_state_from_late_messages_is_discarded_when_the_sender_is_reaped() -> No
 
 def test_replayed_claim_does_not_resurrect_a_reaped_member() -> None:
     """Record a member's alive claim, and replay it after the member has been reaped."""
-    net = Conversation(timing=Timing(reap_after=60 * SECOND))
+    net = VirtualNetwork(timing=Timing(reap_after=60 * SECOND))
     peers = net.cluster(3)
     puppet = net.friend(peers[0])
     old = net.kill("n2")._membership.me
     net.run(90)
     assert "n2" not in net.views()["n0"]
     net.events.clear()
-    puppet.says(peers[0], Claims((old,)))
-    puppet.says(peers[0], Join(old, 1))
+    puppet.sends(peers[0], Claims((old,)))
+    puppet.sends(peers[0], Join(old, 1))
     net.run(5)
     assert net.events == []
 
 
 def test_member_reaped_during_a_partition_rejoins_with_the_same_incarnation() -> None:
     """Isolate a member so that it never receives an accusation and has nothing to refute."""
-    net = Conversation(timing=Timing(reap_after=60 * SECOND))
+    net = VirtualNetwork(timing=Timing(reap_after=60 * SECOND))
     net.cluster(3)
     net.cut(["n2"], ["n0", "n1"])
     net.run(90)

@@ -6,23 +6,23 @@ from functools import partial
 
 from coterie.gossip import Address, Peer
 from coterie.gossip.effects import Trouble
-from coterie.gossip.members.reconnect import CommonPorts
-from tests.gossip.conversation import Conversation, where
+from coterie.gossip.members.reconnect import WellKnownPorts
+from tests.gossip.conversation import VirtualNetwork, where
 
-PORTS = CommonPorts(where("n0").port, 27000)
+PORTS = WellKnownPorts(where("n0").port, 27000)
 FOREIGN_SECRET = b"the secret of another cluster"
 
 
 def app_address(name: str) -> Address:
     """Return the address of the application port on the host of `name`."""
-    return where(name)._replace(port=PORTS.own)
+    return where(name)._replace(port=PORTS.app_port)
 
 
-def start_joiner(net: Conversation, name: str = "n1") -> Peer:
+def start_joiner(net: VirtualNetwork, name: str = "n1") -> Peer:
     return net.peer(name, join=[where("n0")], common_ports=PORTS)
 
 
-def warnings(net: Conversation, name: str) -> list[tuple[str, Address | None]]:
+def warnings(net: VirtualNetwork, name: str) -> list[tuple[str, Address | None]]:
     """Return the kind and address of each warning that peer `name` has emitted."""
     return [
         (effect.kind, effect.address)
@@ -32,7 +32,7 @@ def warnings(net: Conversation, name: str) -> list[tuple[str, Address | None]]:
 
 
 def test_join_succeeds_when_another_cluster_has_the_default_port() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("other", address=where("n0"), secret=FOREIGN_SECRET)
     net.peer("n0", address=app_address("n0"))
     peer = start_joiner(net)
@@ -43,7 +43,7 @@ def test_join_succeeds_when_another_cluster_has_the_default_port() -> None:
 
 
 def test_join_succeeds_through_the_default_port() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("agent", address=where("n0"))
     peer = start_joiner(net)
     assert net.until(lambda: peer.readiness.ready, 5) <= 1
@@ -51,7 +51,7 @@ def test_join_succeeds_through_the_default_port() -> None:
 
 
 def test_foreign_cluster_on_the_default_port_times_out_with_a_warning() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("other", address=where("n0"), secret=FOREIGN_SECRET)
     peer = start_joiner(net)
     net.run(9)
@@ -63,7 +63,7 @@ def test_foreign_cluster_on_the_default_port_times_out_with_a_warning() -> None:
 
 
 def test_wrong_secret_on_the_application_port_blocks_readiness() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     for address in (where("n0"), app_address("n0")):
         net.peer(str(address.port), address=address, secret=FOREIGN_SECRET)
     peer = start_joiner(net)
@@ -76,7 +76,7 @@ def test_wrong_secret_on_the_application_port_blocks_readiness() -> None:
 
 
 def test_owner_of_the_application_port_does_not_wait_for_its_own_host() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     net.peer("other", address=where("n0"), secret=FOREIGN_SECRET)
     peer = start_joiner(net)
     peer.hold(where("n0").host)
@@ -86,7 +86,7 @@ def test_owner_of_the_application_port_does_not_wait_for_its_own_host() -> None:
 
 
 def test_foreign_datagram_on_the_default_port_raises_no_warning() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     receive = partial(peer.receive, net.puppet("p", secret=FOREIGN_SECRET).sealed(b""), where("p"))
     receive(net.now, elsewhere=True)

@@ -8,24 +8,29 @@ import pytest
 
 from coterie.gossip import Peer, Timing, TooManyEvents, UserEvent, UserEventsLost
 from coterie.gossip.member import State
-from coterie.gossip.messaging.broadcasts import BURST, MAX_EARLY, PIGGYBACK_PERIOD, REPAIR_DATAGRAMS
-from coterie.gossip.messaging.event_stream import MAX_STREAM_BYTES, MAX_WAITING
+from coterie.gossip.messaging.broadcasts import (
+    MAX_EVENTS_IN_FLIGHT,
+    MAX_REPAIR_DATAGRAMS,
+    MAX_UNKNOWN_ORIGIN_EVENTS,
+    PIGGYBACK_PERIOD,
+)
+from coterie.gossip.messaging.event_stream import MAX_STREAM_BYTES, MAX_WAITING_EVENTS
 from coterie.gossip.messaging.gap_repair import MAX_GAPS, REPAIR_TIMEOUT_INTERVALS
 from coterie.gossip.wire.messages import Ack, Claims, Probe
 from coterie.gossip.wire.user_messages import (
     MAX_LARGE_PAYLOAD,
-    Begins,
     Broadcast,
-    Heads,
-    Lacking,
+    EventNack,
+    HighWaterMarks,
+    StreamStart,
 )
-from tests.gossip.conversation import SECOND, WALL, Conversation, Puppet, where
+from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork, where
 
 GOSSIP_INTERVAL_S = Timing().gossip_interval / SECOND
 
 
-def make_cluster(count: int, seed: int = 1) -> tuple[Conversation, list[Peer]]:
-    net = Conversation(seed=seed)
+def make_cluster(count: int, seed: int = 1) -> tuple[VirtualNetwork, list[Peer]]:
+    net = VirtualNetwork(seed=seed)
     return net, net.cluster(count)
 
 
@@ -68,7 +73,7 @@ def test_events_are_delivered_in_order_despite_loss_duplication_and_jitter() -> 
 
 
 def test_event_sent_while_alone_is_not_delivered_to_later_joiners() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     alone = net.peer("n0")
     net.broadcast(alone, "t", 1)
     net.peer("n1", join=[alone.address])
@@ -79,27 +84,29 @@ def test_event_sent_while_alone_is_not_delivered_to_later_joiners() -> None:
 
 def test_high_water_marks_are_sent_during_a_steady_stream() -> None:
     net, peers = make_cluster(3)
-    net.listening = True
+    net.capturing = True
     for _ in range(20):
         net.broadcast(peers[0], "t")
         net.run(0.015)
-    marks = [message for who, message in net.overheard() if isinstance(message, Heads)]
+    marks = [
+        message for who, message in net.captured_messages() if isinstance(message, HighWaterMarks)
+    ]
     assert len(marks) > 20
 
 
 def test_high_water_marks_start_with_the_first_event_and_add_no_idle_datagrams() -> None:
     net, peers = make_cluster(5)
-    net.listening = True
+    net.capturing = True
     net.run(60)
-    quiet = {type(message).__name__ for _, message in net.overheard()}
+    quiet = {type(message).__name__ for _, message in net.captured_messages()}
     assert not quiet & {"Broadcast", "Heads", "Lacking", "Begins"}
     net.broadcast(peers[0], "t")
     net.run(240)
     net.wire.clear()
     net.run(900)
-    counts = Counter(type(message) for _, message in net.overheard())
-    assert not {*counts} & {Broadcast, Lacking, Begins}
-    assert counts[Heads] == pytest.approx(5 * 900 / PIGGYBACK_PERIOD, rel=0.4)
+    counts = Counter(type(message) for _, message in net.captured_messages())
+    assert not {*counts} & {Broadcast, EventNack, StreamStart}
+    assert counts[HighWaterMarks] == pytest.approx(5 * 900 / PIGGYBACK_PERIOD, rel=0.4)
     assert len(net.wire) == pytest.approx(counts[Probe] + counts[Ack], abs=5)
 
 
@@ -134,73 +141,73 @@ def test_invalid_event_is_rejected_and_nothing_is_sent() -> None:
 
 def test_broadcast_raises_at_the_in_flight_limit_until_capacity_returns() -> None:
     net, (peer, *_) = make_cluster(3)
-    for _ in range(BURST):
+    for _ in range(MAX_EVENTS_IN_FLIGHT):
         net.broadcast(peer, "t")
     with pytest.raises(TooManyEvents):
         net.broadcast(peer, "t")
     wait = peer.broadcast_wait(net.now)
     assert 0 < wait <= net.timing.gossip_interval
     net.run(wait / SECOND)
-    assert net.broadcast(peer, "t") == BURST + 1
+    assert net.broadcast(peer, "t") == MAX_EVENTS_IN_FLIGHT + 1
     net.run(1)
-    assert len(net.received("n1")) == BURST + 1
+    assert len(net.received("n1")) == MAX_EVENTS_IN_FLIGHT + 1
 
 
 # Ordering and the start of a stream.
 
 
-def peer_with_friend() -> tuple[Conversation, Peer, Puppet]:
-    net = Conversation()
+def peer_with_friend() -> tuple[VirtualNetwork, Peer, Puppet]:
+    net = VirtualNetwork()
     peer = net.peer("n0")
     return net, peer, net.friend(peer)
 
 
 def test_out_of_order_events_are_buffered() -> None:
     net, peer, friend = peer_with_friend()
-    friend.says(peer, make_event(friend, 1))
-    friend.says(peer, make_event(friend, 3), make_event(friend, 4))
+    friend.sends(peer, make_event(friend, 1))
+    friend.sends(peer, make_event(friend, 3), make_event(friend, 4))
     assert net.received("n0") == [(friend.name, 1)]
-    friend.says(peer, make_event(friend, 2))
-    friend.says(peer, make_event(friend, 2), make_event(friend, 1))
+    friend.sends(peer, make_event(friend, 2))
+    friend.sends(peer, make_event(friend, 2), make_event(friend, 1))
     assert net.received("n0") == [(friend.name, n) for n in (1, 2, 3, 4)]
 
 
 def test_receiver_requests_the_stream_start_from_the_origin() -> None:
     net, peer, friend = peer_with_friend()
     other = net.friend(peer, "other")
-    other.says(peer, make_event(friend, 9))
+    other.sends(peer, make_event(friend, 9))
     net.run(0.02)
     assert net.received("n0") == []
-    assert other.heard(Lacking) == []
-    assert friend.heard(Lacking) == [Lacking(friend.name, WALL, ())]
-    friend.says(peer, Begins(friend.name, WALL, 8, 8))
+    assert other.take_received(EventNack) == []
+    assert friend.take_received(EventNack) == [EventNack(friend.name, WALL, ())]
+    friend.sends(peer, StreamStart(friend.name, WALL, 8, 8))
     assert net.received("n0") == []
     net.run(0.06)
-    assert other.heard(Lacking) == [Lacking(friend.name, WALL, (8,))]
-    friend.says(peer, make_event(friend, 8))
+    assert other.take_received(EventNack) == [EventNack(friend.name, WALL, (8,))]
+    friend.sends(peer, make_event(friend, 8))
     assert net.received("n0") == [(friend.name, 8), (friend.name, 9)]
 
 
 def test_events_before_the_stream_start_are_not_delivered() -> None:
     net, peer, friend = peer_with_friend()
-    friend.says(peer, make_event(friend, 8), make_event(friend, 9), make_event(friend, 10))
-    friend.says(peer, Begins(friend.name, WALL, 10, 1))
+    friend.sends(peer, make_event(friend, 8), make_event(friend, 9), make_event(friend, 10))
+    friend.sends(peer, StreamStart(friend.name, WALL, 10, 1))
     assert net.received("n0") == [(friend.name, 10)]
 
 
 def test_stream_start_is_accepted_only_from_the_origin() -> None:
     net, peer, friend = peer_with_friend()
     other = net.friend(peer, "other")
-    friend.says(peer, make_event(friend, 9))
-    other.says(peer, Begins(friend.name, WALL, 9, 9))
+    friend.sends(peer, make_event(friend, 9))
+    other.sends(peer, StreamStart(friend.name, WALL, 9, 9))
     assert net.received("n0") == []
 
 
 def test_events_no_longer_retained_by_the_origin_are_reported_as_lost() -> None:
     net, peer, friend = peer_with_friend()
-    friend.says(peer, make_event(friend, 1))
-    friend.says(peer, make_event(friend, 5), make_event(friend, 9))
-    friend.says(peer, Begins(friend.name, WALL, 1, 7))
+    friend.sends(peer, make_event(friend, 1))
+    friend.sends(peer, make_event(friend, 5), make_event(friend, 9))
+    friend.sends(peer, StreamStart(friend.name, WALL, 1, 7))
     effects = [effect for _, who, effect in net.users if who == "n0"]
     assert effects == [
         UserEvent(friend.name, "t", 1, 1, WALL),
@@ -208,31 +215,31 @@ def test_events_no_longer_retained_by_the_origin_are_reported_as_lost() -> None:
         UserEvent(friend.name, "t", 5, 5, WALL),
         UserEventsLost(friend.name, 1),
     ]
-    friend.says(peer, make_event(friend, 7), make_event(friend, 8))
+    friend.sends(peer, make_event(friend, 7), make_event(friend, 8))
     assert [value for _, value in net.received("n0")] == [1, 5, 7, 8, 9]
 
 
 def test_missing_events_are_requested_until_the_timeout_and_then_reported_as_lost() -> None:
     net, peer, friend = peer_with_friend()
-    friend.says(peer, make_event(friend, 1), make_event(friend, 4))
+    friend.sends(peer, make_event(friend, 1), make_event(friend, 4))
     net.run(0.06)
-    assert friend.heard(Lacking) == [Lacking(friend.name, WALL, (2, 3))]
+    assert friend.take_received(EventNack) == [EventNack(friend.name, WALL, (2, 3))]
     net.run(REPAIR_TIMEOUT_INTERVALS * GOSSIP_INTERVAL_S - 0.1)
     assert net.effects("n0", UserEventsLost) == []
-    assert len(friend.heard(Lacking)) > 5
+    assert len(friend.take_received(EventNack)) > 5
     net.run(0.5)
     assert net.effects("n0", UserEventsLost) == [UserEventsLost(friend.name, 2)]
     assert [value for _, value in net.received("n0")] == [1, 4]
-    friend.says(peer, make_event(friend, 2))
+    friend.sends(peer, make_event(friend, 2))
     assert [value for _, value in net.received("n0")] == [1, 4]
-    friend.heard(Heads)
+    friend.take_received(HighWaterMarks)
     net.run(20)
-    assert friend.heard(Lacking) == []
+    assert friend.take_received(EventNack) == []
 
 
 def test_buffered_event_is_delivered_if_the_stream_start_never_arrives() -> None:
     net, peer, friend = peer_with_friend()
-    friend.says(peer, make_event(friend, 5))
+    friend.sends(peer, make_event(friend, 5))
     net.run(REPAIR_TIMEOUT_INTERVALS * GOSSIP_INTERVAL_S + 1)
     assert net.effects("n0", UserEventsLost) == [UserEventsLost(friend.name, 4)]
     assert net.received("n0") == [(friend.name, 5)]
@@ -240,10 +247,10 @@ def test_buffered_event_is_delivered_if_the_stream_start_never_arrives() -> None
 
 def test_new_epoch_restarts_the_stream_and_old_events_are_ignored() -> None:
     net, peer, friend = peer_with_friend()
-    friend.says(peer, make_event(friend, 1))
+    friend.sends(peer, make_event(friend, 1))
     old, friend.epoch = friend.epoch, WALL + 1
-    friend.says(peer, Claims((friend.claim,)), make_event(friend, 1, WALL + 1))
-    friend.says(peer, make_event(friend, 2, old), make_event(friend, 2, WALL + 1))
+    friend.sends(peer, Claims((friend.claim,)), make_event(friend, 1, WALL + 1))
+    friend.sends(peer, make_event(friend, 2, old), make_event(friend, 2, WALL + 1))
     numbers = [(effect.boot, effect.payload) for effect in net.effects("n0", UserEvent)]
     assert numbers == [(WALL, 1), (WALL + 1, 1), (WALL + 1, 2)]
 
@@ -255,13 +262,15 @@ def test_events_from_an_unknown_origin_wait_for_its_claim() -> None:
     net, peer, friend = peer_with_friend()
     stranger = net.puppet("stranger")
     for sequence in range(1, 100):
-        friend.says(peer, make_event(stranger, sequence))
-    assert len(peer._broadcasts._early) == MAX_EARLY
+        friend.sends(peer, make_event(stranger, sequence))
+    assert len(peer._broadcasts._unknown_origin_events) == MAX_UNKNOWN_ORIGIN_EVENTS
     assert net.received("n0") == []
-    friend.says(peer, Claims((stranger.claim,)))
+    friend.sends(peer, Claims((stranger.claim,)))
     net.run(0.001)
-    stranger.says(peer, Begins("stranger", WALL, 99 - MAX_EARLY + 1, 1))
-    assert [value for _, value in net.received("n0")] == list(range(100 - MAX_EARLY, 100))
+    stranger.sends(peer, StreamStart("stranger", WALL, 99 - MAX_UNKNOWN_ORIGIN_EVENTS + 1, 1))
+    assert [value for _, value in net.received("n0")] == list(
+        range(100 - MAX_UNKNOWN_ORIGIN_EVENTS, 100)
+    )
 
 
 def test_new_member_receives_only_events_sent_after_it_joined() -> None:
@@ -341,7 +350,7 @@ def test_loss_of_the_last_event_is_repaired_without_a_later_event() -> None:
 
 
 def test_repair_response_is_bounded_and_sent_only_to_members() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     for _ in range(5):
@@ -349,30 +358,32 @@ def test_repair_response_is_bounded_and_sent_only_to_members() -> None:
             net.broadcast(peer, "t", "x" * 700)
         net.run(GOSSIP_INTERVAL_S)
     net.run(300)
-    friend.heard(Broadcast)
+    friend.take_received(Broadcast)
     sent = net.sent
-    friend.says(peer, Lacking("n0", peer._membership.me.epoch, tuple(range(137, 201))))
+    friend.sends(peer, EventNack("n0", peer._membership.me.epoch, tuple(range(137, 201))))
     net.run(0.01)
-    assert net.sent - sent <= REPAIR_DATAGRAMS
-    assert len(friend.heard(Broadcast)) == REPAIR_DATAGRAMS
+    assert net.sent - sent <= MAX_REPAIR_DATAGRAMS
+    assert len(friend.take_received(Broadcast)) == MAX_REPAIR_DATAGRAMS
     stranger = net.puppet("stranger")
     sent = net.sent
-    stranger.says(peer, Lacking("n0", peer._membership.me.epoch, (200,)))
+    stranger.sends(peer, EventNack("n0", peer._membership.me.epoch, (200,)))
     net.run(0.01)
-    assert stranger.heard(Broadcast) == []
+    assert stranger.take_received(Broadcast) == []
 
 
 def test_out_of_order_buffers_are_bounded_across_many_origins() -> None:
     net, peer, friend = peer_with_friend()
     for origin in range(MAX_GAPS + 20):
         puppet = net.puppet(f"p{origin}")
-        friend.says(peer, Claims((puppet.claim,)))
+        friend.sends(peer, Claims((puppet.claim,)))
         events = [with_sequence(make_event(puppet, 1), at) for at in (5, *range(7, 400))]
         for first in range(0, len(events), 20):
-            friend.says(peer, *events[first : first + 20])
+            friend.sends(peer, *events[first : first + 20])
     broadcasts = peer._broadcasts
     peer.check()
-    assert sum(len(s.waiting) for s in broadcasts._streams.values()) == MAX_GAPS * MAX_WAITING
+    assert (
+        sum(len(s.waiting) for s in broadcasts._streams.values()) == MAX_GAPS * MAX_WAITING_EVENTS
+    )
     assert peer.statistics().users["out of turn"] > 1000
     assert net.received("n0") == []
 
@@ -383,7 +394,7 @@ def with_sequence(event: Broadcast, sequence: int) -> Broadcast:
 
 def test_malformed_payload_is_skipped_and_counted() -> None:
     net, peer, friend = peer_with_friend()
-    friend.says(peer, make_event(friend, 1)._replace(payload=b"\xc1"), make_event(friend, 2))
+    friend.sends(peer, make_event(friend, 1)._replace(payload=b"\xc1"), make_event(friend, 2))
     assert net.received("n0") == [(friend.name, 2)]
     assert peer.statistics().users["malformed"] == 1
 
@@ -391,7 +402,7 @@ def test_malformed_payload_is_skipped_and_counted() -> None:
 def test_remote_event_with_the_local_name_is_ignored() -> None:
     net, peer, friend = peer_with_friend()
     net.broadcast(peer, "t", "ours")
-    friend.says(peer, Broadcast("n0", peer._membership.me.epoch, 2, "t", b"\x01"))
+    friend.sends(peer, Broadcast("n0", peer._membership.me.epoch, 2, "t", b"\x01"))
     assert net.received("n0") == [("n0", "ours")]
     assert net.broadcast(peer, "t") == 2
 
@@ -414,5 +425,5 @@ def test_events_from_a_failed_member_are_still_delivered() -> None:
     known = peer._membership.get(friend.name)
     assert known is not None
     peer._membership._fail(known._replace(state=State.FAILED, accuser="n0"), known, net.now)
-    friend.says(peer, make_event(friend, 1))
+    friend.sends(peer, make_event(friend, 1))
     assert net.received("n0") == [(friend.name, 1)]

@@ -11,7 +11,7 @@ from coterie.gossip.messaging.event_stream import (
     BURST_THRESHOLD,
     MAX_STREAM_BYTES,
     MAX_STREAM_EVENTS,
-    MAX_WAITING,
+    MAX_WAITING_EVENTS,
     EventStream,
 )
 from coterie.gossip.wire.user_messages import Broadcast, Event
@@ -47,12 +47,12 @@ def test_shuffled_and_duplicated_events_are_delivered_once_in_order(
 def test_reorder_buffer_is_bounded_but_always_accepts_the_next_event() -> None:
     stream = EventStream(1)
     stream.begin(1)
-    for sequence in range(2 * MAX_WAITING, 2, -1):
+    for sequence in range(2 * MAX_WAITING_EVENTS, 2, -1):
         receive(stream, sequence)
-    assert sorted(stream.waiting) == list(range(3, 3 + MAX_WAITING))
-    assert stream.missing(9) == (1, 2, *range(3 + MAX_WAITING, 10 + MAX_WAITING))
+    assert sorted(stream.waiting) == list(range(3, 3 + MAX_WAITING_EVENTS))
+    assert stream.missing(9) == (1, 2, *range(3 + MAX_WAITING_EVENTS, 10 + MAX_WAITING_EVENTS))
     assert receive(stream, 2) == []
-    assert receive(stream, 1) == list(range(1, 2 + MAX_WAITING))
+    assert receive(stream, 1) == list(range(1, 2 + MAX_WAITING_EVENTS))
 
 
 def test_retention_evicts_the_oldest_events_by_count_and_size() -> None:

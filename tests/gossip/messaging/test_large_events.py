@@ -9,42 +9,42 @@ import pytest
 from coterie.gossip import Peer, UserEvent, UserEventsLost
 from coterie.gossip.messaging.bursts import (
     BURST_ACK_TIMEOUT_NS,
-    DIRECT,
-    MAX_AHEAD,
+    MAX_BURST_RECEIVERS,
     MAX_DATAGRAMS_PER_STEP,
+    MAX_UNACKED_DATAGRAMS,
 )
 from coterie.gossip.messaging.gap_repair import REPAIR_TIMEOUT_INTERVALS
-from coterie.gossip.messaging.reassembly import MAX_BEGUN
+from coterie.gossip.messaging.reassembly import MAX_PARTIAL_EVENTS
 from coterie.gossip.wire.messages import Claims
 from coterie.gossip.wire.user_messages import (
     Broadcast,
-    Heads,
-    Lacking,
-    Part,
+    EventNack,
+    EventPart,
+    HighWaterMarks,
     decode_numbered,
     encode_event,
 )
-from tests.gossip.conversation import SECOND, WALL, Conversation, Puppet, where
+from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork, where
 
 TEXT = "".join(chr(32 + number % 90) for number in range(64 * 1024))
 
 
-def make_cluster(count: int, seed: int = 1) -> tuple[Conversation, list[Peer]]:
-    net = Conversation(seed=seed)
+def make_cluster(count: int, seed: int = 1) -> tuple[VirtualNetwork, list[Peer]]:
+    net = VirtualNetwork(seed=seed)
     return net, net.cluster(count)
 
 
-def parts_of(puppet: Puppet, first: int, size: int = 2000) -> list[Part]:
+def parts_of(puppet: Puppet, first: int, size: int = 2000) -> list[EventPart]:
     """Return the parts of an event with a payload of `size` bytes."""
     payload = b"\xc5" + size.to_bytes(2, "big") + bytes(size)
     _, frames = encode_event(Broadcast(puppet.name, WALL, first, "t", payload))
-    return [part for frame in frames if isinstance(part := decode_numbered(frame), Part)]
+    return [part for frame in frames if isinstance(part := decode_numbered(frame), EventPart)]
 
 
-def send_each(puppet: Puppet, peer: Peer, parts: Iterable[Part]) -> None:
+def send_each(puppet: Puppet, peer: Peer, parts: Iterable[EventPart]) -> None:
     """Send each part in a separate datagram."""
     for part in parts:
-        puppet.says(peer, part)
+        puppet.sends(peer, part)
 
 
 @pytest.mark.parametrize("count", [1, 2, 6, pytest.param(24, marks=pytest.mark.long)])
@@ -52,7 +52,7 @@ def test_large_event_reaches_every_member_quickly_and_once(count: int) -> None:
     net, peers = make_cluster(count)
     net.broadcast(peers[-1], "topic " * 40, TEXT)
     net.broadcast(peers[-1], "t", "after it")
-    net.run(0.1 if count <= DIRECT else 1.5)
+    net.run(0.1 if count <= MAX_BURST_RECEIVERS else 1.5)
     for name in net.peers:
         assert net.received(name) == [(peers[-1].name, TEXT), (peers[-1].name, "after it")]
     net.run(30)
@@ -105,7 +105,7 @@ def test_burst_is_paced_and_batched() -> None:
 
 
 def test_remaining_parts_are_reported_as_lost_if_the_origin_stops() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     parts = parts_of(friend, 1)
@@ -113,8 +113,8 @@ def test_remaining_parts_are_reported_as_lost_if_the_origin_stops() -> None:
     net.run(REPAIR_TIMEOUT_INTERVALS * net.timing.gossip_interval / SECOND + 1)
     assert net.received("n0") == []
     assert net.effects("n0", UserEventsLost) == [UserEventsLost(friend.name, len(parts) - 2)]
-    assert peer._broadcasts._assembly.begun == {}
-    friend.says(peer, Broadcast(friend.name, WALL, parts[-1].sequence + 1, "t", b"\x07"))
+    assert peer._broadcasts._reassembler.partial_events == {}
+    friend.sends(peer, Broadcast(friend.name, WALL, parts[-1].sequence + 1, "t", b"\x07"))
     assert net.received("n0") == [(friend.name, 7)]
 
 
@@ -131,13 +131,13 @@ def test_large_event_from_a_dead_origin_is_recovered_from_peers() -> None:
 
 
 def test_only_missing_parts_are_requested() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     parts = parts_of(friend, 1, 9000)
-    send_each(friend, peer, (part for part in parts if part.place not in (3, 5)))
+    send_each(friend, peer, (part for part in parts if part.part_index not in (3, 5)))
     net.run(0.1)
-    assert friend.heard(Lacking) == [Lacking(friend.name, WALL, (4, 6))]
+    assert friend.take_received(EventNack) == [EventNack(friend.name, WALL, (4, 6))]
     send_each(friend, peer, (parts[5], parts[3]))
     assert net.received("n0") == [(friend.name, bytes(9000))]
     (event,) = net.effects("n0", UserEvent)
@@ -145,35 +145,35 @@ def test_only_missing_parts_are_requested() -> None:
 
 
 def test_inconsistent_parts_are_skipped_and_counted() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
-    lone = Part(friend.name, WALL, 1, 1, 2, b"x")
-    friend.says(peer, lone, Part(friend.name, WALL, 1, 0, 2, b"x"), lone._replace(sequence=2))
-    friend.says(peer, Broadcast(friend.name, WALL, 3, "t", b"\x07"))
+    lone = EventPart(friend.name, WALL, 1, 1, 2, b"x")
+    friend.sends(peer, lone, EventPart(friend.name, WALL, 1, 0, 2, b"x"), lone._replace(sequence=2))
+    friend.sends(peer, Broadcast(friend.name, WALL, 3, "t", b"\x07"))
     assert net.received("n0") == [(friend.name, 7)]
     assert peer.statistics().users["malformed"] == 2
 
 
 def test_partial_events_are_bounded_and_the_oldest_is_reported_as_lost() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
-    for number in range(MAX_BEGUN + 1):
+    for number in range(MAX_PARTIAL_EVENTS + 1):
         puppet = net.puppet(f"p{number}")
-        friend.says(peer, Claims((puppet.claim,)), parts_of(puppet, 1)[0])
-    assert len(peer._broadcasts._assembly.begun) == MAX_BEGUN
+        friend.sends(peer, Claims((puppet.claim,)), parts_of(puppet, 1)[0])
+    assert len(peer._broadcasts._reassembler.partial_events) == MAX_PARTIAL_EVENTS
     assert net.effects("n0", UserEventsLost) == [UserEventsLost("p0", 1)]
 
 
 def test_high_water_marks_exclude_unsent_parts() -> None:
     net, peers = make_cluster(3)
-    net.listening = True
+    net.capturing = True
     number = net.broadcast(peers[0], "t", TEXT)
     marks = [
         head
-        for _, message in net.overheard()
-        if isinstance(message, Heads)
+        for _, message in net.captured_messages()
+        if isinstance(message, HighWaterMarks)
         for head in message.heads
     ]
     assert all(sequence < number for _, _, sequence in marks)
@@ -185,7 +185,7 @@ def test_high_water_marks_exclude_unsent_parts() -> None:
 # Slow receivers.
 
 
-def flood(net: Conversation, peer: Peer, numbers: range) -> float:
+def flood(net: VirtualNetwork, peer: Peer, numbers: range) -> float:
     """Broadcast `numbers` as fast as backpressure allows, and return the elapsed seconds."""
     began = net.now
     for number in numbers:
@@ -196,7 +196,7 @@ def flood(net: Conversation, peer: Peer, numbers: range) -> float:
     return (net.now - began) / SECOND
 
 
-def numbers(net: Conversation, name: str) -> list[int]:
+def numbers(net: VirtualNetwork, name: str) -> list[int]:
     return [value[0] for _, value in net.received(name, "n")]
 
 
@@ -211,7 +211,7 @@ def test_stalled_receiver_applies_backpressure_to_the_origin() -> None:
         net.broadcast(peers[0], "n", [len(numbers(net, "n0")), "x" * 100])
         net.run(0.001)
     stopped = len(numbers(net, "n0"))
-    assert len(peers[0]._broadcasts._bursts._ahead) <= MAX_AHEAD
+    assert len(peers[0]._broadcasts._bursts._unacked_datagrams) <= MAX_UNACKED_DATAGRAMS
     net.run(1.0)
     assert peers[0].broadcast_wait(net.now)
     net.heal()

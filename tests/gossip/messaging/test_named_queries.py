@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.gossip import QueryAnswered, QueryAsked, QueryDone, where
-from coterie.gossip.wire.user_messages import MAX_DIRECT_PAYLOAD, Call, Query, Reply
+from coterie.gossip.wire.user_messages import MAX_DIRECT_PAYLOAD, Query, RpcRequest, RpcResponse
 from tests.gossip.conversation import SECOND
 from tests.gossip.messaging.test_queries import answer_all, answers, cluster
 
@@ -12,16 +12,18 @@ LARGE = 3_000_000
 
 def test_direct_query_is_sent_only_to_the_named_members():
     net, peers = cluster(6)
-    net.listening = True
+    net.capturing = True
     net.query(peers[0], "q", "what?", where=where(names=["n2", "n4", "nobody"]))
     net.run(0.01)
     assert answer_all(net) == ["n2", "n4"]
     net.run(0.01)
     assert answers(net, "n0") == {"n2": "n2", "n4": "n4"}
     assert [done.silent for done in net.effects("n0", QueryDone)] == [()]
-    rpc_messages = [(who, m) for who, m in net.overheard() if isinstance(m, Call | Reply)]
+    rpc_messages = [
+        (who, m) for who, m in net.captured_messages() if isinstance(m, RpcRequest | RpcResponse)
+    ]
     assert len(rpc_messages) == 2 * 2
-    assert not [m for _, m in net.overheard() if isinstance(m, Query)]
+    assert not [m for _, m in net.captured_messages() if isinstance(m, Query)]
 
 
 def test_direct_query_can_target_the_local_member():
@@ -46,9 +48,9 @@ def test_large_queries_and_responses_are_delivered_once(loss):
         names, LARGE
     )
     for peer in peers:
-        assert not peer._calls._sent
-        assert not peer._calls._taken_bytes
-        assert not [transfer for transfer in peer._chunks._kept.values() if transfer.lasts]
+        assert not peer._rpc._pending
+        assert not peer._rpc._response_bytes
+        assert not [transfer for transfer in peer._chunker._outgoing.values() if transfer.pinned]
 
 
 def test_cancelled_or_expired_query_is_not_retransmitted():
@@ -58,7 +60,7 @@ def test_cancelled_or_expired_query_is_not_retransmitted():
     net.query(peers[0], "q", timeout=0.1, where=where(names=["n1", "n2"]))
     peers[0].cancel_query(first)
     net.run(0.2)
-    assert not peers[0]._calls._sent
+    assert not peers[0]._rpc._pending
     assert [done.silent for done in net.effects("n0", QueryDone)] == [("n1", "n2")]
 
 
@@ -78,10 +80,10 @@ def test_oversized_query_or_response_is_rejected_before_sending():
 def test_query_falls_back_to_broadcast_for_members_without_rpc_support():
     net, peers = cluster(2)
     friend = net.friend(peers[0])
-    friend.heard(Query)
+    friend.take_received(Query)
     net.query(peers[0], "q", where=where(names=["n1", friend.name]))
     net.run(0.05)
-    assert {message.topic for message in friend.heard(Query)} == {"q"}
+    assert {message.topic for message in friend.take_received(Query)} == {"q"}
     assert answer_all(net) == ["n1"]
     with pytest.raises(ValueError, match="payload must be at most 67584 bytes"):
         net.query(peers[0], "q", "x" * 70_000, where=where(names=[friend.name]))

@@ -16,23 +16,23 @@ from coterie.gossip import (
     Where,
     where,
 )
-from coterie.gossip.messaging.queries import MAX_ASKED, MAX_OPEN
+from coterie.gossip.messaging.queries import MAX_INCOMING_QUERIES, MAX_OPEN_QUERIES
 from coterie.gossip.wire.user_messages import (
     MAX_LARGE_PAYLOAD,
     MAX_PAYLOAD,
-    Answer,
-    Answered,
     Broadcast,
     Query,
+    QueryResponse,
+    QueryResponseAck,
 )
-from tests.gossip.conversation import SECOND, WALL, Conversation, Puppet
+from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork
 from tests.gossip.conversation import where as address
 
 NIL = b"\xc0"
 
 
-def cluster(count: int) -> tuple[Conversation, list[Peer]]:
-    net = Conversation()
+def cluster(count: int) -> tuple[VirtualNetwork, list[Peer]]:
+    net = VirtualNetwork()
     roles = ["web", "db", "web-old"]
     join = [address("n0")]
     for n in range(count):
@@ -41,7 +41,7 @@ def cluster(count: int) -> tuple[Conversation, list[Peer]]:
     return net, list(net.peers.values())
 
 
-def answer_all(net: Conversation, value: Any = None) -> list[str]:
+def answer_all(net: VirtualNetwork, value: Any = None) -> list[str]:
     """Answer every pending query with `value` or the responder's name, and return the
     responders.
     """
@@ -49,13 +49,13 @@ def answer_all(net: Conversation, value: Any = None) -> list[str]:
     done = [
         who
         for who, effect in asked
-        if effect.id in net.peers[who]._messaging.queries._asked
+        if effect.id in net.peers[who]._messaging.queries._incoming
         and net.answer(net.peers[who], effect, value or who)
     ]
     return sorted(done)
 
 
-def answers(net: Conversation, name: str) -> dict[str, Any]:
+def answers(net: VirtualNetwork, name: str) -> dict[str, Any]:
     effects = net.effects(name, QueryAnswered)
     assert len({effect.responder for effect in effects}) == len(effects)
     return {effect.responder: effect.payload for effect in effects}
@@ -179,10 +179,14 @@ def test_response_retransmissions_are_bounded() -> None:
     net.query(peers[0], "q", timeout=100)
     net.run(0.02)
     net.blocked = lambda _, to: to == address("n0")
-    net.listening = True
+    net.capturing = True
     answer_all(net)
     net.run(90)
-    sent = [m for who, m in net.overheard() if isinstance(m, Answer) and who == m.responder]
+    sent = [
+        m
+        for who, m in net.captured_messages()
+        if isinstance(m, QueryResponse) and who == m.responder
+    ]
     assert len(sent) <= 2 * (6 + 5)
     assert peers[1].statistics().users["unacknowledged answers"] == 1
 
@@ -190,8 +194,8 @@ def test_response_retransmissions_are_bounded() -> None:
 # Validation and limits.
 
 
-def peer_with_friend() -> tuple[Conversation, Peer, Puppet]:
-    net = Conversation()
+def peer_with_friend() -> tuple[VirtualNetwork, Peer, Puppet]:
+    net = VirtualNetwork()
     peer = net.peer("n0")
     return net, peer, net.friend(peer)
 
@@ -200,15 +204,15 @@ def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
     net, peer, friend = peer_with_friend()
     epoch = peer._membership.me.epoch
     net.query(peer, "q", timeout=1, where=where(names=[friend.name, "late"]))
-    friend.heard(Query)
-    friend.says(peer, Answer("n0", epoch, 7, friend.name, NIL))
-    friend.says(peer, Answer("n0", epoch + 1, 1, friend.name, NIL))
-    friend.says(peer, Answer("n0", epoch, 1, "nobody", NIL))
-    net.puppet("stranger").says(peer, Answer("n0", epoch, 1, friend.name, NIL))
-    friend.says(peer, Answer("n0", epoch, 1, friend.name, b"\xc1"))
+    friend.take_received(Query)
+    friend.sends(peer, QueryResponse("n0", epoch, 7, friend.name, NIL))
+    friend.sends(peer, QueryResponse("n0", epoch + 1, 1, friend.name, NIL))
+    friend.sends(peer, QueryResponse("n0", epoch, 1, "nobody", NIL))
+    net.puppet("stranger").sends(peer, QueryResponse("n0", epoch, 1, friend.name, NIL))
+    friend.sends(peer, QueryResponse("n0", epoch, 1, friend.name, b"\xc1"))
     assert net.effects("n0", QueryAnswered) == []
-    friend.says(peer, Answer("n0", epoch, 1, friend.name, b"\x05"))
-    friend.says(peer, Answer("n0", epoch, 1, friend.name, b"\x06"))
+    friend.sends(peer, QueryResponse("n0", epoch, 1, friend.name, b"\x05"))
+    friend.sends(peer, QueryResponse("n0", epoch, 1, friend.name, b"\x06"))
     assert net.effects("n0", QueryAnswered) == [QueryAnswered(1, friend.name, 5)]
     counts = peer.statistics().users
     assert (counts["stray answers"], counts["late answers"], counts["malformed"]) == (2, 2, 1)
@@ -217,37 +221,37 @@ def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
 def test_relay_forwards_a_response_or_ack_only_from_its_author() -> None:
     net, peer, friend = peer_with_friend()
     other = net.friend(peer, "other")
-    answer = Answer("other", WALL, 1, friend.name, NIL)
-    friend.says(peer, answer)
+    answer = QueryResponse("other", WALL, 1, friend.name, NIL)
+    friend.sends(peer, answer)
     net.run(0.01)
-    assert other.heard(Answer) == [answer]
-    other.says(peer, answer)
-    friend.says(peer, answer._replace(boot=WALL - 1), answer._replace(asker="nobody"))
+    assert other.take_received(QueryResponse) == [answer]
+    other.sends(peer, answer)
+    friend.sends(peer, answer._replace(boot=WALL - 1), answer._replace(asker="nobody"))
     net.run(0.01)
-    assert other.heard(Answer) == []
-    ack = Answered("other", WALL, 1, friend.name)
-    other.says(peer, ack)
+    assert other.take_received(QueryResponse) == []
+    ack = QueryResponseAck("other", WALL, 1, friend.name)
+    other.sends(peer, ack)
     net.run(0.01)
-    assert friend.heard(Answered) == [ack]
-    friend.says(peer, ack)
+    assert friend.take_received(QueryResponseAck) == [ack]
+    friend.sends(peer, ack)
     net.run(0.01)
-    assert friend.heard(Answered) == []
+    assert friend.take_received(QueryResponseAck) == []
 
 
 def test_open_and_incoming_queries_are_bounded() -> None:
     net, peer, friend = peer_with_friend()
     for round_ in range(2):
-        for _ in range(MAX_OPEN // 2):
+        for _ in range(MAX_OPEN_QUERIES // 2):
             net.query(peer, "q", timeout=60)
         net.run(0.3)
-        assert len(peer._messaging.queries._open) == MAX_OPEN // 2 * (round_ + 1)
+        assert len(peer._messaging.queries._open) == MAX_OPEN_QUERIES // 2 * (round_ + 1)
     with pytest.raises(TooManyEvents, match="64 queries are open"):
         net.query(peer, "q")
     peer.cancel_query(1)
     net.query(peer, "q")
-    for sequence in range(1, MAX_ASKED + 9):
-        friend.says(peer, Query(friend.name, WALL, sequence, "q", NIL, 9, 0, Where()))
-    assert len(peer._messaging.queries._asked) == MAX_ASKED
+    for sequence in range(1, MAX_INCOMING_QUERIES + 9):
+        friend.sends(peer, Query(friend.name, WALL, sequence, "q", NIL, 9, 0, Where()))
+    assert len(peer._messaging.queries._incoming) == MAX_INCOMING_QUERIES
     peer.check()
 
 
@@ -272,9 +276,9 @@ def test_invalid_query_arguments_are_rejected() -> None:
 def test_queries_and_broadcasts_share_one_sequence() -> None:
     net, peer, friend = peer_with_friend()
     query = Query(friend.name, WALL, 2, "q", NIL, 1000, 0, Where())
-    friend.says(peer, Broadcast(friend.name, WALL, 3, "t", NIL), query)
+    friend.sends(peer, Broadcast(friend.name, WALL, 3, "t", NIL), query)
     assert net.users == []
-    friend.says(peer, Broadcast(friend.name, WALL, 1, "t", NIL))
+    friend.sends(peer, Broadcast(friend.name, WALL, 1, "t", NIL))
     kinds = [type(effect).__name__ for _, _, effect in net.users]
     assert kinds in (["UserEvent", "QueryAsked", "UserEvent"], [])
     assert kinds

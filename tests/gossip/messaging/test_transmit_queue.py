@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from coterie.gossip.messaging.transmit_queue import MAX_QUEUED, TransmitQueue
+from coterie.gossip.messaging.transmit_queue import MAX_QUEUED_EVENTS, TransmitQueue
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import Claims, decode_datagram
 from coterie.gossip.wire.user_messages import Broadcast, encode_user
-from tests.gossip.conversation import WALL, Conversation, claim
+from tests.gossip.conversation import WALL, VirtualNetwork, claim
 
 
 def test_least_transmitted_events_are_sent_first_up_to_the_limit() -> None:
@@ -34,16 +34,16 @@ def test_oversized_event_is_skipped_and_stays_queued() -> None:
 def test_full_queue_drops_the_most_transmitted_event() -> None:
     transmit_queue = TransmitQueue()
     transmit_queue.add(b"old", 7)
-    for _ in range(MAX_QUEUED):
+    for _ in range(MAX_QUEUED_EVENTS):
         transmit_queue.add(b"x" * 20, 0)
-    assert len(transmit_queue) == MAX_QUEUED
+    assert len(transmit_queue) == MAX_QUEUED_EVENTS
     assert transmit_queue.dropped == 1
     assert b"old" not in transmit_queue.take(10**6, 9)
 
 
 def test_rumors_and_events_do_not_starve_each_other() -> None:
     """With both queues backlogged, events get a third of the datagrams and rumors get the rest."""
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     net.run(60)

@@ -17,7 +17,7 @@ from coterie.gossip.probing.coordinate_client import (
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Ack, Position, Probe
 from tests.gossip.components import table_of
-from tests.gossip.conversation import Conversation, claim, hashes, identity, where
+from tests.gossip.conversation import VirtualNetwork, claim, hashes, identity, where
 
 ORIGIN = Coordinate()
 REMOTE_COORDINATE = Coordinate((0.010, *[0.0] * 7), error=0.1)
@@ -62,7 +62,7 @@ def test_coordinate_is_resent_after_a_significant_move() -> None:
     client, _ = make_client("a", "b")
     recipients(client, "a", "b")
     client.on_position(Position(REMOTE_COORDINATE), "a")
-    client.measured("a", 0.050)
+    client.on_rtt_sample("a", 0.050)
     assert recipients(client, "a", "b", "a", "b") == ["a", "b"]
 
 
@@ -70,9 +70,9 @@ def test_coordinate_is_not_resent_after_a_small_move() -> None:
     client, _ = make_client("a")
     client.on_position(Position(REMOTE_COORDINATE), "a")
     for _ in range(500):
-        client.measured("a", 0.020)
+        client.on_rtt_sample("a", 0.020)
     recipients(client, "a")
-    client.measured("a", 0.0201)
+    client.on_rtt_sample("a", 0.0201)
     assert recipients(client, "a") == []
 
 
@@ -107,7 +107,7 @@ def test_rtt_prefers_measurements_and_falls_back_to_coordinates() -> None:
     client.on_position(Position(ORIGIN), "b")
     assert client.rtt("a", "b") == client.rtt("b", "a") == pytest.approx(0.010, rel=0.01)
     assert client.rtt("me", "b") == pytest.approx(20e-6)
-    membership.rtt.note("b", round(0.033 * 10**9))
+    membership.rtt.record("b", round(0.033 * 10**9))
     assert client.rtt("me", "b") == client.rtt("b", "me") == 0.033
     assert client.rtt("a", "c") is None
     assert client.rtt("me", "c") is None
@@ -120,7 +120,7 @@ def test_rtt_prefers_measurements_and_falls_back_to_coordinates() -> None:
 
 def test_sample_without_a_remote_coordinate_is_ignored() -> None:
     client, _ = make_client("a")
-    client.measured("a", 0.1)
+    client.on_rtt_sample("a", 0.1)
     assert client._vivaldi.coordinate == ORIGIN
 
 
@@ -128,11 +128,11 @@ def test_sample_without_a_remote_coordinate_is_ignored() -> None:
 
 
 def test_coordinate_precedes_the_ack() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
     for sequence in (7, 8):
-        friend.says(peer, Probe(sequence, "n0", *hashes(peer), 0))
+        friend.sends(peer, Probe(sequence, "n0", *hashes(peer), 0))
     net.run(0.001)
     friend.expects(
         Position(Coordinate.unpacked(ORIGIN.packed())),
@@ -142,7 +142,7 @@ def test_coordinate_precedes_the_ack() -> None:
 
 def test_members_estimate_unmeasured_round_trip_times() -> None:
     """Use two sites, with a round-trip time of 20 ms between them and 1 ms within each."""
-    net = Conversation()
+    net = VirtualNetwork()
     sites = {where(f"n{number}"): number % 2 for number in range(6)}
     net.delay_between = lambda a, b: 0.0005 if sites[a] == sites[b] else 0.010
     peers = net.cluster(6)
@@ -155,28 +155,28 @@ def test_members_estimate_unmeasured_round_trip_times() -> None:
 
 
 def test_coordinate_state_is_discarded_when_a_member_leaves() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peers = net.cluster(3)
     net.run(10)
     client = peers[0]._coordinates
-    assert client._known.keys() == client._told.keys() == {"n1", "n2"}
+    assert client._known.keys() == client._sent_revisions.keys() == {"n1", "n2"}
     net.leave(peers[1])
     net.run(2)
-    assert client._known.keys() == client._told.keys() == {"n2"}
-    assert client._vivaldi._latest.keys() == {"n2"}
+    assert client._known.keys() == client._sent_revisions.keys() == {"n2"}
+    assert client._vivaldi._rtt_samples.keys() == {"n2"}
 
 
 def test_malformed_coordinate_or_unknown_sender_is_ignored() -> None:
-    net = Conversation()
+    net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
-    friend.says(peer, Position(REMOTE_COORDINATE))
+    friend.sends(peer, Position(REMOTE_COORDINATE))
     assert peer._coordinates._known.keys() == {"friend"}
     before = peer.statistics().dropped
     good = Coordinate().packed()
     for bad in (b"\x92\x1e\xc4\x16\x0a" + good[1:], b"\x92\x1e\xc4\x02ab", b"\x91\x1e"):
-        net.give(peer, friend.sealed(bad), friend.address)
+        net.deliver(peer, friend.sealed(bad), friend.address)
     assert peer.statistics().dropped == {**before, "malformed": 3}
-    net.puppet("stranger").says(peer, Position(REMOTE_COORDINATE))
+    net.puppet("stranger").sends(peer, Position(REMOTE_COORDINATE))
     assert peer._coordinates._known.keys() == {"friend"}
     peer.check()

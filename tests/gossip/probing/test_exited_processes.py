@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from tests.gossip.conversation import SECOND, WALL, Conversation, where
+from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, where
 
 DETECTION_TIME_S = 0.25
 """The wait for witnesses (a LAN gossip interval), plus a few round trips."""
 
 
-def cluster(members: int, *, refuses: bool = True) -> Conversation:
-    net = Conversation()
+def cluster(members: int, *, refuses: bool = True) -> VirtualNetwork:
+    net = VirtualNetwork()
     net.cluster(members)
     net.run(5.0)
     net.refuses = refuses
     return net
 
 
-def exit_process(net: Conversation, name: str, *, reported_to: str = "n0") -> None:
+def exit_process(net: VirtualNetwork, name: str, *, reported_to: str = "n0") -> None:
     """Kill peer `name`, and report the exit to peer `reported_to`."""
     replica, observer = net.kill(name).store.replica, net.peers[reported_to]
     observer.ended(replica, net.now)
@@ -46,9 +46,9 @@ def test_falsely_reported_exit_is_refuted_before_the_member_fails() -> None:
     n0.ended(net.peers["n3"].store.replica, net.now)
     net._perform(n0)
     net.run(DETECTION_TIME_S)
-    assert net.told("MemberSuspected", "n3")
+    assert net.member_events("MemberSuspected", "n3")
     assert {view["n3"] for view in net.views().values()} == {"alive"}
-    assert net.told("MemberFailed") == []
+    assert net.member_events("MemberFailed") == []
 
 
 def test_exit_of_a_previous_process_does_not_affect_its_successor() -> None:

@@ -8,30 +8,30 @@ from random import Random
 import pytest
 
 from coterie.gossip.probing import port_unreachable as module
-from coterie.gossip.probing.port_unreachable import MIN_QUOTED_BYTES, Refusals
-from coterie.gossip.wire.envelope import CALL, MAX_PLAIN, NONCE_BYTES, Sealer
+from coterie.gossip.probing.port_unreachable import MIN_QUOTED_BYTES, PortUnreachableMatcher
+from coterie.gossip.wire.envelope import JOIN_FORM, MAX_PLAIN, NONCE_BYTES, Sealer
 from coterie.gossip.wire.messages import Ack, Probe, ProbeRequest
-from tests.gossip.conversation import SECOND, WALL, Conversation, Puppet
+from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork
 
 CHANNEL = Sealer(b"secret", Random(1).randbytes)
 
 
 class Harness:
-    """Wraps `Refusals` and records the matched sequence numbers."""
+    """Wraps `PortUnreachableMatcher` and records the matched sequence numbers."""
 
     def __init__(self) -> None:
         self.drops: Counter[str] = Counter()
         self.matched: list[int] = []
-        self.refusals = Refusals(self.drops)
+        self.refusals = PortUnreachableMatcher(self.drops)
 
     def refused(self, quoted: bytes) -> None:
-        probe = self.refusals.refused(quoted)
+        probe = self.refusals.match_probe(quoted)
         if probe is not None:
             self.matched.append(probe)
 
     def probed(self, sequence: int, plain: bytes = b"a probe") -> bytes:
         datagram = CHANNEL.seal(plain)
-        self.refusals.probed(datagram, sequence)
+        self.refusals.record_probe(datagram, sequence)
         return datagram
 
 
@@ -55,7 +55,7 @@ def test_truncated_quote_matches(harness: Harness, size: int) -> None:
     assert harness.matched == [1]
 
 
-@pytest.mark.parametrize("size", [0, 1, len(CALL) + NONCE_BYTES, MIN_QUOTED_BYTES - 1])
+@pytest.mark.parametrize("size", [0, 1, len(JOIN_FORM) + NONCE_BYTES, MIN_QUOTED_BYTES - 1])
 def test_quote_shorter_than_the_minimum_is_dropped(harness: Harness, size: int) -> None:
     datagram = harness.probed(1)
     harness.refused(datagram[:size])
@@ -76,7 +76,7 @@ def test_every_quoted_byte_must_match(harness: Harness) -> None:
 
 def test_quote_with_only_a_correct_nonce_is_dropped(harness: Harness) -> None:
     datagram = harness.probed(1)
-    guess = datagram[: len(CALL) + NONCE_BYTES] + Random(2).randbytes(len(datagram))
+    guess = datagram[: len(JOIN_FORM) + NONCE_BYTES] + Random(2).randbytes(len(datagram))
     harness.refused(guess)
     harness.refused(guess[: len(datagram)])
     assert (harness.matched, harness.drops) == ([], {"refusal unknown": 2})
@@ -90,7 +90,7 @@ def test_probe_matches_only_once(harness: Harness) -> None:
 
 
 def test_empty_quote_does_not_match_a_chunked_probe(harness: Harness) -> None:
-    harness.refusals.probed(b"", 1)
+    harness.refusals.record_probe(b"", 1)
     harness.refused(b"")
     assert (harness.matched, harness.drops) == ([], {"refusal unknown": 1})
 
@@ -104,7 +104,7 @@ def test_error_for_a_datagram_without_a_probe_is_dropped(harness: Harness) -> No
 def test_recorded_probes_are_bounded_and_the_oldest_is_evicted(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "MAX_PROBES", 3)
+    monkeypatch.setattr(module, "MAX_RECORDED_PROBES", 3)
     datagrams = [harness.probed(sequence) for sequence in range(5)]
     assert len(harness.refusals._sent) == 3
     for datagram in datagrams:
@@ -116,24 +116,26 @@ def test_recorded_probes_are_bounded_and_the_oldest_is_evicted(
 # Complete peers.
 
 
-def start_probe() -> tuple[Conversation, Puppet, Puppet, bytes, Probe]:
+def start_probe() -> tuple[VirtualNetwork, Puppet, Puppet, bytes, Probe]:
     """Run peer n0 with two friends until it sends a probe.
 
     Return the network, the probed friend, the remaining friend, the datagram and the probe.
     """
-    net = Conversation()
+    net = VirtualNetwork()
     n0 = net.peer("n0")
     friends = [net.friend(n0, name) for name in ("a", "b")]
     for friend in friends:
-        friend.polite = False
-    net.listening = True
-    while not (probes := [message for _, message in net.overheard() if isinstance(message, Probe)]):
+        friend.acks_probes = False
+    net.capturing = True
+    while not (
+        probes := [message for _, message in net.captured_messages() if isinstance(message, Probe)]
+    ):
         net.wire.clear()
         net.run(0.01)
     target = next(friend for friend in friends if friend.name == probes[0].target)
     other = next(friend for friend in friends if friend is not target)
     sent = next(datagram for datagram in net.wire if datagram)
-    other.heard(Probe)
+    other.take_received(Probe)
     return net, target, other, sent, probes[0]
 
 
@@ -143,9 +145,9 @@ def test_port_unreachable_starts_indirect_probes_immediately() -> None:
     n0.refused(datagram, net.now)
     net._perform(n0)
     net.run(0.01)
-    assert other.heard(ProbeRequest) == [ProbeRequest(probe.sequence, probe.target, WALL)]
+    assert other.take_received(ProbeRequest) == [ProbeRequest(probe.sequence, probe.target, WALL)]
     net.run(net.timing.probe_timeout / SECOND)
-    assert other.heard(ProbeRequest) == [], "the indirect probe was requested twice"
+    assert other.take_received(ProbeRequest) == [], "the indirect probe was requested twice"
     assert n0.statistics().dropped == {}
 
 
@@ -155,11 +157,11 @@ def test_port_unreachable_alone_does_not_start_a_suspicion() -> None:
     n0 = net.peers["n0"]
     n0.refused(datagram, net.now)
     assert {member.state for member in n0.members()} == {"alive"}
-    target.says(n0, Ack(probe.sequence, b"\0" * 8, b"\0" * 8))
+    target.sends(n0, Ack(probe.sequence, b"\0" * 8, b"\0" * 8))
     # Keep responding, because an unresponsive relay would be probed and suspected.
-    target.polite = True
+    target.acks_probes = True
     net.run(1.5 * net.timing.probe_interval / SECOND)
-    assert net.told("MemberSuspected", target.name) == []
+    assert net.member_events("MemberSuspected", target.name) == []
 
 
 def test_unmatched_error_is_counted_and_has_no_effect() -> None:
@@ -169,7 +171,7 @@ def test_unmatched_error_is_counted_and_has_no_effect() -> None:
         n0.refused(quoted, net.now)
     assert n0.effects() == []
     net.run(0.01)
-    assert other.heard(ProbeRequest) == []
+    assert other.take_received(ProbeRequest) == []
     assert n0.statistics().dropped == {"refusal unknown": 4}
 
 
@@ -189,6 +191,6 @@ def test_late_error_does_not_repeat_the_indirect_probes() -> None:
     net, _, other, datagram, _ = start_probe()
     n0 = net.peers["n0"]
     net.run(1.01 * net.timing.probe_timeout / SECOND)
-    assert len(other.heard(ProbeRequest)) == 1
+    assert len(other.take_received(ProbeRequest)) == 1
     n0.refused(datagram, net.now)
     assert n0.effects() == []

@@ -76,12 +76,12 @@ def test_lagging_member_continues_from_the_latest_received_round() -> None:
     ahead, behind = probe_order("m0", cluster), probe_order("m1", cluster)
     for _ in range(3):
         next_target(ahead)
-    behind.catch_up(ahead.round)
+    behind.observe_round(ahead.round)
     assert behind.round == 3
     assert {next_target(ahead), next_target(behind)} <= {*cluster}
     # The lagging member adopts the received round without incrementing it.
     assert ahead.round - behind.round == 1
-    behind.catch_up(ahead.round)
+    behind.observe_round(ahead.round)
     next_target(behind)
     assert ahead.round == behind.round
 
@@ -91,7 +91,7 @@ def test_older_or_equal_round_is_ignored() -> None:
     for _ in range(4):
         next_target(order)
     for old in (4, 3, 0, ROUND_MODULUS - 1):
-        order.catch_up(old)
+        order.observe_round(old)
         assert order.round == 4
 
 
@@ -99,12 +99,12 @@ def test_rounds_wrap_around() -> None:
     """RFC 1982: 0 follows the highest number and compares as later."""
     order = probe_order("m0", names(5))
     for step in (ROUND_MODULUS // 2 - 1, ROUND_MODULUS - 2, ROUND_MODULUS - 1):
-        order.catch_up(step)
+        order.observe_round(step)
         next_target(order)
     assert order.round == ROUND_MODULUS - 1
     next_target(order)
     assert order.round == 0
-    order.catch_up(1)
+    order.observe_round(1)
     assert order.round == 1
 
 
@@ -115,7 +115,7 @@ def test_every_received_round_number_has_a_successor(received: list[int], count:
     members = [probe_order(name, cluster) for name in cluster]
     for number in received:
         for order in members:
-            order.catch_up(number)
+            order.observe_round(number)
             next_target(order)
             assert 0 <= order.round < ROUND_MODULUS
     if len({order.round for order in members}) == 1:
@@ -127,7 +127,7 @@ def test_round_number_jump_does_not_starve_any_member() -> None:
     order = probe_order("m0", cluster)
     targets = list[str]()
     for number in range(5 * 5):
-        order.catch_up(
+        order.observe_round(
             (order.round + ROUND_MODULUS // 2 - 1) % ROUND_MODULUS if number == 3 else order.round
         )
         targets.append(next_target(order))

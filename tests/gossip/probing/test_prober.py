@@ -8,17 +8,17 @@ from coterie.gossip.member import State
 from coterie.gossip.probing import prober as module
 from coterie.gossip.wire.messages import ProbeRequest
 from tests.gossip.conversation import SECOND, WALL, claim, where
-from tests.gossip.script import NAMES, ORIGIN, TIMING, Script
+from tests.gossip.script import NAMES, ORIGIN, TIMING, ProberHarness
 
 
-def outcomes(script: Script) -> dict[str, int]:
+def outcomes(script: ProberHarness) -> dict[str, int]:
     """Return the nonzero probe counts, by outcome."""
     return {outcome: count for outcome, count in script.prober.outcomes.items() if count}
 
 
 def test_prober_probes_each_member_once_per_pass() -> None:
     names = [f"m{i}" for i in range(7)]
-    script = Script(*names)
+    script = ProberHarness(*names)
     for count in range(1, 22):
         while len(script.probes) < count:
             script.wait(script.now + TIMING.probe_timeout // 2)
@@ -31,7 +31,7 @@ def test_prober_probes_each_member_once_per_pass() -> None:
 
 
 def test_prober_keeps_running_without_peers() -> None:
-    script = Script()
+    script = ProberHarness()
     script.wait(10 * SECOND)
     assert script.probes == []
     assert script.timers.next is not None
@@ -41,14 +41,14 @@ def test_prober_keeps_running_without_peers() -> None:
 
 
 def test_departed_members_are_not_probed() -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.membership.apply(claim("a", state=State.LEFT), 0)
     script.wait(5 * SECOND)
     assert {name for _, name in script.probes} == {"b"}
 
 
 def test_direct_ack_yields_an_rtt_sample_and_no_indirect_probes() -> None:
-    script = Script("a", "b", "c")
+    script = ProberHarness("a", "b", "c")
     sequence = script.to_first_probe()
     target = script.probes[0][1]
     script.wait(script.now + SECOND // 5)
@@ -60,7 +60,7 @@ def test_direct_ack_yields_an_rtt_sample_and_no_indirect_probes() -> None:
 
 
 def test_missing_ack_triggers_indirect_probes_and_then_a_suspicion() -> None:
-    script = Script("a", "b", "c", "d", "e")
+    script = ProberHarness("a", "b", "c", "d", "e")
     sequence = script.to_first_probe()
     target = script.probes[0][1]
     sent = script.now
@@ -77,11 +77,11 @@ def test_missing_ack_triggers_indirect_probes_and_then_a_suspicion() -> None:
     assert suspect is not None
     assert (suspect.state, suspect.accuser) == (State.SUSPECT, "me")
     assert outcomes(script) == {"unanswered": 1}
-    assert script.membership.suspicions.begun == 1
+    assert script.membership.suspicions.total_opened == 1
 
 
 def test_indirect_ack_prevents_a_suspicion_and_yields_no_rtt_sample() -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     sequence = script.to_first_probe()
     script.wait(script.now + TIMING.probe_timeout)
     witness = "b" if script.probes[0][1] == "a" else "a"
@@ -94,7 +94,7 @@ def test_indirect_ack_prevents_a_suspicion_and_yields_no_rtt_sample() -> None:
 
 @pytest.mark.parametrize("wrong", [0, -1, 1])
 def test_ack_with_the_wrong_sequence_number_is_ignored(wrong: int) -> None:
-    script = Script("a")
+    script = ProberHarness("a")
     sequence = script.to_first_probe()
     assert script.answer(sequence + wrong if wrong else 0, "a") is None
     script.wait(script.now + TIMING.probe_interval)
@@ -103,7 +103,7 @@ def test_ack_with_the_wrong_sequence_number_is_ignored(wrong: int) -> None:
 
 def test_paused_prober_does_not_accuse_the_target() -> None:
     """Lifeguard's premise is that a missing ack may be the fault of the local member."""
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.to_first_probe()
     script.oversleep(script.now + 30 * SECOND)
     assert script.states() == {State.ALIVE}
@@ -114,7 +114,7 @@ def test_paused_prober_does_not_accuse_the_target() -> None:
 
 
 def test_relay_forwards_the_ack_to_the_requester_once() -> None:
-    script = Script("a")
+    script = ProberHarness("a")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     ((sequence, target),) = script.probes
     assert target == "a"
@@ -124,7 +124,7 @@ def test_relay_forwards_the_ack_to_the_requester_once() -> None:
 
 
 def test_relay_does_not_probe_an_unknown_member() -> None:
-    script = Script("a")
+    script = ProberHarness("a")
     script.prober.relay(ProbeRequest(77, "stranger", WALL), ORIGIN, 0)
     assert script.probes == []
 
@@ -132,8 +132,8 @@ def test_relay_does_not_probe_an_unknown_member() -> None:
 def test_relayed_probes_are_bounded_and_the_oldest_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MAX_RELAYED", 3)
-    script = Script("a")
+    monkeypatch.setattr(module, "MAX_RELAYED_PROBES", 3)
+    script = ProberHarness("a")
     for number in range(1, 6):
         script.prober.relay(ProbeRequest(number, "a", WALL), ORIGIN, 0)
     answers = [script.answer(sequence, "a") for sequence, _ in script.probes]
@@ -144,7 +144,7 @@ def test_relayed_probes_are_bounded_and_the_oldest_is_evicted(
 
 
 def test_contested_name_goes_to_the_successor_that_answers_the_challenge() -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     successor = claim("a", epoch=WALL + 5, holder="heir", address=where("a"))
     script.membership.apply(successor, 0)
     ((sequence, target),) = script.probes
@@ -163,7 +163,7 @@ def test_contested_name_goes_to_the_successor_that_answers_the_challenge() -> No
 def test_contested_name_is_unchanged_after_a_mismatched_ack(
     sender: str, epoch: int, wrong: int
 ) -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.membership.apply(claim("a", epoch=WALL + 5, holder="heir", address=where("a")), 0)
     ((sequence, _),) = script.probes
     script.prober.on_ack(sequence + wrong, sender, epoch, 0)
@@ -172,7 +172,7 @@ def test_contested_name_is_unchanged_after_a_mismatched_ack(
 
 def test_pending_challenges_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_CHALLENGES", 2)
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     for name in NAMES:
         script.membership.apply(claim(name, epoch=WALL + 5, holder="heir"), 0)
     assert len(script.prober._challenges) == 2

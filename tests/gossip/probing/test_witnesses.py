@@ -12,13 +12,13 @@ from coterie.gossip.member import State
 from coterie.gossip.probing import prober as module
 from coterie.gossip.wire.messages import Nack, ProbeRequest
 from tests.gossip.conversation import SECOND, WALL, accused, claim, identity, where
-from tests.gossip.script import NAMES, ORIGIN, TIMING, Script
+from tests.gossip.script import NAMES, ORIGIN, TIMING, ProberHarness
 
 # Acks and nacks.
 
 
 def test_ack_counts_only_from_the_target_or_a_relay() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, relays = script.to_indirect()
     others = {*NAMES} - {target, *relays}
     for bystander in sorted(others):
@@ -29,7 +29,7 @@ def test_ack_counts_only_from_the_target_or_a_relay() -> None:
 
 def test_ack_from_a_different_epoch_is_ignored() -> None:
     """Check that an ack from a restarted process does not vouch for the probed process."""
-    script = Script("a")
+    script = ProberHarness("a")
     script.answer(script.to_first_probe(), "a", WALL + 1)
     script.wait(script.now + TIMING.probe_interval)
     assert script.states() == {State.SUSPECT}
@@ -37,7 +37,7 @@ def test_ack_from_a_different_epoch_is_ignored() -> None:
 
 
 def test_relay_does_not_forward_an_ack_from_a_different_epoch() -> None:
-    script = Script("a")
+    script = ProberHarness("a")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     ((sequence, _),) = script.probes
     assert script.answer(sequence, "a", WALL + 1) is None
@@ -47,7 +47,7 @@ def test_relay_does_not_forward_an_ack_from_a_different_epoch() -> None:
 
 def test_probe_concludes_early_when_every_relay_has_sent_a_nack() -> None:
     """Unlike Lifeguard, the prober stops waiting once no relay can still forward an ack."""
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, relays = script.to_indirect()
     for witness in relays[:-1]:
         script.nack(witness, target)
@@ -59,7 +59,7 @@ def test_probe_concludes_early_when_every_relay_has_sent_a_nack() -> None:
 
 
 def test_nack_counts_only_with_the_signature_of_its_sender() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, relays = script.to_indirect()
     script.nack(relays[0], target)
     stolen_proof = accused(claim(target, address=where(target)), relays[0]).proof
@@ -70,7 +70,7 @@ def test_nack_counts_only_with_the_signature_of_its_sender() -> None:
 
 
 def test_unsolicited_nack_is_ignored() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, relays = script.to_indirect()
     for other in sorted({*NAMES} - {*relays}):
         script.nack(other, target)
@@ -80,7 +80,7 @@ def test_unsolicited_nack_is_ignored() -> None:
 
 def test_each_missed_nack_raises_the_local_health_score() -> None:
     """Lifeguard, IV.A: each missed nack raises the multiplier."""
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, relays = script.to_indirect()
     script.nack(relays[0], target)
     script.wait(script.now + TIMING.probe_interval)
@@ -88,8 +88,8 @@ def test_each_missed_nack_raises_the_local_health_score() -> None:
 
 
 def test_local_health_multiplier_extends_the_probe_timeout() -> None:
-    script = Script(*NAMES)
-    script.membership.health.worse(3)
+    script = ProberHarness(*NAMES)
+    script.membership.health.penalize(3)
     sequence = script.to_first_probe()
     sent = script.now
     script.wait(sent + 4 * TIMING.probe_timeout - SECOND // 50)
@@ -101,7 +101,7 @@ def test_local_health_multiplier_extends_the_probe_timeout() -> None:
 
 
 def test_probe_is_void_if_its_deadline_timer_fires_late() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, _ = script.to_indirect()
     script.oversleep(script.now + 5 * SECOND)
     assert script.membership.suspicions.get(target) is None
@@ -109,7 +109,7 @@ def test_probe_is_void_if_its_deadline_timer_fires_late() -> None:
 
 
 def test_probe_of_a_previous_epoch_causes_no_suspicion() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, _ = script.to_indirect()
     script.membership.apply(claim(target, epoch=WALL + 1, address=where(target)), script.now)
     script.wait(script.now + SECOND // 2 - SECOND // 50)
@@ -120,7 +120,7 @@ def test_probe_of_a_previous_epoch_causes_no_suspicion() -> None:
 
 
 def test_port_unreachable_starts_indirect_probes_once_without_a_suspicion() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     sequence = script.to_first_probe()
     target = script.probes[0][1]
     script.refuse(sequence)
@@ -131,7 +131,7 @@ def test_port_unreachable_starts_indirect_probes_once_without_a_suspicion() -> N
 
 
 def test_port_unreachable_at_several_witnesses_fails_the_target_immediately() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     script.refuse(script.to_first_probe())
     target = script.probes[0][1]
     by_address = {where(name): name for name in NAMES}
@@ -144,13 +144,13 @@ def test_port_unreachable_at_several_witnesses_fails_the_target_immediately() ->
 
 
 def test_port_unreachable_is_ignored_when_disabled() -> None:
-    script = Script(*NAMES, timing=replace(TIMING, refusals=0))
+    script = ProberHarness(*NAMES, timing=replace(TIMING, refusals=0))
     script.refuse(script.to_first_probe())
     assert script.requests == []
 
 
 def test_relay_sends_a_nack_immediately_on_port_unreachable() -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.refuse(script.probes[0][0])
     ((to, nack),) = script.requests
@@ -165,7 +165,7 @@ def test_relay_sends_a_nack_immediately_on_port_unreachable() -> None:
 
 def test_relay_sends_a_nack_after_80_percent_of_the_timeout() -> None:
     """Lifeguard specifies this fraction in section IV.A."""
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.wait(TIMING.probe_timeout * 4 // 5 - 1)
@@ -180,7 +180,7 @@ def test_relay_sends_a_nack_after_80_percent_of_the_timeout() -> None:
 
 
 def test_paused_relay_sends_no_nack() -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.oversleep(10 * SECOND)
@@ -189,7 +189,7 @@ def test_paused_relay_sends_no_nack() -> None:
 
 
 def test_relay_sends_no_nack_after_an_ack() -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     script.answer(script.probes[0][0], "a")
@@ -198,7 +198,7 @@ def test_relay_sends_no_nack_after_an_ack() -> None:
 
 
 def test_relay_responds_with_the_leave_claim_instead_of_probing() -> None:
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.membership.apply(claim("a", state=State.LEFT), 0)
     script.prober.relay(ProbeRequest(77, "a", WALL), ORIGIN, 0)
     assert script.probes == []
@@ -208,7 +208,7 @@ def test_relay_responds_with_the_leave_claim_instead_of_probing() -> None:
 # Probes of suspects.
 
 
-def start_suspicion(script: Script) -> str:
+def start_suspicion(script: ProberHarness) -> str:
     """Have every relay nack the first probe, and return the name of the resulting suspect."""
     target, relays = script.to_indirect()
     script.probes = script.probes[:1]
@@ -218,7 +218,7 @@ def start_suspicion(script: Script) -> str:
 
 
 def test_suspect_is_probed_repeatedly_until_it_refutes() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target = start_suspicion(script)
     for _ in range(3):
         before = len([1 for _, name in script.probes if name == target])
@@ -231,7 +231,7 @@ def test_suspect_is_probed_repeatedly_until_it_refutes() -> None:
 
 
 def test_accuser_recruits_new_witnesses_and_sends_them_the_accusation() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     target, relays = script.to_indirect()
     script.wait(script.now + TIMING.probe_interval // 2)
     suspicion = script.suspicion(target)
@@ -247,7 +247,7 @@ def test_accuser_recruits_new_witnesses_and_sends_them_the_accusation() -> None:
 
 
 def test_no_witnesses_are_recruited_once_there_are_enough_confirmations() -> None:
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     start_suspicion(script)
     request_count = len(script.requests)
     script.wait(script.now + TIMING.gossip_interval)
@@ -255,7 +255,7 @@ def test_no_witnesses_are_recruited_once_there_are_enough_confirmations() -> Non
 
 
 def test_plain_swim_neither_counts_nacks_nor_reprobes_suspects() -> None:
-    script = Script(*NAMES, timing=Timing.swim())
+    script = ProberHarness(*NAMES, timing=Timing.swim())
     target, relays = script.to_indirect()
     for witness in relays:
         script.nack(witness, target)
@@ -267,7 +267,7 @@ def test_plain_swim_neither_counts_nacks_nor_reprobes_suspects() -> None:
 
 def test_tracked_suspect_probes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_SUSPECT_PROBES", 3)
-    script = Script(*NAMES)
+    script = ProberHarness(*NAMES)
     start_suspicion(script)
     script.wait(script.now + SECOND)
     assert len(script.prober._suspect_probes) <= 3
@@ -278,7 +278,7 @@ def test_relay_never_signs_an_accusation_against_itself() -> None:
 
     Together with the requester's own accusation, the signature would get the relay declared failed.
     """
-    script = Script("a", "b")
+    script = ProberHarness("a", "b")
     script.prober._timers.stop("probe")
     script.prober.relay(ProbeRequest(77, "me", WALL), ORIGIN, 0)
     script.wait(10**9)

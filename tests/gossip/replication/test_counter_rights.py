@@ -4,7 +4,7 @@ import pytest
 
 from coterie.crdt import BoundedCounter, CrdtError
 from coterie.sim import Simulation
-from tests.gossip.conversation import Conversation, where
+from tests.gossip.conversation import VirtualNetwork, where
 
 
 def cluster_with_stock(**kwargs):
@@ -49,7 +49,7 @@ def test_force_leave_transfers_rights_to_executing_member():
     sim.run(20.0)
     assert sim["n1"].members()["n0"] == "failed"
     assert rights(sim) == {"n1": 0, "n2": 0}
-    assert sim["n2"]._peer().force_leave("n0", sim._world.queue.now)
+    assert sim["n2"]._peer().force_leave("n0", sim._driver.queue.now)
     sim.run(5.0)
     assert rights(sim) == {"n1": 0, "n2": 7}
 
@@ -67,7 +67,7 @@ def test_leaving_member_hands_off_newly_inherited_rights():
     sim = cluster_with_stock()
     sim["n0"].crash()
     sim.run(20.0)
-    assert sim["n1"]._peer().force_leave("n0", sim._world.queue.now)
+    assert sim["n1"]._peer().force_leave("n0", sim._driver.queue.now)
     sim["n1"].leave()
     sim.run(5.0)
     assert rights(sim) == {"n2": 7}
@@ -96,10 +96,10 @@ def test_rights_of_unlisted_members_are_recovered_once_none_is_missing():
     assert (sim["n2"].bounded("stock").value, rights(sim)) == (12, {"n2": 0})
     peer = sim["n2"]._peer()
     assert peer.quorum.missing == ("n0", "n1")
-    assert peer.force_leave("n0", sim._world.queue.now)
+    assert peer.force_leave("n0", sim._driver.queue.now)
     sim.run(1.0)
     assert rights(sim) == {"n2": 0}, "n1 may still return with its rights"
-    assert peer.force_leave("n1", sim._world.queue.now)
+    assert peer.force_leave("n1", sim._driver.queue.now)
     sim.run(1.0)
     assert rights(sim) == {"n2": 12}
 
@@ -126,7 +126,7 @@ def seats(peer):
 
 def with_seats_at_n1():
     """Create three members with disks, and give n1 the rights to seven seats."""
-    talk = Conversation()
+    talk = VirtualNetwork()
     for name in ("n0", "n1", "n2"):
         talk.peer(name, recovered={}, join=[where("n0")])
     talk.until(talk.settled, 30)

@@ -5,11 +5,11 @@ from itertools import pairwise
 import pytest
 
 from coterie.crdt import LWWMap
-from coterie.gossip.cluster_clock import EVEN_FOR
+from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
 from coterie.gossip.effects import Trouble
-from coterie.gossip.replication.expiry import ENDED_AT_ONCE, KEEP
-from coterie.gossip.replication.range_sync_client import RANGE_KEYS
-from tests.gossip.conversation import SECOND, WALL, Conversation, where
+from coterie.gossip.replication.expiry import EXPIRED_RETENTION_NS, MAX_EXPIRED_KEYS_PER_SLICE
+from coterie.gossip.replication.range_sync_client import KEYS_PER_RANGE
+from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, where
 
 
 def form_cluster(talk, *offsets_s):
@@ -28,7 +28,7 @@ def entry_counts(peers):
 
 
 def test_expiry_drops_entries_without_extra_datagrams():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0, 0)
     talk.run(20)
     before = talk.sent
@@ -46,7 +46,7 @@ def test_expiry_drops_entries_without_extra_datagrams():
 
 
 def test_expiry_notifies_subscribers_on_every_member():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0)
     peers[0].map("m").put("k", 1, ttl=5)
     talk.run(4.9)
@@ -60,38 +60,40 @@ def test_expiry_notifies_subscribers_on_every_member():
 
 
 def test_simultaneous_expiries_are_processed_in_slices():
-    talk = Conversation()
+    talk = VirtualNetwork()
     (peer,) = form_cluster(talk, 0)
-    peer.map("m").update({f"{number}": 1 for number in range(5 * ENDED_AT_ONCE)}, ttl=1)
+    peer.map("m").update(
+        {f"{number}": 1 for number in range(5 * MAX_EXPIRED_KEYS_PER_SLICE)}, ttl=1
+    )
     talk.run(0.9)
     sizes = [len(peer.store.ends.at)]
     while peer.store.ends.at:
         talk.run(0.0005)
         sizes.append(len(peer.store.ends.at))
-    assert max(a - b for a, b in pairwise(sizes)) == ENDED_AT_ONCE
+    assert max(a - b for a, b in pairwise(sizes)) == MAX_EXPIRED_KEYS_PER_SLICE
     talk.run(1)
     assert entry_counts([peer]) == [0]
 
 
 def test_clock_skew_does_not_change_expiry_time():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 40, -(10**6), 10**6)
     sessions = [peer.map("sessions") for peer in peers]
     for number, each in enumerate(sessions):
         each.put(f"{number}", 1, ttl=60)
-    peers[0].map("settings").update({f"{number}": 1 for number in range(RANGE_KEYS)})
+    peers[0].map("settings").update({f"{number}": 1 for number in range(KEYS_PER_RANGE)})
     talk.run(59)
     assert [len(each) for each in sessions] == [4] * 4
     assert talk.agreed()
     talk.run(2)
     assert [len(each) for each in sessions] == [0] * 4
-    talk.run(EVEN_FOR / SECOND)
-    assert entry_counts(peers) == [RANGE_KEYS] * 4
+    talk.run(TRUSTED_AFTER_NS / SECOND)
+    assert entry_counts(peers) == [KEYS_PER_RANGE] * 4
     assert not any(talk.effects(peer.name, Trouble) for peer in peers)
 
 
 def test_briefly_wrong_clock_expires_nothing():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0)
     peers[0].map("m").put("k", 1, ttl=1200)
     talk.run(1)
@@ -107,7 +109,7 @@ def test_briefly_wrong_clock_expires_nothing():
 
 
 def test_briefly_wrong_clock_shared_by_all_members_loses_nothing():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0)
     peers[0].map("m").put("k", 1, ttl=1200)
     talk.run(700)
@@ -131,7 +133,7 @@ def test_briefly_wrong_clock_shared_by_all_members_loses_nothing():
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize("ahead", [-7200, 7200])
 def test_entry_written_under_wrong_clock_lives_for_its_ttl(ahead, others):
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, *[0] * others, ahead)
     wrong = peers[-1]
     wrong.map("m").put("before", 1, ttl=60)
@@ -148,9 +150,9 @@ def test_entry_written_under_wrong_clock_lives_for_its_ttl(ahead, others):
 
 
 def test_entry_written_under_trusted_but_wrong_clock_lives_for_its_ttl():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, -3600, 0)
-    talk.run(EVEN_FOR / SECOND + 60)
+    talk.run(TRUSTED_AFTER_NS / SECOND + 60)
     peers[1].map("m").put("k", 1, ttl=1800)
     talk.run(30)
     talk.ahead["n0"] = 3600 * SECOND  # Correct the clock.
@@ -161,7 +163,7 @@ def test_entry_written_under_trusted_but_wrong_clock_lives_for_its_ttl():
 
 
 def test_corrected_expiry_does_not_overwrite_later_write():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0)
     peers[1].map("m").put("k", "old", ttl=60)
     talk.run(1)
@@ -176,11 +178,11 @@ def test_corrected_expiry_does_not_overwrite_later_write():
 
 
 def test_expired_entry_is_retained_for_absent_members():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0, 0)
     talk.kill("n2")
     peers[0].map("m").put("k", "large" * 100, ttl=1)
-    talk.run(KEEP / SECOND - 5)
+    talk.run(EXPIRED_RETENTION_NS / SECOND - 5)
     assert entry_counts(peers[:2]) == [1, 1]
     talk.run(10)
     assert entry_counts(peers[:2]) == [0, 0]
@@ -188,7 +190,7 @@ def test_expired_entry_is_retained_for_absent_members():
 
 
 def test_entry_expired_during_downtime_is_hidden_then_dropped_once_clock_is_trusted():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0", recovered={})
     peer.map("m").update({"short": 1, "long": 1}, ttl=5)
     peer.map("m").put("long", 1, ttl=1000)
@@ -198,15 +200,15 @@ def test_entry_expired_during_downtime_is_hidden_then_dropped_once_clock_is_trus
     talk.run(10)
     restarted = talk.peer("n0", recovered=talk.disks["n0"])
     assert restarted.store.open("m", LWWMap).value == {"long": 1}
-    talk.run(EVEN_FOR / SECOND - 1)
+    talk.run(TRUSTED_AFTER_NS / SECOND - 1)
     assert entry_counts([restarted]) == [2]
-    talk.run(KEEP / SECOND + 1)
+    talk.run(EXPIRED_RETENTION_NS / SECOND + 1)
     assert entry_counts([restarted]) == [1]
     assert not any(b"short" in key for key in talk.disks["n0"])
 
 
 def test_startup_with_wrong_clock_loses_no_persisted_entries():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0", recovered={})
     peer.map("m").put("k", 1, ttl=1000)
     talk.run(2)
@@ -220,22 +222,22 @@ def test_startup_with_wrong_clock_loses_no_persisted_entries():
 
 
 def test_forward_clock_step_hides_entries_and_drops_them_once_trusted():
-    talk = Conversation()
+    talk = VirtualNetwork()
     (peer,) = form_cluster(talk, 0)
-    talk.run(EVEN_FOR / SECOND)
+    talk.run(TRUSTED_AFTER_NS / SECOND)
     peer.map("m").put("k", 1, ttl=3600)
     talk.run(12)
     talk.ahead["n0"] = 3600 * SECOND
     assert "k" not in peer.map("m")
     assert len(peer.map("m")) == 0
-    talk.run(EVEN_FOR / SECOND - 1)
+    talk.run(TRUSTED_AFTER_NS / SECOND - 1)
     assert entry_counts([peer]) == [1]
-    talk.run(KEEP / SECOND + 1)
+    talk.run(EXPIRED_RETENTION_NS / SECOND + 1)
     assert entry_counts([peer]) == [0]
 
 
 def test_wrong_clock_does_not_expire_name():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0)
     peers[0].counter("orders").increment()
     peers[0].expire("orders", 3600 * SECOND, talk.now)

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.gossip.conversation import Conversation
+from tests.gossip.conversation import VirtualNetwork
 
 VALUE_BYTES = 2_000_000
 
 
 @pytest.mark.parametrize("keys", [("k", "k", "k"), ("k0", "k1", "k2")])
 def test_large_value_is_sent_once_to_each_member(keys):
-    talk = Conversation(delay=0.01)
+    talk = VirtualNetwork(delay=0.01)
     peers = talk.cluster(3)
     talk.until(talk.settled, 60)
     talk.run(5)

@@ -6,11 +6,18 @@ from unittest.mock import ANY
 import pytest
 
 from coterie.gossip import Timing
-from coterie.gossip.replication.range_sync_client import RANGE_KEYS
+from coterie.gossip.replication.range_sync_client import KEYS_PER_RANGE
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.key_ranges import pack_bounds
-from coterie.gossip.wire.messages import Compare, Compared, Delta, Fetch, Pull, Section
-from tests.gossip.conversation import Conversation
+from coterie.gossip.wire.messages import (
+    Delta,
+    Pull,
+    RangeData,
+    RangeHashRequest,
+    RangeHashResponse,
+    RangeRequest,
+)
+from tests.gossip.conversation import VirtualNetwork
 
 
 def log_length(peer):
@@ -18,7 +25,7 @@ def log_length(peer):
 
 
 def test_log_retains_only_unstable_updates():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(4)
     for number in range(200):
         peers[number % 4].map("m")["key"] = number
@@ -33,7 +40,7 @@ def test_log_retains_only_unstable_updates():
 
 
 def test_deleted_entries_leave_no_tombstones():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(3)
     peers[0].map("m").update(dict.fromkeys(map(str, range(100)), 1))
     peers[1].counter("c").increment(5)
@@ -50,7 +57,7 @@ def test_deleted_entries_leave_no_tombstones():
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_tombstones_received_by_range_sync_are_collected(restarts):
-    talk = Conversation()
+    talk = VirtualNetwork()
     first, *_ = peers = talk.cluster(2)
     first.map("m").update({"kept": 1, "secret": 2})
     first.set("s").add("secret")
@@ -75,7 +82,7 @@ def test_tombstones_received_by_range_sync_are_collected(restarts):
 
 
 def test_single_member_keeps_no_log():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0")
     for number in range(3000):
         peer.counter("c").increment()
@@ -87,7 +94,7 @@ def test_single_member_keeps_no_log():
 
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 def test_new_member_receives_truncated_updates(loss):
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(3)
     for number in range(3000):
         peers[number % 3].map("m")[f"{number:05}"] = number
@@ -106,9 +113,9 @@ def test_new_member_receives_truncated_updates(loss):
 
 
 def test_matching_ranges_cost_one_hash_each():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(2)
-    peers[0].map("m").update({f"{number:05}": "x" * 100 for number in range(64 * RANGE_KEYS)})
+    peers[0].map("m").update({f"{number:05}": "x" * 100 for number in range(64 * KEYS_PER_RANGE)})
     talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
     talk.cut(["n0"], ["n1"])
     peers[1].map("m")["00100"] = "new"
@@ -116,16 +123,16 @@ def test_matching_ranges_cost_one_hash_each():
     # Truncate the entire log, as a long partition would.
     while peers[1].store.cut(peers[1].store.context.copy()):
         pass
-    talk.listening = True
+    talk.capturing = True
     talk.heal()
     talk.until(talk.agreed, 60)
     assert peers[0].map("m")["00100"] == "new"
-    assert any(isinstance(message, Section) for _, message in talk.overheard())
+    assert any(isinstance(message, RangeData) for _, message in talk.captured_messages())
     assert sum(map(len, talk.wire)) < 40_000, "only one of the 64 ranges of 8 KB may be sent"
 
 
 def test_long_absence_resurrects_nothing_and_loses_no_local_writes():
-    talk = Conversation(timing=replace(Timing.lan(), horizon_events=50))
+    talk = VirtualNetwork(timing=replace(Timing.lan(), horizon_events=50))
     peers = talk.cluster(3)
     peers[0].set("s").add("removed")
     peers[0].map("m").update({"old": 1, "kept": 1})
@@ -151,7 +158,7 @@ def test_long_absence_resurrects_nothing_and_loses_no_local_writes():
 
 
 def test_unresponsive_member_blocks_truncation():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(3)
     talk.kill("n2")
     talk.run(10)
@@ -161,44 +168,44 @@ def test_unresponsive_member_blocks_truncation():
 
 
 def test_range_sync_rejects_replays_and_non_members():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
     peer.set("s").add("x")
     talk.run(0.1)
-    friend.heard(Delta)
+    friend.take_received(Delta)
     non_member = talk.puppet("stranger")
     everything = pack_bounds([b"", b""])
     for request, response in (
-        (Compare(5, pack_bounds([b""]), bytes(8)), Compared(5, b"\0", ANY)),
-        (Fetch(6, 32, everything, b"\0", b""), Section(6, 1, 0, b"", b"", b"", ANY)),
+        (RangeHashRequest(5, pack_bounds([b""]), bytes(8)), RangeHashResponse(5, b"\0", ANY)),
+        (RangeRequest(6, 32, everything, b"\0", b""), RangeData(6, 1, 0, b"", b"", b"", ANY)),
     ):
-        friend.says(peer, request)
+        friend.sends(peer, request)
         talk.run(0.01)
         friend.expects(response)
-        friend.says(peer, request)
-        non_member.says(peer, request)
+        friend.sends(peer, request)
+        non_member.sends(peer, request)
         talk.run(0.01)
-        assert friend.heard(type(response)) == []
-        assert non_member.heard(type(response)) == []
+        assert friend.take_received(type(response)) == []
+        assert non_member.take_received(type(response)) == []
 
 
 def test_unsolicited_range_sync_responses_change_nothing():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
     peer.set("s").add("x")
     talk.run(0.1)
     summary = peer.store.summary()
-    friend.says(peer, Section(1, 1, 0, b"", b"", b"", summary))
-    friend.says(peer, Compared(1, b"\1", summary))
-    friend.says(peer, Pull(0, 1, summary))
+    friend.sends(peer, RangeData(1, 1, 0, b"", b"", b"", summary))
+    friend.sends(peer, RangeHashResponse(1, b"\1", summary))
+    friend.sends(peer, Pull(0, 1, summary))
     talk.run(0.1)
     assert "x" in peer.set("s")
 
 
 def test_new_member_catches_up_during_continuous_writes():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(2)
     peers[0].map("m").update({f"old{number:04}": 1 for number in range(1000)})
     talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
@@ -210,16 +217,16 @@ def test_new_member_catches_up_during_continuous_writes():
 
 
 def test_range_sync_survives_server_restart():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(2)
     peers[0].map("m").update({f"{number:05}": 1 for number in range(5000)})
     talk.until(lambda: talk.agreed() and not any(map(log_length, peers)), 60)
     newcomer = talk.peer("new", join=[peers[0].address])
     while not (
-        newcomer.store.comparer.progress and newcomer._replication.comparisons._progress.done
+        newcomer.store.comparer.progress and newcomer._replication.range_sync_client._progress.done
     ):
         talk._step()
-    source = newcomer._replication.comparisons._server
+    source = newcomer._replication.range_sync_client._server
     (other,) = {"n0", "n1"} - {source}
     talk.kill(source)
     restarted = talk.peer(source, join=[talk.peers[other].address])
@@ -230,7 +237,7 @@ def test_range_sync_survives_server_restart():
 def test_short_lived_processes_accumulate_no_log():
     records = {}
     for boot in range(5):
-        talk = Conversation()
+        talk = VirtualNetwork()
         peer = talk.peer("n0", recovered=dict(records))
         talk.run(0.01)
         assert log_length(peer) == 0, boot
@@ -242,7 +249,7 @@ def test_short_lived_processes_accumulate_no_log():
 
 
 def test_member_behind_rejecting_firewall_blocks_truncation():
-    talk = Conversation()
+    talk = VirtualNetwork()
     talk.refuses = True
     peers = talk.cluster(3)
     peers[2].counter("c").increment(7)
@@ -259,7 +266,7 @@ def test_member_behind_rejecting_firewall_blocks_truncation():
 
 
 def test_member_past_horizon_does_not_block_truncation():
-    talk = Conversation(timing=replace(Timing.lan(), horizon=60 * SECOND))
+    talk = VirtualNetwork(timing=replace(Timing.lan(), horizon=60 * SECOND))
     peers = talk.cluster(3)
     talk.cut(["n0", "n1"], ["n2"])
     talk.run(30)

@@ -11,20 +11,20 @@ import pytest
 from coterie.crdt import CausalContext, LWWMap, Store
 from coterie.crdt.codec import FORMAT, encode
 from coterie.crdt.context import Span
-from coterie.crdt.fragment import NOTHING, Fragment, Mark, Write
-from coterie.crdt.keys import close, encode_key
-from coterie.crdt.store_format import FRAGMENT_EVENTS_MAX, STORE
+from coterie.crdt.fragment import EMPTY_CONTEXT, Fragment, KeyContext, Write
+from coterie.crdt.keys import encode_component, encode_key
+from coterie.crdt.store_format import MAX_FRAGMENT_DOTS, STORE
 from coterie.gossip import Peer, Timing
 from coterie.gossip.replication import push_pull
 from coterie.gossip.replication.push_pull import DeltaEnd
 from coterie.gossip.wire.messages import Delta, Pull
 from coterie.sim import Simulation
-from tests.crdt.messages import told
-from tests.gossip.conversation import SECOND, Conversation, Puppet, where
+from tests.crdt.messages import encode_message
+from tests.gossip.conversation import SECOND, Puppet, VirtualNetwork, where
 from tests.gossip.frames import frame
 
 
-def holders(talk: Conversation, element: str) -> list[str]:
+def holders(talk: VirtualNetwork, element: str) -> list[str]:
     """Return the members that have `element` in the set "s"."""
     return [name for name, peer in talk.peers.items() if element in peer.set("s")]
 
@@ -37,16 +37,16 @@ def fragment(
 ) -> bytes:
     """Encode a single-key fragment from a foreign replica. `known` defaults to its `writes`."""
     known = known or [(replica, counter, counter) for _, replica, counter, _ in writes]
-    return told(CausalContext(known), {key: (tuple(writes), Mark(tuple(covered)))})
+    return encode_message(CausalContext(known), {key: (tuple(writes), KeyContext(tuple(covered)))})
 
 
 def key_of(name: str, kind: int = 7, leaf: bytes = b"\xa1x") -> bytes:
-    return close(encode_key(name)) + bytes([kind]) + leaf
+    return encode_component(encode_key(name)) + bytes([kind]) + leaf
 
 
-def peer_with_scripted_member() -> tuple[Conversation, Peer, Puppet]:
+def peer_with_scripted_member() -> tuple[VirtualNetwork, Peer, Puppet]:
     """Create a peer and a scripted member that has joined it."""
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0")
     return talk, peer, talk.friend(peer)
 
@@ -55,7 +55,7 @@ def peer_with_scripted_member() -> tuple[Conversation, Peer, Puppet]:
 
 
 def test_push_reaches_members_within_few_round_trips() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(12)
     peers[7].set("s").add("news")
     talk.run(0.1)
@@ -92,28 +92,28 @@ def test_push_size_is_bounded() -> None:
     for number in range(2000):
         peer.set("s").add(f"{number:04}" * 10)
     talk.run(0.02)
-    assert len(friend.heard(Delta)) == push_pull.PUSH_DATAGRAMS
+    assert len(friend.take_received(Delta)) == push_pull.MAX_PUSH_DATAGRAMS
 
 
 def test_pushed_update_is_forwarded_only_when_new() -> None:
     talk, peer, friend = peer_with_scripted_member()
     other = talk.friend(peer, "other")
     talk.run(1.9)
-    other.heard(Delta)
+    other.take_received(Delta)
     message = Delta(0, DeltaEnd.PARTIAL, fragment(key_of("s"), [(0, "r", 1, None)], [("r", 1, 1)]))
-    friend.says(peer, message)
+    friend.sends(peer, message)
     talk.run(0.02)
-    assert len(other.heard(Delta)) == 1
-    friend.says(peer, message)
+    assert len(other.take_received(Delta)) == 1
+    friend.sends(peer, message)
     talk.run(0.02)
-    assert other.heard(Delta) == []
+    assert other.take_received(Delta) == []
 
 
 # Pull.
 
 
 def test_lost_push_is_repaired_within_seconds() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(5)
     talk.loss = 1.0
     peers[0].set("s").add("x")
@@ -129,7 +129,7 @@ def test_lost_push_is_repaired_within_seconds() -> None:
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 3))]
 )
 def test_replication_converges_with_30_percent_loss(seed: int) -> None:
-    talk = Conversation(seed=seed)
+    talk = VirtualNetwork(seed=seed)
     peers = talk.cluster(5)
     talk.loss = 0.3
     for number in range(100):
@@ -145,7 +145,7 @@ def test_replication_converges_with_30_percent_loss(seed: int) -> None:
 
 
 def test_duplicated_and_reordered_datagrams_are_harmless_and_not_amplified() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(4)
     talk.duplicate, talk.jitter = 0.5, 0.05
     for number in range(200):
@@ -161,7 +161,7 @@ def test_duplicated_and_reordered_datagrams_are_harmless_and_not_amplified() -> 
 
 
 def test_large_value_is_replicated_despite_loss() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(3)
     talk.loss, talk.jitter, talk.duplicate = 0.1, 0.002, 0.1
     value = talk.peers["n0"].store.replica.encode() * 21_000
@@ -174,11 +174,11 @@ def test_large_value_is_replicated_despite_loss() -> None:
     talk.run(20)
     # Retransmitting the value to both members would exceed this bound.
     assert talk.sent - before < 480
-    assert not any(peer._chunks._arriving for peer in peers)
+    assert not any(peer._chunker._incoming for peer in peers)
 
 
 def test_new_member_pulls_bulk_data_in_windows() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     first = talk.peer("n0")
     first.map("m").update({f"key {number:05}": "value" for number in range(5000)})
     talk.run(1)
@@ -199,10 +199,10 @@ def test_per_key_contexts_are_pruned_in_slices(
         parts.append(len(store.extra if keys is None else keys))
         prune(store, keys)
 
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(2)
     talk.run(1)
-    monkeypatch.setattr(push_pull, "PRUNED", 100)
+    monkeypatch.setattr(push_pull, "MAX_PRUNED_KEYS_PER_SLICE", 100)
     monkeypatch.setattr(Store, "prune", counted)
     for number in range(2000):
         peers[0].set("s").add(f"{number:04}" * 10)
@@ -219,16 +219,16 @@ def test_pull_response_respects_window_and_signals_more() -> None:
     for number in range(1000):
         peer.set("s").add(f"{number:04}" * 10)
     talk.run(0.5)
-    friend.heard(Delta)
-    empty_context = told(NOTHING)
+    friend.take_received(Delta)
+    empty_context = encode_message(EMPTY_CONTEXT)
     for session, window, datagrams in [(6, 0, 1), (7, 1, 1), (8, 7, 7)]:
-        friend.says(peer, Pull(session, window, empty_context))
+        friend.sends(peer, Pull(session, window, empty_context))
         talk.run(0.001)
         expected = [DeltaEnd.PARTIAL] * (datagrams - 1) + [DeltaEnd.MORE_AVAILABLE]
-        assert [d.end for d in friend.heard(Delta)] == expected
-    friend.says(peer, Pull(9, 256, empty_context))
+        assert [d.end for d in friend.take_received(Delta)] == expected
+    friend.sends(peer, Pull(9, 256, empty_context))
     talk.run(0.001)
-    response = friend.heard(Delta)
+    response = friend.take_received(Delta)
     assert {d.session for d in response} == {9}
     assert response[-1].end in (DeltaEnd.DONE, DeltaEnd.MORE_AVAILABLE)
 
@@ -236,9 +236,9 @@ def test_pull_response_respects_window_and_signals_more() -> None:
 def test_hot_counter_is_replicated_in_bounded_fragments(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coterie.crdt.batch.MISSING_EVENTS", 10)
-    monkeypatch.setattr("coterie.crdt.store_format.FRAGMENT_EVENTS_MAX", 20)
-    talk = Conversation()
+    monkeypatch.setattr("coterie.crdt.batch.MAX_PULL_DOTS", 10)
+    monkeypatch.setattr("coterie.crdt.store_format.MAX_FRAGMENT_DOTS", 20)
+    talk = VirtualNetwork()
     one, two = talk.cluster(2)
     for _ in range(95):
         one.counter("c").increment()
@@ -251,14 +251,14 @@ def test_hot_counter_is_replicated_in_bounded_fragments(
 
 def test_large_context_does_not_cause_one_message_per_key() -> None:
     """Two hundred processes have written, each as a separate replica."""
-    talk = Conversation()
+    talk = VirtualNetwork()
     one, two = talk.cluster(2)
     writer = talk.friend(one, "stranger")
     for number in range(200):
         name = f"replica {number:03}"
         leaf = bytes([0xA3]) + f"{number:03}".encode()
         data = fragment(key_of("s", leaf=leaf), [(0, name, 1, None)], [(name, 1, 1)])
-        writer.says(one, Delta(1, DeltaEnd.PARTIAL, data))
+        writer.sends(one, Delta(1, DeltaEnd.PARTIAL, data))
     one.map("m").update({f"key {number}": number for number in range(1000)})
     before = one.statistics().bytes_sent
     talk.until(talk.agreed, 20)
@@ -271,7 +271,7 @@ def test_large_context_does_not_cause_one_message_per_key() -> None:
 
 
 def test_held_by_lists_members_that_acknowledged() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(4)
     talk.cut(["n0", "n1"], ["n2", "n3"])
     peers[0].set("s").add("x")
@@ -288,7 +288,7 @@ def test_held_by_lists_members_that_acknowledged() -> None:
 
 
 def test_acknowledgement_does_not_carry_over_a_restart() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(3)
     peers[0].set("s").add("x")
     talk.solicit(peers[0])
@@ -299,7 +299,7 @@ def test_acknowledgement_does_not_carry_over_a_restart() -> None:
     talk.cut(["n0"], ["n1", "n2"])
     talk.peer("n2", join=[where("n1")])
     talk.heal()
-    talk.until(lambda: len(talk.told("MemberJoined", "n2")) >= 4, 5)
+    talk.until(lambda: len(talk.member_events("MemberJoined", "n2")) >= 4, 5)
     assert peers[0].held_by(context) in (("n1",), ("n1", "n2"))
     talk.until(lambda: "x" in talk.peers["n2"].set("s"), 5)
 
@@ -346,7 +346,7 @@ def write(payload: Any, stamp: int = 0, counter: int = 1) -> list[Write]:
         fragment(key_of("s"), covered=[("r", 0, 1)]),
         fragment(key_of("s"), covered=[("r", 1, 2**63)]),
         fragment(key_of("s"), covered=[("r", 1, 2**62)]),
-        fragment(key_of("s"), covered=[("r", 1, FRAGMENT_EVENTS_MAX), ("t", 1, 1)]),
+        fragment(key_of("s"), covered=[("r", 1, MAX_FRAGMENT_DOTS), ("t", 1, 1)]),
         fragment(key_of("s"), known=[("r", 2, 2**63)]),
     ],
     ids=range(23),
@@ -361,7 +361,7 @@ def test_malformed_message_is_counted_and_changes_nothing(data: bytes) -> None:
         Delta(5, DeltaEnd.DONE, data),
         Pull(1, 32, data),
     ):
-        friend.says(peer, message)
+        friend.sends(peer, message)
     peer.check()
     assert (peer.digest(), peer.context()) == (digest, context)
     dropped = peer.statistics().dropped
@@ -376,7 +376,7 @@ def test_well_formed_counterparts_of_malformed_messages_are_accepted() -> None:
         fragment(key_of("m", kind=8, leaf=b"\x01k"), write(1, 10**18, 3), [("r", 3, 3)]),
         fragment(key_of("s"), covered=[("t", 1, 1000)]),
     ):
-        friend.says(peer, Delta(0, DeltaEnd.PARTIAL, data))
+        friend.sends(peer, Delta(0, DeltaEnd.PARTIAL, data))
     assert peer.statistics().dropped == {}
     assert peer.set("s").value == {"x"}
     assert (peer.counter("c").value, peer.map("m").value) == (0, {"k": 1})
@@ -385,11 +385,11 @@ def test_well_formed_counterparts_of_malformed_messages_are_accepted() -> None:
 def test_unsolicited_responses_trigger_no_pull() -> None:
     talk, peer, friend = peer_with_scripted_member()
     talk.run(2)
-    friend.heard(Pull)
-    empty_context = told(NOTHING)
+    friend.take_received(Pull)
+    empty_context = encode_message(EMPTY_CONTEXT)
     for session in (0, 1, 2**64 - 1):
         for end in (DeltaEnd.PARTIAL, DeltaEnd.DONE, DeltaEnd.MORE_AVAILABLE):
-            friend.says(peer, Delta(session, end, empty_context))
+            friend.sends(peer, Delta(session, end, empty_context))
     talk.run(0.001)
     friend.expects()
 
@@ -398,26 +398,26 @@ def test_unanswered_pull_is_not_retried_indefinitely() -> None:
     """Advertise updates that do not exist, and then ignore the resulting pulls."""
     talk, peer, friend = peer_with_scripted_member()
     talk.run(1)
-    ahead = told(CausalContext([("ghost", 1, 9)]))
-    friend.heard(Pull)
-    friend.says(peer, Pull(1, 32, ahead))
+    ahead = encode_message(CausalContext([("ghost", 1, 9)]))
+    friend.take_received(Pull)
+    friend.sends(peer, Pull(1, 32, ahead))
     talk.run(3)
-    assert len(friend.heard(Pull)) <= 2
+    assert len(friend.take_received(Pull)) <= 2
 
 
 def test_per_member_state_is_bounded_by_member_table() -> None:
     talk, peer, _ = peer_with_scripted_member()
-    known = told(CausalContext([("ghost", 1, 9)]))
+    known = encode_message(CausalContext([("ghost", 1, 9)]))
     for number in range(200):
         puppet = talk.puppet(f"stranger {number}")
-        puppet.says(peer, Pull(1, 1, known), Delta(0, DeltaEnd.PARTIAL, known))
-    assert len(peer._replication._seen) <= len(peer.members())
-    assert len(peer._replication._behind) <= len(peer.members())
+        puppet.sends(peer, Pull(1, 1, known), Delta(0, DeltaEnd.PARTIAL, known))
+    assert len(peer._replication._member_contexts) <= len(peer.members())
+    assert len(peer._replication._pull_candidates) <= len(peer.members())
 
 
 def test_lost_push_is_repaired_under_wan_and_local_timing() -> None:
     for timing in (Timing.wan(), Timing.local()):
-        talk = Conversation(timing=timing)
+        talk = VirtualNetwork(timing=timing)
         peers = talk.cluster(3)
         talk.loss = 1.0
         peers[0].set("s").add("x")
@@ -428,7 +428,7 @@ def test_lost_push_is_repaired_under_wan_and_local_timing() -> None:
 
 def test_concurrent_large_values_under_one_key_converge() -> None:
     """Build an oversized leaf, which holds every concurrent write and is sent as a unit."""
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(6)
     talk.cut(*[[peer.name] for peer in peers])
     for number, peer in enumerate(peers):
@@ -441,7 +441,7 @@ def test_concurrent_large_values_under_one_key_converge() -> None:
 # Batches.
 
 
-def write_balanced_batch(talk: Conversation, peer: Peer, number: int) -> None:
+def write_balanced_batch(talk: VirtualNetwork, peer: Peer, number: int) -> None:
     with peer.store.batch():
         peer.map("m").update({"a": number, "b": -number})
         peer.counter(f"c{number % 3}").increment()
@@ -449,7 +449,7 @@ def write_balanced_batch(talk: Conversation, peer: Peer, number: int) -> None:
 
 
 def test_batch_is_atomic_on_all_members_despite_loss() -> None:
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(8)
     talk.loss = 0.2
     for number in range(60):
@@ -473,8 +473,8 @@ def test_delta_is_buffered_until_preceding_batch_arrives() -> None:
         ((_, data),) = author.fragments(author.take_unsent(), 1000)
         messages.append(data)
     for data in reversed(messages[1:]):
-        friend.says(peer, Delta(0, DeltaEnd.PARTIAL, data))
+        friend.sends(peer, Delta(0, DeltaEnd.PARTIAL, data))
         assert peer.names() == {}
-    friend.says(peer, Delta(0, DeltaEnd.PARTIAL, messages[0]))
+    friend.sends(peer, Delta(0, DeltaEnd.PARTIAL, messages[0]))
     assert peer.map("m").value == {"a": 2, "b": -2}
     assert not peer._replication._waiting

@@ -8,30 +8,30 @@ from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import STORE
 from coterie.gossip.replication import range_hashes, range_sync_client
 from coterie.gossip.replication.range_sync_client import (
-    FEW_KEYS,
+    KEYS_PER_RANGE,
+    MAX_KEYS_WITHOUT_RANGE_HASHES,
     MAX_SYNC_ATTEMPTS,
-    RANGE_KEYS,
-    Comparisons,
+    RangeSyncClient,
 )
-from coterie.gossip.replication.range_sync_server import Differences, pack_bits
+from coterie.gossip.replication.range_sync_server import RangeSyncServer, pack_bits
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.key_ranges import pack_bounds
 from coterie.gossip.wire.messages import (
-    Compare,
+    Chunk,
     Delta,
-    Fetch,
-    Piece,
-    Section,
+    RangeData,
+    RangeHashRequest,
+    RangeRequest,
 )
-from tests.gossip.conversation import Conversation
+from tests.gossip.conversation import VirtualNetwork
 from tests.gossip.frames import frame
 
-MANY_KEYS = 3 * FEW_KEYS
+MANY_KEYS = 3 * MAX_KEYS_WITHOUT_RANGE_HASHES
 
 
 def partitioned_pair(count, size=8):
     """Create two members with the same entries and empty logs, then partition them."""
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = talk.cluster(2)
     peers[0].map("m").update({f"{number:05}": "x" * size for number in range(count)})
     talk.until(lambda: talk.agreed() and not any(peer.store.log for peer in peers), 60)
@@ -48,20 +48,20 @@ def heal_and_sync(talk):
     store = talk.peers["n1"].store
     while store.cut(store.context.copy()):
         pass
-    talk.listening = True
+    talk.capturing = True
     talk.heal()
     talk.until(talk.agreed, 60)
-    return [message for _, message in talk.overheard()]
+    return [message for _, message in talk.captured_messages()]
 
 
 def test_large_differing_entries_cost_less_than_twice_their_size():
-    talk, ours, theirs = partitioned_pair(100 * RANGE_KEYS)
-    theirs.update({f"{number:05}": "y" * 1000 for number in range(0, 100 * RANGE_KEYS, 480)})
+    talk, ours, theirs = partitioned_pair(100 * KEYS_PER_RANGE)
+    theirs.update({f"{number:05}": "y" * 1000 for number in range(0, 100 * KEYS_PER_RANGE, 480)})
     messages = heal_and_sync(talk)
-    assert [type(message) for message in messages].count(Section) == 10, (
+    assert [type(message) for message in messages].count(RangeData) == 10, (
         "expected one section per difference"
     )
-    sizes = [len(frame(message)) for message in messages if isinstance(message, Piece | Section)]
+    sizes = [len(frame(message)) for message in messages if isinstance(message, Chunk | RangeData)]
     assert sum(sizes) < 2 * 10 * 1000
     assert ours.value == theirs.value
 
@@ -71,7 +71,7 @@ def test_small_store_skips_range_hashes():
     theirs["00050"] = "new"
     del theirs["00051"]
     kinds = [type(message) for message in heal_and_sync(talk)]
-    assert [kinds.count(kind) for kind in (Compare, Fetch, Section)] == [0, 1, 3]
+    assert [kinds.count(kind) for kind in (RangeHashRequest, RangeRequest, RangeData)] == [0, 1, 3]
     assert (ours["00050"], "00051" in ours, len(ours)) == ("new", False, 99)
 
 
@@ -79,17 +79,17 @@ def test_mostly_missing_range_is_sent_as_one_chunked_section():
     talk, ours, theirs = partitioned_pair(10)
     theirs.update({f"new-{number:05}": "x" * 16 for number in range(2000)})
     kinds = [type(message) for message in heal_and_sync(talk)]
-    assert kinds.count(Section) <= 4 < 30 <= kinds.count(Piece), (
+    assert kinds.count(RangeData) <= 4 < 30 <= kinds.count(Chunk), (
         "expected chunks instead of 45 sections"
     )
     assert ours.value == theirs.value
-    assert len(talk.peers["n1"]._chunks._kept) == 1, "only the last response is retained"
+    assert len(talk.peers["n1"]._chunker._outgoing) == 1, "only the last response is retained"
     talk.run(30)
-    assert not talk.peers["n1"]._chunks._kept, "the server must eventually free the response"
+    assert not talk.peers["n1"]._chunker._outgoing, "the server must eventually free the response"
 
 
 def test_new_member_persists_same_records_as_writer():
-    talk = Conversation()
+    talk = VirtualNetwork()
     writer = talk.peer("n0", recovered={})
     writer.map("m").update({f"{number:05}": number for number in range(3000)})
     talk.run(60)
@@ -109,8 +109,8 @@ def test_new_member_persists_same_records_as_writer():
 @pytest.mark.parametrize("count", [90, 900])
 @pytest.mark.parametrize("faults", [{}, {"loss": 0.1, "duplicate": 0.1, "jitter": 0.002}])
 def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeypatch):
-    monkeypatch.setattr(range_sync_client, "FEW_KEYS", 100)
-    monkeypatch.setattr(range_hashes, "STEP_KEYS", 100)
+    monkeypatch.setattr(range_sync_client, "MAX_KEYS_WITHOUT_RANGE_HASHES", 100)
+    monkeypatch.setattr(range_hashes, "MAX_HASHED_KEYS_PER_SLICE", 100)
     talk, ours, theirs = partitioned_pair(count)
     keys = [f"{number:05}" for number in range(count)]
     expected = dict.fromkeys(keys, "x" * 8)
@@ -133,7 +133,7 @@ def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeyp
     for name, value in faults.items():
         setattr(talk, name, value)
     talk.heal()
-    client, iteration = talk.peers["n0"]._replication.comparisons, 0
+    client, iteration = talk.peers["n0"]._replication.range_sync_client, 0
     while not client.busy:
         talk._step()
     while client.busy:
@@ -151,7 +151,7 @@ def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeyp
 
 def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
     talk, ours, theirs = partitioned_pair(MANY_KEYS)
-    store, original = talk.peers["n1"].store, Comparisons.on_compared
+    store, original = talk.peers["n1"].store, RangeSyncClient.on_compared
     theirs["ghost"] = 1
     ((_, old),) = store.fragments(store.take_unsent(), 1000)
     del theirs["ghost"]
@@ -161,7 +161,7 @@ def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
         assert "ghost" in ours
         original(self, *response)
 
-    monkeypatch.setattr(Comparisons, "on_compared", on_compared)
+    monkeypatch.setattr(RangeSyncClient, "on_compared", on_compared)
     heal_and_sync(talk)
     assert talk.peers["n0"].store.comparer.compared == 1
     assert "ghost" not in ours
@@ -169,69 +169,71 @@ def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
 
 def test_server_processes_large_request_in_slices(monkeypatch):
     steps = []
-    original = Differences._serve_next
+    original = RangeSyncServer._serve_next
 
     def serve_next(self, now):
         steps.append(now)
         original(self, now)
 
-    monkeypatch.setattr(Differences, "_serve_next", serve_next)
-    monkeypatch.setattr(range_hashes, "STEP_KEYS", FEW_KEYS // 2)
+    monkeypatch.setattr(RangeSyncServer, "_serve_next", serve_next)
+    monkeypatch.setattr(
+        range_hashes, "MAX_HASHED_KEYS_PER_SLICE", MAX_KEYS_WITHOUT_RANGE_HASHES // 2
+    )
     talk, ours, theirs = partitioned_pair(MANY_KEYS)
     theirs["00050"] = "new"
     heal_and_sync(talk)
     assert ours["00050"] == "new"
-    assert len(steps) > 2 * MANY_KEYS / FEW_KEYS
+    assert len(steps) > 2 * MANY_KEYS / MAX_KEYS_WITHOUT_RANGE_HASHES
 
 
 def peer_with_entries():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
     peer.map("m").update({f"{number:05}": 1 for number in range(3)})
     talk.run(0.1)
-    friend.heard(Delta)
+    friend.take_received(Delta)
     return talk, peer, friend
 
 
 def test_range_sync_records_batches_after_running_out_of_attempts():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
     # The first update of replica b is permanently lost.
     known = CausalContext([("a", 1, 4), ("b", 2, 9)])
     seen = encode(STORE, Fragment({}, known, batches=[("a", 4, 4), ("b", 9, 9)]))
-    peer._replication.comparisons.begin(peer._membership.get("friend"), talk.now)
+    peer._replication.range_sync_client.begin(peer._membership.get("friend"), talk.now)
     talk._perform(peer)
     for _ in range(MAX_SYNC_ATTEMPTS):
         assert peer.store.comparer.compared == 0
         talk.run(0.001)
-        (fetch,) = friend.heard(Fetch)
-        friend.says(peer, Section(fetch.session, 1, 0, b"", b"", b"", seen))
+        (fetch,) = friend.take_received(RangeRequest)
+        friend.sends(peer, RangeData(fetch.session, 1, 0, b"", b"", b"", seen))
     assert peer.store.comparer.compared == 1
-    assert peer.store.batches.unclear() == [("a", 4, 4)]
+    assert peer.store.batches.global_dependencies() == [("a", 4, 4)]
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        Compare(5, b"", bytes(8)),
-        Compare(5, pack_bounds([]), b""),
-        Compare(5, pack_bounds([b"b"]), bytes(8)),
-        Compare(5, pack_bounds([b"b", b""]), bytes(8)),
-        Compare(5, pack_bounds([b"b", b"a", b""]), bytes(24)),
-        Fetch(5, 32, b"\x90", b"", b""),
-        Fetch(5, 32, pack_bounds([b"a"]), b"\0", b""),
-        Fetch(5, 32, pack_bounds([b"a", b"a"]), b"\0", b""),
-        Fetch(5, 32, pack_bounds([b"a", b"c", b"b", b"d"]), b"\0\0", b""),
-        Fetch(5, 32, pack_bounds([b"", b"", b"b", b"d"]), b"\0\0", b""),
-        Fetch(5, 32, pack_bounds([b"a", b"b"]), b"\1", b"short"),
-        Fetch(5, 32, pack_bounds([b"a", b"b"]), b"\0\0", b""),
+        RangeHashRequest(5, b"", bytes(8)),
+        RangeHashRequest(5, pack_bounds([]), b""),
+        RangeHashRequest(5, pack_bounds([b"b"]), bytes(8)),
+        RangeHashRequest(5, pack_bounds([b"b", b""]), bytes(8)),
+        RangeHashRequest(5, pack_bounds([b"b", b"a", b""]), bytes(24)),
+        RangeRequest(5, 32, b"\x90", b"", b""),
+        RangeRequest(5, 32, pack_bounds([b"a"]), b"\0", b""),
+        RangeRequest(5, 32, pack_bounds([b"a", b"a"]), b"\0", b""),
+        RangeRequest(5, 32, pack_bounds([b"a", b"c", b"b", b"d"]), b"\0\0", b""),
+        RangeRequest(5, 32, pack_bounds([b"", b"", b"b", b"d"]), b"\0\0", b""),
+        RangeRequest(5, 32, pack_bounds([b"a", b"b"]), b"\1", b"short"),
+        RangeRequest(5, 32, pack_bounds([b"a", b"b"]), b"\0\0", b""),
     ],
 )
 def test_malformed_request_is_counted_and_gets_no_response(message):
     talk, peer, friend = peer_with_entries()
-    friend.says(peer, message)
+    friend.sends(peer, message)
     talk.run(0.1)
     friend.expects()
     assert peer.statistics().dropped == {"malformed": 1}
@@ -241,8 +243,8 @@ def test_fetch_returns_exactly_the_unlisted_leaves():
     talk, peer, friend = peer_with_entries()
     (first, hashed), *_ = peer.store.hashes.leaf_hashes(b"", None)
     leaves = b"others" + hashed.to_bytes(16, "big")[:6]
-    friend.says(peer, Fetch(5, 32, pack_bounds([b"", b""]), b"\2", leaves))
+    friend.sends(peer, RangeRequest(5, 32, pack_bounds([b"", b""]), b"\2", leaves))
     talk.run(0.01)
-    (section,) = friend.heard(Section)
+    (section,) = friend.take_received(RangeData)
     assert section[:-1] == (5, 1, 0, b"", b"", pack_bits([False, True]))
     assert peer.store.read(section.fragment).entries.keys() == peer.store.entries.keys() - {first}

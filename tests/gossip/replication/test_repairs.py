@@ -1,10 +1,10 @@
 """Tests that members with equal causal contexts but different data detect and repair it."""
 
 from coterie.gossip.effects import Trouble
-from coterie.gossip.replication.push_pull import REPAIR_AFTER
-from coterie.gossip.replication.range_sync_client import RANGE_KEYS
+from coterie.gossip.replication.push_pull import REPAIR_DELAY_NS
+from coterie.gossip.replication.range_sync_client import KEYS_PER_RANGE
 from coterie.gossip.timing import SECOND
-from tests.gossip.conversation import Conversation
+from tests.gossip.conversation import VirtualNetwork
 
 
 def damage(peer, change):
@@ -22,20 +22,20 @@ def damage(peer, change):
 
 def converged_cluster(talk, count=3):
     peers = talk.cluster(count)
-    peers[0].map("m").update({f"k{number:04}": 1 for number in range(4 * RANGE_KEYS)})
+    peers[0].map("m").update({f"k{number:04}": 1 for number in range(4 * KEYS_PER_RANGE)})
     talk.until(lambda: talk.settled() and talk.agreed(), 60)
     talk.run(5)
     return peers
 
 
 def test_lost_entry_is_repaired():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = converged_cluster(talk)
     damage(peers[1], None)
     assert "k0100" not in peers[1].map("m")
     assert not talk.agreed()
     elapsed = talk.until(talk.agreed, 60)
-    assert elapsed > REPAIR_AFTER / SECOND
+    assert elapsed > REPAIR_DELAY_NS / SECOND
     assert all(peer.map("m")["k0100"] == 1 for peer in peers)
     assert [peer.store.comparer.repaired for peer in peers] == [0, 1, 0]
     talk.run(1)
@@ -44,7 +44,7 @@ def test_lost_entry_is_repaired():
 
 
 def test_corrupted_value_converges_on_all_members():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = converged_cluster(talk)
     damage(peers[1], 7)
     talk.until(talk.agreed, 60)
@@ -52,7 +52,7 @@ def test_corrupted_value_converges_on_all_members():
 
 
 def test_ongoing_writes_trigger_no_repair():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = converged_cluster(talk)
     for number in range(100):
         peers[number % 3].map("m")["k0100"] = number
@@ -64,11 +64,11 @@ def test_ongoing_writes_trigger_no_repair():
 
 
 def test_verify_finds_corruption_that_hashes_missed():
-    talk = Conversation()
+    talk = VirtualNetwork()
     peers = converged_cluster(talk)
     del peers[1].store.entries[next(key for key in peers[1].store.entries if b"k0100" in key)]
     peers[1].store.order.forget()
-    talk.run(3 * REPAIR_AFTER / SECOND)
+    talk.run(3 * REPAIR_DELAY_NS / SECOND)
     assert "k0100" not in peers[1].map("m"), "the stale cached hash must hide the loss"
     assert peers[1].verify("n0", talk.now)
     assert not peers[1].verify("n2", talk.now), "only one range sync may run at a time"

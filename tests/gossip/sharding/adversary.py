@@ -23,9 +23,9 @@ from coterie.crdt.context import CausalContext
 from coterie.crdt.keys import encode_key
 from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Timing
-from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND, OWN
+from coterie.gossip.sharding.coordinator import AUTHORITATIVE, HAS_OWN_WRITES
 from coterie.gossip.sharding.placement import SHARDS, shard_of
-from tests.gossip.conversation import SECOND, Conversation, where
+from tests.gossip.conversation import SECOND, VirtualNetwork, where
 
 KEYS = [f"key {n}" for n in range(36)]
 MIN_FAILURE_DURATION_S = 2.0
@@ -53,7 +53,7 @@ class Operation:
         return f"{what} {self.number} of {self.key} by {self.by} ({self.began:.2f} to {self.ended})"
 
 
-class PausableNetwork(Conversation):
+class PausableNetwork(VirtualNetwork):
     """A test network whose members can be paused."""
 
     def __init__(self, **options):
@@ -90,7 +90,7 @@ class World:
         self.talk.until(self.talk.settled, 60)
         for peer in self.running():
             peer.shards.use(self.talk.now)
-            peer._settle(self.talk.now)
+            peer._run_pending_work(self.talk.now)
             self.talk._perform(peer)
         self.talk.until(lambda: self.under_replicated_count() == 0, 60)
         self.talk.loss = self.random.choice([0, 0.02, 0.1])
@@ -124,7 +124,8 @@ class World:
     def under_replicated_count(self):
         """Return the highest number of under-replicated shards that any running member reports."""
         return max(
-            (peer.shards.placement.lacking().bit_count() for peer in self.running()), default=0
+            (peer.shards.placement.under_replicated().bit_count() for peer in self.running()),
+            default=0,
         )
 
     # The adversary.
@@ -132,7 +133,9 @@ class World:
     def holds(self, peer, operation):
         copy = peer.shards.copies.get(shard_of(encode_key(operation.key)))
         replica, counter = operation.dot
-        return copy is not None and copy.shard.has(CausalContext([(replica, counter, counter)]))
+        return copy is not None and copy.shard.has_seen(
+            CausalContext([(replica, counter, counter)])
+        )
 
     def may_crash(self, peer):
         if len(self.running()) <= self.copies:
@@ -221,7 +224,7 @@ class World:
             self.counters["unconfirmed" if error else "writes"] += 1
             if error is None:
                 operation.ended = now / SECOND
-                operation.dot = [*peer.sharded._own[shard]][-1]
+                operation.dot = [*peer.sharded._own_writes[shard]][-1]
                 last = self.acked.get(operation.key)
                 if last is None or operation.began > last.began:
                     self.acked[operation.key] = operation
@@ -229,20 +232,22 @@ class World:
         value = DELETED if operation.deletes else operation.number
         until = self.talk.now + 10 * SECOND
         peer.sharded.put(shard, key, value, 0, until, self.talk.now, done)
-        peer._settle(self.talk.now)
+        peer._run_pending_work(self.talk.now)
         self.talk._perform(peer)
 
     def get(self, peer, key, check=None):
         encoded_key = encode_key(key)
         location = shard_of(encoded_key), encoded_key
         own_writes = [o for o in self.operations if (o.key, o.by) == (key, peer.name) and o.ended]
-        own_writes = [o for o in own_writes if o.dot in peer.sharded._own.get(location[0], ())][-1:]
+        own_writes = [
+            o for o in own_writes if o.dot in peer.sharded._own_writes.get(location[0], ())
+        ][-1:]
         known, began = self.required_put(key), self.now
 
         def done(found, now):
             self.counters["reads"] += 1
             result = found.get(location)
-            if result is None or (result.kind < ABSENT_OR_FOUND and result.value is None):
+            if result is None or (result.kind < AUTHORITATIVE and result.value is None):
                 self.counters["unreachable"] += 1
                 if check is not None:
                     self.problems.append(
@@ -252,7 +257,11 @@ class World:
             number = None if result.value is None else unpack(result.value)
             if check is not None and self.is_older(key, number, check):
                 self.problems.append(f"{peer.name} reads {number} after {check}")
-            if result.kind == OWN and own_writes and self.is_older(key, number, own_writes[0]):
+            if (
+                result.kind == HAS_OWN_WRITES
+                and own_writes
+                and self.is_older(key, number, own_writes[0])
+            ):
                 self.problems.append(
                     f"{now / SECOND:.2f}: own {own_writes[0]} was followed by {number}"
                 )
@@ -261,7 +270,7 @@ class World:
                 self.problems.append(f"{now / SECOND:.2f}: {peer.name} does not find {known}")
 
         peer.sharded.get([location], self.talk.now + 5 * SECOND, self.talk.now, done)
-        peer._settle(self.talk.now)
+        peer._run_pending_work(self.talk.now)
         self.talk._perform(peer)
 
     def required_put(self, key):
@@ -301,8 +310,8 @@ class World:
         for number in range(SHARDS):
             holders = sorted(running[0].shards.placement.holders(number))
             copies = {p.name: p.shards.copies[number] for p in running if number in p.shards.copies}
-            if sorted(copies) != holders or not all(copy.whole for copy in copies.values()):
-                there = {name: copy.whole for name, copy in copies.items()}
+            if sorted(copies) != holders or not all(copy.is_complete for copy in copies.values()):
+                there = {name: copy.is_complete for name, copy in copies.items()}
                 self.problems.append(f"shard {number} is at {there}, and should be at {holders}")
                 break
             if len({copy.shard.summary() for copy in copies.values()}) > 1:

@@ -5,17 +5,17 @@ import msgpack
 from coterie.crdt.keys import encode_key
 from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Timing
-from coterie.gossip.sharding.coordinator import ABSENT_OR_FOUND
+from coterie.gossip.sharding.coordinator import AUTHORITATIVE
 from coterie.gossip.sharding.placement import SHARDS, Placement, shard_of
-from coterie.gossip.sharding.rebalancing import SHARD_RPC_KIND, Shards
-from tests.gossip.conversation import SECOND, Conversation, where
+from coterie.gossip.sharding.rebalancing import SHARD_RPC_KIND, ShardReplicas
+from tests.gossip.conversation import SECOND, VirtualNetwork, where
 
 
 class ShardedCluster:
     """A cluster with blocking helpers for reading and writing a sharded map."""
 
     def __init__(self, size, *, disks=False, timing=None):
-        self.talk = Conversation(timing=timing or Timing.local())
+        self.talk = VirtualNetwork(timing=timing or Timing.local())
         for n in range(size):
             join = [where("n0")] if n else []
             self.talk.peer(f"n{n}", join=join, recovered={} if disks else None)
@@ -49,12 +49,12 @@ class ShardedCluster:
         self.talk.until(lambda: outcome, timeout + 1)
         found = [outcome[0].get(each) for each in locations]
         for each in found:
-            if each is None or (each.kind < ABSENT_OR_FOUND and each.value is None):
+            if each is None or (each.kind < AUTHORITATIVE and each.value is None):
                 raise KeyError(keys)
         return [None if each.value is None else unpack(each.value) for each in found]
 
     def settle(self, name):
-        self[name]._settle(self.talk.now)
+        self[name]._run_pending_work(self.talk.now)
         self.talk._perform(self[name])
 
     def is_balanced(self):
@@ -66,7 +66,7 @@ class ShardedCluster:
             complete_on = [
                 p.name
                 for p in running
-                if number in p.shards.copies and p.shards.copies[number].whole
+                if number in p.shards.copies and p.shards.copies[number].is_complete
             ]
             if sorted(holders) != sorted(stored_on) or sorted(stored_on) != sorted(complete_on):
                 return False
@@ -113,17 +113,17 @@ def test_write_falls_back_to_next_member_when_holder_is_unresponsive():
 
 
 def test_large_shard_is_transferred_in_chunks(monkeypatch):
-    monkeypatch.setattr("coterie.crdt.shard.PART_BYTES", 0)
+    monkeypatch.setattr("coterie.crdt.shard.MAX_SHARD_TRANSFER_BYTES", 0)
     monkeypatch.setattr("tests.gossip.sharding.test_rebalancing.shard_of", lambda _: 7)
     cluster = populated_cluster(2)
     for n in range(0, 60, 3):
         assert cluster.put("n0", f"k{n}", DELETED if n % 2 else -n) is None
     cluster.talk.peer("n2", join=[where("n0")])
     cluster.talk.until(cluster.is_balanced, 120)
-    cluster.talk.until(lambda: len(cluster["n2"].shards.placement.parts) == 3, 10)
+    cluster.talk.until(lambda: len(cluster["n2"].shards.placement.statuses) == 3, 10)
     cluster.talk.kill("n0")
     copies = cluster["n2"].shards.copies
-    cluster.talk.until(lambda: 7 in copies and copies[7].whole, 120)
+    cluster.talk.until(lambda: 7 in copies and copies[7].is_complete, 120)
     cluster.talk.kill("n1")
     expected = [n if n % 3 else None if n % 2 else -n for n in range(60)]
     assert cluster.get("n2", *[f"k{n}" for n in range(60)]) == expected
@@ -132,9 +132,11 @@ def test_large_shard_is_transferred_in_chunks(monkeypatch):
 def test_crash_during_catch_up_loses_no_data():
     cluster = populated_cluster(4)
     cluster.talk.kill("n3")
-    cluster.talk.until(lambda: not cluster["n0"].shards.placement.lacking(), 30)
+    cluster.talk.until(lambda: not cluster["n0"].shards.placement.under_replicated(), 30)
     cluster.talk.peer("n4", join=[where("n0")])
-    cluster.talk.until(lambda: any(copy.whole for copy in cluster["n4"].shards.copies.values()), 30)
+    cluster.talk.until(
+        lambda: any(copy.is_complete for copy in cluster["n4"].shards.copies.values()), 30
+    )
     cluster.talk.kill("n4")
     cluster.talk.until(cluster.is_balanced, 60)
     assert cluster.get("n2", *[f"k{k}" for k in range(60)]) == [*range(60)]
@@ -231,8 +233,8 @@ def test_shards_are_reported_under_replicated_from_failure_until_repair():
         cluster.talk.kill(victim)
         cluster.talk.run(2)
         assert cluster["n0"].shards.view().lacking > 0
-        assert not cluster["n0"].shards.have_copies()
-        cluster.talk.until(cluster["n0"].shards.have_copies, 20)
+        assert not cluster["n0"].shards.is_fully_replicated()
+        cluster.talk.until(cluster["n0"].shards.is_fully_replicated, 20)
         assert cluster["n0"].shards.view().lacking == 0
 
 
@@ -253,12 +255,12 @@ def test_malformed_responses_do_not_stall_member():
     assert cluster.put("n0", "k", 1) is None
     cluster.talk.until(cluster.is_balanced, 20)
     replies = iter(MALFORMED_BODIES * 1000)
-    original = cluster["n1"]._calls.handlers[SHARD_RPC_KIND]
-    cluster["n1"]._calls.handlers[SHARD_RPC_KIND] = lambda *call: call[3](next(replies), call[4])
+    original = cluster["n1"]._rpc.handlers[SHARD_RPC_KIND]
+    cluster["n1"]._rpc.handlers[SHARD_RPC_KIND] = lambda *call: call[3](next(replies), call[4])
     for n in range(20):
         cluster.put("n0", f"k{n}", n, timeout=3)
     cluster.talk.run(10)
-    cluster["n1"]._calls.handlers[SHARD_RPC_KIND] = original
+    cluster["n1"]._rpc.handlers[SHARD_RPC_KIND] = original
     cluster.talk.run(10)
     for n in range(20):
         assert cluster.put("n2", f"k{n}", n) is None
@@ -275,10 +277,10 @@ def test_replicas_blocked_on_missing_member_back_off(monkeypatch):
         disk = dict(cluster.talk.disks[name])
         cluster.talk.peer(name, join=[where("n0")], recovered=disk)
     cluster.talk.run(40)
-    assert cluster["n0"].shards.placement.lacking()
-    calls, send_request = [], Shards.send_request
+    assert cluster["n0"].shards.placement.under_replicated()
+    calls, send_request = [], ShardReplicas.send_request
     monkeypatch.setattr(
-        Shards, "send_request", lambda *call: (calls.append(call), send_request(*call))
+        ShardReplicas, "send_request", lambda *call: (calls.append(call), send_request(*call))
     )
     cluster.talk.run(60)
     assert len(calls) <= 6

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.key_ranges import SHARED_MAX, pack_bounds, unpack_bounds
+from coterie.gossip.wire.key_ranges import MAX_SHARED_PREFIX_BYTES, pack_bounds, unpack_bounds
 
-LONG = b"x" * 2 * SHARED_MAX
+LONG = b"x" * 2 * MAX_SHARED_PREFIX_BYTES
 keys = st.binary(max_size=4) | st.binary(max_size=3).map(LONG.__add__)
 
 

@@ -33,36 +33,36 @@ from coterie.gossip.wire.messages import (
     Ack,
     Admission,
     AdmissionRequest,
-    BaselineOf,
-    BaselineWanted,
+    BaselineRequest,
+    BaselineResponse,
     Buckets,
+    Chunk,
+    ChunkRequest,
     Claims,
-    Compare,
-    Compared,
     Delta,
-    Fetch,
     Join,
-    KeyringOf,
+    KeyringUpdate,
     Message,
     Nack,
-    Piece,
+    ObservedAddress,
     Position,
     Probe,
     ProbeRequest,
     Pull,
-    QuotasOf,
-    QuotasWanted,
-    SecretOf,
-    Section,
-    Seen,
-    ShareOf,
-    ShareWanted,
+    QuotaRequest,
+    QuotaResponse,
+    RangeData,
+    RangeHashRequest,
+    RangeHashResponse,
+    RangeRequest,
+    SecretId,
+    ShareRequest,
+    ShareResponse,
     Table,
-    TagsOf,
-    TagsWanted,
-    Want,
+    TagsRequest,
+    TagsResponse,
     decode_datagram,
-    decode_parcel,
+    decode_reassembled,
     encode_claims,
     encode_datagram,
     encode_join,
@@ -80,20 +80,20 @@ from coterie.gossip.wire.user_messages import (
     MAX_PAYLOAD,
     MAX_RELAYS,
     MAX_SEQUENCE,
-    MAX_TIMEOUT,
+    MAX_TIMEOUT_MS,
     PART_BYTES,
-    Answer,
-    Answered,
-    Begins,
     Broadcast,
-    Call,
-    Called,
-    Heads,
-    Lacking,
-    Part,
+    BurstAck,
+    EventNack,
+    EventPart,
+    HighWaterMarks,
     Query,
-    Reply,
-    Taken,
+    QueryResponse,
+    QueryResponseAck,
+    RpcPoll,
+    RpcRequest,
+    RpcResponse,
+    StreamStart,
     decode_numbered,
     encode_event,
     encode_user,
@@ -147,8 +147,8 @@ GOLDEN: list[tuple[Message, str]] = [
     (Table((), 6), "9307dc000006"),
     (Pull(1, 32, b"context"), "94080120c407636f6e74657874"),
     (Delta(1, 2, b"fragment"), "94090102c408667261676d656e74"),
-    (Piece(5, 1, 2, b"data"), "950a050102c40464617461"),
-    (Want(5, (0, 1023)), "930b059200cd03ff"),
+    (Chunk(5, 1, 2, b"data"), "950a050102c40464617461"),
+    (ChunkRequest(5, (0, 1023)), "930b059200cd03ff"),
     (
         Nack(5, 1, bytes(range(64))),
         (
@@ -156,43 +156,43 @@ GOLDEN: list[tuple[Message, str]] = [
             "22232425262728292a2b2c2d2e2f303132333435363738393a3b3c3d3e3f"
         ),
     ),
-    (Seen("10.0.0.7", 7847), "930dc4040a000007cd1ea7"),
+    (ObservedAddress("10.0.0.7", 7847), "930dc4040a000007cd1ea7"),
     (AdmissionRequest(HASH), "9210c4083132333435363738"),
     (Admission(1, HASH, b"context"), "941101c4083132333435363738c407636f6e74657874"),
-    (Compare(6, b"ends", HASH), "942506c404656e6473c4083132333435363738"),
-    (Compared(6, b"\1", b"context"), "942606c40101c407636f6e74657874"),
+    (RangeHashRequest(6, b"ends", HASH), "942506c404656e6473c4083132333435363738"),
+    (RangeHashResponse(6, b"\1", b"context"), "942606c40101c407636f6e74657874"),
     (
-        Fetch(6, 32, b"bounds", b"\1", b"leaves"),
+        RangeRequest(6, 32, b"bounds", b"\1", b"leaves"),
         "96270620c406626f756e6473c40101c4066c6561766573",
     ),
     (
-        Section(6, 1, 2, b"low", b"", b"\1", b"fragment"),
+        RangeData(6, 1, 2, b"low", b"", b"\1", b"fragment"),
         "9828060102c4036c6f77c400c40101c408667261676d656e74",
     ),
-    (BaselineWanted(HASH, b"\0" * 8), "931fc4083132333435363738c4080000000000000000"),
+    (BaselineRequest(HASH, b"\0" * 8), "931fc4083132333435363738c4080000000000000000"),
     (
-        BaselineOf(HASH, b"", b"events"),
+        BaselineResponse(HASH, b"", b"events"),
         "9420c4083132333435363738c400c4066576656e7473",
     ),
     (
-        QuotasWanted(HASH, 10**9, 946728000, b"replica-1", (0, 2), 10**18),
+        QuotaRequest(HASH, 10**9, 946728000, b"replica-1", (0, 2), 10**18),
         (
             "9721c4083132333435363738ce3b9aca00ce386dec40c4097265706c6963612d31920002cf0de0b6"
             "b3a7640000"
         ),
     ),
     (
-        QuotasOf(HASH, 10**9, 946728000, b"replica-1", (2,)),
+        QuotaResponse(HASH, 10**9, 946728000, b"replica-1", (2,)),
         ("9622c4083132333435363738ce3b9aca00ce386dec40c4097265706c6963612d319102"),
     ),
     (
-        ShareWanted(b"replica-1", 3, b"key-of-limit", 10**9, 946728000, 5, 1),
+        ShareRequest(b"replica-1", 3, b"key-of-limit", 10**9, 946728000, 5, 1),
         ("9823c4097265706c6963612d3103c40c6b65792d6f662d6c696d6974ce3b9aca00ce386dec400501"),
     ),
-    (ShareOf(b"replica-1", 3, 1), "9424c4097265706c6963612d310301"),
-    (TagsWanted("sue", HASH * 2), "930ea3737565c41031323334353637383132333435363738"),
+    (ShareResponse(b"replica-1", 3, 1), "9424c4097265706c6963612d310301"),
+    (TagsRequest("sue", HASH * 2), "930ea3737565c41031323334353637383132333435363738"),
     (
-        TagsOf("sue", (("role", "web"), ("zone", "a"))),
+        TagsResponse("sue", (("role", "web"), ("zone", "a"))),
         "930fa37375659292a4726f6c65a377656292a47a6f6e65a161",
     ),
     (
@@ -210,18 +210,18 @@ GOLDEN: list[tuple[Message, str]] = [
             "65c3a47765622a"
         ),
     ),
-    (Answer("sue", 10**18, 2, "bob", None), "9616a3737565cf0de0b6b3a764000002a3626f62c0"),
-    (Answered("sue", 10**18, 2, "bob"), "9517a3737565cf0de0b6b3a764000002a3626f62"),
-    (Heads((("sue", 10**18, 2),)), "92189193a3737565cf0de0b6b3a764000002"),
-    (Lacking("sue", 10**18, (1, 300)), "9419a3737565cf0de0b6b3a76400009201cd012c"),
-    (Begins("sue", 10**18, 5, 3), "951aa3737565cf0de0b6b3a76400000503"),
-    (Part("sue", 10**18, 5, 1, 3, b"\x07"), "971ba3737565cf0de0b6b3a7640000050103c40107"),
-    (Taken(10**18, 5), "931ccf0de0b6b3a764000005"),
-    (Call(2, 1, 1500, b"\x07"), "951d0201cd05dcc40107"),
-    (Called(2, 1), "932b0201"),
-    (Reply(2, b"\x07"), "932c02c40107"),
-    (KeyringOf(b"ring"), "9229c40472696e67"),
-    (SecretOf(b"some"), "922ac404736f6d65"),
+    (QueryResponse("sue", 10**18, 2, "bob", None), "9616a3737565cf0de0b6b3a764000002a3626f62c0"),
+    (QueryResponseAck("sue", 10**18, 2, "bob"), "9517a3737565cf0de0b6b3a764000002a3626f62"),
+    (HighWaterMarks((("sue", 10**18, 2),)), "92189193a3737565cf0de0b6b3a764000002"),
+    (EventNack("sue", 10**18, (1, 300)), "9419a3737565cf0de0b6b3a76400009201cd012c"),
+    (StreamStart("sue", 10**18, 5, 3), "951aa3737565cf0de0b6b3a76400000503"),
+    (EventPart("sue", 10**18, 5, 1, 3, b"\x07"), "971ba3737565cf0de0b6b3a7640000050103c40107"),
+    (BurstAck(10**18, 5), "931ccf0de0b6b3a764000005"),
+    (RpcRequest(2, 1, 1500, b"\x07"), "951d0201cd05dcc40107"),
+    (RpcPoll(2, 1), "932b0201"),
+    (RpcResponse(2, b"\x07"), "932c02c40107"),
+    (KeyringUpdate(b"ring"), "9229c40472696e67"),
+    (SecretId(b"some"), "922ac404736f6d65"),
 ]
 
 
@@ -248,7 +248,7 @@ def test_datagram_addresses_its_recipient_by_name_hash():
 def test_every_kind_is_pinned_and_documented() -> None:
     assert {type(message) for message, _ in GOLDEN} == set(get_args(Message))
     assert {bytes.fromhex(golden)[1] for _, golden in GOLDEN} == set(KINDS)
-    page = (Path(__file__).parents[3] / "docs" / "wire.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "wire-format.md").read_text("utf-8")
     for number, (kind, _) in KINDS.items():
         assert re.search(rf"\b{number}\b.*\b{kind.__name__}\b", page), f"{kind} is not in wire.md"
 
@@ -294,7 +294,7 @@ events = st.one_of(
     st.builds(Broadcast, *origins, topics, payloads),
     st.builds(
         Query, *origins, topics, payloads,
-        st.integers(0, MAX_TIMEOUT), st.integers(0, MAX_RELAYS), selections,
+        st.integers(0, MAX_TIMEOUT_MS), st.integers(0, MAX_RELAYS), selections,
     ),
 )  # fmt: skip
 messages = st.one_of(
@@ -307,24 +307,24 @@ messages = st.one_of(
     st.builds(Table, several, u64, st.just(())),
     st.builds(Pull, u64, st.integers(0, 256), st.binary()),
     st.builds(Delta, u64, st.integers(0, 2), st.binary()),
-    st.builds(Piece, u64, chunk_indexes, st.integers(0, MAX_CHUNKS), st.binary()),
-    st.builds(Want, u64, st.lists(chunk_indexes, max_size=9).map(tuple)),
+    st.builds(Chunk, u64, chunk_indexes, st.integers(0, MAX_CHUNKS), st.binary()),
+    st.builds(ChunkRequest, u64, st.lists(chunk_indexes, max_size=9).map(tuple)),
     st.builds(Nack, u64, st.integers(0, 1), st.binary(max_size=80)),
-    st.builds(Seen, hosts, st.integers(1, 65535)),
+    st.builds(ObservedAddress, hosts, st.integers(1, 65535)),
     st.builds(AdmissionRequest, hashes),
     st.builds(Admission, st.integers(0, U32), hashes, st.binary()),
-    st.builds(TagsWanted, names, st.binary(min_size=16, max_size=16)),
-    st.builds(TagsOf, names, tags),
+    st.builds(TagsRequest, names, st.binary(min_size=16, max_size=16)),
+    st.builds(TagsResponse, names, tags),
     positions,
     events,
-    st.builds(Answer, *origins, names, st.none() | payloads),
-    st.builds(Answered, *origins, names),
-    st.builds(Call, u64, st.integers(0, 255), st.integers(0, MAX_TIMEOUT), st.binary()),
-    st.builds(Called, u64, st.integers(0, 1)),
-    st.builds(Reply, u64, st.binary()),
-    st.builds(Heads, st.lists(st.tuples(*origins), max_size=MAX_HEADS).map(tuple)),
-    st.builds(Lacking, names, u64, st.lists(numbers, max_size=9).map(tuple)),
-    st.builds(Begins, *origins, numbers),
+    st.builds(QueryResponse, *origins, names, st.none() | payloads),
+    st.builds(QueryResponseAck, *origins, names),
+    st.builds(RpcRequest, u64, st.integers(0, 255), st.integers(0, MAX_TIMEOUT_MS), st.binary()),
+    st.builds(RpcPoll, u64, st.integers(0, 1)),
+    st.builds(RpcResponse, u64, st.binary()),
+    st.builds(HighWaterMarks, st.lists(st.tuples(*origins), max_size=MAX_HEADS).map(tuple)),
+    st.builds(EventNack, names, u64, st.lists(numbers, max_size=9).map(tuple)),
+    st.builds(StreamStart, *origins, numbers),
 )
 
 
@@ -336,12 +336,12 @@ def test_any_mix_of_messages_round_trips(name: str, epoch: int, mixture: list[Me
 
 @given(messages)
 def test_reassembled_frame_round_trips(message: Message) -> None:
-    assert decode_parcel(frame(message)) == message
+    assert decode_reassembled(frame(message)) == message
 
 
 @given(st.binary(max_size=200))
 def test_random_bytes_are_decoded_or_dropped(noise: bytes) -> None:
-    for decode in (decode_datagram, decode_parcel):
+    for decode in (decode_datagram, decode_reassembled):
         with suppress(Dropped):
             decode(noise)
 
@@ -385,7 +385,7 @@ def test_unknown_kind_is_skipped(fields):
 
 
 def test_extra_trailing_fields_are_ignored():
-    ack, seen = Ack(1, HASH, HASH), Seen("10.0.0.7", 7847)
+    ack, seen = Ack(1, HASH, HASH), ObservedAddress("10.0.0.7", 7847)
     later = [[*msgpack.unpackb(frame(message)), "new", 7] for message in (ack, seen)]
     decoded = decode_datagram(datagram(*map(msgpack.packb, later)))
     assert decoded.messages == [ack, seen]
@@ -406,7 +406,7 @@ INVALID_BROADCASTS: list[tuple[Any, ...]] = [
     ("", 1, 1, "t", b""), ("sue", -1, 1, "t", b""), ("sue", 1, True, "t", b""),
 ]  # fmt: skip
 INVALID_QUERIES: list[tuple[Any, ...]] = [
-    (MAX_TIMEOUT + 1, 0, ((), ())), (1, MAX_RELAYS + 1, ((), ())), (1, 0, None),
+    (MAX_TIMEOUT_MS + 1, 0, ((), ())), (1, MAX_RELAYS + 1, ((), ())), (1, 0, None),
     (1, 0, ()), (1, 0, ((), (), ())), (1, 0, (("",), ())), (1, 0, ((1,), ())),
     (1, 0, (("a",) * 17, ())), (1, 0, ((), (("k", 1, "v"),))), (1, 0, ((), ("k",))),
     (1, 0, ((), (("k", True, "v" * MAX_WHERE_BYTES),))), (1, 0, ([1], ())),
@@ -433,7 +433,7 @@ INVALID_QUERIES: list[tuple[Any, ...]] = [
         (24, ("sue",)), (24, None), (25, "sue", 1, (0,)),
         (25, "sue", 1, (1,) * (MAX_NACKED_EVENTS + 1)),
         (25, "sue", 1, 1), (26, "sue", 1, 0, 1), (26, "sue", 1, 1, None),
-        (29, -1, 1, 1, b""), (29, 1, 256, 1, b""), (29, 1, 1, MAX_TIMEOUT + 1, b""),
+        (29, -1, 1, 1, b""), (29, 1, 256, 1, b""), (29, 1, 1, MAX_TIMEOUT_MS + 1, b""),
         (29, 1, 1, 1, "x"), (43, 1, 2), (43, "1", 1), (44, 1, "x"), (44, 1, None),
         (27, "sue", 1, 1, 0, 0, b"x"), (27, "sue", 1, 1, MAX_PARTS, 1, b"x"),
         (27, "sue", 1, 1, 0, MAX_PARTS + 1, b"x"), (27, "sue", 1, 1, 0, 1, b""),
@@ -559,12 +559,12 @@ def test_stored_event_round_trips(event: Broadcast | Query) -> None:
 def test_largest_user_messages_fit_in_a_datagram() -> None:
     name = "n" * 64
     event = Broadcast(name, U64, MAX_SEQUENCE, "t" * 64, b"x" * MAX_PAYLOAD)
-    part = Part(name, U64, MAX_SEQUENCE, MAX_PARTS - 1, MAX_PARTS, b"x" * PART_BYTES)
-    answer = Answer(name, U64, MAX_SEQUENCE, name, b"x" * MAX_PAYLOAD)
+    part = EventPart(name, U64, MAX_SEQUENCE, MAX_PARTS - 1, MAX_PARTS, b"x" * PART_BYTES)
+    answer = QueryResponse(name, U64, MAX_SEQUENCE, name, b"x" * MAX_PAYLOAD)
     for message in (event, part, answer):
         assert len(frame(message)) <= MAX_EVENT_BYTES
         assert len(datagram(frame(message), name=name, epoch=U64)) <= MAX_PLAIN
-    nack = Lacking(name, U64, (MAX_SEQUENCE,) * MAX_NACKED_EVENTS)
+    nack = EventNack(name, U64, (MAX_SEQUENCE,) * MAX_NACKED_EVENTS)
     assert len(datagram(frame(nack), name=name, epoch=U64)) <= MAX_PLAIN
 
 
@@ -580,7 +580,7 @@ LARGEST_WHERE = Where(tuple(f"{n:015}" for n in range(14)), ())
         Broadcast("sue", 7, 5, "t", b"x" * (MAX_PAYLOAD + 1)),
         Broadcast("n" * 64, U64, 2**60, "t" * 255, bytes(range(256)) * (MAX_LARGE_PAYLOAD // 256)),
         Query(
-            "n" * 64, U64, 5, "t" * 255, b"x" * MAX_LARGE_PAYLOAD, MAX_TIMEOUT, MAX_RELAYS,
+            "n" * 64, U64, 5, "t" * 255, b"x" * MAX_LARGE_PAYLOAD, MAX_TIMEOUT_MS, MAX_RELAYS,
             LARGEST_WHERE,
         ),
     ],
@@ -591,10 +591,10 @@ def test_large_event_round_trips_through_parts(event: Broadcast | Query) -> None
     assert max(map(len, frames)) <= MAX_EVENT_BYTES
     parts = [decode_numbered(each) for each in frames]
     last = parts[-1]
-    assert isinstance(last, Part)
+    assert isinstance(last, EventPart)
     assert [part.sequence for part in parts] == [*range(event.sequence, numbered.sequence + 1)]
-    assert {part.last for part in parts if isinstance(part, Part)} == {numbered.sequence}
-    content = b"".join(part.data for part in parts if isinstance(part, Part))
+    assert {part.last for part in parts if isinstance(part, EventPart)} == {numbered.sequence}
+    content = b"".join(part.data for part in parts if isinstance(part, EventPart))
     assert join_parts(last, content) == numbered == event._replace(sequence=last.sequence)
 
 
@@ -614,4 +614,4 @@ def test_small_event_is_not_split() -> None:
     ],
 )  # fmt: skip
 def test_parts_with_malformed_content_are_rejected(content: bytes) -> None:
-    assert join_parts(Part("sue", 1, 1, 0, 1, b"x"), content) is None
+    assert join_parts(EventPart("sue", 1, 1, 0, 1, b"x"), content) is None

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from coterie import AsyncioNode, BlockingNode, Node
-from coterie.gossip.coordination.invalidations import KEYS_MAX, LIFE_MAX
+from coterie.gossip.coordination.invalidations import MAX_CACHE_TTL_S, MAX_INVALIDATED_KEYS
 from coterie.node import ForkedError, NodeClosed
 from coterie.node.coordination.cache import invalidation_name
 from coterie.sim.app import SimulatedCluster, run
@@ -120,7 +120,7 @@ def test_invalid_keys_ttls_and_sizes_are_rejected(node):
     for invalid in (object(), (1, object()), {1}):
         with pytest.raises(TypeError, match=r"cannot be part of a key|unhashable"):
             cache.get(invalid)
-    for invalid in (0, -1, LIFE_MAX + 1, float("nan")):
+    for invalid in (0, -1, MAX_CACHE_TTL_S + 1, float("nan")):
         with pytest.raises(ValueError, match="more than 0 s and at most 3600 s"):
             cache.put("a", 1, ttl=invalid)
     with pytest.raises(TypeError, match="number of seconds"):
@@ -142,12 +142,12 @@ def test_invalidation_names_match_only_for_equal_keys():
 def test_too_many_invalidations_collapse_into_a_clear(node):
     cache = node.cache("users")
     cache["kept"] = 1
-    for number in range(KEYS_MAX):
+    for number in range(MAX_INVALIDATED_KEYS):
         cache.invalidate(number)
     assert "kept" in cache
     cache.invalidate("one more")
     assert "kept" not in cache
-    with node._door.held():
+    with node._lock.held():
         assert len(cache._attached()._map) == 1
 
 
@@ -491,4 +491,4 @@ def test_expired_entries_are_purged_in_the_background(node, clock, monkeypatch):
     wait_until(lambda: [ref() for ref in seen] == [kept] + [None] * 20)
     wait_until(lambda: trimmed)
     assert pages["kept"] is kept
-    assert pages.values._expiring.keys() == {int(clock[0] - 30 + LIFE_MAX)}
+    assert pages.values._expiring.keys() == {int(clock[0] - 30 + MAX_CACHE_TTL_S)}

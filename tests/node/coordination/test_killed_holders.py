@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from coterie.bench.sharded import MAP, Member, wait_until_whole
+from coterie.bench.sharded import MAP, Member, wait_until_replicated
 
 SIZE = 8
 
@@ -57,7 +57,7 @@ def test_acknowledged_writes_survive_kills_and_replacement(kills):
         written = dict.fromkeys(writers, 0)
         for _ in range(kills):
             for member in members:
-                member.call(wait_until_whole, SIZE)
+                member.call(wait_until_replicated, SIZE)
             # The documented guarantee requires this much time between failures.
             time.sleep(2)
             for writer in writers:
@@ -70,7 +70,7 @@ def test_acknowledged_writes_survive_kills_and_replacement(kills):
             new = start(next(each for each in members if each is not old).address)
             members = [*(each for each in members if each is not old), new]
             for member in (old, *members):
-                member.call(wait_until_whole, SIZE + 1)
+                member.call(wait_until_replicated, SIZE + 1)
             old.call(leave)
             old.process.kill()
             if kills == 1 and old is writers[1]:

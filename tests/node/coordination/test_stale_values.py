@@ -145,7 +145,7 @@ def test_clock_skew_below_an_hour_does_not_affect_staleness():
 
 
 def never_notifies(patch):
-    patch.setattr(Invalidations, "_tell", lambda self, key: None)
+    patch.setattr(Invalidations, "_on_entry_changed", lambda self, key: None)
 
 
 def ignores_concurrent_invalidations(patch):
@@ -153,7 +153,7 @@ def ignores_concurrent_invalidations(patch):
 
 
 def expires_invalidations_early(patch):
-    patch.setattr(invalidations, "LIFE_MAX", 0.1)
+    patch.setattr(invalidations, "MAX_CACHE_TTL_S", 0.1)
 
 
 def counts_ttl_from_insertion(patch):

@@ -14,7 +14,7 @@ import trio.testing
 from coterie.node.discovery import host_names
 from coterie.node.discovery.check_runners import MAX_RESPONSE_BYTES, run_check
 from coterie.node.service_definitions import check
-from tests.agent.certificates import authority, signed
+from tests.agent.certificates import make_ca, make_cert
 
 
 class EchoHandler(BaseHTTPRequestHandler):
@@ -132,7 +132,7 @@ async def test_http_check_encodes_the_url_and_sends_custom_headers():
 
 
 async def test_tls_check_verifies_the_certificate(tmp_path):
-    certificate = signed(authority(tmp_path), "server")
+    certificate = make_cert(make_ca(tmp_path), "server")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(*certificate)
     with ThreadingHTTPServer(("127.0.0.1", 0), EchoHandler) as server:

@@ -6,7 +6,7 @@ import trio
 from coterie import Node
 from coterie.node import service_definitions as definitions
 from coterie.node.discovery import check_runners, checks
-from coterie.node.system import Machine
+from coterie.node.system import System
 from tests.node.test_node import config, until
 
 RESULTS = {"p": "passing", "w": "warning", "c": "critical"}
@@ -117,7 +117,7 @@ class Restarts:
             ("uptime", lambda _: 1000 + self.uptime),
             ("wall", lambda _: round((1.8e9 + self.uptime + self.ahead) * 1e9)),
         ):
-            monkeypatch.setattr(Machine, name, clock)
+            monkeypatch.setattr(System, name, clock)
 
     def node(self):
         return Node(self._config)
@@ -160,7 +160,7 @@ async def test_wall_clock_jump_does_not_renew_a_ttl_check(monkeypatch, tmp_path)
     time.uptime += 26 * 3600
     # The host has no real-time clock, so it boots with a time far in the past.
     time.ahead = -(10**9)
-    monkeypatch.setattr(Machine, "boot", lambda _: "another")
+    monkeypatch.setattr(System, "boot_id", lambda _: "another")
     async with time.node() as a:
         assert time.status(a) == "passing"
         time.ahead = 0
@@ -183,7 +183,7 @@ async def test_reregistered_check_keeps_its_report_age(monkeypatch, tmp_path):
 async def test_ttl_check_recovers_when_a_wrong_clock_is_corrected(monkeypatch, tmp_path):
     time = Restarts(monkeypatch, tmp_path)
     boots = ["first"]
-    monkeypatch.setattr(Machine, "boot", lambda _: boots[-1])
+    monkeypatch.setattr(System, "boot_id", lambda _: boots[-1])
     async with time.node() as a:
         a.services.add_check(None, {"ttl": "1h", "id": "backup"})
         a.services.report("backup", "passing", "done")

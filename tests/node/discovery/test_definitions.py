@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from coterie.node import Config, ConfigError
-from coterie.node.service_definitions import check, from_client, service_of
+from coterie.node.service_definitions import check, from_client, parse_service
 
 
 def test_consul_options_are_accepted_in_any_spelling():
@@ -91,8 +91,8 @@ def test_client_check_may_have_unknown_options_but_no_command():
 
 
 def test_configured_service_is_named_after_its_table():
-    assert service_of({"port": 80}, "web").record.name == "web"
-    assert service_of({"name": "web", "tags": []}, "web-2").id == "web-2"
+    assert parse_service({"port": 80}, "web").record.name == "web"
+    assert parse_service({"name": "web", "tags": []}, "web-2").id == "web-2"
     services = {"web": {"port": 80, "checks": [{"ttl": "5s"}]}}
     config = Config(name="a", services=services)
     assert pickle.loads(pickle.dumps(config)) == config

@@ -335,7 +335,7 @@ def test_waiting_calls_are_rejected_inside_another_call(a):
     """
     watch = a.watch()
     next(watch)
-    with a._door.held():
+    with a._lock.held():
         for call in (a.close, a.leave, watch.get, partial(a.sync, acks=1, timeout=5)):
             with pytest.raises(NodeError, match="within another call"):
                 call()

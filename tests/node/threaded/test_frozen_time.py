@@ -9,7 +9,7 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode
 from coterie.adapters import shared_node, use
-from coterie.adapters.shared_node import _Shared, pass_on
+from coterie.adapters.shared_node import _Shared, wait_for_replication
 from coterie.node import SyncTimeout
 from tests.node.test_node import config
 
@@ -60,7 +60,7 @@ def test_asyncio_node_times_out_with_frozen_clocks():
 
 @pytest.mark.usefixtures("frozen")
 def test_adapters_time_out_with_frozen_clocks(monkeypatch):
-    module = sys.modules[pass_on.__module__]
+    module = sys.modules[wait_for_replication.__module__]
     monkeypatch.setattr(module, "REPLICATION_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(module, "MEMBERS_POLL_SECONDS", 0.01)
     with BlockingNode(config("a")) as node:
@@ -70,6 +70,6 @@ def test_adapters_time_out_with_frozen_clocks(monkeypatch):
             # The duplicate stands for a member that never acknowledges.
             members = node.members() * 2
             monkeypatch.setattr(node, "members", lambda: members)
-            pass_on()
+            wait_for_replication()
         finally:
             _Shared.node = _Shared.ready = None

@@ -8,10 +8,10 @@ from coterie.sim.analysis.determinism import VARIANTS, differences
 from coterie.sim.canaries import CANARIES
 from coterie.sim.plans.actions import ACTIONS
 from coterie.sim.plans.plan import Plan
-from coterie.sim.plans.runner import play
-from coterie.sim.search.coverage import BEFELL, Marks
+from coterie.sim.plans.runner import run_plan
+from coterie.sim.search.coverage import REQUIRED_FAULT_MARKS, Marks
 from coterie.sim.search.swarm import draw
-from tests.sim.plans import drawn
+from tests.sim.plans import small_random_plan
 
 SWARM = (0, 1, 2, 4, 5, 6, 8, 10, 15, 18, 25, 28, 32, 41, 70, 106, 117, 128)
 """Sweep seeds that together cover every generated action and fault, as a test below verifies."""
@@ -20,12 +20,12 @@ HAND_MADE = {"fate", "skew", "partition", "heal"}
 """The actions that no plan draws. Only `shrink` adds `fate`; plans use `jump`, `sever` and
 `mend`."""
 
-LEAKS = [name for name, canary in CANARIES.items() if canary.leak]
+LEAKS = [name for name, canary in CANARIES.items() if canary.breaks_determinism]
 
 
 @pytest.fixture(scope="module")
 def plans() -> list[Plan]:
-    return [*(drawn(seed, settle=0.0) for seed in range(6)), *map(draw, SWARM)]
+    return [*(small_random_plan(seed, settle=0.0) for seed in range(6)), *map(draw, SWARM)]
 
 
 @pytest.mark.parametrize("number", [2, pytest.param(13, marks=pytest.mark.long)])
@@ -39,9 +39,9 @@ def test_plans_cover_every_fault_and_action(plans: list[Plan]) -> None:
     met: dict[str, int] = {}
     for plan in plans:
         marks = Marks(plan)
-        met |= marks.of(play(plan, begin=marks.begin))
+        met |= marks.of(run_plan(plan, begin=marks.begin))
     acted = {name for name, action in ACTIONS.items() if name not in HAND_MADE and not action.data}
-    assert {*BEFELL, *(f"did {name}" for name in acted), "settled"} <= met.keys()
+    assert {*REQUIRED_FAULT_MARKS, *(f"did {name}" for name in acted), "settled"} <= met.keys()
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.trace import Kind, Record
 from coterie.sim.errors import InvariantViolation
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import Outcome, play
+from coterie.sim.plans.runner import Outcome, run_plan
 from tests.gossip.wire.test_messages import GOLDEN
 
 STEPS = (
@@ -61,7 +61,7 @@ def data_of(text: str) -> dict[str, Any]:
 
 
 def test_sampling_does_not_change_the_trace(rendered: tuple[Outcome, str]) -> None:
-    assert rendered[0].trace_hash == play(PLAN).trace_hash == data_of(rendered[1])["trace_hash"]
+    assert rendered[0].trace_hash == run_plan(PLAN).trace_hash == data_of(rendered[1])["trace_hash"]
 
 
 def test_page_loads_no_external_resources(rendered: tuple[Outcome, str]) -> None:

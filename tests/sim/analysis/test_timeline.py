@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from coterie.sim.analysis.timeline import Reader, concerned, concerning, failure, told
+from coterie.sim.analysis.timeline import (
+    EventFormatter,
+    failure,
+    format_timeline,
+    involved_nodes,
+    relevant_events,
+)
 from coterie.sim.environment.event_queue import SECOND
-from coterie.sim.environment.trace import NOBODY, Kind, Record
+from coterie.sim.environment.trace import NO_INDEX, Kind, Record
 from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 
 
 def violation(node: str = "n3", detail: str = "n4 failed", time: float = 12.0345) -> (
@@ -33,10 +39,10 @@ def test_violation_is_formatted_on_one_line() -> None:
 
 
 def test_involved_nodes_include_those_named_in_the_detail() -> None:
-    assert concerned(violation(node="n3", detail="n12 at 5, n4 not; begin9")) == {3, 12, 4}
+    assert involved_nodes(violation(node="n3", detail="n12 at 5, n4 not; begin9")) == {3, 12, 4}
 
 
-def record(at: int, kind: Kind, node: int = NOBODY, peer: int = NOBODY) -> Record:
+def record(at: int, kind: Kind, node: int = NO_INDEX, peer: int = NO_INDEX) -> Record:
     return Record(at, kind, node, peer, b"", -1)
 
 
@@ -50,9 +56,9 @@ def test_timeline_is_limited_to_involved_nodes_and_ends_at_the_violation() -> No
         record(6, Kind.CRASH, 4),
         record(7, Kind.CRASH, 3),
     ]
-    assert [each.at for each in concerning(log, {3, 4}, 6)] == [2, 4, 6]
+    assert [each.at for each in relevant_events(log, {3, 4}, 6)] == [2, 4, 6]
     # For a single node, its datagrams with every peer are included.
-    assert [each.at for each in concerning(log, {3}, 6)] == [2, 3, 4]
+    assert [each.at for each in relevant_events(log, {3}, 6)] == [2, 3, 4]
 
 
 def test_datagrams_and_events_are_described() -> None:
@@ -68,8 +74,8 @@ def test_datagrams_and_events_are_described() -> None:
             Step(20.0, "heal"),
         ),
     )
-    sim = play(plan, keep=True).simulation
-    reader = Reader(sim.wiretap)
+    sim = run_plan(plan, keep=True).simulation
+    reader = EventFormatter(sim.wiretap)
     described = [reader.sentence(each) for each in sim.log]
     words = "\n".join(described)
     assert "10.000 s n2: crashed (power)" in described
@@ -84,22 +90,26 @@ def test_datagrams_and_events_are_described() -> None:
 
 
 def test_datagram_from_another_run_cannot_be_decrypted() -> None:
-    one, other = [play(Plan(nodes=2, seconds=3.0, seed=s), keep=True).simulation for s in (1, 2)]
+    one, other = [
+        run_plan(Plan(nodes=2, seconds=3.0, seed=s), keep=True).simulation for s in (1, 2)
+    ]
     for datagram in [each.payload for each in one.log if each.kind is Kind.DELIVER]:
-        assert "cannot be decrypted (unopened)" in Reader(other.wiretap).holds(datagram)
-        assert "cannot be decrypted" not in Reader(one.wiretap).holds(datagram)
+        assert "cannot be decrypted (unopened)" in EventFormatter(other.wiretap).holds(datagram)
+        assert "cannot be decrypted" not in EventFormatter(one.wiretap).holds(datagram)
 
 
 def test_every_event_kind_can_be_described() -> None:
     for kind in Kind:
-        described = Reader(Wiretap(b"")).sentence(Record(2 * SECOND, kind, 1, NOBODY, b"5", -1))
+        described = EventFormatter(Wiretap(b"")).sentence(
+            Record(2 * SECOND, kind, 1, NO_INDEX, b"5", -1)
+        )
         assert described.startswith("2.000 s ")
 
 
 def test_timeline_respects_the_line_limit() -> None:
-    outcome = play(Plan(nodes=3, seconds=20.0), keep=True)
+    outcome = run_plan(Plan(nodes=3, seconds=20.0), keep=True)
     sim = outcome.simulation
-    whole = told(sim.log, sim.wiretap, violation("n1", "", 15.0), 0)
-    assert told(sim.log, sim.wiretap, violation("n1", "", 15.0), 5) == whole[-5:]
+    whole = format_timeline(sim.log, sim.wiretap, violation("n1", "", 15.0), 0)
+    assert format_timeline(sim.log, sim.wiretap, violation("n1", "", 15.0), 5) == whole[-5:]
     assert len(whole) > 20
     assert all("n1" in line for line in whole)

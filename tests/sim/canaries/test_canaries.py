@@ -33,7 +33,7 @@ def test_canary_list_describes_every_canary(capsys: pytest.CaptureFixture[str]) 
     assert main(["sim", "run", "--canary", "list"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == [*CANARIES]
-    assert all(canary.words.endswith(".") for canary in CANARIES.values())
+    assert all(canary.description.endswith(".") for canary in CANARIES.values())
     known = {invariant.name for invariant in (*INVARIANTS, DETERMINISTIC)}
     assert {canary.invariant for canary in CANARIES.values()} <= known
 
@@ -49,7 +49,7 @@ def test_canary_list_is_available_as_json(capsys: pytest.CaptureFixture[str]) ->
 def test_canary_is_detected_at_minimum_size_and_rejected_below(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    minimum = CANARIES[name].nodes
+    minimum = CANARIES[name].min_nodes
     assert main(["sim", "run", "--nodes", str(minimum - 1), "--canary", name]) == 2
     assert f"needs at least {minimum} nodes, this run has {minimum - 1}" in capsys.readouterr().err
     assert main(["sim", "run", "--nodes", str(minimum), "--canary", name]) == 1

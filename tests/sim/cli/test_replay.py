@@ -13,12 +13,12 @@ from coterie.gossip.members.membership import Membership
 from coterie.sim.cli import shrink
 from coterie.sim.cli.shrink import Bar
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
-from coterie.sim.plans.saved_plans import Saved, load
+from coterie.sim.plans.runner import run_plan
+from coterie.sim.plans.saved_plans import SavedPlan, load
 from coterie.sim.search.shrink import Shrinker
 from coterie.sim.search.swarm import draw
 
-DOCS = Path(__file__).parents[3] / "docs" / "simulation.md"
+DOCS = Path(__file__).parents[3] / "docs" / "reference" / "simulator.md"
 NUMBERS = "no one two three four five six seven eight nine ten".split()
 
 Captured = pytest.CaptureFixture[str]
@@ -38,14 +38,14 @@ def run_cli(capsys: Captured, *arguments: str) -> tuple[int, str, str]:
 @pytest.fixture
 def failing(tmp_path: Path) -> str:
     path = tmp_path / "failing.json"
-    Saved(draw(SEED), canary=CANARY).save(path)
+    SavedPlan(draw(SEED), canary=CANARY).save(path)
     return str(path)
 
 
 @pytest.fixture
 def passing(tmp_path: Path) -> str:
     plan = Plan(nodes=2, seconds=3.0, steps=(Step(2.0, "crash", {"node": "n1"}),))
-    Saved(plan, "accurate", play(plan).trace_hash).save(tmp_path / "sound.toml")
+    SavedPlan(plan, "accurate", run_plan(plan).trace_hash).save(tmp_path / "sound.toml")
     return str(tmp_path / "sound.toml")
 
 
@@ -68,7 +68,7 @@ def test_replay_compares_with_the_saved_hash(capsys: Captured, passing: str) -> 
     assert code == 0
     assert out.startswith("every invariant held, to 3 s; when saved, it broke accurate\n")
     assert out.endswith(", as saved: the same run, event by event\n")
-    Saved(load(Path(passing)).plan, trace_hash="abc").save(Path(passing))
+    SavedPlan(load(Path(passing)).plan, trace_hash="abc").save(Path(passing))
     assert "but abc was saved" in run_cli(capsys, "replay", passing)[1]
 
 
@@ -145,7 +145,7 @@ def test_crash_replays_with_traceback_and_shrinks(
     monkeypatch.setattr(Membership, "_fail", crash)
     monkeypatch.chdir(tmp_path)
     plan = Plan(nodes=3, seconds=30.0, steps=(Step(5.0, "crash", {"node": "n2"}),))
-    Saved(plan).save(tmp_path / "crash.toml")
+    SavedPlan(plan).save(tmp_path / "crash.toml")
     code, out, err = run_cli(capsys, "replay", "crash.toml", "--story", "2")
     first, *story, last = out.splitlines()
     assert (code, len(story)) == (1, 2)
@@ -189,7 +189,7 @@ def test_diff_reports_equal_runs(capsys: Captured, passing: str) -> None:
 def test_diff_shows_the_first_differing_event(
     capsys: Captured, tmp_path: Path, passing: str
 ) -> None:
-    Saved(Plan(nodes=2, seconds=3.0)).save(tmp_path / "other.json")
+    SavedPlan(Plan(nodes=2, seconds=3.0)).save(tmp_path / "other.json")
     code, out, _ = run_cli(capsys, "diff", passing, str(tmp_path / "other.json"), "--before", "2")
     assert code == 1
     first, *lines = out.splitlines()

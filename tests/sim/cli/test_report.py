@@ -9,7 +9,7 @@ import pytest
 
 from coterie.cli.command import main
 from coterie.sim.plans.plan import Plan
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 
 
 def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
@@ -52,7 +52,7 @@ def test_report_accepts_a_plan_file(
     plan, file = Plan(nodes=2, seconds=3.0, seed=9), tmp_path / "plan.json"
     file.write_text(json.dumps(plan.to_data()), "utf-8")
     assert run_cli(capsys, *flag, str(file), "-o", str(out)) == (0, f"{out}\n", "")
-    assert play(plan).trace_hash in out.read_text("utf-8")
+    assert run_plan(plan).trace_hash in out.read_text("utf-8")
 
 
 def test_seed_selects_the_sweep_plan(capsys: pytest.CaptureFixture[str], out: Path) -> None:
@@ -60,7 +60,7 @@ def test_seed_selects_the_sweep_plan(capsys: pytest.CaptureFixture[str], out: Pa
 
     code, printed, _ = run_cli(capsys, "--seed", "219", "-o", str(out))
     assert (code, printed) == (0, f"{out}\n")
-    assert play(draw(219)).trace_hash in out.read_text("utf-8")
+    assert run_plan(draw(219)).trace_hash in out.read_text("utf-8")
 
 
 def test_violation_exits_1_and_still_writes_the_page(

@@ -15,10 +15,10 @@ from coterie.cli.command import main
 from coterie.gossip import Peer
 from coterie.sim import Simulation
 from coterie.sim.cli.run import ProgressReporter
-from coterie.sim.environment.faults import ROWS
+from coterie.sim.environment.faults import FAULT_SPECS
 from coterie.sim.plans.plan import Plan
-from coterie.sim.plans.runner import play
-from coterie.sim.plans.saved_plans import Saved
+from coterie.sim.plans.runner import run_plan
+from coterie.sim.plans.saved_plans import SavedPlan
 
 
 def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
@@ -79,7 +79,7 @@ def test_help_lists_every_fault_with_its_unit(capsys: pytest.CaptureFixture[str]
         "--bandwidth BYTES/S throughput",
         "--queue BYTES queue capacity",
         "--burst_length N mean number",
-        *(f"{row.unit} {row.words}" for row in ROWS.values()),
+        *(f"{row.unit} {row.help_text}" for row in FAULT_SPECS.values()),
     ):
         assert expected in text
 
@@ -143,7 +143,7 @@ def test_crashed_run_exits_1(
     def crash(*_: object) -> str:
         raise KeyError("n7")
 
-    Saved(Plan(nodes=2, seconds=5.0)).save(tmp_path / "plan.toml")
+    SavedPlan(Plan(nodes=2, seconds=5.0)).save(tmp_path / "plan.toml")
     options += [str(tmp_path / "plan.toml")] * (options[0] == "--scenario")
     monkeypatch.setattr(Peer, "digest", crash)
     code, out, err = run_cli(capsys, *options, "-o", "json")
@@ -161,7 +161,7 @@ def test_progress_reporting_does_not_change_the_trace() -> None:
     lines = list[str]()
     silent, watched = (
         Simulation(nodes=3, seed=2),
-        play(Plan(nodes=3, seed=2, seconds=7.77), ProgressReporter(7.77, lines.append)),
+        run_plan(Plan(nodes=3, seed=2, seconds=7.77), ProgressReporter(7.77, lines.append)),
     )
     silent.run(7.77)
     assert watched.violations == ()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.sim import SimError
-from coterie.sim.environment.clocks import BILLION, EPOCH, Clocks, drift
+from coterie.sim.environment.clocks import BILLION, WALL_CLOCK_START_NS, Clocks, drift
 from coterie.sim.environment.event_queue import SECOND, EventQueue
 
 UPTIME = 5 * SECOND
@@ -20,10 +20,10 @@ def make_clocks() -> tuple[EventQueue, Clocks]:
 
 def test_wall_clock_follows_virtual_time_and_can_be_set_independently() -> None:
     queue, clocks = make_clocks()
-    assert clocks.wall() == EPOCH
+    assert clocks.wall() == WALL_CLOCK_START_NS
     queue.advance(SECOND)
     clocks.set_wall(-5 * SECOND)
-    assert clocks.wall() == EPOCH - 4 * SECOND
+    assert clocks.wall() == WALL_CLOCK_START_NS - 4 * SECOND
     assert clocks.monotonic() == UPTIME + SECOND
 
 
@@ -33,14 +33,14 @@ def test_drift_affects_both_clocks_from_the_time_it_is_set() -> None:
     clocks.set_drift(BILLION // 2)
     queue.advance(20 * SECOND)
     assert clocks.monotonic() == UPTIME + 25 * SECOND
-    assert clocks.wall() == EPOCH + 25 * SECOND
+    assert clocks.wall() == WALL_CLOCK_START_NS + 25 * SECOND
     clocks.set_drift(0)
     queue.advance(30 * SECOND)
     assert clocks.monotonic() == UPTIME + 35 * SECOND
     assert clocks.virtual(clocks.monotonic()) == queue.now
     # Setting the clock discards the accumulated drift.
     clocks.set_wall(0)
-    assert clocks.wall() == EPOCH + queue.now
+    assert clocks.wall() == WALL_CLOCK_START_NS + queue.now
 
 
 @pytest.mark.parametrize("rate", [-0.9, -0.3, -1e-9, 1e-4, 1 / 3, 9.0])
@@ -75,10 +75,10 @@ def test_jump_is_relative_and_moves_the_monotonic_clock_only_on_request() -> Non
     queue, clocks = make_clocks()
     clocks.set_wall(SECOND)
     clocks.jump(-3 * SECOND, monotonic=False)
-    assert clocks.wall() == EPOCH - 2 * SECOND
+    assert clocks.wall() == WALL_CLOCK_START_NS - 2 * SECOND
     assert clocks.monotonic() == UPTIME
     clocks.jump(7 * SECOND, monotonic=True)
-    assert clocks.wall() == EPOCH + 5 * SECOND
+    assert clocks.wall() == WALL_CLOCK_START_NS + 5 * SECOND
     assert clocks.monotonic() == UPTIME + 7 * SECOND
     assert queue.now == 0
 

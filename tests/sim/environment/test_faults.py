@@ -8,14 +8,14 @@ from random import Random
 import pytest
 
 from coterie.sim import Faults, SimError, Simulation
-from coterie.sim.environment.faults import PROBABILITY, ROWS, SECONDS, fault, fault_specs
+from coterie.sim.environment.faults import FAULT_SPECS, PROBABILITY, SECONDS, fault, fault_specs
 from coterie.sim.environment.link import ExtraFaultDraw, FaultDraw, IcmpDraw
-from coterie.sim.search.fault_classes import WEATHER
+from coterie.sim.search.fault_classes import BACKGROUND_FAULTS
 
 
 def test_every_fault_has_a_spec_in_field_order() -> None:
-    assert list(ROWS) == [each.name for each in fields(Faults)]
-    assert all(spec.words and spec.unit for spec in ROWS.values())
+    assert list(FAULT_SPECS) == [each.name for each in fields(Faults)]
+    assert all(spec.help_text and spec.unit for spec in FAULT_SPECS.values())
 
 
 def test_fault_without_a_spec_is_rejected_with_a_hint() -> None:
@@ -30,21 +30,21 @@ def test_new_fault_needs_only_a_spec() -> None:
         gust: float = fault("blow the datagram away", mark="blown away")
 
     assert ExtendedFaults().gust == 0.0
-    assert fault_specs(ExtendedFaults)["gust"].words == "blow the datagram away"
+    assert fault_specs(ExtendedFaults)["gust"].help_text == "blow the datagram away"
     assert fault_specs(ExtendedFaults)["gust"].unit == PROBABILITY
 
 
-@pytest.mark.parametrize("name", ROWS)
+@pytest.mark.parametrize("name", FAULT_SPECS)
 def test_fault_is_validated_according_to_its_unit(name: str) -> None:
-    bad = {PROBABILITY: 1.5, SECONDS: float("inf")}.get(ROWS[name].unit, -1.0)
+    bad = {PROBABILITY: 1.5, SECONDS: float("inf")}.get(FAULT_SPECS[name].unit, -1.0)
     with pytest.raises(SimError, match=name):
         Faults(**{name: bad})
 
 
 def test_random_plans_use_every_fault() -> None:
-    drawn = {name for weather in WEATHER.values() for name in weather(Random(0))}
+    drawn = {name for weather in BACKGROUND_FAULTS.values() for name in weather(Random(0))}
     # `flip` and `truncate` are covered through `corrupt`.
-    assert set(ROWS) - drawn == {"flip", "truncate"}, (
+    assert set(FAULT_SPECS) - drawn == {"flip", "truncate"}, (
         "sweeps cover only the faults that a class in sim/search/fault_classes.py generates"
     )
 

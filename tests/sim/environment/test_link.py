@@ -9,7 +9,7 @@ import pytest
 
 from coterie.sim import Faults, SimError
 from coterie.sim.environment.event_queue import SECOND
-from coterie.sim.environment.link import Copy
+from coterie.sim.environment.link import Arrival
 from coterie.sim.environment.network import Network
 
 DELAY = SECOND // 2000
@@ -34,12 +34,12 @@ SINGLE_FAULTS: list[dict[str, float]] = [
 
 def send_datagrams(
     network: Network, *, count: int = SAMPLE_SIZE, interval: int = 0
-) -> list[tuple[Copy, ...]]:
+) -> list[tuple[Arrival, ...]]:
     """Send `count` datagrams over a link, `interval` nanoseconds apart, and return the arrivals."""
     return [tuple(network.carry(0, 1, BODY, now=k * interval)) for k in range(count)]
 
 
-def arrivals(seed: int = 1, /, **faults: float) -> list[tuple[Copy, ...]]:
+def arrivals(seed: int = 1, /, **faults: float) -> list[tuple[Arrival, ...]]:
     return send_datagrams(Network(2, seed, Faults(**faults)))
 
 
@@ -47,7 +47,7 @@ def fraction(flags: list[bool]) -> float:
     return sum(flags) / len(flags)
 
 
-def extra_delays(all_copies: list[tuple[Copy, ...]]) -> list[int]:
+def extra_delays(all_copies: list[tuple[Arrival, ...]]) -> list[int]:
     """Return each datagram's latency above the base delay. Assumes that no datagram was lost."""
     return [copies[0].delay - DELAY for copies in all_copies]
 
@@ -60,7 +60,7 @@ def test_each_fault_occurs_in_isolation_and_is_deterministic(faults: dict[str, f
     assert seen != arrivals()
     network = Network(2, 1, Faults(**faults))
     send_datagrams(network)
-    assert len(network.befell) == (0 if {"jitter", "tail"} & set(faults) else 1)
+    assert len(network.fault_counts) == (0 if {"jitter", "tail"} & set(faults) else 1)
 
 
 @pytest.mark.parametrize("other", SINGLE_FAULTS, ids=lambda faults: next(iter(faults)))
@@ -115,7 +115,7 @@ def test_crosswired_datagram_has_the_bytes_of_another_link() -> None:
     crossed = [(number, datagram) for number, datagram in seen if datagram[:5] == b"other"]
     assert fraction([d != b"ours %d" % n for n, d in seen]) == pytest.approx(0.25, abs=0.04)
     assert all(number - 16 <= int(datagram[6:]) <= number for number, datagram in crossed)
-    assert len(crossed) == network.befell["crosswired"]
+    assert len(crossed) == network.fault_counts["crosswired"]
     assert not network.intact
 
 
@@ -146,7 +146,7 @@ def test_datagram_above_the_mtu_is_dropped() -> None:
     network = Network(2, 1, Faults(mtu=64))
     assert network.carry(0, 1, bytes(64))
     assert not network.carry(0, 1, bytes(65))
-    assert network.befell == {"too large": 1}
+    assert network.fault_counts == {"too large": 1}
 
 
 def test_bandwidth_limit_queues_datagrams_and_drops_the_overflow() -> None:
@@ -155,7 +155,7 @@ def test_bandwidth_limit_queues_datagrams_and_drops_the_overflow() -> None:
     hundredth = SECOND // 100
     assert extra_delays(seen[:10]) == [hundredth * place for place in range(1, 11)]
     assert not any(seen[10:])
-    assert network.befell == {"queue full": 10}
+    assert network.fault_counts == {"queue full": 10}
     # By this time, five datagrams have left the queue.
     [copy] = network.carry(0, 1, BODY, now=SECOND // 20)
     assert copy.delay == DELAY + 6 * hundredth

@@ -10,7 +10,7 @@ import pytest
 
 from coterie.sim import Faults, SimError
 from coterie.sim.environment.event_queue import SECOND
-from coterie.sim.environment.link import REORDER_WINDOW_NS, Copy, corrupted
+from coterie.sim.environment.link import REORDER_WINDOW_NS, Arrival, corrupted
 from coterie.sim.environment.network import Network
 
 DELAY = SECOND // 2000
@@ -27,7 +27,7 @@ def fraction(flags: list[bool]) -> float:
 
 
 def test_fault_free_network_delivers_every_datagram_after_the_base_delay() -> None:
-    assert set(arrivals(Faults())) == {(Copy(DELAY, b"datagram"),)}
+    assert set(arrivals(Faults())) == {(Arrival(DELAY, b"datagram"),)}
 
 
 @pytest.mark.parametrize("probability", [0.05, 0.5, 0.95])
@@ -145,7 +145,7 @@ def test_faults_are_counted() -> None:
     network.cut("a", {0: frozenset({1})}, now=0)
     network.carry(0, 1, b"x")
     network.carry(0, 1, b"x")
-    assert network.befell == {"lost": 1, "cut": 2}
+    assert network.fault_counts == {"lost": 1, "cut": 2}
 
 
 def test_link_override_is_directed_and_lasts_until_replaced() -> None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from coterie.sim.environment.random_streams import derived, stream
+from coterie.sim.environment.random_streams import derive_bytes, stream
 
 
 def test_derived_bytes_are_the_same_on_every_platform() -> None:
     """The value is pinned, because a change would invalidate every recorded seed."""
-    assert derived(7, "n0", "choices", 1, size=8).hex() == "73756900df0b3a87"
+    assert derive_bytes(7, "n0", "choices", 1, size=8).hex() == "73756900df0b3a87"
 
 
 def test_different_names_and_seeds_give_different_streams() -> None:

@@ -13,19 +13,17 @@ from coterie.sim import Simulation
 from coterie.sim.invariants import bounds
 
 DATA = frozenset(
-    "_early _vector entries extra _noted log removals unsent unsaved _hashes changed hidden "
-    "_recovered pending _rest _to_prune _due _times _entries at ended _by_key _unsaved_batches "
-    "unlogged _all _ranges taken "
-    "_removals _taken internal _followers history _log noted _expiry_heap _deferred_keys _index_slot "
-    "_not_before tombstones".split()
+    "_by_key _deferred_keys _early _entries _expiry_heap _followers _hashes _index_slot "
+    "_log _not_before _ranges _recovered _to_prune _unsaved_batches _vector at changed "
+    "ended entries extra hidden history internal log noted pending removals taken "
+    "tombstones unlogged unsaved unsent".split()
 )
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
-    "_queue_keys _owned_hosts retained _in_flight "
-    "_buckets counts _counts _drops drops _misses _others _ring _waiting waiting kept effects "
-    "_failed _table _links frames _young _latest _remembered _unanswered _places _queue "
-    "_changed outcomes others work _work handlers requests".split()
+    "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
+    "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
+    "effects frames handlers others outcomes requests retained waiting work".split()
 )
 """Collections that have a fixed size or a fixed set of keys, or that `bounds` measures under
 another name: the member table through its claims, rumors and links through their count, and the
@@ -57,7 +55,7 @@ def collection_names(obj: Any, seen: set[int]) -> Iterator[str]:
 
 
 def test_every_collection_of_a_member_has_a_limit() -> None:
-    peer = formed_cluster()._world.hosts[0].peer
+    peer = formed_cluster()._driver.hosts[0].peer
     found = set(collection_names(peer, set()))
     assert len(found) > 40
     counted = getsource(bounds)
@@ -70,28 +68,28 @@ def test_every_collection_of_a_member_has_a_limit() -> None:
 @pytest.mark.parametrize(
     ("label", "path"),
     [
-        ("pending join requests", "_reconnect._calls"),
-        ("addresses that responded", "_reconnect._answers"),
-        ("probes recorded for ICMP errors", "_refusals._sent"),
+        ("pending join requests", "_reconnect._pending_joins"),
+        ("addresses that responded", "_reconnect._responders"),
+        ("probes recorded for ICMP errors", "_icmp_errors._sent"),
         ("members with a rate limit", "_dispatcher._rate_limiter._tokens"),
         ("first-contact times", "_membership._known_since"),
         ("member tombstones", "_membership._tombstones._last"),
-        ("inactive members", "_membership._gone"),
-        ("cached large tags", "_membership.tags._held"),
-        ("large tags to fetch", "_membership.tags.lacking"),
+        ("inactive members", "_membership._inactive"),
+        ("cached large tags", "_membership.tags._large_tags"),
+        ("large tags to fetch", "_membership.tags.missing"),
         ("leave acks", "_leave._acknowledged"),
-        ("pull sessions", "_replication._answered"),
-        ("event stream starts", "_broadcasts._bases"),
-        ("events from unknown origins", "_broadcasts._early"),
+        ("pull sessions", "_replication._latest_sessions"),
+        ("event stream starts", "_broadcasts._stream_starts"),
+        ("events from unknown origins", "_broadcasts._unknown_origin_events"),
     ],
 )
 def test_oversized_collection_is_reported(label: str, path: str) -> None:
-    host = formed_cluster()._world.hosts[0]
+    host = formed_cluster()._driver.hosts[0]
     assert host.peer is not None
-    assert list(bounds.excess(host, host.peer, 3)) == []
+    assert list(bounds.oversized_collections(host, host.peer, 3)) == []
     table: Any = host.peer
     for name in path.split("."):
         table = getattr(table, name)
     table.update((f"key {number}", number) for number in range(40_000))
-    (found,) = bounds.excess(host, host.peer, 3)
+    (found,) = bounds.oversized_collections(host, host.peer, 3)
     assert f" {label}, expected at most " in found

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coterie.gossip import MemberSuspected
-from coterie.gossip.messaging.broadcasts import BURST
+from coterie.gossip.messaging.broadcasts import MAX_EVENTS_IN_FLIGHT
 from coterie.sim import Faults, SimError, Simulation
 from tests.marks import few
 from tests.sim.broken_messaging import (
@@ -166,9 +166,11 @@ def test_invalid_broadcasts_are_rejected() -> None:
     sim.run(5)
     with pytest.raises(ValueError, match="67584 bytes"):
         sim["n0"].broadcast("t", "x" * 70_000)
-    for _ in range(BURST):
+    for _ in range(MAX_EVENTS_IN_FLIGHT):
         sim["n0"].broadcast("t")
-    with pytest.raises(SimError, match=rf"too many events are in flight \(limit: {BURST}\)"):
+    with pytest.raises(
+        SimError, match=rf"too many events are in flight \(limit: {MAX_EVENTS_IN_FLIGHT}\)"
+    ):
         sim["n0"].broadcast("t")
     sim["n1"].pause()
     with pytest.raises(SimError, match="paused"):

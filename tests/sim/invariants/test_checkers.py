@@ -11,7 +11,7 @@ from coterie.sim import Faults, Simulation
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.histories import Effect
 from coterie.sim.invariants.oracle import Cell, Change
-from coterie.sim.value_paths import Place
+from coterie.sim.value_paths import ValuePath
 from tests.sim import broken_data, broken_gossip
 
 
@@ -30,7 +30,7 @@ def violated_invariants(sim: Simulation) -> set[str]:
 
 
 def process(sim: Simulation, index: int) -> tuple[Host, Peer]:
-    host = sim._world.hosts[index]
+    host = sim._driver.hosts[index]
     assert host.peer is not None
     return host, host.peer
 
@@ -121,21 +121,21 @@ def test_regression_to_an_older_claim_is_reported() -> None:
         membership = peer._membership
         claim = membership.others()[0]
         membership._store(claim._replace(state=state))
-        sim._world.watch.members.on_member_event(*process(sim, 0), claim.name, 1)
+        sim._driver.checkers.members.on_member_event(*process(sim, 0), claim.name, 1)
         membership._store(claim)
-        sim._world.watch.members.on_member_event(*process(sim, 0), claim.name, 2)
+        sim._driver.checkers.members.on_member_event(*process(sim, 0), claim.name, 2)
         assert found in violated_invariants(sim)
 
 
 def test_counter_that_differs_from_acknowledged_sum_is_reported() -> None:
     sim = formed_cluster()
     host, peer = process(sim, 1)
-    oracle, visitors = sim._world.watch.oracle, Cell(Place("counter", "visitors"))
+    oracle, visitors = sim._driver.checkers.oracle, Cell(ValuePath("counter", "visitors"))
 
     def acknowledge(amount):
         event = peer.context().last(peer.store.replica)
         change, update = Change(visitors, Effect.ADD, amount), (peer.store.replica, event, event)
-        oracle.record(host, [change], update, sim._world.queue.now, is_syncing=False)
+        oracle.record(host, [change], update, sim._driver.queue.now, is_syncing=False)
         sim.run(1.0)
 
     oracle.prepare(host)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import Outcome, play
+from coterie.sim.plans.runner import Outcome, run_plan
 from tests.sim import broken_data
 
 PARTITION = ("partition", {"groups": [["n0"], ["n1", "n2"]]})
@@ -24,7 +24,7 @@ def run_steps(*steps: StepSpec) -> Outcome:
         settle=30.0,
         steps=tuple(Step(4.0 * at, do, arguments) for at, (do, arguments) in enumerate(steps, 1)),
     )
-    return play(plan)
+    return run_plan(plan)
 
 
 def change(do: str, node: str, **arguments: Any) -> StepSpec:
@@ -73,7 +73,7 @@ def test_reset_that_forgets_observed_totals_is_reported(monkeypatch: pytest.Monk
 def test_no_op_changes_are_not_recorded() -> None:
     outcome = run_steps(change("increment", "n0", amount=0), change("reset", "n0"))
     assert outcome.marks["increment"] == outcome.marks["reset"] == 1
-    assert not outcome.simulation._world.watch.oracle.histories
+    assert not outcome.simulation._driver.checkers.oracle.histories
 
 
 STOCK = (

@@ -123,28 +123,30 @@ def new_checkers() -> tuple[Checkers, Host]:
 def test_failure_is_reported_only_in_a_run_without_faults() -> None:
     for calm, found in ((True, ["accurate"]), (False, [])):
         checkers, host = new_checkers()
-        checkers.told(host, MemberFailed(replace(MEMBER, state="failed")), SECOND, calm=calm)
-        assert [each.invariant.name for each in checkers.broken] == found
+        checkers.on_member_event(
+            host, MemberFailed(replace(MEMBER, state="failed")), SECOND, calm=calm
+        )
+        assert [each.invariant.name for each in checkers.violations] == found
 
 
 def test_decreasing_incarnation_is_reported() -> None:
     checkers, host = new_checkers()
-    checkers.told(host, MemberJoined(MEMBER), 1, calm=False)
-    checkers.told(host, MemberRecovered(replace(MEMBER, incarnation=5)), 2, calm=False)
-    checkers.told(
+    checkers.on_member_event(host, MemberJoined(MEMBER), 1, calm=False)
+    checkers.on_member_event(host, MemberRecovered(replace(MEMBER, incarnation=5)), 2, calm=False)
+    checkers.on_member_event(
         host, MemberRecovered(replace(MEMBER, id="another", incarnation=1)), 3, calm=False
     )
-    assert checkers.broken == []
-    checkers.told(host, MemberRecovered(replace(MEMBER, incarnation=4)), 4, calm=False)
-    assert [(each.invariant.name, each.at) for each in checkers.broken] == [("forward", 4)]
+    assert checkers.violations == []
+    checkers.on_member_event(host, MemberRecovered(replace(MEMBER, incarnation=4)), 4, calm=False)
+    assert [(each.invariant.name, each.at) for each in checkers.violations] == [("forward", 4)]
 
 
 def test_restarted_observer_may_report_a_lower_incarnation() -> None:
     checkers, host = new_checkers()
-    checkers.told(host, MemberJoined(MEMBER), 1, calm=False)
+    checkers.on_member_event(host, MemberJoined(MEMBER), 1, calm=False)
     host.boots += 1
-    checkers.told(host, MemberJoined(replace(MEMBER, incarnation=1)), 2, calm=False)
-    assert checkers.broken == []
+    checkers.on_member_event(host, MemberJoined(replace(MEMBER, incarnation=1)), 2, calm=False)
+    assert checkers.violations == []
 
 
 def test_livelock_aborts_the_run(monkeypatch: pytest.MonkeyPatch) -> None:

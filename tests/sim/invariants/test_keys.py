@@ -9,7 +9,7 @@ import pytest
 
 from coterie.sim import Faults, Simulation
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from tests.marks import few
 from tests.sim import broken_encryption as encryption
 
@@ -96,14 +96,14 @@ CONCURRENT_EXPULSIONS = (
 
 def test_keyrings_converge_after_a_partition(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan(nodes=6, seconds=30.0, settle=60.0, seed=2, steps=CONCURRENT_EXPULSIONS)
-    outcome = play(plan)
+    outcome = run_plan(plan)
     assert outcome.violations == ()
     assert {*outcome.core} <= {"n0", "n1", "n3", "n4"}
     assert outcome.simulation["n0"]._peer().keys.ring.closed
     encryption.keeps_own_keyring_on_version_tie(monkeypatch)
     added = [Step(s.at, "add_secret", {k: v for k, v in s.arguments.items() if k != "who"})
              if s.do == "expel" else s for s in CONCURRENT_EXPULSIONS]  # fmt: skip
-    (violation,) = play(
+    (violation,) = run_plan(
         Plan(nodes=6, seconds=30.0, settle=60.0, seed=2, steps=tuple(added))
     ).violations
     assert "has a different keyring from" in str(violation)

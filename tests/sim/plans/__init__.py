@@ -11,7 +11,7 @@ SECONDS = 24.0
 """The duration of a plan, before the core is healed and given time to converge."""
 
 
-def drawn(seed: int, *, settle: float = 60.0) -> Plan:
+def small_random_plan(seed: int, *, settle: float = 60.0) -> Plan:
     """Return the plan for `seed`: three to five nodes, continuous writes and a few faults."""
     random = Random(seed)
     nodes = random.choice([3, 4, 5])

@@ -11,7 +11,7 @@ from coterie.crdt import GCounter
 from coterie.sim import SimError, Simulation
 from coterie.sim.plans.actions import ACTIONS, action, check_ends
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.reductions import units
 
 NAMES = {"n0", "n1", "n2"}
@@ -311,7 +311,7 @@ def test_new_action_needs_only_the_decorator() -> None:
 
     try:
         step = Step(1.0, "levitate", {"node": "n0"})
-        outcome = play(Plan(nodes=2, seconds=2.0, steps=(step,)))
+        outcome = run_plan(Plan(nodes=2, seconds=2.0, steps=(step,)))
         assert outcome.marks["levitate"] == 1
         assert units([step]) == [(step,)]
     finally:

@@ -12,10 +12,10 @@ from coterie.gossip import Peer
 from coterie.gossip.members.membership import Membership
 from coterie.sim.errors import SimError, SimTimeout
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.shrink import Shrinker, judge
 from coterie.sim.simulation import Simulation
-from tests.sim.plans import drawn
+from tests.sim.plans import small_random_plan
 
 MODULE = "gossip.members.membership"
 PLAN = Plan(nodes=3, seconds=30.0, steps=(Step(5.0, "crash", {"node": "n2"}),))
@@ -34,14 +34,14 @@ def test_exception_becomes_a_violation_with_node_time_and_cause(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Membership, "_fail", raising(KeyError("n2")))
-    outcome = play(PLAN)
+    outcome = run_plan(PLAN)
     (violation,) = outcome.violations
     assert violation.invariant.startswith(f"no-crash (KeyError in {MODULE}.Membership.")
     assert violation.detail.startswith(f"KeyError: 'n2' ({MODULE}, line ")
     assert violation.node in {"n0", "n1"}
     assert violation.time == outcome.simulation.now > 5
     assert isinstance(violation.__cause__, KeyError)
-    assert play(PLAN).trace_hash == outcome.trace_hash
+    assert run_plan(PLAN).trace_hash == outcome.trace_hash
 
 
 def test_exception_in_a_write_is_attributed_to_the_writing_node(
@@ -49,7 +49,7 @@ def test_exception_in_a_write_is_attributed_to_the_writing_node(
 ) -> None:
     monkeypatch.setattr(ORSet, "add", raising(ValueError("1\n2" + 500 * " 3")))
     step = Step(5.0, "add", {"node": "n1", "name": "s", "element": "e"})
-    (violation,) = play(replace(PLAN, steps=(step,))).violations
+    (violation,) = run_plan(replace(PLAN, steps=(step,))).violations
     assert (violation.node, violation.time) == ("n1", 5.0)
     assert violation.invariant.startswith("no-crash (ValueError in sim.")
     assert violation.detail.startswith("ValueError: 1 2 3 3")
@@ -58,14 +58,14 @@ def test_exception_in_a_write_is_attributed_to_the_writing_node(
 
 def test_exception_during_startup_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Peer, "start", raising(OSError("no")))
-    (violation,) = play(PLAN).violations
+    (violation,) = run_plan(PLAN).violations
     assert violation.invariant == "no-crash (OSError in sim.driver.Driver._boot)"
     assert (violation.node, violation.time) == ("n0", 0.0)
 
 
 def test_exception_in_the_final_check_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Simulation, "violations", raising(IndexError("no")))
-    (violation,) = play(PLAN).violations
+    (violation,) = run_plan(PLAN).violations
     assert violation.invariant.startswith("no-crash (IndexError in ")
     assert violation.node == "no node"
 
@@ -75,7 +75,7 @@ def test_sim_error_propagates_to_the_caller() -> None:
         raise SimTimeout("not yet")
 
     with pytest.raises(SimError, match="not yet"):
-        play(PLAN, begin=begin)
+        run_plan(PLAN, begin=begin)
 
 
 def test_different_exception_type_or_location_is_a_different_failure(
@@ -97,7 +97,7 @@ def test_different_exception_type_or_location_is_a_different_failure(
 
 def test_plan_shrinks_to_the_step_that_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ORSet, "discard", raising(RuntimeError("no")))
-    plan = drawn(3)
+    plan = small_random_plan(3)
     failure = judge()(plan)
     assert failure is not None
     shrinker = Shrinker(plan, failure, judge(failure.invariant), budget=30.0)

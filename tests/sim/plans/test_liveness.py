@@ -11,7 +11,7 @@ from coterie.sim import Simulation
 from coterie.sim.environment.network import Faults
 from coterie.sim.plans.liveness import convergence_problems, heal_core, is_connected
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 
 FAULTY_STEPS = (
     Step(5.0, "increment", {"node": "n1", "name": "visitors", "amount": 3}),
@@ -30,7 +30,7 @@ def plan(seed: int, steps: tuple[Step, ...] = FAULTY_STEPS) -> Plan:
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))]
 )
 def test_core_converges_after_faults(seed: int) -> None:
-    result = play(plan(seed))
+    result = run_plan(plan(seed))
     assert result.violations == ()
     assert result.marks["settled"] == 1
     assert 20 < result.simulation.now < 80
@@ -56,7 +56,7 @@ def test_core_is_a_seeded_majority_and_other_nodes_are_cut_off() -> None:
 
 def test_step_after_the_end_of_the_plan_is_skipped() -> None:
     late = Step(21.0, "crash", {"node": "n0"})
-    result = play(plan(1, (*FAULTY_STEPS, late)))
+    result = run_plan(plan(1, (*FAULTY_STEPS, late)))
     assert result.violations == ()
     assert "crash (nothing to do)" not in result.marks
     assert result.marks["crash"] == 1
@@ -67,8 +67,8 @@ def test_violation_lists_the_missing_updates(monkeypatch: pytest.MonkeyPatch) ->
         self._unpushed.clear()
 
     monkeypatch.setattr(Replication, "push", discard_updates)
-    monkeypatch.setattr(Replication, "_fall_behind", discard_updates)
-    (found,) = play(plan(1)).violations
+    monkeypatch.setattr(Replication, "_schedule_pull", discard_updates)
+    (found,) = run_plan(plan(1)).violations
     assert found.invariant == "live"
     assert found.time == 80
     assert "60 s after " in found.detail

@@ -21,7 +21,7 @@ from coterie.crdt.counter import PNCounter
 from coterie.sim.plans.actions import CHANGES
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.read_your_writes import EXPECTED_AFTER
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from tests.sim.plans.test_actions import VALID_STEPS
 
 DISABLED_METHODS: list[tuple[type, str, str, dict[str, Any]]] = [
@@ -61,7 +61,7 @@ def violated_invariants(*changes: tuple[str, dict[str, Any]]) -> set[str]:
         for at, (do, arguments) in enumerate(changes, 1)
     )
     plan = Plan(nodes=2, seconds=len(changes) + 1.0, steps=tuple(steps))
-    return {found.invariant for found in play(plan).violations}
+    return {found.invariant for found in run_plan(plan).violations}
 
 
 @pytest.mark.parametrize(("kind", "method", "do", "arguments"), DISABLED_METHODS)

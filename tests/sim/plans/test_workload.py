@@ -6,8 +6,8 @@ from random import Random
 
 from coterie.sim import Simulation
 from coterie.sim.plans.actions import ACTIONS, CHANGES
-from coterie.sim.plans.workload import WORK, WRITES_PER_SECOND, Workload, change
-from coterie.sim.value_paths import KINDS
+from coterie.sim.plans.workload import TYPE_WORKLOADS, WRITES_PER_SECOND, Workload, draw_write
+from coterie.sim.value_paths import TYPES_BY_NAME
 
 
 def run_workload(seed: int) -> tuple[Simulation, Workload]:
@@ -20,7 +20,7 @@ def run_workload(seed: int) -> tuple[Simulation, Workload]:
 def test_workload_writes_every_type_at_the_configured_rate() -> None:
     sim, workload = run_workload(seed=1)
     assert workload.changes > 0.7 * WRITES_PER_SECOND * 20
-    assert set(sim["n0"].names().values()) == set(KINDS)
+    assert set(sim["n0"].names().values()) == set(TYPES_BY_NAME)
     assert sim["n0"].map("settings").value
     assert sim["n0"].ormap("catalogue").value
     sim.check()
@@ -30,11 +30,13 @@ def test_every_write_action_and_type_is_generated() -> None:
     drawn = {
         (kind, do, given.get("type", ""), "path" in given)
         for seed in range(300)
-        for kind in WORK
-        for do, given in [change(Random(seed), kind, seed % 20, ["n0", "n1"], more=seed % 3 > 0)]
+        for kind in TYPE_WORKLOADS
+        for do, given in [
+            draw_write(Random(seed), kind, seed % 20, ["n0", "n1"], is_addition=seed % 3 > 0)
+        ]
     }
     assert {do for _, do, _, _ in drawn} == set(CHANGES)
-    assert {kind for kind, _, _, _ in drawn} == set(KINDS)
+    assert {kind for kind, _, _, _ in drawn} == set(TYPES_BY_NAME)
     assert {(do, given) for kind, do, given, path in drawn if kind == "ormap" and path} >= {
         *(("increment", ""), ("reset", ""), ("enable", ""), ("disable", ""), ("clear", "")),
         *(("assign", ""), ("assign", "mvregister"), ("remove", ""), ("delete", "ormap")),
@@ -43,8 +45,10 @@ def test_every_write_action_and_type_is_generated() -> None:
 
 def test_generated_arguments_are_valid() -> None:
     for seed in range(200):
-        for kind in WORK:
-            do, given = change(Random(seed), kind, seed % 20, ["n0", "n1"], more=seed % 2 > 0)
+        for kind in TYPE_WORKLOADS:
+            do, given = draw_write(
+                Random(seed), kind, seed % 20, ["n0", "n1"], is_addition=seed % 2 > 0
+            )
             ACTIONS[do].check(given, {"n0", "n1"})
 
 

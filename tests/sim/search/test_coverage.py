@@ -6,14 +6,14 @@ import pytest
 
 from coterie.sim.environment.faults import Faults
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.coverage import (
     CAUGHT_UP,
     DIFFERED,
     REFUTED,
     REJOINED,
+    REQUIRED_MARKS,
     RETURNED,
-    SOMETIMES,
     Marks,
     missing,
 )
@@ -26,9 +26,9 @@ WRITE = Step(15.0, "increment", {"node": "n0", "name": "visits", "amount": 1})
 def marks(*steps: Step, seconds: float = 40.0, loss: float = 0.0) -> dict[str, int]:
     plan = Plan(nodes=3, seconds=seconds, steps=steps, settle=30.0, faults=Faults(loss=loss))
     watched = Marks(plan)
-    outcome = play(plan, begin=watched.begin)
+    outcome = run_plan(plan, begin=watched.begin)
     # Collecting marks must not change the trace.
-    assert outcome.trace_hash == play(plan).trace_hash
+    assert outcome.trace_hash == run_plan(plan).trace_hash
     return watched.of(outcome)
 
 
@@ -69,6 +69,6 @@ def test_refutations_are_counted() -> None:
 
 
 def test_unreached_marks_are_reported_missing() -> None:
-    assert missing({}) == list(SOMETIMES)
-    assert missing(dict.fromkeys(SOMETIMES, 1)) == []
-    assert missing(dict.fromkeys(SOMETIMES, 0)) == list(SOMETIMES)
+    assert missing({}) == list(REQUIRED_MARKS)
+    assert missing(dict.fromkeys(REQUIRED_MARKS, 1)) == []
+    assert missing(dict.fromkeys(REQUIRED_MARKS, 0)) == list(REQUIRED_MARKS)

@@ -11,7 +11,7 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.trace import Kind
 from coterie.sim.plans.plan import Plan, PlanError, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.packet_recording import record_packet_outcomes
 from coterie.sim.search.shrink import Failure, Shrinker
 
@@ -24,14 +24,14 @@ def test_recorded_outcomes_reproduce_the_run() -> None:
         fates = record_packet_outcomes(plan)
         certain = replace(plan, faults=Faults(), steps=fates)
         assert len(fates) > 20
-        assert play(certain).trace_hash == play(plan).trace_hash
-        assert play(replace(certain, steps=fates[1:])).trace_hash != play(plan).trace_hash
+        assert run_plan(certain).trace_hash == run_plan(plan).trace_hash
+        assert run_plan(replace(certain, steps=fates[1:])).trace_hash != run_plan(plan).trace_hash
 
 
 def lost(*steps: Step) -> list[int]:
     """Return the times at which datagrams from n0 to n1 were lost."""
     plan = Plan(nodes=2, seconds=12.0, steps=steps)
-    log = play(plan, keep=True).simulation.log
+    log = run_plan(plan, keep=True).simulation.log
     return [each.at for each in log if (each.kind, each.node, each.peer) == (Kind.LOSE, 0, 1)]
 
 
@@ -47,7 +47,7 @@ def test_fate_at_time_zero_applies_to_startup_datagrams() -> None:
     def joins(*steps: Step) -> list[int]:
         """Return the times at which n0 received datagrams from n1."""
         plan = Plan(nodes=2, seconds=5.0, steps=steps)
-        log = play(plan, keep=True).simulation.log
+        log = run_plan(plan, keep=True).simulation.log
         return [each.at for each in log if (each.kind, each.node) == (Kind.DELIVER, 0)]
 
     def fate(*arrives: float) -> Step:
@@ -81,7 +81,7 @@ def suspected(plan: Plan) -> Failure | None:
     """Report any suspicion as a failure. All nodes are healthy, so the network must be the
     cause.
     """
-    for at, _, event in play(plan).simulation.events:
+    for at, _, event in run_plan(plan).simulation.events:
         if isinstance(event, MemberSuspected):
             return Failure("suspected", at, "")
     return None
@@ -107,7 +107,7 @@ def test_fate_overrides_random_loss_but_not_a_cut() -> None:
     def arrivals(*steps: Step, loss: float) -> list[int]:
         """Return the times after the first second at which n0 received datagrams from n1."""
         plan = Plan(nodes=2, seconds=4.0, faults=Faults(loss=loss), steps=steps)
-        log = play(plan, keep=True).simulation.log
+        log = run_plan(plan, keep=True).simulation.log
         got = [each.at for each in log if (each.kind, each.node) == (Kind.DELIVER, 0)]
         return [at for at in got if at > SECOND]
 

@@ -13,7 +13,7 @@ from coterie.sim.canaries import planted
 from coterie.sim.plans.plan import Plan
 from coterie.sim.search.shrink import Failure, Judge, Shrinker, ddmin, judge
 from coterie.sim.search.swarm import draw
-from tests.sim.plans import drawn
+from tests.sim.plans import small_random_plan
 
 FAILURE = Failure("kept", 20.0, "")
 
@@ -43,7 +43,7 @@ def needs(*actions: str) -> Judge:
 
 
 def test_plan_shrinks_to_the_relevant_steps() -> None:
-    plan = drawn(3)
+    plan = small_random_plan(3)
     actions = {step.do for step in plan.steps} & {"add", "put"}
     shrinker = Shrinker(plan, FAILURE, needs(*actions), budget=30.0)
     shrunk = shrinker.shrink()
@@ -63,13 +63,13 @@ def test_no_candidate_runs_twice() -> None:
         played.append(repr(plan.to_data()))
         return needs("add")(plan)
 
-    shrinker = Shrinker(drawn(3), FAILURE, judged, budget=30.0)
+    shrinker = Shrinker(small_random_plan(3), FAILURE, judged, budget=30.0)
     shrinker.shrink()
     assert len(played) == len(set(played)) == shrinker.tries > 10
 
 
 def test_exhausted_budget_returns_the_current_plan() -> None:
-    plan = drawn(3)
+    plan = small_random_plan(3)
     shrinker = Shrinker(plan, FAILURE, needs("add"), budget=0.0)
     assert shrinker.shrink() == plan
     assert not shrinker.complete

@@ -13,14 +13,14 @@ import pytest
 from coterie.gossip import Timing
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.random_streams import stream
-from coterie.sim.plans.actions import ACTIONS, CHANGES, place
+from coterie.sim.plans.actions import ACTIONS, CHANGES, write_target
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.thresholds import THRESHOLDS
-from coterie.sim.plans.timing_overrides import tuned
+from coterie.sim.plans.timing_overrides import build_timing
 from coterie.sim.search import fault_classes, swarm
-from coterie.sim.search.fault_classes import EPISODES, WEATHER, FaultContext
+from coterie.sim.search.fault_classes import BACKGROUND_FAULTS, EPISODES, FaultContext
 from coterie.sim.search.swarm import classes, draw
-from coterie.sim.value_paths import KINDS
+from coterie.sim.value_paths import TYPES_BY_NAME
 
 SEEDS = range(300)
 
@@ -55,7 +55,7 @@ def test_seed_gives_the_same_plan_in_every_process() -> None:
 
 def test_seeds_cover_every_class_size_and_setting(plans: list[Plan]) -> None:
     drawn = Counter(name for seed in SEEDS for name in classes(seed))
-    assert drawn.keys() == {*WEATHER, *EPISODES}
+    assert drawn.keys() == {*BACKGROUND_FAULTS, *EPISODES}
     assert {plan.nodes for plan in plans} == {*swarm.SIZES, *swarm.STORY_SIZES}
     assert {name for plan in plans for name in plan.timing} == {*Timing.__slots__}
     assert {name for plan in plans for name in plan.thresholds} == {*THRESHOLDS}
@@ -64,7 +64,7 @@ def test_seeds_cover_every_class_size_and_setting(plans: list[Plan]) -> None:
 
 def test_conservative_timing_is_no_shorter_than_the_default() -> None:
     for seed in range(400):
-        drawn = tuned(swarm.timing(Random(seed), conservative=True))
+        drawn = build_timing(swarm.timing(Random(seed), conservative=True))
         assert drawn.suspicion_min >= Timing.lan().suspicion_min
         assert drawn.probe_timeout_min >= Timing.lan().probe_timeout_min
 
@@ -85,14 +85,14 @@ def test_every_plan_has_writes(plans: list[Plan]) -> None:
 
 def test_writes_cover_every_data_type(plans: list[Plan]) -> None:
     written = [step for plan in plans for step in plan.steps if step.action().data]
-    assert {place(step.do, step.arguments).kind for step in written} == set(KINDS)
+    assert {write_target(step.do, step.arguments).kind for step in written} == set(TYPES_BY_NAME)
     assert {step.do for step in written} == set(CHANGES)
 
 
 def test_every_plan_has_messaging_and_all_actions_are_covered(plans: list[Plan]) -> None:
-    messaging = [[step.do for step in plan.steps if step.action().speech] for plan in plans]
+    messaging = [[step.do for step in plan.steps if step.action().messaging] for plan in plans]
     assert all(messaging)
-    speech = {name for name, each in ACTIONS.items() if each.speech}
+    speech = {name for name, each in ACTIONS.items() if each.messaging}
     assert {do for each in messaging for do in each} == speech
 
 
@@ -133,4 +133,4 @@ def test_episode_starts_and_ends_at_the_same_nodes(name: str) -> None:
 
 
 def test_data_losing_classes_are_episodes() -> None:
-    assert EPISODES.keys() > fault_classes.RUINOUS
+    assert EPISODES.keys() > fault_classes.DATA_LOSING_CLASSES

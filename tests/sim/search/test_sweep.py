@@ -15,7 +15,7 @@ import pytest
 
 from coterie.gossip.members.membership import Membership
 from coterie.sim.plans.plan import VERSION, Plan, Step
-from coterie.sim.plans.runner import play
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.search import sweep
 from coterie.sim.search.swarm import draw
 from coterie.sim.search.sweep import (
@@ -30,7 +30,7 @@ from coterie.sim.search.sweep import (
 
 
 def test_row_describes_a_passing_seed() -> None:
-    result, outcome = row(1), play(draw(1))
+    result, outcome = row(1), run_plan(draw(1))
     assert outcome.violations == ()
     assert {name: result[name] for name in ("version", "seed", "verdict")} == {
         "version": VERSION,
@@ -60,7 +60,7 @@ def test_exception_fails_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object, **__: object) -> None:
         raise KeyError("n7")
 
-    monkeypatch.setattr(sweep, "play", broken)
+    monkeypatch.setattr(sweep, "run_plan", broken)
     result = row(3)
     assert (result["verdict"], result["invariant"], result["seed"]) == ("crashed", "no-crash", 3)
     assert result["detail"].startswith("KeyError: 'n7' (broken, line ")
@@ -116,7 +116,7 @@ def test_batches_are_small_enough_to_occupy_every_job(
 def test_worker_results_match_in_process_runs() -> None:
     rows = [each for part in run_locally([[79], [219]], 2, keep_going=False) for each in part]
     assert {each["seed"]: each["trace_hash"] for each in rows} == {
-        seed: play(draw(seed)).trace_hash for seed in (79, 219)
+        seed: run_plan(draw(seed)).trace_hash for seed in (79, 219)
     }
 
 
@@ -172,7 +172,7 @@ def test_dask_results_match_in_process_runs(dask: Any) -> None:
         source = run_on_dask([[1], [2]], cluster.scheduler_address, 1, keep_going=False)
         rows = [each for part in source for each in part]
     assert {each["seed"]: each["trace_hash"] for each in rows} == {
-        seed: play(draw(seed)).trace_hash for seed in (1, 2)
+        seed: run_plan(draw(seed)).trace_hash for seed in (1, 2)
     }
 
 
