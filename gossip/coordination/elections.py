@@ -91,7 +91,7 @@ class Candidacy:
         """The claimed term, which takes effect once all members have seen the claim."""
         self.claim = CausalContext()
         """The dot of the write that claimed the term."""
-        self.waiting: dict[str, CausalContext | None] = {}
+        self.waiting: dict[tuple[str, int], CausalContext | None] = {}
         """For each member that has seen the claim, the updates that must arrive here before the
         member counts as having confirmed it.
         """
@@ -328,15 +328,17 @@ class Elections:
         """
         local_context, confirmed = self._store.context, True
         for other in self._membership.others():
-            remote_context = candidacy.waiting.get(other.name)
+            # A restarted member may have lost the claim, so it has to confirm it again.
+            process = other.name, other.epoch
+            remote_context = candidacy.waiting.get(process)
             if remote_context is None:
                 seen = self._seen(other.name)
                 if seen is not None and seen.covers(candidacy.claim):
-                    remote_context = candidacy.waiting[other.name] = seen
+                    remote_context = candidacy.waiting[process] = seen
             if remote_context is None or not local_context.covers(remote_context):
                 confirmed = False
             else:
-                candidacy.waiting[other.name] = CausalContext()
+                candidacy.waiting[process] = CausalContext()
         if not confirmed and "request acks" not in self._timers:
             self._timers.set("request acks", now + POLL_INTERVAL_NS, lambda _: None)
             self._request_acks(now)

@@ -83,6 +83,11 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
     outbox.send = send_with_variant  # type: ignore[method-assign]
 
 
+def stop_garbling(peer: Peer) -> None:
+    """Undo `garble`."""
+    vars(peer._outbox).pop("send", None)
+
+
 def _mutated(frame: bytes, random: Random) -> bytes:
     """Return `frame` with one value replaced, or with one byte of a value changed."""
     fields = parent = msgpack.unpackb(frame, strict_map_key=False)

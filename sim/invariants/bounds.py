@@ -83,6 +83,8 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("members", len(membership._table), members),
         ("members restored from disk", len(membership.restored_claims), members),
         ("rumors", len(membership.rumors), members * (1 + accusers)),
+        ("contexts for stability", len(replication.stability._seen), members),
+        ("declining successors", len(peer._succession._refused), members),
         ("suspicions", len(membership.suspicions), members),
         ("pending probes", len(peer._prober._pending), MAX_EXTRA_PROBES + 1),
         ("probes of suspects", len(peer._prober._suspect_probes), MAX_SUSPECT_PROBES),

@@ -140,7 +140,9 @@ class ShardingChecker:
     def on_write_acked(self, peer: Peer, key: str, write: Write, now: int) -> None:
         """Check that an acknowledged write has enough replicas."""
         write.acked_at = now
-        write.timestamps = write.timestamps[0], self._timestamps()[1]
+        # A write that finds a later timestamp on its key is retried with a timestamp above that.
+        latest = max(self._timestamps()[1], *(each.timestamps[1] for each in self._writes[key]))
+        write.timestamps = write.timestamps[0], latest
         self._report.checked("confirmed")
         write.dot = [*peer.sharded._own_writes[shard_key_of(key)[0]]][-1]
         required = min(write.copies, _required_replicas(peer, key))
@@ -189,6 +191,8 @@ class ShardingChecker:
             return
         hosts = [host for host in self._hosts if host.name in core and host.running]
         peers = [host.peer for host in hosts if host.peer is not None]
+        if not any(peer.shards.is_used or peer.shards.placement.is_used for peer in peers):
+            return  # every disk that knew of the sharded map was lost
         complete_masks = [
             sum(1 << n for n, replica in peer.shards.copies.items() if replica.is_complete)
             for peer in peers

@@ -131,6 +131,9 @@ def heal_core(sim: Simulation) -> list[str]:
     size = random.choice([len(names), random.randint(len(names) // 2 + 1, len(names))])
     core = set(random.sample(names, size)) - sim._driver.expelled
     sim.heal()
+    for host in sim._driver.hosts:
+        if host.peer is not None:
+            stop_garbling(host.peer)
     for name in sorted(core):
         repair_node(sim, name)
     if not is_connected(sim, core) and "n0" not in {*core, *sim._driver.expelled}:

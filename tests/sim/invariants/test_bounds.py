@@ -13,6 +13,7 @@ from coterie.sim import Simulation
 from coterie.sim.invariants import bounds
 
 DATA = frozenset(
+    "_awaited _kept _unloaded _unread "
     "_by_key _deferred_keys _early _entries _expiry_heap _followers _hashes _index_slot "
     "_log _not_before _ranges _recovered _to_prune _unsaved_batches _vector at changed "
     "ended entries extra hidden history internal log noted pending removals taken "
@@ -21,6 +22,7 @@ DATA = frozenset(
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
+    "_asked _pending_probes _residuals _settled "
     "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
     "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
     "effects frames handlers others outcomes requests retained waiting work".split()
