@@ -14,6 +14,7 @@ from dataclasses import asdict
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
+from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.environment.link import DEFAULT_QUEUE_BYTES, DEFAULT_SLOW_DELAY_NS
