@@ -111,8 +111,9 @@ class CoterieCache(BaseCache):
         return total
 
     def dec(self, key: str, delta: int = 1) -> int:
-        """Subtract `delta` from a counter and return the new value. A missing counter starts at
-        0.
+        """Subtract `delta` from a counter and return the new value.
+
+        A missing counter starts at 0.
         """
         return self.inc(key, -delta)
 

@@ -407,8 +407,9 @@ class Router:
                 self._handle_command(sender, fields)
 
     def _handle_command(self, sender: str, fields: list[Any]) -> None:
-        """Handle a command from another process. Unknown commands from newer releases are
-        ignored.
+        """Handle a command from another process.
+
+        Unknown commands from newer releases are ignored.
         """
         match fields:
             case ["part", bytes(message_id), int(index), int(total), bytes(data)]:

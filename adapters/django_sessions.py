@@ -39,8 +39,9 @@ class SessionStore(SessionBase):
         return _find(session_key) is not None
 
     def load(self) -> dict[str, Any]:
-        """Return the session data. If the session is gone, reset the key and return an empty
-        dict.
+        """Return the session data.
+
+        If the session is gone, reset the key and return an empty dict.
         """
         data = _find(self.session_key)
         if data is None:

@@ -24,7 +24,7 @@ from types import TracebackType
 
 import trio
 
-from coterie.agent import discovery_listeners as interfaces
+from coterie.agent import discovery_listeners
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import TokenFile
 from coterie.agent.command_handlers import CommandHandlers, missing_command_warnings
@@ -37,7 +37,7 @@ from coterie.agent.process.reloading import ConfigReloader
 from coterie.agent.process.signals import Signals, Terminal
 from coterie.agent.process.systemd import SystemdNotifier
 from coterie.gossip import Address, MemberEvent, NameConflict
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.config import Config, HostName
 from coterie.node.errors import NodeClosed, NodeError, StartError, leaf_exceptions
 from coterie.node.log_events import log_event
@@ -103,7 +103,7 @@ def run(config: Config, read_config: Callable[[], Config] | None = None) -> None
     try:
         with (
             open_listeners(config) as listeners,
-            interfaces.open_discovery_listeners(config) as discovery,
+            discovery_listeners.open_discovery_listeners(config) as discovery,
             trace_export(config),
         ):
             reloader = ConfigReloader(config, read_config or (lambda: config))
@@ -234,7 +234,7 @@ async def serve(
     if config.audit is not None:
         from coterie.agent.auditing.log import get_audit_log
 
-        inner.on_erase(node, get_audit_log(config.audit).forget)
+        internal_api.on_erase(node, get_audit_log(config.audit).forget)
     if config.traces:
         from coterie.agent.diagnosis.agent_traces import TracedCommandHandlers
 
@@ -340,7 +340,7 @@ async def announce_ready_once_named(node: Node, url: str, notifier: SystemdNotif
     """
     with trio.move_on_after(AUTO_NAME_TIMEOUT_SECONDS):
         while not node.readiness.ready:
-            await inner.wait_for_datagrams(node, READINESS_POLL_SECONDS)
+            await internal_api.wait_for_datagrams(node, READINESS_POLL_SECONDS)
     if node.phase == "running":
         announce_ready(node, url, notifier)
 
@@ -404,7 +404,7 @@ async def log_readiness(node: Node, notifier: SystemdNotifier) -> None:
     """
     while not node.readiness.ready:
         notifier.status(readiness_text(node))
-        await inner.wait_for_datagrams(node, READINESS_POLL_SECONDS)
+        await internal_api.wait_for_datagrams(node, READINESS_POLL_SECONDS)
     # If the import fails, the first request retries it and logs the error.
     with suppress(Exception):
         await trio.to_thread.run_sync(import_server, limiter=IMPORT_LIMITER)

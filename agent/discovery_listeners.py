@@ -20,7 +20,7 @@ import trio
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.process.listeners import listen
 from coterie.gossip import Address
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.config import Config
 from coterie.node.errors import StartError
 from coterie.node.log_events import log_event
@@ -100,8 +100,8 @@ class DiscoveryListeners(NamedTuple):
                         )
                 load = partial(self._import_consul, certificates)
                 nursery.start_soon(_supervise, "Consul's clients", load, node, ready)
-            while inner.incomplete_view_reason(node):
-                await inner.wait_for_datagrams(node, READINESS_POLL_SECONDS)
+            while internal_api.incomplete_view_reason(node):
+                await internal_api.wait_for_datagrams(node, READINESS_POLL_SECONDS)
             ready.set()
 
     def _import_dns(self) -> Serve:

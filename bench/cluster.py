@@ -67,7 +67,7 @@ def repeated(
 ) -> list[T]:
     """Run `trial` repeatedly and return the results. Dead agents are replaced between trials."""
     results = []
-    progress(f"{size} agents start")
+    progress(f"starting {size} agents")
     with Agents(size) as cluster:
         for number in range(trials):
             progress(f"{number + 1} of {trials}")
@@ -123,7 +123,7 @@ def leave_one(cluster: Agents) -> list[float]:
 
 def event(trials: int, progress: Progress) -> Iterator[Measurement]:
     """Measure broadcast latency to a client of each agent, rotating the sender."""
-    progress(f"{SIZE} agents start")
+    progress(f"starting {SIZE} agents")
     with Agents(SIZE) as cluster:
         progress(f"{trials * EVENTS} events")
         arrived = broadcast_events(cluster, trials * EVENTS)
@@ -205,7 +205,7 @@ def cold(trials: int, progress: Progress) -> Iterator[Measurement]:
     """
     since_fork, since_bound = [], []
     for trial in range(trials):
-        progress(f"{COLD_START_AGENTS} agents start at once, {trial + 1} of {trials}")
+        progress(f"starting {COLD_START_AGENTS} agents at once, {trial + 1} of {trials}")
         forked, bound, together = start_concurrently(COLD_START_AGENTS)
         since_fork.append(together - forked)
         since_bound.append(together - bound)

@@ -275,7 +275,7 @@ def merging(pairs: Pairs) -> Prepare:
 
 def encodings(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure encoding and decoding a full state."""
-    progress("LWWMap as bytes, and back")
+    progress("LWWMap serialization")
     state = filled(pairs).to_bytes()
     ours: dict[str, Prepare] = {
         "LWWMap.from_bytes": lambda: partial(LWWMap.from_bytes, state, "other")
@@ -345,7 +345,7 @@ def size(what: str, ours: float, unit: str, *theirs: tuple[str, float | None]) -
 
 def states(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure the size of a full state."""
-    progress("size of a state")
+    progress("state size")
 
     def theirs(doc: Pycrdt | Loro) -> float:
         doc.put_all(pairs)
@@ -358,7 +358,7 @@ def states(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
 
 def differences(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure the bytes of digest and delta needed to sync a few changes in a large map."""
-    progress("size of a difference")
+    progress("digest and delta size")
     few = [(key, value[::-1]) for key, value in pairs[:: len(pairs) // CHANGES]][:CHANGES]
 
     def theirs(doc: Pycrdt | Loro) -> float:

@@ -37,7 +37,7 @@ of = partial(Measurement.of, "discovery")
 def measure(progress: Progress) -> Iterator[Measurement]:
     with Members(MEMBERS) as members:
         owner, *others = members.running
-        progress("a check fails")
+        progress("propagating a failed check")
         taken = []
         for _ in range(RUNS):
             owner.call(register_with_ttl_check)
@@ -51,7 +51,7 @@ def measure(progress: Progress) -> Iterator[Measurement]:
         yield of(what, taken, "ms", bar="≤ 50")
         owner.call(deregister_checked)
 
-        progress(f"{INSTANCES:,} instances are registered")
+        progress(f"registering {INSTANCES:,} instances")
         reader = others[-1]
         before = reader.memory
         owners = members.running[:-1]

@@ -49,9 +49,9 @@ def measure(progress: Progress) -> Iterator[Measurement]:
     yield from startup_costs()
     with BlockingNode(config("here")) as node, worker(OTHER, str(node.address)):
         node.sync(acks=2, timeout=20)
-        progress("calls of a BlockingNode")
+        progress("BlockingNode calls")
         yield from calls(node)
-    progress("calls of an AsyncioNode")
+    progress("AsyncioNode calls")
     yield asyncio.run(writes_under_asyncio())
     progress("writes that another process reads")
     yield from visible()

@@ -22,7 +22,7 @@ from statistics import fmean
 from time import perf_counter
 from typing import Any, NamedTuple
 
-from coterie.bench import membership_cases as plays
+from coterie.bench import membership_cases
 from coterie.bench import membership_figures as figures
 from coterie.bench.measure import Measurement, Progress
 from coterie.bench.membership_figures import Metric, Samples, pool_samples
@@ -41,7 +41,7 @@ CONFIGURATIONS: dict[str, Timing] = {
 class Case:
     """A fault or load scenario, with its arguments for a quick run and for a full run."""
 
-    play: plays.Play
+    play: membership_cases.Play
     figures: Sequence[Metric]
     quick: Mapping[str, Any]
     full: Mapping[str, Any]
@@ -66,45 +66,45 @@ PARTITION_SIZES = [4, 5, 6, 7, 8, 10, 12, 16, 24, 36, 50]
 
 CASES: dict[str, Case] = {
     "process crash": Case(
-        play=plays.crashes,
+        play=membership_cases.crashes,
         figures=figures.detection("≤ 1.5", "≤ 3.0"),
         quick={"trials": 10},
         full={"trials": 75},
     ),
     "host gone": Case(
-        play=partial(plays.crashes, power=True),
+        play=partial(membership_cases.crashes, power=True),
         figures=figures.detection("≤ 3.5", "≤ 5.0"),
         quick={"trials": 10},
         full={"trials": 75},
     ),
     "stopped for 2 s": Case(
-        play=partial(plays.stops, seconds=2.0),
+        play=partial(membership_cases.stops, seconds=2.0),
         figures=figures.stopped("0", "", "0"),
         quick={"trials": 10},
         full={"trials": 25},
     ),
     "stopped for 10 s": Case(
-        play=partial(plays.stops, seconds=10.0),
+        play=partial(membership_cases.stops, seconds=10.0),
         figures=figures.stopped("", "≤ 1", ""),
         quick={"trials": 10},
         full={"trials": 25},
     ),
     "halves cut off": Case(
-        play=plays.cuts,
+        play=membership_cases.cuts,
         figures=figures.KNOWN,
         quick={"nodes": PARTITION_SIZES[::3]},
         full={"nodes": PARTITION_SIZES},
         seeds=(2, len(PARTITION_SIZES)),
     ),
     "one cut off": Case(
-        play=partial(plays.cuts, one=True),
+        play=partial(membership_cases.cuts, one=True),
         figures=(*figures.KNOWN, Metric("to the one itself, most", figures.worst("alone"), "s")),
         quick={"nodes": PARTITION_SIZES[::3]},
         full={"nodes": PARTITION_SIZES},
         seeds=(2, len(PARTITION_SIZES)),
     ),
     "all but one crashed": Case(
-        play=plays.survivors,
+        play=membership_cases.survivors,
         figures=(
             figures.KNOWN[0],
             Metric("to the last, most", figures.worst("known"), "s", "≤ 4.0"),
@@ -114,7 +114,7 @@ CASES: dict[str, Case] = {
         seeds=(2, len(PARTITION_SIZES)),
     ),
     "a stop forgiven": Case(
-        play=plays.stops,
+        play=membership_cases.stops,
         figures=(
             Metric(
                 "longest after which no member was declared failed",
@@ -126,7 +126,7 @@ CASES: dict[str, Case] = {
         full={"trials": 4, "seconds": PAUSES},
     ),
     "some starved of CPU": Case(
-        play=plays.starvation,
+        play=membership_cases.starvation,
         figures=figures.STARVED,
         quick={
             "starved": [4],
@@ -145,7 +145,7 @@ CASES: dict[str, Case] = {
         seeds=(2, 2),
     ),
     "10% loss": Case(
-        play=partial(plays.quiet, loss=0.1),
+        play=partial(membership_cases.quiet, loss=0.1),
         figures=figures.FALSE,
         quick={"seconds": 60.0},
         full={"seconds": 3600.0},
@@ -153,7 +153,7 @@ CASES: dict[str, Case] = {
     ),
     **{
         f"idle, {nodes:,} members": Case(
-            play=partial(plays.quiet, nodes=nodes),
+            play=partial(membership_cases.quiet, nodes=nodes),
             figures=figures.LOAD,
             quick=kwargs,
             full=kwargs,
@@ -168,7 +168,7 @@ CASES: dict[str, Case] = {
         )
     },
     "healed halves": Case(
-        play=plays.halves,
+        play=membership_cases.halves,
         figures=(
             Metric("to agreement, median", figures.p50("agreement"), "s"),
             Metric("to agreement, most", figures.worst("agreement"), "s", "≤ 30"),
@@ -178,7 +178,7 @@ CASES: dict[str, Case] = {
         seeds=(2, 4),
     ),
     "joining through one": Case(
-        play=plays.joining,
+        play=membership_cases.joining,
         figures=(Metric("to full views, most", figures.worst("full"), "s", "≤ 20 at 1,000"),),
         quick={"nodes": 100},
         full={"nodes": 1000},
@@ -193,7 +193,7 @@ class Task(NamedTuple):
     case: str
     configuration: str
     seed: int
-    play: plays.Play
+    play: membership_cases.Play
     timing: Timing
     kwargs: Mapping[str, Any]
 

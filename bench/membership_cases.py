@@ -92,7 +92,7 @@ def stops(
 ) -> Samples:
     """Pause members one at a time, for each duration in `seconds`.
 
-    Samples whether the member was declared failed, how long after resuming it was alive everywhere,
+    Samples whether the member was declared failed, how long it took to recover on all members,
     and how many other members were suspected or declared failed.
     """
     sim, rng = formed(timing, seed, nodes, loss), Random(seed)
@@ -105,7 +105,7 @@ def stops(
         victim.pause()
         sim.run(pause)
         victim.resume()
-        on = sim.now
+        resumed_at = sim.now
         agreed = time_until(sim, Simulation.converged, WAIT_TIMEOUT_SECONDS) < WAIT_TIMEOUT_SECONDS
         sim.run(SETTLE_SECONDS)
         events = sim.events[before:]
@@ -115,7 +115,9 @@ def stops(
         others = {node.name for node in sim.nodes} - {victim.name}
         samples["seconds"].append(pause)
         samples["failed"].append(float(bool(events_about(events, MemberFailed, {victim.name}))))
-        samples["back"].append(max(0.0, *back, on) - on if agreed else WAIT_TIMEOUT_SECONDS)
+        samples["back"].append(
+            max(0.0, *back, resumed_at) - resumed_at if agreed else WAIT_TIMEOUT_SECONDS
+        )
         samples["suspected-others"].append(len(events_about(events, MemberSuspected, others)))
         samples["failed-others"].append(len(events_about(events, MemberFailed, others)))
     return samples
@@ -144,9 +146,9 @@ def starvation(
     rng = Random(seed)
     names = "starved service bad good false false-at-healthy suspected failed-starved".split()
     samples: Samples = {name: [] for name in names}
-    for many, each, slow_seconds, normal_seconds in product(starved, service, bad, good):
+    for starved_count, each, slow_seconds, normal_seconds in product(starved, service, bad, good):
         sim = formed(timing, seed, nodes)
-        slow = rng.sample(sim.nodes, many)
+        slow = rng.sample(sim.nodes, starved_count)
         before, until = len(sim.events), sim.now + lasting
         while sim.now < until:
             for node in slow:
@@ -156,14 +158,23 @@ def starvation(
                 node.slow(0.0) if each else node.resume()
             sim.run(normal_seconds)
         sim.run(AFTERMATH_SECONDS)
-        ailing = {node.name for node in slow}
-        healthy = {node.name for node in sim.nodes} - ailing
+        starved_names = {node.name for node in slow}
+        healthy = {node.name for node in sim.nodes} - starved_names
         events = sim.events[before:]
         false = events_about(events, MemberFailed, healthy)
         seen = sum(observer in healthy for _, observer, _ in false)
         suspected = len(events_about(events, MemberSuspected, healthy))
-        failed = len(events_about(events, MemberFailed, ailing))
-        row = (many, each, slow_seconds, normal_seconds, len(false), seen, suspected, failed)
+        failed = len(events_about(events, MemberFailed, starved_names))
+        row = (
+            starved_count,
+            each,
+            slow_seconds,
+            normal_seconds,
+            len(false),
+            seen,
+            suspected,
+            failed,
+        )
         for name, value in zip(names, row, strict=True):
             samples[name].append(value)
     return samples

@@ -43,9 +43,7 @@ def mean(of: str) -> Statistic:
 
 
 def failed_share(samples: Samples) -> dict[float, float]:
-    """Map each pause length, in ascending order, to the fraction of pauses that caused a
-    failure.
-    """
+    """Map each pause length, in ascending order, to the fraction declared failed."""
     failed: dict[float, list[float]] = {}
     for seconds, each in zip(samples["seconds"], samples["failed"], strict=True):
         failed.setdefault(seconds, []).append(each)

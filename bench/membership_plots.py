@@ -25,7 +25,7 @@ Pooled = Mapping[str, Mapping[str, Samples]]
 MISSING = "cannot draw plots: matplotlib is not installed (pip install 'coterie[bench]')"
 
 CRASHES = ("process crash", "host gone")
-STARVED, FORGIVEN = "some starved of CPU", "a stop forgiven"
+STARVED, PAUSE_TOLERANCE = "some starved of CPU", "a stop forgiven"
 
 LINE_STYLES = tuple(
     zip(
@@ -58,8 +58,8 @@ def draw(pooled: Pooled, directory: Path) -> Iterator[Path]:
     matplotlib, figures = import_module("matplotlib"), import_module("matplotlib.figure")
     curves: tuple[tuple[str, tuple[str, ...], Callable[[Any, Pooled], None]], ...] = (
         ("detection", CRASHES, detection),
-        ("trade-off", (*CRASHES, STARVED, FORGIVEN), trade_off),
-        ("pauses", (FORGIVEN,), pauses),
+        ("trade-off", (*CRASHES, STARVED, PAUSE_TOLERANCE), trade_off),
+        ("pauses", (PAUSE_TOLERANCE,), pauses),
     )
     for name, cases, plot in curves:
         if not all(case in pooled for case in cases):
@@ -82,10 +82,10 @@ def detection(figure: Any, pooled: Pooled) -> None:
             panel.step(times, shares, where="post", label=name, color=colour, ls=line, lw=2)
         panel.axhline(0.99, color="#888888", lw=0.8)
         panel.annotate("99%", (1, 0.99), (3, 0), "axes fraction", "offset points", va="center")
-        panel.set(title=case, xlabel="seconds from the crash to the first verdict")
+        panel.set(title=case, xlabel="seconds from crash to first detection")
         panel.set_xlim(0, None)
         panel.set_ylim(0, 1.02)
-    panels[0].set_ylabel("share of crashes")
+    panels[0].set_ylabel("fraction of crashes detected")
     add_legend(figure, panels[0])
 
 
@@ -108,24 +108,24 @@ def trade_off(figure: Any, pooled: Pooled) -> None:
             times = [p50("first")(samples), p99("first")(samples)]
             heights = (
                 sum(pooled[STARVED][name]["false"]),
-                longest_tolerated_pause(pooled[FORGIVEN][name]),
+                longest_tolerated_pause(pooled[PAUSE_TOLERANCE][name]),
             )
             for panel, height in zip(panels, heights, strict=True):
                 style = {"color": colour, "marker": marker, "ms": 8, "clip_on": False}
                 panel.plot(times, [height] * 2, color=colour, lw=1.5)
                 panel.plot(times[:1], [height], label=name, ls="", **style)
                 panel.plot(times[1:], [height], mfc="white", ls="", **style)
-        panels[0].set_ylabel(f"{case}\n\nverdicts about healthy members")
-        panels[1].set_ylabel("longest stop forgiven, seconds")
+        panels[0].set_ylabel(f"{case}\n\nhealthy members declared failed")
+        panels[1].set_ylabel("longest tolerated pause (s)")
     worst = max(sum(samples["false"]) for samples in pooled[STARVED].values())
     rows[0][0].set_title("some members starved of CPU")
-    rows[0][1].set_title("one member stopped")
+    rows[0][1].set_title("one member paused")
     rows[0][0].set_yscale("symlog", linthresh=1)
     rows[0][0].set_ylim(-0.3, 3 * max(3, worst))
     rows[0][1].set_ylim(0, None)
     for panel in rows[1]:
         panel.set_xlim(0, None)
-        panel.set_xlabel("seconds to the first verdict:\nmedian (full) and 99% (hollow)")
+        panel.set_xlabel("seconds to the first detection:\nmedian (filled) and p99 (hollow)")
     add_legend(figure, rows[0][0])
 
 
@@ -134,13 +134,13 @@ def pauses(figure: Any, pooled: Pooled) -> None:
     figure.set_size_inches(6, 4)
     panel = figure.subplots()
     for (name, samples), (colour, line, marker) in zip(
-        pooled[FORGIVEN].items(), cycle(LINE_STYLES)
+        pooled[PAUSE_TOLERANCE].items(), cycle(LINE_STYLES)
     ):
         shares = failed_share(samples)
         style = {"color": colour, "ls": line, "lw": 2, "marker": marker, "ms": 5}
         panel.plot(shares.keys(), shares.values(), label=name, clip_on=False, **style)
-    panel.set_xlabel("seconds that a member is stopped")
-    panel.set_ylabel("share of stops after which it is failed")
+    panel.set_xlabel("pause duration (s)")
+    panel.set_ylabel("probability of being declared failed")
     panel.set_xlim(0, None)
     panel.set_ylim(0, 1.02)
     add_legend(figure, panel)

@@ -66,7 +66,7 @@ def serve(pipe: Connection, number: int, join: tuple[str, ...]) -> None:
 def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
     number = 5 * ENTRIES if full else ENTRIES
     with ExitStack() as stack:
-        progress(f"{PROCESSES} processes start")
+        progress(f"starting {PROCESSES} processes")
         members = [Member(0)]
         members += [Member(each, members[0].address) for each in range(1, PROCESSES)]
         for member in members:
@@ -98,7 +98,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         one = alone.memory - empty
         what = f"memory of all for {number:,} entries, against node.map in one process"
         yield Measurement.of("sharded", what, [held / one], "times", [], "≤ 2.6")
-        progress("a member joins")
+        progress("adding a member")
         sent = sum(member.call(bytes_sent) for member in members)
         members.append(Member(PROCESSES, members[0].address))
         stack.callback(members[-1].process.kill)
@@ -108,7 +108,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         yield Measurement.of(
             "sharded", what, [sent / members[-1].call(bytes_held)], "times", [], "≤ 1.2"
         )
-        progress("a member is killed")
+        progress("killing a member")
         members.pop(3).process.kill()
         began = time.monotonic()
         for member in members:

@@ -111,7 +111,7 @@ def changes(number: int, progress: Progress, *, change: Change, what: str) -> It
             disk = max(m.disk - then for m, (_, then) in zip(stay, before, strict=True))
             start = 1e3 * cluster.restart().catch_up(wanted)
             curves.add(done, memory=memory, disk=disk, message=message, start=start)
-        progress("a new member joins")
+        progress("adding a member")
         took = cluster.add("new", disk=False).catch_up(wanted)
     yield from curves.figures(
         {

@@ -59,14 +59,14 @@ IDLE_ENTRIES = 1_000
 
 def visible(number: int, progress: Progress) -> Iterator[Measurement]:
     """Measure the milliseconds from a put until the last other member can read it."""
-    progress(f"{MEMBERS} members start")
+    progress(f"starting {MEMBERS} members")
     with Members(MEMBERS) as cluster:
         cluster.settle()
         progress(f"{2 * number:,} puts")
         took, plain = put_for_all(cluster.running, number, 0)
         _, filled = put_for_all(cluster.running, number, PADDING_BYTES)
     what = f"put on one of {MEMBERS} members, until all have it"
-    progress("the same puts with replicas of Redis")
+    progress("repeating the puts with Redis replicas")
     theirs = redis_replicas(number)
     beside = Comparison("Redis") if theirs is None else Comparison.of("Redis", took, theirs)
     yield of(what, took, "ms", [beside], "≤ 5")
@@ -233,7 +233,7 @@ def redis_puts(client: Any, number: int, pipeline_size: int) -> float:
 
 def idle(seconds: int, progress: Progress) -> Iterator[Measurement]:
     """Count the extra datagrams that an idle cluster with data sends compared with an empty one."""
-    progress(f"{seconds:,} s of {IDLE_MEMBERS} simulated members, without data and with it")
+    progress(f"{seconds:,} s of {IDLE_MEMBERS} simulated members, with and without data")
     sent = []
     for number in (0, IDLE_ENTRIES):
         sim = Simulation(nodes=IDLE_MEMBERS)
@@ -272,16 +272,16 @@ def pairs(numbers: Iterable[int], size: int) -> dict[str | bytes, str]:
 def entries(number: int, progress: Progress) -> Iterator[Measurement]:
     """Measure startup from disk with `number` entries, and the initial sync of a new member."""
     with tempfile.TemporaryDirectory(prefix="coterie-") as directory:
-        progress(f"{number:,} entries are written")
+        progress(f"writing {number:,} entries")
         member = Member("full", data=Path(directory) / "full")
         member.call(fill, number)
         member.close()
-        progress("a member starts from disk")
+        progress("starting a member from disk")
         with ExitStack() as running:
             empty = running.enter_context(closing(Member("empty")))
             member = running.enter_context(closing(Member("full", data=Path(directory) / "full")))
             held, wanted = member.memory, member.call(digest)
-            progress("a new member joins")
+            progress("adding a member")
             newcomer = running.enter_context(closing(Member("new", [member.address])))
             synced = newcomer.catch_up(wanted)
             memory = [held, newcomer.memory]

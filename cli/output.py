@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TextIO
 
-from coterie.node import json_values as plain
+from coterie.node import json_values
 from coterie.node.errors import NodeError
 
 RED, GREEN, YELLOW, FAINT = 31, 32, 33, 2
@@ -108,7 +108,7 @@ def encoding() -> str:
 
 def printable(text: str) -> str:
     """Escape newlines, control characters, and characters that stdout cannot encode."""
-    return plain.printable(text).encode(encoding(), "backslashreplace").decode(encoding())
+    return json_values.printable(text).encode(encoding(), "backslashreplace").decode(encoding())
 
 
 def format_json(content: Any) -> str:

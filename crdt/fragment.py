@@ -51,8 +51,9 @@ NO_KEY_CONTEXT = KeyContext()
 
 
 class Fragment(NamedTuple):
-    """A set of leaves with their causal context. Its keys are the keys of `entries` and
-    `key_contexts`.
+    """A set of leaves with their causal context.
+
+    Its keys are the keys of `entries` and `key_contexts`.
     """
 
     entries: Mapping[bytes, Entry]

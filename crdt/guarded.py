@@ -47,8 +47,9 @@ class Guarded:
     """Opens and caches a node's values. They share one lock and can move to a new store."""
 
     def __init__(self, lock: Any) -> None:
-        """Use `lock` as the lock. It must be a `MutationLock` that also provides `shared` and
-        `read`.
+        """Use `lock` as the lock.
+
+        It must be a `MutationLock` that also provides `shared` and `read`.
         """
         self.lock = lock
         self._opened: dict[tuple[str, type[Replicated]], Any] = {}
@@ -72,7 +73,7 @@ class Guarded:
 
     def _open(self, store: Store, name: str, kind: type[T], cached: Any) -> T:
         """Perform `open` on the slow path, which reads several leaves and so needs the lock."""
-        if cached is not None and cached._kernel is store and cached.has_new_baseline():
+        if cached is not None and cached._kernel is store and cached.find_visible_leaf():
             return cached  # type: ignore[no-any-return]
         if type(name) is str and name.startswith(INTERNAL):
             raise CrdtError(f"names that start with {INTERNAL!r} are reserved for internal use")
@@ -126,7 +127,7 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
     if hasattr(kind, "_open"):
         methods["_open"] = open_nested
     # Only this module calls these methods, and they do not need wrapping.
-    for name in ("forget", "stands", "has_new_baseline"):
+    for name in ("forget", "stands", "find_visible_leaf"):
         del methods[name]
     methods |= {"__slots__": ("__weakref__", "_lock", "_guarded"), "__module__": kind.__module__}
     methods |= {"__hash__": None, "__doc__": kind.__doc__, "__qualname__": kind.__qualname__}

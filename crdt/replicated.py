@@ -120,7 +120,7 @@ class Replicated(Schema, ABC):
             self._known_entry = self._kernel.entries.get(self._known_key, NO_ENTRY)
         return True
 
-    def has_new_baseline(self) -> bool:
+    def find_visible_leaf(self) -> bool:
         """Return whether any leaf of this value is visible, and remember that leaf for `stands`."""
         first = self._kernel.order.first(self._prefix, self._prefix)
         if first is not None:

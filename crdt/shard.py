@@ -186,8 +186,9 @@ class Shard(LWWMap):
     # Persistence.
 
     def record(self, key: bytes) -> bytes | None:
-        """Encode the disk record for `key`, which may be `CONTEXT_RECORD_KEY`. None deletes the
-        record.
+        """Encode the disk record for `key`, which may be `CONTEXT_RECORD_KEY`.
+
+        None deletes the record.
         """
         if key == CONTEXT_RECORD_KEY:
             return self.summary() or None

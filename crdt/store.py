@@ -231,8 +231,10 @@ class Store(Kernel):
             raise KeyError(name)
 
     def drop_some(self, name: str) -> bool:
-        """Remove `DROP_SLICE_LEAVES` leaves under `name` if it has more than that. Return whether
-        it did.
+        """Remove `DROP_SLICE_LEAVES` leaves under `name` if it has more than that.
+
+        Returns:
+            Whether any leaves were removed.
         """
         keys = list(islice(self.keys(encode_component(encode_key(name))), DROP_SLICE_LEAVES + 1))
         return len(keys) > DROP_SLICE_LEAVES and self.remove(keys[:-1])

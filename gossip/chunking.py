@@ -119,7 +119,7 @@ class Chunker:
         self._send = send
         self.number = first
         """The number of the most recent outgoing transfer."""
-        self._outgoing: dict[int, OutgoingTransfer] = {}
+        self._transfers_out: dict[int, OutgoingTransfer] = {}
         self._evictable: dict[int, None] = {}
         """The numbers of the outgoing transfers that are not pinned, oldest first."""
         self._evictable_bytes = 0
@@ -140,7 +140,7 @@ class Chunker:
             return 0
         self.number += 1
         transfer = OutgoingTransfer(destination, parts, MAX_SENDS_PER_CHUNK * len(parts), pinned)
-        self._outgoing[self.number] = transfer
+        self._transfers_out[self.number] = transfer
         if not pinned:
             self._evictable[self.number] = None
             self._evictable_bytes += len(frame)
@@ -164,7 +164,7 @@ class Chunker:
 
     def _evict_idle(self, now: int) -> None:
         for number in [*self._evictable]:
-            transfer = self._outgoing[number]
+            transfer = self._transfers_out[number]
             if not transfer.was_requested:
                 self.forget(number)
             transfer.was_requested = False
@@ -174,7 +174,7 @@ class Chunker:
         """Return whether the receiver has requested chunks since the last call to
         `resend_first_chunk`.
         """
-        transfer = self._outgoing.get(number)
+        transfer = self._transfers_out.get(number)
         return transfer is not None and transfer.was_requested
 
     def resend_first_chunk(self, number: int) -> None:
@@ -182,7 +182,7 @@ class Chunker:
 
         If the whole first window was lost, the receiver does not know the transfer exists.
         """
-        transfer = self._outgoing.get(number)
+        transfer = self._transfers_out.get(number)
         if transfer is not None:
             if not transfer.was_requested and transfer.sends_left:
                 self._send_chunk(number, transfer, 0)
@@ -190,7 +190,7 @@ class Chunker:
 
     def on_chunk_request(self, request: ChunkRequest) -> None:
         """Send the requested chunks to the transfer's original destination."""
-        transfer = self._outgoing.get(request.transfer)
+        transfer = self._transfers_out.get(request.transfer)
         if transfer is None:
             return
         for index in request.chunk_indexes[:WINDOW]:
@@ -208,7 +208,7 @@ class Chunker:
 
     def forget(self, number: int) -> None:
         """Discard the outgoing transfer `number`."""
-        transfer = self._outgoing.pop(number, None)
+        transfer = self._transfers_out.pop(number, None)
         if transfer is not None and not transfer.pinned:
             del self._evictable[number]
             self._evictable_bytes -= sum(map(len, transfer.parts))

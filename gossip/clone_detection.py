@@ -66,8 +66,9 @@ class CloneDetector:
             self._contact(other, JOIN_ATTEMPTS, now)
 
     def _contact(self, other: Claim, attempts: int, now: int) -> None:
-        """Send `attempts` join requests to `other`. The timer also suppresses overlapping
-        rounds.
+        """Send `attempts` join requests to `other`.
+
+        The timer also suppresses overlapping rounds.
         """
         me = self._membership.me
         if attempts and me.state is ALIVE and other.key == me.key:

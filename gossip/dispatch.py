@@ -246,8 +246,9 @@ class Dispatcher:
         self._pending_introductions -= 1
 
     def _defer_for_baseline(self, message: Message, reply_to: Recipient, now: int) -> bool:
-        """Defer `message` if its baseline has to be fetched first. Return whether it was
-        deferred.
+        """Defer `message` if its baseline has to be fetched first.
+
+        Return whether it was deferred.
         """
         known, epoch = self._membership.get(reply_to.name), self._epoch
 

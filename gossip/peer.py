@@ -200,9 +200,7 @@ class Peer(NamedValues):
         """Number of dropped datagrams and messages, by reason."""
         self._persistence = Persistence(recovered)
         self._unsaved: list[Callable[[int], None]] = []
-        """Callbacks that wait for all records so far to be durable, until the next `Persist`
-        effect.
-        """
+        """Callbacks that wait for durability and are not yet attached to a `Persist` effect."""
         self._saving: deque[list[Callable[[int], None]]] = deque()
         """The callbacks of each `Persist` effect the driver has not confirmed yet."""
 
@@ -248,9 +246,7 @@ class Peer(NamedValues):
             ("quorum", self._quorum.update),
             ("shards", self.shards.run_pending),
         )
-        """The deferred work of each component, in the order in which `_run_pending_work` runs
-        it.
-        """
+        """The deferred work of each component, in execution order."""
 
     # Construction.
 
@@ -512,7 +508,7 @@ class Peer(NamedValues):
             rights=self._rights,
             stability=self._replication.stability,
             quorum=self._quorum,
-            copies=self._clone_detector,
+            clone_detector=self._clone_detector,
             shares_directory=shares_directory,
         )
         self._identity_changes = IdentityChanges(
@@ -570,7 +566,7 @@ class Peer(NamedValues):
         self._work.add("quorum")
         if self._membership.restored_claims:
             until = now + self._timing.reap_after
-            self._timers.set("recalled", until, lambda _: self._forget_recalled())
+            self._timers.set("recalled", until, lambda _: self._forget_restored_claims())
         self.services.start(now, self._persistence.failures())
         self._key_rotation.start(now)
         if self.keys.is_secret_outdated:
@@ -630,7 +626,7 @@ class Peer(NamedValues):
         aside: bool = False,
         elsewhere: bool = False,
     ) -> None:
-        """Process one incoming datagram. Invalid input is counted and dropped, never raised.
+        """Process one incoming datagram. Invalid input is counted and dropped; it never raises.
 
         Args:
             datagram: The bytes received.
@@ -681,7 +677,7 @@ class Peer(NamedValues):
         self._run_pending_work(now)
 
     def prepare(self) -> bool:
-        """Sort or hash one slice of newly added data, and return whether there was any to do.
+        """Sort or hash one slice of newly added data, and return whether there was work to do.
 
         A driver calls this while idle. Otherwise the first read or range sync after a bulk load has
         to do all of that work in one long pause.
@@ -791,13 +787,13 @@ class Peer(NamedValues):
         Returns:
             False if a range sync is already in progress or the member is not running.
         """
-        other, comparisons = self._membership.get(name), self._replication.range_sync_client
-        if comparisons.is_syncing or other is None or not other.state.running:
+        other, range_sync = self._membership.get(name), self._replication.range_sync_client
+        if range_sync.is_syncing or other is None or not other.state.running:
             return False
         self.store.hashes.invalidate_all()
-        comparisons.repair(other, now)
+        range_sync.repair(other, now)
         self._run_pending_work(now)
-        return comparisons.is_syncing
+        return range_sync.is_syncing
 
     @property
     def is_comparing(self) -> bool:
@@ -912,9 +908,7 @@ class Peer(NamedValues):
         return self._membership.members()
 
     def left_with_data(self) -> list[str]:
-        """Return the names of members that have left and may still have data in a data
-        directory.
-        """
+        """Return the names of members that have left and may still have data on disk."""
         claims = (*self._membership.claims(), *self._membership.restored_claims.values())
         return [c.name for c in claims if c.state is State.LEFT and has_disk(c.extensions)]
 
@@ -1062,7 +1056,7 @@ class Peer(NamedValues):
         self._tags.set(tags, now)
 
     def keep(self, key: bytes, record: bytes | None) -> None:
-        """Persist a record on behalf of the driver, for `recall` in the next run.
+        """Persist a record on behalf of the driver, which `recall` returns in the next run.
 
         Args:
             key: The key. Its first byte must differ from the prefixes in `gossip/persistence.py`.
@@ -1114,7 +1108,7 @@ class Peer(NamedValues):
         self._membership.check()
         self._coordinates.check()
         self._quorum.check()
-        # Leaving clears the timers the messaging invariants require.
+        # Leaving clears the timers that the messaging invariants require.
         if self.phase != "left":
             self._messaging.check()
         self.store.check()
@@ -1280,7 +1274,7 @@ class Peer(NamedValues):
         self.keys.forget(name)
         self._readiness_check.forget(name)
 
-    def _forget_recalled(self) -> None:
+    def _forget_restored_claims(self) -> None:
         """Discard the previous run's claims about members that have not been seen since."""
         for claim in self._membership.restored_claims.values():
             if claim.state is State.LEFT:

@@ -44,8 +44,9 @@ class Persistence:
         """The records to write next, in addition to those of the data."""
 
     def identity(self, entropy: Callable[[int], bytes], given: bytes | None = None) -> bytes:
-        """Return the saved seed of the identity key. On the first run, save `given` or a new
-        seed.
+        """Return the saved seed of the identity key.
+
+        On the first run, save `given` or a new seed.
         """
         known = self._recovered.get(_IDENTITY)
         if known is not None and len(known) == SEED_BYTES:

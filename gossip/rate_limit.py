@@ -46,8 +46,9 @@ class RefutationLimit:
         self._next_at: int | None = None
 
     def due(self, now: int) -> int:
-        """Return the earliest time for the next refutation. If it is `now`, count the
-        refutation.
+        """Return the earliest time for the next refutation.
+
+        If it is `now`, count the refutation.
         """
         earliest = now - (REFUTATION_BURST - 1) * self._interval
         at = earliest if self._next_at is None else max(self._next_at, earliest)

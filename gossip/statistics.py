@@ -17,8 +17,9 @@ to a stalled process.
 
 
 class Histogram:
-    """A histogram of durations with fixed buckets. Adding a sample takes less than a
-    microsecond.
+    """A histogram of durations with fixed buckets.
+
+    Adding a sample takes less than a microsecond.
     """
 
     __slots__ = ("counts", "total")

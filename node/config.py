@@ -33,7 +33,7 @@ from coterie.node.errors import ConfigError
 from coterie.node.json_values import printable
 from coterie.node.network import addresses
 from coterie.node.network.udp import is_ip_address, is_link_local, is_loopback
-from coterie.node.service_definitions import validate_service_settings as checked_tables
+from coterie.node.service_definitions import validate_service_settings
 from coterie.node.settings import HostName as HostName  # noqa: PLC0414
 from coterie.node.settings import Settings
 
@@ -77,7 +77,7 @@ class Config(Settings):
                 raise ConfigError(name, f"must be {expected}, got {value!r}")
         if self.advertise is not None:
             addresses.parse_advertise(self.advertise)
-        services, checks = checked_tables(self.services, self.checks)
+        services, checks = validate_service_settings(self.services, self.checks)
         normalized = {
             "data_dir": _anchor_path("data_dir", self.data_dir),
             "join": addresses.checked_join(self.join),

@@ -15,8 +15,9 @@ HTTPS_REQUIRED_MESSAGE = "this agent speaks HTTPS here: https://"
 
 
 class NodeError(Exception):
-    """The base class of all node errors. ``what``, ``why`` and ``remedy`` are the parts of the
-    message.
+    """The base class of all node errors.
+
+    ``what``, ``why`` and ``remedy`` are the parts of the message.
     """
 
     def __init__(self, what: str, *, why: str = "", remedy: str = "") -> None:
@@ -63,8 +64,9 @@ class StartError(NodeError):
 
 
 class DiskError(NodeError):
-    """The state can no longer be saved. The node stops, because a restart would otherwise lose
-    acknowledged writes.
+    """The state can no longer be saved.
+
+    The node stops, because a restart would otherwise lose acknowledged writes.
     """
 
 

@@ -161,7 +161,7 @@ async def digest(node: Node) -> str:
 
 
 def drop_slice(node: Node, name: str) -> bool:
-    """Remove one slice of the value `name` if the value is large. Returns whether it was."""
+    """Remove one slice of the value `name` if it is large. Return whether one was removed."""
     return runtime_of(node).drop_slice(name)
 
 

@@ -12,8 +12,7 @@ import trio
 
 from coterie.gossip import Member
 from coterie.gossip.encryption.keyring import MAX_SECRETS
-from coterie.gossip.encryption.keyring_sync import KeyringSync as PeerKeys
-from coterie.gossip.encryption.keyring_sync import secret_id
+from coterie.gossip.encryption.keyring_sync import KeyringSync, secret_id
 from coterie.gossip.member import State, has_disk
 from coterie.node.config_loading import normalize_secret
 from coterie.node.coordination.handles import Handle
@@ -205,7 +204,7 @@ class Keys(Handle):
             and not has_disk(claim.extensions)
         )
 
-    def _peer_keys(self) -> PeerKeys:
+    def _peer_keys(self) -> KeyringSync:
         return self._peer().keys
 
     def _check_can_change(self) -> None:
@@ -218,8 +217,9 @@ class Keys(Handle):
             raise NodeError("the application generated this cluster's secret itself", remedy=remedy)
 
     async def _derive_key(self, secret: object) -> bytes:
-        """Validate a new secret and return its key. A passphrase is stretched in a worker
-        thread.
+        """Validate a new secret and return its key.
+
+        A passphrase is stretched in a worker thread.
         """
         self._check_can_change()
         text = b""
@@ -236,7 +236,7 @@ class Keys(Handle):
             )
         return await trio.to_thread.run_sync(cluster_key, text, self._runtime().config.cluster)
 
-    async def _prepare_change(self, keys: PeerKeys) -> None:
+    async def _prepare_change(self, keys: KeyringSync) -> None:
         """Check that every member supports keyring changes, and that the disk is writable.
 
         Members of earlier releases cannot change their secret. Saving the keyring first means that
@@ -256,7 +256,7 @@ class Keys(Handle):
             await runtime.disk.flush()
 
     async def _configured_secrets(
-        self, keys: PeerKeys, timeout: float = SETTINGS_QUERY_TIMEOUT_SECONDS
+        self, keys: KeyringSync, timeout: float = SETTINGS_QUERY_TIMEOUT_SECONDS
     ) -> dict[str, str]:
         """Return the id of the secret in each live member's settings, for the members that
         respond.
@@ -278,7 +278,7 @@ class Keys(Handle):
         return {name: id_.hex() for name, id_ in (keys.settings | own).items()}
 
     async def _wait_for_confirmation(
-        self, keys: PeerKeys, timeout: float, is_in_effect: Callable[[], bool]
+        self, keys: KeyringSync, timeout: float, is_in_effect: Callable[[], bool]
     ) -> None:
         """Wait until all live members have the current keyring.
 

@@ -264,8 +264,9 @@ class Messaging:
                     answers.close(effect.silent)
 
     def _on_query(self, request: gossip.QueryAsked, peer: gossip.Peer) -> None:
-        """Start a task to handle the query. A handler cannot run while effects are being
-        performed.
+        """Start a task to handle the query.
+
+        A handler cannot run while effects are being performed.
         """
         if self.nursery is not None:
             function = (
@@ -320,8 +321,9 @@ NO_MEMBERS = gossip.Where(names=("",))
 
 
 def to_where(where: Selection) -> gossip.Where | None:
-    """Convert a `Selection` to the protocol's filter. Raises `ValueError` if it cannot be
-    encoded.
+    """Convert a `Selection` to the protocol's filter.
+
+    Raises `ValueError` if it cannot be encoded.
     """
     if where is None or isinstance(where, gossip.Where):
         return where

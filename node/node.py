@@ -225,7 +225,7 @@ class Node(NamedValues):
         """Return the live member that owns `key`, or None if no member is eligible.
 
         Members that have the same member table agree on the owner. When a member joins or leaves,
-        only the keys that it gains or had change owner.
+        ownership changes only for the keys that it gains or loses.
 
         Args:
             key: The key to look up.
@@ -350,13 +350,13 @@ class Node(NamedValues):
     def rtt(self, a: str, b: str) -> float | None:
         """Return the round-trip time between the members `a` and `b` in seconds, or None.
 
-        The result is a local measurement if there is any, and otherwise an estimate from the
+        The result is a local measurement if there is one, and otherwise an estimate from the
         members' network coordinates. It is None if neither is available.
         """
         return self._runtime.started_peer().rtt(a, b)
 
     def why(self, name: str) -> list[dict[str, Any]]:
-        """Return the known suspicions of the member `name`, newest first.
+        """Return the suspicion records for the member `name`, newest first.
 
         Each record has the accusers, the outcome, and the state of the link to the member and of
         this node's local health at the time.
@@ -381,7 +381,7 @@ class Node(NamedValues):
     async def join(self, addresses: Sequence[str]) -> None:
         """Send join requests to additional `addresses`.
 
-        This does not wait for responses. A warning is logged for each address that stays silent.
+        This does not wait for responses. A warning is logged for each unresponsive address.
 
         Raises:
             OSError: Some host names could not be resolved within a few seconds. The error lists
@@ -565,7 +565,7 @@ class Node(NamedValues):
         readiness = peer.readiness
         if readiness.ready and not self._runtime.driver.is_saved:
             return Readiness(ready=False, reason="the data is not on the disk yet")
-        # The reason records that the node became ready alone, which is no longer relevant.
+        # The reason says that the node became ready alone. Omit it once other members are known.
         if readiness.ready and readiness.reason and peer.count_others()[0]:
             return Readiness(ready=True, reason="")
         return readiness
@@ -711,7 +711,7 @@ class Node(NamedValues):
     async def restore(
         self, path: str | os.PathLike[str], *, undelete: bool = False, take_rights: bool = False
     ) -> int:
-        """Merge a backup, as if a member with this data had joined.
+        """Merge a backup, as if a member with the backup's data had joined.
 
         Changes and deletions made since the backup are preserved. The call returns when this node
         has all of the data, on disk too. If it is cancelled, part of the data may have been merged.
@@ -737,7 +737,7 @@ class Node(NamedValues):
     async def broadcast(self, topic: str, payload: Any = None) -> None:
         """Send a user event to all members, including the local member.
 
-        The call waits while more events are in flight than could be retransmitted.
+        The call waits while the retransmission buffer is full.
 
         Args:
             topic: The topic of the event.

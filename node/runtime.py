@@ -135,7 +135,7 @@ class Runtime:
         """The protocol state. None before the first start; still set after shutdown."""
         self.disk: Disk | None = None
         self.well_known_ports: WellKnownPorts | None = None
-        """The ports through which other hosts join the local group, if they can."""
+        """The ports through which other hosts join the local group, or None if they cannot."""
         self.is_recovering = False
         """Whether this is a temporary member that recovers an unused data subdirectory."""
         self.blocked: set[gossip.Address] = set()
@@ -177,7 +177,7 @@ class Runtime:
     # Access to the peer.
 
     def unlocked_peer(self) -> gossip.Peer:
-        """Return the peer in any thread, for reading attributes that never change."""
+        """Return the peer, for reading attributes that never change. Safe in any thread."""
         if self.peer is None:
             raise self._not_started_error()
         return self.peer
@@ -205,7 +205,7 @@ class Runtime:
         return peer
 
     def apply(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call `function` under the lock and perform the peer's effects, in the node's thread."""
+        """Call `function` under the lock and perform the peer's effects. Node thread only."""
         return self.driver.apply(function, *args, **kwargs)
 
     def mark_changed(self) -> None:
@@ -213,7 +213,7 @@ class Runtime:
         self.lock.has_pending_changes = True
 
     def now(self) -> int:
-        """Return the peer's time in nanoseconds, in any thread that may call the node."""
+        """Return the peer's time in nanoseconds. Safe in any thread that may call the node."""
         return clock()
 
     # Startup.
@@ -386,7 +386,7 @@ class Runtime:
         self._nursery.start_soon(self._deliver_deferred_effects)
 
     async def _deliver_deferred_effects(self) -> None:
-        # Give the application as long to subscribe as a first response would normally take.
+        # Give the application time to subscribe: about as long as a first response takes.
         await trio.sleep(LANE_POLL_SECONDS)
         deferred, self._deferred_effects = self._deferred_effects or [], None
         for effect in deferred:
@@ -516,7 +516,7 @@ class Runtime:
 
     @property
     def has_generated_secret(self) -> bool:
-        """Whether the settings have no secret, so that any secret in use is the local group's."""
+        """Whether no secret is configured, so any secret in use came from the local group."""
         return self._original_config.secret is None
 
     def set_tags(self, tags: Mapping[str, str]) -> None:
@@ -527,7 +527,7 @@ class Runtime:
     def has_joined(self) -> bool:
         """Return whether this node has contacted another member, or has no member to contact.
 
-        A join name that has never resolved counts as missing, since it may be the whole cluster.
+        An unresolved join hostname counts as a member to contact, since it may name the cluster.
         """
         peer = self.started_peer()
         return peer.joined and (peer.count_others()[0] > 0 or not self.seeds.never_resolved)
@@ -631,16 +631,14 @@ class Runtime:
             flush.set()
 
     def drop_slice(self, name: str) -> bool:
-        """Remove one slice of the value `name` if the value is large. Returns whether it was."""
+        """Remove one slice of the value `name` if it is large. Return whether one was removed."""
         return bool(self.lock.change(Runtime._drop_slice, self, (name,)))
 
     def _drop_slice(self, name: str) -> bool:
         return self.active_peer().store.drop_some(name)
 
     async def _confirm_erasure(self, request: Any) -> bool:
-        """Handle an `ERASURE_TOPIC` query: return whether the data is gone from memory and from
-        disk.
-        """
+        """Handle an `ERASURE_TOPIC` query. Return whether the data is gone from memory and disk."""
         *seen, name, key, prefix = request
         store = self.active_peer().store
         purge = partial(self.apply, remove_counter_tombstones, store, name, key, prefix=prefix)
@@ -718,7 +716,7 @@ class Runtime:
         if self._deferred_effects is not None:
             self._deferred_effects.append(effect)
         elif isinstance(effect, Trouble):
-            # When a local group shuts down, some process has to be the last. That is no problem.
+            # When a local group shuts down, one process is always last, so do not warn about it.
             is_last = effect.kind == "last holder" and self._group is not None and self._is_alone()
             text, extra = format_warning(
                 effect, port_hint(effect, self.config.cluster, self.well_known_ports)

@@ -286,8 +286,9 @@ def _meta(values: object) -> dict[str, str]:
 
 
 def checks(given: Any, instance: str) -> tuple[Check, ...]:
-    """Parse the checks of `instance` from a table or a list of tables. Raises `TypeError` or
-    `ValueError`.
+    """Parse the checks of `instance` from a table or a list of tables.
+
+    Raises `TypeError` or `ValueError`.
     """
     given = () if given is None else (given,) if isinstance(given, Mapping) else given
     if isinstance(given, str) or not isinstance(given, Sequence):

@@ -45,8 +45,9 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Lagged:
-    """The subscriber was too slow, and `missed` items were dropped. In a watch, a `Snapshot`
-    follows.
+    """The subscriber was too slow, and `missed` items were dropped.
+
+    In a watch, a `Snapshot` follows.
     """
 
     missed: int
@@ -191,8 +192,9 @@ class Reader(ABC, Generic[E]):
 
     @abstractmethod
     def poll(self) -> E | NoItem:
-        """Return the next item without waiting, or `NO_ITEM`. Raises `StopAsyncIteration` at the
-        end.
+        """Return the next item without waiting, or `NO_ITEM`.
+
+        Raises `StopAsyncIteration` at the end.
         """
 
     def poll_or_call(self, callback: Callable[[], object]) -> E | NoItem:

@@ -203,8 +203,9 @@ class Driver:
     def _replay(
         self, sender: Host, host: Host, datagram: bytes, source: Address, cause: int
     ) -> None:
-        """Deliver a replayed datagram with a spoofed source. A replay never causes an ICMP
-        error.
+        """Deliver a replayed datagram with a spoofed source.
+
+        A replay never causes an ICMP error.
         """
         if host.peer is not None and self.network.admit_replay(
             sender.index, host.index, self.queue.now
@@ -234,8 +235,9 @@ class Driver:
         self._schedule_next_event(host)
 
     def _receive(self, host: Host, datagram: bytes, source: Address | None) -> None:
-        """Pass a datagram to the process. Without `source`, pass it as the quote in an ICMP
-        error.
+        """Pass a datagram to the process.
+
+        Without `source`, pass it as the quote in an ICMP error.
         """
         peer = host.peer
         assert peer is not None

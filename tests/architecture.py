@@ -170,8 +170,9 @@ def written(module: Module) -> list[tuple[ast.Import | ast.ImportFrom, str, str 
 
 
 def one_name(module: Module) -> Iterator[str]:
-    """Check that our packages are imported as `coterie.X`. A bare `gossip` may belong to another
-    distribution, and in a checkout it would be a second copy.
+    """Check that our packages are imported as `coterie.X`.
+
+    A bare `gossip` may belong to another distribution, and in a checkout it would be a second copy.
     """
     for node, source, _ in written(module):
         top = source.partition(".")[0]

@@ -13,7 +13,7 @@ def coterie(*arguments):
 
 
 def test_cli_lists_the_agent_as_alive(agent):
-    (member,) = json.loads(coterie("members", "--json"))["members"]
+    (member,) = json.loads(coterie("members", "-o", "json"))["members"]
     assert (member["name"], member["state"]) == ("solo", "alive")
 
 

@@ -184,8 +184,9 @@ class TokenFile:
 
 
 def _parse_line(line: str) -> Iterator[Token]:
-    """Yield the token on `line`, if any. Raise `ValueError`, without quoting the line, if
-    invalid.
+    """Yield the token on `line`, if any.
+
+    Raise `ValueError`, without quoting the line, if invalid.
     """
     try:
         entries = tomllib.loads(line)
@@ -209,8 +210,9 @@ FileStamp = tuple[int, ...] | None
 
 
 def file_stamp(path: Path) -> FileStamp:
-    """Return the current stamp of `path`. Call this before reading the file, so no change is
-    lost.
+    """Return the current stamp of `path`.
+
+    Call this before reading the file, so no change is lost.
     """
     try:
         info = path.stat()

@@ -39,8 +39,9 @@ CHAIN_START = Link(0, "")
 
 
 class BrokenChainError(Exception):
-    """A record was altered or is missing. The damage starts ``lines_back`` lines before the current
-    line.
+    """A record was altered or is missing.
+
+    The damage starts ``lines_back`` lines before the current line.
     """
 
     def __init__(self, reason: str, lines_back: int = 0) -> None:
@@ -88,8 +89,9 @@ class ChainVerifier:
         """The number of lines skipped since the last record."""
 
     def feed(self, line: bytes) -> None:
-        """Verify the next line. Raise `BrokenChainError` if its record does not continue the
-        chain.
+        """Verify the next line.
+
+        Raise `BrokenChainError` if its record does not continue the chain.
         """
         match = RECORD_PATTERN.fullmatch(line)
         if match is None:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from coterie import __version__
-from coterie.agent.consul import serializers as rows
+from coterie.agent.consul import serializers
 from coterie.agent.consul.blocking_queries import Result, service_topic
 from coterie.agent.consul.catalog import apply_filter
 from coterie.agent.consul.endpoints import (
@@ -123,14 +123,14 @@ class LocalAgent:
         config = {
             "Datacenter": self._datacenter,
             "NodeName": me.name,
-            "NodeID": rows.node_id(me),
+            "NodeID": serializers.node_id(me),
             "Server": False,
             "Version": __version__,
         }
         return Result(
             {
                 "Config": config,
-                "Member": rows.member(me, self._datacenter),
+                "Member": serializers.member(me, self._datacenter),
                 "Meta": dict(me.tags),
                 # `consul info` expects the values to be strings.
                 "Stats": {"serf_lan": {"members": str(len(members))}},
@@ -144,12 +144,12 @@ class LocalAgent:
 
     def members(self, _: ConsulRequest) -> Result:
         """List all members in Serf's format."""
-        return Result([rows.member(each, self._datacenter) for each in self._node.members()])
+        return Result([serializers.member(each, self._datacenter) for each in self._node.members()])
 
     def services(self, request: ConsulRequest) -> Result:
         """Return the locally registered instances, keyed by ID."""
         found = [self._row(each) for each in self._node.services.own()]
-        return Result({row["ID"]: row for row in apply_filter(found, request, rows.SERVICE)})
+        return Result({row["ID"]: row for row in apply_filter(found, request, serializers.SERVICE)})
 
     def service(self, request: ConsulRequest) -> Result:
         """Return a locally registered instance by ID."""
@@ -161,9 +161,15 @@ class LocalAgent:
 
     def checks(self, request: ConsulRequest) -> Result:
         """Return the local host-level and service checks, keyed by ID."""
-        found = rows.machine_checks(self._node.name, self._node.services.own_machine_checks())
-        found += [each for own in self._node.services.own() for each in rows.service_checks(own)]
-        return Result({row["CheckID"]: row for row in apply_filter(found, request, rows.CHECK)})
+        found = serializers.machine_checks(
+            self._node.name, self._node.services.own_machine_checks()
+        )
+        found += [
+            each for own in self._node.services.own() for each in serializers.service_checks(own)
+        ]
+        return Result(
+            {row["CheckID"]: row for row in apply_filter(found, request, serializers.CHECK)}
+        )
 
     def health_by_id(self, request: ConsulRequest) -> Result:
         """Return the health of a local instance, which also determines the HTTP status."""
@@ -176,11 +182,11 @@ class LocalAgent:
         return self._health(request, own, one=False)
 
     def _health(self, request: ConsulRequest, own: Sequence[Instance], *, one: bool) -> Result:
-        found: list[rows.Row] = []
+        found: list[serializers.Row] = []
         for each in own:
-            checks = rows.all_checks(each)
+            checks = serializers.all_checks(each)
             in_maintenance = any(check["Type"] == "maintenance" for check in checks)
-            status = "maintenance" if in_maintenance else rows.worst(checks)
+            status = "maintenance" if in_maintenance else serializers.worst(checks)
             service = self._row(each)
             found.append({"AggregatedStatus": status, "Service": service, "Checks": checks})
         if not found:
@@ -195,8 +201,8 @@ class LocalAgent:
             )
         return Result(found[0] if one else found, HTTP_STATUS_BY_HEALTH[state])
 
-    def _row(self, instance: Instance) -> rows.Row:
-        return rows.service(instance) | {"Datacenter": self._datacenter}
+    def _row(self, instance: Instance) -> serializers.Row:
+        return serializers.service(instance) | {"Datacenter": self._datacenter}
 
     # Write endpoints.
 

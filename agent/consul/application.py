@@ -44,7 +44,7 @@ from coterie.agent.http.requests.bodies import read_request_body, too_large
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.server.connections import IDLE_TIMEOUT_SECONDS, ListenerOptions, Server
 from coterie.gossip import MemberUpdated
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.errors import NodeError
 from coterie.node.log_events import log_event
 from coterie.node.network.udp import is_loopback
@@ -155,7 +155,9 @@ class Application:
         self._tokens = tokens
         self._certificates = certificates
         self._changes = ChangeTracker()
-        self._cache = ResponseCache(self._changes, lambda: inner.peer(node).services.is_stale)
+        self._cache = ResponseCache(
+            self._changes, lambda: internal_api.peer(node).services.is_stale
+        )
         self._keys = Keys(node, self._changes)
         self._events = Events(node, self._changes)
         self._routes = Routes(

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from coterie.agent.consul import serializers as rows
+from coterie.agent.consul import serializers
 from coterie.agent.consul.blocking_queries import Result, service_topic
 from coterie.agent.consul.endpoints import (
     ConsulRequest,
@@ -20,7 +20,7 @@ from coterie.agent.consul.endpoints import (
 from coterie.agent.consul.filters import FilterError, compile_filter
 from coterie.agent.consul.serializers import Row
 from coterie.gossip import Member
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.discovery.instances import Instance
 from coterie.node.node import Node
 
@@ -62,7 +62,7 @@ class Catalog:
 
     def peers(self, _: ConsulRequest) -> Result:
         """List the addresses of all live members, since any of them can serve requests."""
-        return Result([str(each.address) for each in self._members() if rows.is_live(each)])
+        return Result([str(each.address) for each in self._members() if serializers.is_live(each)])
 
     def datacenters(self, _: ConsulRequest) -> Result:
         """List the cluster's single datacenter."""
@@ -71,8 +71,10 @@ class Catalog:
     def nodes(self, request: ConsulRequest) -> Result:
         """List the members as Consul nodes."""
         members = [each for each in self._members() if _has_meta(each, request)]
-        found = [rows.node(each, self._datacenter) for each in members]
-        return self._sort_by_proximity(request, apply_filter(found, request, rows.NODE), _node_name)
+        found = [serializers.node(each, self._datacenter) for each in members]
+        return self._sort_by_proximity(
+            request, apply_filter(found, request, serializers.NODE), _node_name
+        )
 
     def node(self, request: ConsulRequest) -> Result:
         """Return a member and its instances, keyed by ID."""
@@ -86,9 +88,9 @@ class Catalog:
         member = self._member(request.name)
         if member is None:
             return Result({"Node": None, "Services": None})
-        own = [rows.service(each) for each in self._node.services.of_member(member.name)]
-        services = apply_filter(own, request, rows.SERVICE)
-        return Result({"Node": rows.node(member, self._datacenter), "Services": services})
+        own = [serializers.service(each) for each in self._node.services.of_member(member.name)]
+        services = apply_filter(own, request, serializers.SERVICE)
+        return Result({"Node": serializers.node(member, self._datacenter), "Services": services})
 
     async def services(self, request: ConsulRequest) -> Result:
         """Return the name and tags of every service."""
@@ -108,13 +110,13 @@ class Catalog:
     def health(self, request: ConsulRequest) -> Result:
         """List a service's instances with their checks. `?passing` requires all checks to pass."""
         found = [
-            rows.entry(each, self._datacenter)
+            serializers.entry(each, self._datacenter)
             for each in self._instances(request)
             if _has_meta(each.member, request)
         ]
         if request.flag("passing"):
-            found = [entry for entry in found if rows.worst(entry["Checks"]) == "passing"]
-        chosen = apply_filter(found, request, rows.ENTRY)
+            found = [entry for entry in found if serializers.worst(entry["Checks"]) == "passing"]
+        chosen = apply_filter(found, request, serializers.ENTRY)
         return self._sort_by_proximity(request, chosen, lambda entry: str(entry["Node"]["Node"]))
 
     def checks(self, request: ConsulRequest) -> Result:
@@ -124,17 +126,17 @@ class Catalog:
             check
             for each in self._node.services.instances(request.name)
             if _has_meta(each.member, request)
-            for check in rows.service_checks(each)
+            for check in serializers.service_checks(each)
         ]
         return self._sort_by_proximity(
-            request, apply_filter(found, request, rows.CHECK), _node_name
+            request, apply_filter(found, request, serializers.CHECK), _node_name
         )
 
     async def node_checks(self, request: ConsulRequest) -> Result:
         """List the checks of a member and its instances."""
         member = self._member(request.name)
         found = await self._checks([member] if member else [])
-        return Result(apply_filter(found, request, rows.CHECK))
+        return Result(apply_filter(found, request, serializers.CHECK))
 
     async def state(self, request: ConsulRequest) -> Result:
         """List all checks with the given status, or every check for "any"."""
@@ -145,21 +147,21 @@ class Catalog:
             if request.name in ("any", check["Status"])
         ]
         return self._sort_by_proximity(
-            request, apply_filter(found, request, rows.CHECK), _node_name
+            request, apply_filter(found, request, serializers.CHECK), _node_name
         )
 
     def coordinates(self, _: ConsulRequest) -> Result:
         """List the network coordinates, from which clients estimate round-trip times."""
-        known = inner.peer(self._node).coordinates
-        found = [rows.coordinate(name, known[name]) for name in sorted(known)]
+        known = internal_api.peer(self._node).coordinates
+        found = [serializers.coordinate(name, known[name]) for name in sorted(known)]
         return Result(found, compare_as=sorted(known), cacheable=False)
 
     def coordinate(self, request: ConsulRequest) -> Result:
         """Return the network coordinate of one member."""
-        member, known = self._member(request.name), inner.peer(self._node).coordinates
+        member, known = self._member(request.name), internal_api.peer(self._node).coordinates
         if member is None or member.name not in known:
             return Result(b"", 404, cacheable=False)
-        found = [rows.coordinate(member.name, known[member.name])]
+        found = [serializers.coordinate(member.name, known[member.name])]
         return Result(found, compare_as=member.name, cacheable=False)
 
     # Shared helpers.
@@ -170,11 +172,11 @@ class Catalog:
 
     def _member(self, name: str) -> Member | None:
         """Look up a member by ID or case-insensitive name."""
-        found = inner.peer(self._node).member(name)
+        found = internal_api.peer(self._node).member(name)
         if found is not None and found.state != "left":
             return found
         wanted = name.lower()
-        others = (e for e in self._members() if wanted in (e.name.lower(), rows.node_id(e)))
+        others = (e for e in self._members() if wanted in (e.name.lower(), serializers.node_id(e)))
         return next(others, None)
 
     async def _all_instances(self) -> list[Instance]:
@@ -188,13 +190,16 @@ class Catalog:
     async def _checks(self, members: Sequence[Member]) -> list[Row]:
         machines = self._node.services.machine_checks()
         by_member = {
-            name: [rows.node_check(each), *rows.machine_checks(name, machines.get(name, ()))]
+            name: [
+                serializers.node_check(each),
+                *serializers.machine_checks(name, machines.get(name, ())),
+            ]
             for each in members
             for name in [each.name]
         }
         for name in by_member:
             for each in self._node.services.of_member(name):
-                by_member[name] += rows.service_checks(each)
+                by_member[name] += serializers.service_checks(each)
             # There may be thousands of instances, so let other tasks run.
             await trio.lowlevel.checkpoint()
         return [check for checks in by_member.values() for check in checks]
@@ -212,11 +217,11 @@ class Catalog:
 
     def _catalog_rows(self, instances: Sequence[Instance], request: ConsulRequest) -> list[Row]:
         found = [
-            rows.flat(each, self._datacenter)
+            serializers.flat(each, self._datacenter)
             for each in instances
             if _has_meta(each.member, request)
         ]
-        return apply_filter(found, request, rows.FLAT)
+        return apply_filter(found, request, serializers.FLAT)
 
     def _sort_by_proximity(
         self, request: ConsulRequest, found: list[Row], node_of: Callable[[Row], str]

@@ -32,7 +32,7 @@ from coterie.crdt import CrdtError, LWWMap, OverLimit
 from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
 from coterie.gossip import UserEvent
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.errors import NodeClosed
 from coterie.node.node import Node
 from coterie.node.subscriptions import EntryDeleted, EntryPut
@@ -142,7 +142,7 @@ class Keys:
 
     def _index(self, key: str) -> int:
         """Return the entry's last write time in microseconds, which is the same on all members."""
-        entry = inner.peer(self._node).store.entries.get(STORE_KEY_PREFIX + encode_key(key))
+        entry = internal_api.peer(self._node).store.entries.get(STORE_KEY_PREFIX + encode_key(key))
         return 1 if entry is None else max(1, entry[0][0] // 1000)
 
     def _row(self, key: str, value: Any) -> dict[str, Any]:

@@ -26,8 +26,9 @@ SERF_STATUS_CODES = {"alive": 1, "suspect": 1, "left": 3, "failed": 4}
 
 
 def is_live(member: Member) -> bool:
-    """Return whether `member` is presumed running. A suspect is live until it is declared
-    failed.
+    """Return whether `member` is presumed running.
+
+    A suspect is live until it is declared failed.
     """
     return member.state in ("alive", "suspect")
 

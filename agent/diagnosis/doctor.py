@@ -27,7 +27,7 @@ from coterie.agent.process.log_format import RECENT_EVENTS, LoggedEvent
 from coterie.gossip import Address
 from coterie.gossip.decrypt_failures import Source
 from coterie.gossip.effects import Trouble
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.config import resolve_data_dir
 from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC
 from coterie.node.discovery.instances import Instance, member_check
@@ -97,7 +97,7 @@ async def examine(node: Node, certificates: Certificates | None = None) -> dict[
             nursery.start_soon(check)
     doctor.check_services()
     doctor.measure_dropped_datagrams()
-    doctor.measured["common_ports"] = [*inner.well_known_ports(node)]
+    doctor.measured["common_ports"] = [*internal_api.well_known_ports(node)]
     doctor.check_membership()
     doctor.check_file_limit()
     if certificates is not None:
@@ -127,7 +127,7 @@ class Doctor:
         node = self._node
         if not node.readiness.ready:
             self._report("ready", f"the agent is not ready: {node.readiness.reason}")
-        failed = inner.peer(node).failed()
+        failed = internal_api.peer(node).failed()
         if failed:
             names = " ".join(failed[:8])
             more = f" and {len(failed) - 8} more" if len(failed) > 8 else ""
@@ -256,7 +256,7 @@ class Doctor:
         """Check that each service has a healthy instance, and that no check belongs to a failed
         member.
         """
-        if inner.incomplete_view_reason(self._node):
+        if internal_api.incomplete_view_reason(self._node):
             return
         services, problems = self._node.services, list[Finding]()
         checks_by_member: dict[str, list[str]] = {
@@ -272,7 +272,7 @@ class Doctor:
                 remedy = f"run `coterie services list {shlex.quote(name)}`"
                 problems.append(Finding("services", f"{what} ({why})" if why else what, remedy))
         for name in sorted(checks_by_member):
-            member = inner.peer(self._node).services.member(name)
+            member = internal_api.peer(self._node).services.member(name)
             if member is not None and member_check(member) is not None:
                 affected = ", ".join(dict.fromkeys(checks_by_member[name][:MAX_LISTED_SERVICES]))
                 what = f"{name} has failed, so its checks are not running for: {affected}"
@@ -287,7 +287,7 @@ class Doctor:
         """Record the dropped datagrams by reason, and the decryption failures by source host."""
         self.measured["dropped"] = dict(self._node.statistics().dropped)
         now, sources = time.time(), []
-        for source in inner.peer(self._node).unopened():
+        for source in internal_api.peer(self._node).unopened():
             age = (clock() - source.last) / NS
             last = datetime.fromtimestamp(now - age, UTC).isoformat(timespec="milliseconds")
             address = str(source.address)

@@ -48,8 +48,9 @@ async def report(node: Node) -> dict[str, Any]:
 
 
 def settings(config: Config) -> dict[str, Any]:
-    """Return all settings, redacted. A field that is excluded from `repr` is treated as a
-    secret.
+    """Return all settings, redacted.
+
+    A field that is excluded from `repr` is treated as a secret.
     """
     return {
         field.name: _redact(getattr(config, field.name), secret=not field.repr)

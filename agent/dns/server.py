@@ -12,7 +12,7 @@ import trio
 
 from coterie.agent.dns.responder import Responder
 from coterie.agent.dns.zone import Zone
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.log_events import log_event
 from coterie.node.node import Node
 
@@ -50,7 +50,7 @@ async def serve(
     ready: trio.Event,
 ) -> None:
     """Serve DNS until cancelled. Queries get SERVFAIL until `ready` is set."""
-    services = inner.peer(node).services
+    services = internal_api.peer(node).services
     responder = Responder(Zone(node, datacenter), ready.is_set, lambda: services.is_stale)
 
     async def invalidate_when_ready() -> None:

@@ -14,7 +14,7 @@ from coterie.agent.grpc.streaming import Messages, ServiceHandler, stream_events
 from coterie.agent.grpc.values import from_message, to_message, v1
 from coterie.agent.http.requests import streams
 from coterie.gossip import Member, MemberEvent, NameConflict, UserEvent, UserEventsLost, where
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.coordination.leadership import Candidate
 from coterie.node.coordination.presence import Arrived, Departed, check_topic
 from coterie.node.errors import NodeClosed
@@ -25,7 +25,7 @@ from coterie.node.subscriptions import Lagged
 class MembersHandler(ServiceHandler):
     async def list(self, _: Any) -> Any:
         """List all known members, including this one."""
-        return v1.ListMembersResponse(members=map(member_message, inner.members(self.node)))
+        return v1.ListMembersResponse(members=map(member_message, internal_api.members(self.node)))
 
     async def watch(self, _: Any) -> Messages:
         """Stream a snapshot of the members, followed by membership changes."""
@@ -35,7 +35,9 @@ class MembersHandler(ServiceHandler):
         )
 
     def _snapshot(self, lagged: int = 0) -> Any:
-        members = v1.ListMembersResponse(members=map(member_message, inner.members(self.node)))
+        members = v1.ListMembersResponse(
+            members=map(member_message, internal_api.members(self.node))
+        )
         return v1.WatchMembersResponse(snapshot=members, lagged=lagged)
 
     def _change_messages(self, event: MemberEvent | Lagged) -> Iterator[Any]:
@@ -149,7 +151,7 @@ class CoordinationHandler(ServiceHandler):
 
     async def get_leader(self, request: Any) -> Any:
         """Return the current leader and its term."""
-        found = inner.leader(self.node, request.name)
+        found = internal_api.leader(self.node, request.name)
         if found is None:
             raise GrpcError(Status.NOT_FOUND, f"no member leads {request.name!r}")
         return v1.GetLeaderResponse(member=member_message(found[0]), term=found[1])
@@ -161,7 +163,7 @@ class CoordinationHandler(ServiceHandler):
         return self._enter(request.topic, from_message(request.entry), from_message(request.data))
 
     async def _enter(self, topic: str, entry: Any, data: Any) -> Messages:
-        presences, removed = inner.active_peer(self.node).presences, trio.Event()
+        presences, removed = internal_api.active_peer(self.node).presences, trio.Event()
         with translate_errors():
             key = presences.add(topic, entry, data)
 
@@ -179,7 +181,7 @@ class CoordinationHandler(ServiceHandler):
             presences.unfollow(topic, on_change)
             # If the node has closed, the entry is already gone.
             with suppress(NodeClosed):
-                inner.active_peer(self.node).presences.withdraw(key)
+                internal_api.active_peer(self.node).presences.withdraw(key)
 
     async def watch_entries(self, request: Any) -> Messages:
         """Stream the current presence entries, followed by arrivals and departures."""

@@ -24,7 +24,7 @@ from coterie.agent.http.requests.bodies import parse_acks
 from coterie.agent.http.values import type_of
 from coterie.crdt import BoundedCounter, GCounter, LWWMap, ORSet, PNCounter, Replicated
 from coterie.crdt.schema import TYPES
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.json_values import to_json_key
 from coterie.node.pickle_policy import is_unpickled
 from coterie.node.subscriptions import (
@@ -58,7 +58,7 @@ class DataHandler(ServiceHandler):
 
     async def get(self, request: Any) -> Any:
         """Return the values with the requested names."""
-        await inner.sort_new_keys(self.node)
+        await internal_api.sort_new_keys(self.node)
         response, size = v1.GetResponse(), 0
         for name in request.names:
             if size > MAX_GET_BYTES:
@@ -93,7 +93,7 @@ class DataHandler(ServiceHandler):
 
     async def get_entries(self, request: Any) -> Messages:
         """Stream the selected entries of a map."""
-        await inner.sort_new_keys(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
             stop = request.stop if request.HasField("stop") else None
             entries = self.node.map(request.name)
@@ -104,9 +104,9 @@ class DataHandler(ServiceHandler):
 
     async def list(self, request: Any) -> Messages:
         """Stream the names in use and their types."""
-        await inner.sort_new_keys(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
-            types = inner.peer(self.node).store.types(request.prefix)
+            types = internal_api.peer(self.node).store.types(request.prefix)
         names = (v1.Name(name=name, type=_type(kind)) for name, kind in types)
         return stream(batched(names, lambda batch: v1.ListResponse(names=batch)))
 
@@ -115,8 +115,8 @@ class DataHandler(ServiceHandler):
     async def write(self, request: Any) -> Any:
         """Apply the changes as an atomic batch, then wait for the requested acknowledgments."""
         wanted, seconds = parse_acks(request.acks) if request.acks else None, timeout(request)
-        await inner.sort_new_keys(self.node)
-        with translate_errors(), inner.coalesce_wakeups(self.node), self.node.batch():
+        await internal_api.sort_new_keys(self.node)
+        with translate_errors(), internal_api.coalesce_wakeups(self.node), self.node.batch():
             results = [self._change(change) for change in request.changes]
         if wanted is not None:
             await self.node.sync(acks=wanted, timeout=seconds)
@@ -182,12 +182,12 @@ class DataHandler(ServiceHandler):
 
     async def drop(self, request: Any) -> Any:
         """Remove everything under a name. Large values are removed incrementally."""
-        await inner.sort_new_keys(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
             if type_of(self.node, request.name) is None:
                 raise GrpcError(Status.NOT_FOUND, f"no value exists under {request.name!r}")
-            while inner.drop_slice(self.node, request.name):
-                await inner.sort_new_keys(self.node)
+            while internal_api.drop_slice(self.node, request.name):
+                await internal_api.sort_new_keys(self.node)
                 await trio.lowlevel.checkpoint()
             # Another client may have dropped the remainder in the meantime.
             with suppress(KeyError):
@@ -198,7 +198,7 @@ class DataHandler(ServiceHandler):
 
     async def watch(self, request: Any) -> Messages:
         """Stream a snapshot of the values whose names have a prefix, followed by changes."""
-        await inner.sort_new_keys(self.node)
+        await internal_api.sort_new_keys(self.node)
         with translate_errors():
             watcher = self.node.watch(request.prefix, since=request.since or None)
 

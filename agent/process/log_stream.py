@@ -86,8 +86,9 @@ class LogStream(io.TextIOBase):
             self._report_gap()
 
     def _report_gap(self) -> bool:
-        """Write a warning about lost lines, if there are any. Return False if that write fails
-        too.
+        """Write a warning about lost lines, if there are any.
+
+        Return False if that write fails too.
         """
         if self._unreported:
             values = {"levelname": "WARNING", "msg": GAP_MESSAGE, "args": (self._unreported,)}

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import fields, replace
 
 from coterie.agent.command_handlers import CommandHandlers, missing_command_warnings
-from coterie.node import internal_api as inner
+from coterie.node import internal_api
 from coterie.node.config import Config
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
@@ -100,7 +100,7 @@ class ConfigReloader:
         both_have_secret = bool(self._config.secret and new.secret)
         if "secret" not in changed or "cluster" in changed or not both_have_secret:
             return False
-        if problem := inner.set_configured_secret(self._running[0], new.secret_bytes):
+        if problem := internal_api.set_configured_secret(self._running[0], new.secret_bytes):
             log.warning(
                 "the configured secret has changed: %s",
                 problem,
@@ -115,7 +115,7 @@ class ConfigReloader:
         # Always reapply `services`, because an API client may have changed or removed a configured
         # service.
         settings = {name: getattr(new, name) for name in names | {"services"}}
-        inner.change_settings(node, settings)
+        internal_api.change_settings(node, settings)
         self._config = replace(self._config, **settings)
         handlers.apply_settings()
         for message in missing_command_warnings(new):

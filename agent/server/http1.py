@@ -272,7 +272,7 @@ class Http1:
                     if isinstance(self._parse_error, HttpParserInvalidURLError)
                     else ""
                 )
-                await self._reject(400, f"invalid HTTP/1.1 request: {self._parse_error}{hint}")
+                await self._reject(400, f"invalid HTTP request: {self._parse_error}{hint}")
                 return None
             if size > MAX_HEAD_BYTES:
                 await self._reject(431, f"the request head exceeds {MAX_HEAD_BYTES} bytes")
@@ -287,7 +287,7 @@ class Http1:
             await self._reject(431, f"the request head exceeds {MAX_HEAD_BYTES} bytes")
             return None
         if request.head_error:
-            await self._reject(400, f"invalid HTTP/1.1 request: {request.head_error}")
+            await self._reject(400, f"invalid HTTP request: {request.head_error}")
             return None
         return request
 

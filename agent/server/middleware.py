@@ -12,8 +12,7 @@ from starlette.requests import cookie_parser
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from coterie.agent.access.origin_checks import cookie_name, is_same_origin
-from coterie.agent.access.origin_checks import origin_rejection as check_origin
+from coterie.agent.access.origin_checks import cookie_name, is_same_origin, origin_rejection
 from coterie.agent.access.tokens import Token, TokenFile
 from coterie.agent.grpc.framing import (
     RAW_SEND_KEY,
@@ -144,7 +143,7 @@ class RequestMiddleware:
             for name, value in reversed(scope["headers"])
         }
         try:
-            if reason := check_origin(
+            if reason := origin_rejection(
                 headers, scope["scheme"], authority, allow_any_host=self.tokens is not None
             ):
                 raise Problem(403, reason)

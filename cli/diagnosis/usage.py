@@ -12,7 +12,7 @@ POLL_INTERVAL_SECONDS = 1.0
 """The time between samples. Each sample queries all members."""
 
 HEADER = ("NAME", "STATE", "RTT", "CPU", "MEMORY", "LATE", "IN/S", "OUT/S", "WRITES/S", "ENTRIES")
-"""`MAX_WRITE_AGE_NS` is the mean delay of a member's timers. `IN/S` and `OUT/S` count datagrams."""
+"""`LATE` is the mean delay of a member's timers. `IN/S` and `OUT/S` count datagrams."""
 
 Members = Sequence[Mapping[str, Any]]
 

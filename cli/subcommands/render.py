@@ -49,7 +49,7 @@ MAX_BACKOFF_SECONDS = 60.0
 """The maximum delay before retrying a failed command. The backoff starts at one second."""
 
 MARKER_SUFFIX = ".reload"
-"""The suffix of the empty marker file which records that a reload is pending."""
+"""The suffix of the empty marker file that records that a reload is pending."""
 
 UNSAFE_CHARACTERS = re.compile(r"[^\w.:/@%+,=\[\]-]", re.ASCII)
 """Characters that may be special in a configuration file. They are replaced with `_`."""

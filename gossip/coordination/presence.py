@@ -300,8 +300,9 @@ class Presences:
             self._timers.set("restore", now + 1, self.run_pending)
 
     def _collect_garbage(self, now: int) -> None:
-        """Delete the entries of exited processes. The member with the lowest name acts first, and
-        the rest wait twice as long.
+        """Delete the entries of exited processes.
+
+        The member with the lowest name acts first, and the rest wait twice as long.
         """
         self.run_pending(now)
         me = self._membership.me.name

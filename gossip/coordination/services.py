@@ -611,16 +611,18 @@ class ServiceCatalog:
             )
 
     def _expires_soon(self, key: str) -> bool:
-        """Return whether over half of a record's TTL has elapsed. Renewals happen much earlier, so
-        this indicates a clock step.
+        """Return whether over half of a record's TTL has elapsed.
+
+        Renewals happen much earlier, so this indicates a clock step.
         """
         half = self._store.clock.present() / SECOND + self._ttl / 2
         return key not in self._map or (self._map.ends_at(key) or 0) < half
 
 
 def fold_service_name(name: str) -> str:
-    """Return the canonical form of a service name. DNS is case-insensitive, so every other
-    interface is too.
+    """Return the canonical form of a service name.
+
+    DNS is case-insensitive, so every other interface is too.
     """
     return name.lower()
 

@@ -394,8 +394,9 @@ class Membership:
             self._accept(successor, current, now, spread=True)
 
     def _accept(self, claim: Claim, known: Claim | None, now: int, *, spread: bool) -> None:
-        """Store `claim`, reset the member's timer and emit an event. Gossip the claim if
-        `spread`.
+        """Store `claim`, reset the member's timer and emit an event.
+
+        Gossip the claim if `spread`.
         """
         if known is None or known.key != claim.key:
             self._known_since[claim.name] = now
@@ -675,7 +676,7 @@ class Membership:
                 and claim.incarnation >= self._key_incarnation
             ):
                 # The refutation has evidently not arrived. Rotate the key as after any failure: see
-                # `more_after_failure`.
+                # `extensions_after_failure`.
                 self.rekey(self._hooks.extensions_after_failure(now))
         elif max(claim.order) >= U64 - 1:
             self.conflicts.count += 1

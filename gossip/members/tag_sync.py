@@ -62,8 +62,9 @@ class TagSync:
         )
 
     def set(self, tags: Mapping[str, str], now: int) -> None:
-        """Replace the local tags. Raise `ValueError` if `tags` cannot be encoded (see
-        `encode_tags`).
+        """Replace the local tags.
+
+        Raise `ValueError` if `tags` cannot be encoded (see `encode_tags`).
         """
         self._pending_tags = encode_tags(tags)
         self._timers.set("tags", now, self._announce)

@@ -31,8 +31,9 @@ probes. An error arrives within a round trip, so older probes are not worth reta
 
 
 class PortUnreachableMatcher:
-    """Matches ICMP errors to recent probes, at most once each. Mismatches are counted in
-    `drops`.
+    """Matches ICMP errors to recent probes, at most once each.
+
+    Mismatches are counted in `drops`.
     """
 
     def __init__(self, drops: Counter[str]) -> None:

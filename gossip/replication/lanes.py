@@ -359,8 +359,9 @@ class Lanes:
         return current if is_idle and self._records[current].is_spare else None
 
     def _claim_for_requests(self, now: int) -> bool:
-        """Claim a lane for each request and for this process. Return whether a requester can expect
-        a lane.
+        """Claim a lane for each request and for this process.
+
+        Return whether a requester can expect a lane.
         """
         own = int(self._wants_lane and self._writer.lane == self._created)
         while len(self._claims) < len(self._requests) + own and self._claim_one(now):

@@ -511,16 +511,18 @@ class Replication:
     # Replication progress of other members.
 
     def receive_context(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
-        """Decode, record and return the causal context sent by member `name`. Schedule a pull if
-        the member is ahead.
+        """Decode, record and return the causal context sent by member `name`.
+
+        Schedule a pull if the member is ahead.
         """
         remote_context = self._decode(context).known
         self._record_context(name, epoch, remote_context, now)
         return remote_context
 
     def _record_context(self, name: str, epoch: int, context: CausalContext, now: int) -> None:
-        """Record the causal context of member `name`, if `epoch` is its current epoch. A restarted
-        member may have lost data, so a context is valid for a single epoch only.
+        """Record the causal context of member `name`, if `epoch` is its current epoch.
+
+        A restarted member may have lost data, so a context is valid for a single epoch only.
         """
         member = self._membership.get(name)
         if member is None or member.epoch != epoch:

@@ -22,7 +22,7 @@ class RightsRecovery:
         rights: CounterRights,
         stability: Stability,
         quorum: Quorum,
-        copies: CloneDetector,
+        clone_detector: CloneDetector,
         shares_directory: bool,
     ) -> None:
         self._membership = shared.membership
@@ -32,7 +32,7 @@ class RightsRecovery:
         self._rights = rights
         self._stability = stability
         self._quorum = quorum
-        self._clone_detector = copies
+        self._clone_detector = clone_detector
         self._shares_directory = shares_directory
 
     @property

@@ -77,8 +77,9 @@ class Stability:
         self.schedule_truncation(now)
 
     def start(self, now: int) -> None:
-        """Truncate the log left by the previous run. A short-lived process may exit before any
-        regular truncation.
+        """Truncate the log left by the previous run.
+
+        A short-lived process may exit before any regular truncation.
         """
         if self._store.log or self._store.unlogged:
             self._timers.set("truncate", now, self._truncate)

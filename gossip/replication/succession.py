@@ -60,8 +60,9 @@ class Succession:
         self._on_progress: Callable[[int], None] | None = None
 
     def find(self, now: int, on_progress: Callable[[int], None]) -> bool:
-        """Return True if the search is over. Otherwise continue searching, and call `on_progress`
-        when the caller should check again.
+        """Return True if the search is over.
+
+        Otherwise continue searching, and call `on_progress` when the caller should check again.
         """
         if self._deadline is None:
             self._deadline = now + self._timeout

@@ -198,8 +198,9 @@ class ShardCoordinator:
         now: int,
         latest: int = 0,
     ) -> None:
-        """Send `request` to member `name`, which may be this member. `on_response` receives the
-        response, or None on timeout.
+        """Send `request` to member `name`, which may be this member.
+
+        `on_response` receives the response, or None on timeout.
         """
         if name != self._membership.me.name:
             self._shards.send_request(name, request, until, on_response, now, latest)
@@ -324,8 +325,9 @@ class ShardCoordinator:
         self._when_saved(partial(self._count_ack, job, self._membership.me.name), now)
 
     def _capacity_error(self, payload: Any, previous: Any) -> str:
-        """Return why the store is too full for `payload`, or "". A write that does not grow the
-        entry is always allowed.
+        """Return why the store is too full for `payload`, or "".
+
+        A write that does not grow the entry is always allowed.
         """
         limits = self._store.limits
         if limits is None or payload is DELETED or not (reason := limits.full()):
@@ -382,8 +384,9 @@ class ShardCoordinator:
     # Reading.
 
     def get_local(self, shard: int, key: bytes) -> Value:
-        """Return the value of `key` in the local replica, or `DELETED` if it has no entry. Return
-        None if the replica is missing, incomplete, or behind this member's own writes.
+        """Return the value of `key` in the local replica, or `DELETED` if it has no entry.
+
+        Return None if the replica is missing, incomplete, or behind this member's own writes.
         """
         replica, own = self._shards.copies.get(shard), self._own_writes.get(shard)
         if (

@@ -179,8 +179,9 @@ class Placement:
         return under_replicated
 
     def reliable_shards(self, name: str) -> int:
-        """Return a bitmap of the complete replicas on member `name`. The bitmap is empty for a
-        suspected member, which may have failed.
+        """Return a bitmap of the complete replicas on member `name`.
+
+        The bitmap is empty for a suspected member, which may have failed.
         """
         return (
             0 if self.running[name].state is State.SUSPECT else self.statuses[name].complete_shards
@@ -197,8 +198,9 @@ class Placement:
                 yield name
 
     def missing(self) -> dict[str, ShardStatus]:
-        """Return the former participants that may return with their replicas. They are either not
-        running, or have not yet announced their status since restarting.
+        """Return the former participants that may return with their replicas.
+
+        They are either not running, or have not yet announced their status since restarting.
         """
         expected, found = {*self._missing()}, dict[str, ShardStatus]()
         for name in map(str, self._map):

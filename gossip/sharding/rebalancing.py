@@ -490,8 +490,10 @@ class ShardReplicas:
         now: int,
         latest: int = 0,
     ) -> None:
-        """Send `request` to member `name`. `on_response` receives the response, or None if it is
-        missing or malformed. See `Rpc.call` for `latest`.
+        """Send `request` to member `name`.
+
+        `on_response` receives the response, or None if it is missing or malformed. See `Rpc.call`
+        for `latest`.
         """
 
         def on_body(body: bytes | None, now: int) -> None:

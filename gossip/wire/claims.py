@@ -36,8 +36,9 @@ _inline_tags = tuple_of(pair, MAX_INLINE_TAGS)
 
 
 def claim(value: Any) -> Claim:
-    """Validate a claim field. Raise `ValueError` if it is malformed, or `Dropped` if it is
-    forged.
+    """Validate a claim field.
+
+    Raise `ValueError` if it is malformed, or `Dropped` if it is forged.
     """
     if type(value) is not tuple:
         raise ValueError

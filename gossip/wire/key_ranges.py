@@ -32,8 +32,9 @@ def pack_bounds(bounds: Sequence[bytes]) -> bytes:
 
 
 def unpack_bounds(data: bytes, max_count: int) -> list[bytes]:
-    """Decode up to `max_count` untrusted bounds. Raise `Dropped` if they are invalid or
-    unsorted.
+    """Decode up to `max_count` untrusted bounds.
+
+    Raise `Dropped` if they are invalid or unsorted.
     """
     bounds: list[bytes] = []
     previous = b""

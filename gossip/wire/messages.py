@@ -257,8 +257,9 @@ class Delta(NamedTuple):
 
 
 class RangeHashRequest(NamedTuple):
-    """Starts a range sync with the hashes of the sender's key ranges. The response is
-    `RangeHashResponse`.
+    """Starts a range sync with the hashes of the sender's key ranges.
+
+    The response is `RangeHashResponse`.
     """
 
     session: int
@@ -271,8 +272,9 @@ class RangeHashRequest(NamedTuple):
 
 
 class RangeHashResponse(NamedTuple):
-    """The response to `RangeHashRequest`. The receiver requests the ranges that differ with
-    `RangeRequest`.
+    """The response to `RangeHashRequest`.
+
+    The receiver requests the ranges that differ with `RangeRequest`.
     """
 
     session: int

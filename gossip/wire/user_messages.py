@@ -70,8 +70,9 @@ bits.
 
 
 class Broadcast(NamedTuple):
-    """A user event for all members. The receiver gossips it if it is new, and delivers it in
-    order.
+    """A user event for all members.
+
+    The receiver gossips it if it is new, and delivers it in order.
     """
 
     origin: str

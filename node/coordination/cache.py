@@ -169,8 +169,9 @@ class CachedValues:
             self._keys[entry.name] = remaining
 
     def _on_invalidation(self, name: bytes | None) -> None:
-        """Drop the entries that an invalidation of `name` has made stale. None means the whole
-        group.
+        """Drop the entries that an invalidation of `name` has made stale.
+
+        None means the whole group.
         """
         if name is None:
             cleared = self._invalidations.seen_for_all_keys()
@@ -449,8 +450,9 @@ class Cache(Handle):
 
     @reads
     def take_off(self, key: Hashable, name: bytes, own_flight: Flight) -> Flight | CachedValue:
-        """Return the cached entry for `key`, or the flight that is computing it. For internal
-        use.
+        """Return the cached entry for `key`, or the flight that is computing it.
+
+        For internal use.
         """
         self._attached()
         return self.values.take_off(key, name, own_flight)
@@ -465,8 +467,9 @@ class Cache(Handle):
 
     @mutator(if_reentrant=None)
     def invalidate_name(self, name: bytes) -> None:
-        """Invalidate the entries whose key has the hash `name`, at all members. For internal
-        use.
+        """Invalidate the entries whose key has the hash `name`, at all members.
+
+        For internal use.
         """
         self._attached().invalidate(name)
 
@@ -481,8 +484,9 @@ class Abandoned(Exception):  # noqa: N818  # never reaches the application
 def memoized(
     cache: Cache, function: Callable[..., Any], ttl_seconds: float, key: KeyFunction | None
 ) -> Any:
-    """Wrap `function` with `cache`. Generators are rejected, since their result can be used only
-    once.
+    """Wrap `function` with `cache`.
+
+    Generators are rejected, since their result can be used only once.
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function.__qualname__} is a generator: its result can be used only once")

@@ -116,8 +116,9 @@ class Presence(Handle):
 
     @reads
     def data(self, entry: Any) -> list[Any]:
-        """Return the data of each occurrence of `entry`. The list is empty if the entry is
-        absent.
+        """Return the data of each occurrence of `entry`.
+
+        The list is empty if the entry is absent.
         """
         held = self._peer().presences.held(self.topic, element_to_key(entry))
         return [detached(data) for _, _, _, data in held]

@@ -101,7 +101,7 @@ class Limiter(LimiterBase):
     Limiters with the same name and `per` share their counts.
     """
 
-    # The `_predict` methods supply the result of a call that a signal handler makes while the
+    # The `_predict_*` methods supply the result of a call that a signal handler makes while the
     # node is locked, and that therefore has to be deferred.
 
     def _predict_hit(self, key: Any = "", n: int = 1) -> bool:

@@ -89,8 +89,9 @@ class ReplicatedCache:
     # Writing.
 
     def put(self, key: str, value: bytes | int, ttl: float | None) -> None:
-        """Set `key` for `ttl` seconds, or with no expiry if `ttl` is None. A TTL of 0 or less
-        deletes it.
+        """Set `key` for `ttl` seconds, or with no expiry if `ttl` is None.
+
+        A TTL of 0 or less deletes it.
         """
         with _Process.lock:
             if ttl is not None and ttl <= 0:
@@ -112,8 +113,9 @@ class ReplicatedCache:
             return True
 
     def replace(self, key: str, expected: Any, value: bytes | int) -> bool:
-        """Set `key` only if its value is `expected`, preserving its expiry. Returns whether it was
-        set.
+        """Set `key` only if its value is `expected`, preserving its expiry.
+
+        Returns whether it was set.
         """
         with _Process.lock:
             if self.get(key) != expected:

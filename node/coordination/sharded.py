@@ -183,8 +183,9 @@ class ShardedMap(Handle):
     async def listed(
         self, shards: Sequence[int], timeout: float
     ) -> list[tuple[Location, Key, Any]]:
-        """Return the location, key and value of each entry in `shards`, in order. For internal
-        use.
+        """Return the location, key and value of each entry in `shards`, in order.
+
+        For internal use.
         """
         check_timeout(timeout)
         prefix = encode_key(self._name_hash)

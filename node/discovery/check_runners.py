@@ -85,8 +85,9 @@ def display_target(check: Check) -> str:
 
 
 def secrets(check: Check) -> Iterator[str]:
-    """Yield the secrets in `check`. They are redacted from the output, since a server may echo
-    them.
+    """Yield the secrets in `check`.
+
+    They are redacted from the output, since a server may echo them.
     """
     url = target_url(check)
     if url.password is not None:
@@ -309,8 +310,9 @@ async def connect_any(hosts: list[str], port: int, timeout: float) -> trio.Socke
 
 @cache
 def tls_context(*, verify: bool, alpn: str) -> ssl.SSLContext:
-    """Return a TLS client context. It is cached, because loading the CA certificates takes
-    milliseconds.
+    """Return a TLS client context.
+
+    It is cached, because loading the CA certificates takes milliseconds.
     """
     context = ssl.create_default_context()
     context.set_alpn_protocols([alpn])

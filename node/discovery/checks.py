@@ -1,5 +1,4 @@
-"""Schedules the health checks of this node's host and of its service instances, and records the
-results.
+"""Scheduling of the health checks of this node's host and service instances.
 
 The host is treated as an additional instance, with the id `HOST_RECORD_ID`. Each active check has
 its own task, so a hanging check does not delay the other checks. Only changes of status are written
@@ -92,9 +91,7 @@ class ActiveCheck:
         self.passed = self.failed = 0
         """The numbers of consecutive successes and failures."""
         self.critical_for: float | None = None
-        """For how many seconds the check has been observed to be critical, or None if it is not
-        critical.
-        """
+        """How long the check has been observed as critical, in seconds, or None if it is not."""
         self.updated_at = now
         """The uptime of the last status update."""
 
@@ -127,8 +124,8 @@ class Checks:
         self._requests = trio.CapacityLimiter(MAX_CONCURRENT_CHECKS)
         self._commands = trio.CapacityLimiter(MAX_CONCURRENT_COMMANDS)
         known = peer.services.own()
-        if (of_machine := peer.services.get(HOST_RECORD_ID)) is not None:
-            known[HOST_RECORD_ID] = of_machine
+        if (host_record := peer.services.get(HOST_RECORD_ID)) is not None:
+            known[HOST_RECORD_ID] = host_record
         for instance, record in known.items():
             # A different release may have written options that this release cannot parse.
             with suppress(TypeError, ValueError):
@@ -155,11 +152,11 @@ class Checks:
         active = self._checks.get(check)
         return None if active is None else active.instance
 
-    def check_id_available(self, check: Check, instance: str) -> None:
+    def ensure_id_available(self, check: Check, instance: str) -> None:
         """Raise `ValueError` if a different instance already has a check with the id of `check`."""
         owner = self.owner(check.id)
         if owner not in (None, instance):
-            whose = "the machine" if owner == HOST_RECORD_ID else repr(owner)
+            whose = "the host" if owner == HOST_RECORD_ID else repr(owner)
             raise ValueError(f"the check {check.id!r} already belongs to {whose}")
 
     def set(self, instance: str, checks: tuple[Check, ...]) -> None:
@@ -185,8 +182,9 @@ class Checks:
             self._by_instance[instance] = checks
 
     def _on_service_changed(self, _: str) -> None:
-        """Wake `run` if it has work. This is called in a critical section, after each service
-        change.
+        """Wake `run` if it has work.
+
+        This is called in a critical section, after each service change.
         """
         if self._to_start or self._to_stop or self._aliases:
             self._node_lock.call_soon(lambda: self._woken.set())  # noqa: PLW0108  # `_woken` is rebound
@@ -222,9 +220,7 @@ class Checks:
                 await trio.sleep(check.interval)
 
     def _apply_thresholds(self, active: ActiveCheck, status: str, output: str) -> None:
-        """Record the result of a run, once the consecutive successes or failures reach their
-        threshold.
-        """
+        """Record a result once the consecutive successes or failures reach their threshold."""
         check = active.check
         if status == "critical":
             active.passed, active.failed = 0, active.failed + 1
@@ -239,17 +235,13 @@ class Checks:
         self._update_status(active, status, output)
 
     def _update_aliases(self) -> float:
-        """Update the status of all alias checks, and return the seconds until the next update is
-        due.
-        """
+        """Update all alias checks, and return the seconds until the next update."""
         for active in list(self._aliases.values()):
             self._update_status(active, *self._alias_state(active.check))
         return min((each.check.interval for each in self._aliases.values()), default=math.inf)
 
     def _alias_state(self, check: Check) -> tuple[str, str]:
-        """Return the status and output of an alias check: the worst of its service and that
-        service's host.
-        """
+        """Return an alias check's status and output: the worst of the service and its host."""
         (service, member), services = check.alias, self._peer.services
         member = member or self._peer.name
         what = f"the service {service!r} of {member!r}" if service else f"the member {member!r}"
@@ -284,9 +276,7 @@ class Checks:
     # TTL checks.
 
     def _restore_report_time(self, active: ActiveCheck, previous: ActiveCheck | None) -> None:
-        """Take the time of the last report from the `previous` check with the same id, or from
-        disk.
-        """
+        """Restore the last report time from `previous`, which has the same id, or from disk."""
         if previous is not None and previous.check.kind == "ttl":
             active.reported_at, active.reported_before_boot = (
                 previous.reported_at,
@@ -339,9 +329,7 @@ class Checks:
         self._update_status(active, status, output)
 
     def _expire_ttl_checks(self) -> float:
-        """Fail the TTL checks whose report is overdue, and return the seconds until the next
-        scan.
-        """
+        """Fail overdue TTL checks, and return the seconds until the next scan."""
         now, wait = self._uptime(), math.inf
         for active in list(self._checks.values()):
             if active.check.kind != "ttl":
@@ -377,8 +365,9 @@ class Checks:
         return next(((s[3], s[4]) for s in states if s[0] == active.check.id), None)
 
     def _update_status(self, active: ActiveCheck, status: str, output: str) -> None:
-        """Replicate a check's status and output if they changed, or deregister a long-critical
-        instance.
+        """Replicate a check's status and output if they changed.
+
+        An instance that has been critical for too long is deregistered instead.
         """
         peer, now, instance, check = self._peer, self._uptime(), active.instance, active.check
         record = peer.services.get(instance)

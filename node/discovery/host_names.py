@@ -81,8 +81,9 @@ def resolve_locally(host: str) -> list[str]:
 
 @lru_cache(1)
 def _read_hosts_file(path: Path, *_: int) -> dict[str, list[str]]:
-    """Parse a hosts file into addresses by name. The extra arguments invalidate the cache on a
-    change.
+    """Parse a hosts file into addresses by name.
+
+    The extra arguments invalidate the cache on a change.
     """
     found: dict[str, list[str]] = {}
     for line in path.read_text(errors="replace").splitlines():

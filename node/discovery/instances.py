@@ -43,8 +43,9 @@ first.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckState:
-    """The latest result of a health check. For an ``alias`` check, it is the state of the
-    target.
+    """The latest result of a health check.
+
+    For an ``alias`` check, it is the state of the target.
     """
 
     id: str

@@ -15,10 +15,10 @@ from coterie.gossip.coordination.services import (
     EMPTY_HOST_RECORD,
     HOST_RECORD_ID,
     CatalogEntry,
+    ServiceCatalog,
     ServiceRecord,
     fold_service_name,
 )
-from coterie.gossip.coordination.services import ServiceCatalog as Records
 from coterie.node import service_definitions as definitions
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.discovery.checks import Checks
@@ -161,7 +161,7 @@ class Services(Handle):
         all_ = *(check for check in runner.of(HOST_RECORD_ID) if check.id not in others), *wanted
         try:
             for check in wanted:
-                runner.check_id_available(check, HOST_RECORD_ID)
+                runner.ensure_id_available(check, HOST_RECORD_ID)
             if len(all_) > definitions.MAX_CHECKS:
                 raise ValueError(
                     f"too many: there are {len(all_)}, including checks added at run time"
@@ -179,7 +179,7 @@ class Services(Handle):
         if service.checks and checks > MAX_CHECKS_PER_MEMBER:
             raise OverLimit(f"a member can have at most {MAX_CHECKS_PER_MEMBER} checks")
         for check in service.checks:
-            runner.check_id_available(check, service.id)
+            runner.ensure_id_available(check, service.id)
         record = service.record
         renamed = previous is None or previous.name != record.name
         if renamed and not definitions.HOST_NAME.fullmatch(record.name):
@@ -242,7 +242,7 @@ class Services(Handle):
             default = (f"service:{service}:{number}" for number in range(1, len(taken) + 2))
             added = definitions.check(check, next(each for each in default if each not in taken))
         checks = (*(each for each in runner.of(instance) if each.id != added.id), added)
-        runner.check_id_available(added, instance)
+        runner.ensure_id_available(added, instance)
         if len(checks) > definitions.MAX_CHECKS or runner.number >= MAX_CHECKS_PER_MEMBER:
             raise OverLimit("cannot add another check: the limit is reached")
         self._write(peer, instance, record, checks)
@@ -250,8 +250,9 @@ class Services(Handle):
 
     @mutator(if_reentrant=None)
     def remove_check(self, check: str) -> None:
-        """Remove the check with the id `check`. Raises `KeyError` if this member has no such
-        check.
+        """Remove the check with the id `check`.
+
+        Raises `KeyError` if this member has no such check.
         """
         peer, runner = self._peer(), self._runtime().checks
         service = runner.owner(check)
@@ -488,7 +489,7 @@ def distance(member: Member, local_name: str) -> float:
 class ServiceReader(StateReader[list[Instance]]):
     """A subscription to the instance list of a service."""
 
-    def __init__(self, services: Records, cache: InstanceCache, name: str) -> None:
+    def __init__(self, services: ServiceCatalog, cache: InstanceCache, name: str) -> None:
         super().__init__(
             lambda: list(cache.of(name).instances), lambda state: [*map(fingerprint, state)]
         )

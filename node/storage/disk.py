@@ -540,8 +540,9 @@ def _read_header(directory: Path) -> tuple[int, int]:
 
 
 def _check_wal(directory: Path) -> bool:
-    """Return whether the WAL exists. Raises `TornCopyError` for a WAL without a database, which
-    SQLite would delete.
+    """Return whether the WAL exists.
+
+    Raises `TornCopyError` for a WAL without a database, which SQLite would delete.
     """
     database, wal = directory / DATABASE_FILE, directory / WAL_FILE
     has_wal = wal.exists()

@@ -278,8 +278,9 @@ def running_loop() -> asyncio.AbstractEventLoop:
 
 
 class AsyncioReader(Generic[T]):
-    """Iterates over a subscription. Several tasks may share it; each item goes to exactly one
-    task.
+    """Iterates over a subscription.
+
+    Several tasks may share it; each item goes to exactly one task.
     """
 
     def __init__(self, lock: SharedNodeLock, reader: Reader[T]) -> None:
@@ -410,8 +411,9 @@ class AsyncioServices(Services):
     _lock: SharedNodeLock
 
     def watch(self, name: str) -> AsyncioReader[list[Instance]]:  # type: ignore[override]
-        """Iterate over the instance list of the service `name` as it changes. See
-        `Services.watch`.
+        """Iterate over the instance list of the service `name` as it changes.
+
+        See `Services.watch`.
         """
         return AsyncioReader(self._lock, super().watch(name))
 

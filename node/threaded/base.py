@@ -47,8 +47,9 @@ def locked(
 
 
 class ThreadedNodeBase(NamedValues):
-    """A node that runs in its own thread. It delegates to a `Node`, which is replaced for each
-    run.
+    """A node that runs in its own thread.
+
+    It delegates to a `Node`, which is replaced for each run.
     """
 
     START: ClassVar[str]
@@ -69,8 +70,9 @@ class ThreadedNodeBase(NamedValues):
     # Lifecycle.
 
     def _start_thread(self) -> NodeThread:
-        """Start the node's thread. The node is running once the thread's `started` future
-        completes.
+        """Start the node's thread.
+
+        The node is running once the thread's `started` future completes.
         """
         process.reject_duplicate_node(self)
         # If several threads start the node concurrently, the first thread wins.
@@ -195,8 +197,9 @@ class ThreadedNodeBase(NamedValues):
         return Limiter(lambda: self._runtime, name, rate, per)
 
     def cache(self, group: str, *, size: int | None = None, ttl: float | None = None) -> Cache:
-        """Return a process-local cache whose entries any member can invalidate. See
-        `Node.cache`.
+        """Return a process-local cache whose entries any member can invalidate.
+
+        See `Node.cache`.
         """
         return Cache(lambda: self._runtime, self._runtime.caches, group, size, ttl)
 

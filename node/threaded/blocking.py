@@ -118,8 +118,9 @@ class BlockingNode(ThreadedNodeBase):
         return self
 
     def in_forked_child(self) -> None:
-        """Forget the parent's thread, and prepare to rejoin. The fork handler calls this in the
-        child.
+        """Forget the parent's thread, and prepare to rejoin.
+
+        The fork handler calls this in the child.
         """
         thread, self._thread = self._thread, None
         if self._siblings is None or (thread is not None and thread.exited.done()):
@@ -365,8 +366,9 @@ def wait_for_result(future: Future[T], timeout: float | None) -> T:
 
 
 class BlockingReader(Generic[T]):
-    """Iterates over a subscription. Several threads may share it; each item goes to exactly one
-    thread.
+    """Iterates over a subscription.
+
+    Several threads may share it; each item goes to exactly one thread.
     """
 
     def __init__(
@@ -507,8 +509,9 @@ class BlockingShardedMap:
         return self._owner._wait(partial(self._map.fetch, [*keys], timeout))
 
     def items(self, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> Iterator[tuple[Key, Any]]:
-        """Iterate over all entries, in no particular order. `timeout` applies to each page of
-        entries.
+        """Iterate over all entries, in no particular order.
+
+        `timeout` applies to each page of entries.
         """
         for page in SHARD_PAGES:
             for _, key, value in self._owner._wait(partial(self._map.listed, page, timeout)):
@@ -553,8 +556,9 @@ class BlockingServices(Services):
     def watch(  # type: ignore[override]  # returns a blocking iterator
         self, name: str, *, timeout: float | None = None
     ) -> BlockingReader[list[Instance]]:
-        """Iterate over the instance list of the service `name` as it changes. See
-        `Services.watch`.
+        """Iterate over the instance list of the service `name` as it changes.
+
+        See `Services.watch`.
         """
         return BlockingReader(self._lock, super().watch(name), timeout)
 

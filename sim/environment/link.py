@@ -265,8 +265,9 @@ class Link:
         recent: deque[tuple[Direction, bytes]],
         fault_counts: Counter[str],
     ) -> tuple[bytes, bool]:
-        """Apply corruption faults. Return the bytes that arrive and their `Arrival.is_altered`
-        flag.
+        """Apply corruption faults.
+
+        Return the bytes that arrive and their `Arrival.is_altered` flag.
         """
         faults = self.faults
         is_altered = False

@@ -83,8 +83,9 @@ class Network:
         return link.draw_replay(self._hosts)
 
     def admit_replay(self, source: int, destination: int, now: int) -> bool:
-        """Count a replayed datagram and return whether it arrives. Only a cut can block a
-        replay.
+        """Count a replayed datagram and return whether it arrives.
+
+        Only a cut can block a replay.
         """
         if self.cuts and source != destination and self._is_cut(source, destination, now):
             self.fault_counts["cut"] += 1

@@ -13,8 +13,11 @@ from coterie.gossip import Peer
 from coterie.gossip.auto_naming import MAX_CONFLICTS
 from coterie.gossip.chunking import MAX_OUTGOING_BYTES, MAX_TRANSFERS
 from coterie.gossip.coordination.ownership import MAX_CACHED_OWNERS, MAX_CACHED_SELECTIONS
-from coterie.gossip.coordination.quota_borrowing import MAX_BORROW_REQUESTS, MAX_CACHED_LOANS
-from coterie.gossip.coordination.quota_borrowing import MAX_TRACKED_SHARES as SHARES_MAX
+from coterie.gossip.coordination.quota_borrowing import (
+    MAX_BORROW_REQUESTS,
+    MAX_CACHED_LOANS,
+    MAX_TRACKED_SHARES,
+)
 from coterie.gossip.coordination.quota_grants import MAX_QUOTA_WINDOWS
 from coterie.gossip.coordination.rate_counters import MAX_COUNTED_KEYS, MAX_PUBLISHED_KEYS
 from coterie.gossip.decrypt_failures import MAX_FAILURE_SOURCES
@@ -26,10 +29,13 @@ from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.members.reconnect import MAX_PENDING_JOINS
 from coterie.gossip.members.suspicion import MAX_CASES
 from coterie.gossip.members.tombstones import MAX_TOMBSTONES
-from coterie.gossip.messaging.broadcasts import MAX_EVENTS_IN_FLIGHT, MAX_UNKNOWN_ORIGIN_EVENTS
-from coterie.gossip.messaging.broadcasts import MAX_RETAINED_EVENT_BYTES as MAX_EVENT_BYTES
+from coterie.gossip.messaging.broadcasts import (
+    MAX_EVENTS_IN_FLIGHT,
+    MAX_RETAINED_EVENT_BYTES,
+    MAX_UNKNOWN_ORIGIN_EVENTS,
+)
 from coterie.gossip.messaging.bursts import MAX_BURST_RECEIVERS, MAX_UNACKED_DATAGRAMS
-from coterie.gossip.messaging.event_stream import MAX_WAITING_EVENTS as MAX_WAITING_OF_ONE
+from coterie.gossip.messaging.event_stream import MAX_WAITING_EVENTS
 from coterie.gossip.messaging.gap_repair import MAX_GAPS
 from coterie.gossip.messaging.queries import (
     MAX_INCOMING_QUERIES,
@@ -56,7 +62,7 @@ from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
 MAX_FIXED_TIMERS = 32
 """Allowance for the timers that exist once per process. This is about twice the actual number."""
 
-MAX_WAITING = MAX_GAPS * MAX_WAITING_OF_ONE
+MAX_WAITING = MAX_GAPS * MAX_WAITING_EVENTS
 """Maximum number of out-of-order events that are buffered, across all origins."""
 
 Size = tuple[str, int, int]
@@ -152,7 +158,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("messages without a baseline", len(replication.baselines._waiting), MAX_DEFERRED_MESSAGES),
         ("unsaved log truncations", len(peer.store._to_delete), 0),
         ("relayed probes", len(peer._prober._relayed), MAX_RELAYED_PROBES),
-        ("outgoing transfers", len(chunks._outgoing), MAX_TRANSFERS + MAX_CACHED_RESPONSES),
+        ("outgoing transfers", len(chunks._transfers_out), MAX_TRANSFERS + MAX_CACHED_RESPONSES),
         ("evictable outgoing transfers", len(chunks._evictable), MAX_TRANSFERS),
         ("incoming transfers", len(chunks._incoming), MAX_TRANSFERS),
         ("completed transfers", len(chunks._done), MAX_TRANSFERS),
@@ -173,7 +179,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("pending save callbacks", len(peer._saving), MAX_CACHED_RESPONSES),
         ("bytes of outgoing transfers", transfer_bytes, MAX_OUTGOING_BYTES),
         ("events to gossip", len(peer._outbox.transmit_queue), MAX_QUEUED_EVENTS),
-        ("bytes of retained events", broadcasts._retained_bytes, MAX_EVENT_BYTES),
+        ("bytes of retained events", broadcasts._retained_bytes, MAX_RETAINED_EVENT_BYTES),
         ("out-of-order events", waiting, MAX_WAITING),
         (
             "partially received events",
@@ -296,7 +302,7 @@ def _coordination_sizes(peer: Peer, members: int) -> list[Size]:
         ("published counts", len(counts._published), MAX_PUBLISHED_KEYS),
         ("windows with granted quotas", len(quotas._promised), MAX_QUOTA_WINDOWS),
         ("windows with quota ballots", len(quotas._ballots), MAX_QUOTA_WINDOWS),
-        ("quota shares", len(shares._shares), SHARES_MAX),
+        ("quota shares", len(shares._shares), MAX_TRACKED_SHARES),
         ("quota borrow requests", len(shares._borrow_requests), MAX_BORROW_REQUESTS),
         ("cached quota loans", len(shares._loans), MAX_CACHED_LOANS),
         ("remote rate counters", len(counts._remote_counts), MAX_PUBLISHED_KEYS * replicas),

@@ -15,8 +15,9 @@ class Invariant(NamedTuple):
 
 
 class Violation(NamedTuple):
-    """A violation of `invariant` at `node`. `at` is in nanoseconds, and `detail` describes what the
-    checker observed.
+    """A violation of `invariant` at `node`.
+
+    `at` is in nanoseconds, and `detail` describes what the checker observed.
     """
 
     invariant: Invariant

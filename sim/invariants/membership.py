@@ -196,6 +196,10 @@ class MembersChecker:
             self._report("complete", host.name, now, detail)
 
     def _report_regression(self, host: Host, claim: Claim, belief: Belief, now: int) -> None:
+        for other in self._hosts:
+            me = other.peer._membership.me if other.peer is not None else None
+            if me is not None and me.key == belief.key != claim.key and me.name != claim.name:
+                return  # the previous holder of the name was renamed
         came_back = claim.state.running and not belief.order[2].running
         newer, older = _format_order(belief.order), _format_order(_order(claim))
         detail = f"{claim.name} went from {newer} back to {older}"

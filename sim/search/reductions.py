@@ -48,10 +48,10 @@ def cut(plan: Plan, time: float) -> Iterator[Plan]:
 def without_classes(plan: Plan) -> Iterator[Plan]:
     """Yield plans with a fault class removed or a setting reset to its default."""
     yield from changed(plan, faults=Faults())
-    for sort in ("fault", "data", "speech"):
+    for sort in ("fault", "data", "messaging"):
         kept = tuple(step for step in plan.steps if getattr(step.action(), sort))
         yield from changed(plan, steps=kept)
-    for sort in ("data", "speech"):
+    for sort in ("data", "messaging"):
         kept = tuple(step for step in plan.steps if not getattr(step.action(), sort))
         yield from changed(plan, steps=kept)
     for each in fields(Plan):

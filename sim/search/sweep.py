@@ -47,8 +47,9 @@ class UnreachableError(SimError):
 
 
 def row(seed: int) -> Row:
-    """Run the plan for `seed` and return the result. An unexpected exception counts as a
-    failure.
+    """Run the plan for `seed` and return the result.
+
+    An unexpected exception counts as a failure.
     """
     plan = draw(seed)
     marks = Marks(plan)

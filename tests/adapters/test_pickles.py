@@ -118,8 +118,8 @@ async def test_consul_api_cannot_write_to_cache_maps(node, marker, attack):
     async with discovery_agent(name="consul", **settings(node)) as found:
         for name in NAMES:
             path = f"kv/{name.replace(' ', '%20')}/x"
-            assert (await found.ask("PUT", path, attack)).status == 200
-            assert (await found.ask("GET", f"{path}?raw")).body == attack
+            assert (await found.http_request("PUT", path, attack)).status == 200
+            assert (await found.http_request("GET", f"{path}?raw")).body == attack
         await found.node.sync(acks="all", timeout=20)
         assert await trio.to_thread.run_sync(read_all, node) == 0
     assert not marker.exists()
@@ -145,7 +145,7 @@ async def test_restore_skips_pickles_from_another_cluster(node, marker, attack, 
             done = await trio.run_process(
                 [sys.executable, "-m", "coterie.node.command", *command], capture_stdout=True
             )
-            assert b"8 values were left out" in done.stdout
+            assert b"8 values were skipped" in done.stdout
             assert b"; try: call `Node.restore` in a program that trusts the file" in done.stdout
         for name in NAMES:
             await trio.to_thread.run_sync(until, lambda name=name: "text" in node.map(name))

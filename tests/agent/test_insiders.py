@@ -46,7 +46,9 @@ async def wait_for_sessions(node, agents):
     """Wait until `node` knows all `agents` and has established a session with each."""
     peer = node._runtime.driver.peer
     await wait_until(lambda: len(peer.members()) > len(agents.running))
-    await wait_until(lambda: all(p.answered for p in [*peer._channel.sessions._sessions.values()]))
+    await wait_until(
+        lambda: all(p.is_established for p in [*peer._channel.sessions._sessions.values()])
+    )
 
 
 def joining_node(agents):

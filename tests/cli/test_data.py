@@ -44,13 +44,13 @@ def test_set_mutations_fetch_elements_only_for_json_output(
     agent: Agent, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     response_sizes: list[int] = []
-    content = Client._content
+    content = Client._parse_response
 
     def record_size(client: Client, status: int, text: bytes) -> dict[str, object]:
         response_sizes.append(len(text))
         return content(client, status, text)
 
-    monkeypatch.setattr(Client, "_content", record_size)
+    monkeypatch.setattr(Client, "_parse_response", record_size)
     for words in ("add", "x"), ("remove", "x"), ("add", "y"), ("discard", "y"), ("clear",):
         run_ok(capsys, "set", words[0], "large", *words[1:])
     assert response_sizes == [0] * 5

@@ -82,7 +82,7 @@ def test_offline_doctor_checks_settings_data_dir_and_port(
     assert code == 1
     first, command, directory, port_owner = lines
     assert first.startswith("agent: cannot reach http://127.0.0.1:")
-    assert command.startswith("settings: on_query: the command '/nowhere/load' for 'load' is not")
+    assert command.startswith("settings: on_query: the command '/nowhere/load' for 'load' was not")
     assert directory.startswith(f"data_dir: {tmp_path}/data is not a directory")
     assert f"process {os.getpid()} (" in port_owner
     assert f"is using the configured UDP port {port}" in port_owner

@@ -28,16 +28,16 @@ Manager = tuple[socket.socket, str]
 def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Manager]:
     """Provide the notification socket and the environment variables of systemd."""
     name = str(tmp_path / "notify")
-    place = name if request.param == "path" else "@" + name
+    address = name if request.param == "path" else "@" + name
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
-        listener.bind(place.replace("@", "\0"))
+        listener.bind(address.replace("@", "\0"))
         listener.settimeout(30)
-        yield listener, place
+        yield listener, address
 
 
 @pytest.fixture
 def agent(manager: Manager, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """Start an agent with a watchdog interval of 0.2 seconds that logs to `log`."""
+    """Start an agent that has a 0.2-second watchdog and logs to `tmp_path / "log"`."""
     given = {"NOTIFY_SOCKET": manager[1], "WATCHDOG_USEC": "200000", "PATH": "/usr/bin"}
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(AGENT, env=given, stderr=log, cwd=tmp_path)
@@ -47,7 +47,7 @@ def agent(manager: Manager, tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]
 
 
 def received_until(listener: socket.socket, line: str) -> list[str]:
-    """Return the notifications that arrive up to a given line."""
+    """Return the notifications received up to and including `line`."""
     lines = [listener.recv(4096).decode()]
     while lines[-1] != line:
         lines.append(listener.recv(4096).decode())
@@ -72,15 +72,15 @@ def test_log_shows_the_stack_of_a_hung_agent(
     manager: Manager, agent: subprocess.Popen[bytes], tmp_path: Path
 ) -> None:
     received_until(manager[0], "READY=1")
-    # systemd does the same.
+    # systemd sends SIGABRT when the watchdog expires.
     agent.send_signal(signal.SIGABRT)
     assert agent.wait(30) == -signal.SIGABRT
     assert "Fatal Python error: Aborted" in (tmp_path / "log").read_text()
 
 
 def test_status_is_sent_once_per_change(manager: Manager) -> None:
-    listener, place = manager
-    supervisor = SystemdNotifier({"NOTIFY_SOCKET": place})
+    listener, address = manager
+    supervisor = SystemdNotifier({"NOTIFY_SOCKET": address})
     for text in ("waiting", "waiting", "two\nlines"):
         supervisor.status(text)
     supervisor.ready()
@@ -120,5 +120,5 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     checked = subprocess.run(
         [ANALYZE, "verify", "--man=no", str(unit)], capture_output=True, text=True, check=False
     )
-    said = [line for line in checked.stderr.splitlines() if UNIT.name in line]
-    assert (checked.returncode, said) == (0, []), checked.stderr
+    complaints = [line for line in checked.stderr.splitlines() if UNIT.name in line]
+    assert (checked.returncode, complaints) == (0, []), checked.stderr

@@ -143,7 +143,11 @@ def test_idle_cluster_does_not_leak_memory() -> None:
 
     def sizes() -> list[int]:
         peer = peers[0]
-        held = (peer._prober._relayed, peer._chunker._outgoing, peer._replication._member_contexts)
+        held = (
+            peer._prober._relayed,
+            peer._chunker._transfers_out,
+            peer._replication._member_contexts,
+        )
         timers = (peer._timers._heap, peer._timers._live, peer._replication._pull_candidates)
         return [len(part) for part in (*held, *timers, peer._membership.rumors)]
 

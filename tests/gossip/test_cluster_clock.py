@@ -46,8 +46,8 @@ class Clocks:
             for other, remote in self.members.items():
                 question = clock.request_reading(other) if other != name else None
                 if question is not None:
-                    remote.hear(name, question)
-                    answer = remote.answer(question.request_id)
+                    remote.on_reading(name, question)
+                    answer = remote.respond(question.request_id)
                     self.now += round(late * SECOND)
                     clock.on_reading(other, answer)
 
@@ -200,13 +200,13 @@ def test_remote_reading_reveals_that_a_trusted_clock_was_wrong():
 def test_delayed_or_replayed_response_is_ignored():
     clocks = Clocks()
     requester, other = clocks.member("a"), clocks.member("b", 100)
-    question = requester.ask("b")
-    answer = other.answer(question.request_id)
+    question = requester.request_reading("b")
+    answer = other.respond(question.request_id)
     clocks.now += MAX_READING_RTT_NS + 1
-    requester.hear("b", answer)
-    requester.hear("b", answer._replace(answer=10**15))
+    requester.on_reading("b", answer)
+    requester.on_reading("b", answer._replace(answer=10**15))
     assert clocks.offsets() == [0, 100]
-    assert requester.ask("b") is not None
+    assert requester.request_reading("b") is not None
 
 
 def test_clock_is_sampled_again_after_ten_minutes():
@@ -214,9 +214,9 @@ def test_clock_is_sampled_again_after_ten_minutes():
     requester = clocks.member("a")
     clocks.member("b")
     clocks.exchange(late=0.1)
-    assert requester.ask("b") is None
+    assert requester.request_reading("b") is None
     clocks.advance(READING_INTERVAL_NS / SECOND)
-    assert requester.ask("b") is not None
+    assert requester.request_reading("b") is not None
 
 
 def test_pause_of_both_local_clocks_needs_no_expiry_correction():

@@ -142,8 +142,9 @@ def fail():
 
 
 async def write_in_this_thread(disk, records):
-    """Replace `Disk.write`. A worker thread would outlive the injected error and lose its
-    tracer.
+    """Replace `Disk.write`.
+
+    A worker thread would outlive the injected error and lose its tracer.
     """
     disk._commit(records)
 

@@ -26,7 +26,7 @@ def name_server(monkeypatch):
         def serve():
             while (received := sock.recvfrom(4096))[0]:
                 question = dns.message.from_wire(received[0])
-                entry = question.request_id[0]
+                entry = question.question[0]
                 answer = dns.message.make_response(question)
                 found = records.get(entry.name.to_text(omit_final_dot=True))
                 if found is None:

@@ -17,7 +17,7 @@ def entries_belong_to_names(patch):
         for replica, name in before.items():
             if replica not in self._running and name in names:
                 self._running[replica] = name
-                for key, held in self._held.get(replica, {}).items():
+                for key, held in self._entries_by_replica.get(replica, {}).items():
                     self._update_index(key, None, held)
 
     patch.setattr(Presences, "_apply_membership", patched)
@@ -33,7 +33,7 @@ def keeps_entries_of_failed_members(patch):
             replica = replica_name(claim.extensions)
             if replica not in self._running:
                 self._running[replica] = claim.name
-                for key, held in self._held.get(replica, {}).items():
+                for key, held in self._entries_by_replica.get(replica, {}).items():
                     self._update_index(key, None, held)
 
     patch.setattr(Presences, "_apply_membership", patched)

@@ -18,8 +18,8 @@ def restores_deregistered_services(patch):
     original = ServiceCatalog.delete
 
     def delete(self, instance):
-        records = dict(self._mine)
+        records = dict(self._local_records)
         original(self, instance)
-        self._mine = records
+        self._local_records = records
 
     patch.setattr(ServiceCatalog, "delete", delete)

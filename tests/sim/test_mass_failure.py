@@ -79,8 +79,9 @@ def test_last_survivor_detects_all_crashes_from_icmp_errors(
 
 
 def test_possibly_isolated_member_waits_longer_for_unresponsive_hosts() -> None:
-    """Two hosts return ICMP errors and are declared failed first. The other two are
-    unresponsive.
+    """Two hosts return ICMP errors and are declared failed first.
+
+    The other two are unresponsive.
     """
     sim, last, rest = all_but_one(5, 14, Timing.lan())
     for name in rest:

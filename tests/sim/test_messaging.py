@@ -48,7 +48,7 @@ def test_query_is_rejected_above_the_limit_or_while_paused() -> None:
     sim = running_cluster()
     for _ in range(MAX_OPEN_QUERIES):
         sim["n0"].query("weather", timeout=60.0, think=100.0)
-    with pytest.raises(SimError, match=f"more than {MAX_OPEN_QUERIES} queries"):
+    with pytest.raises(SimError, match=f"{MAX_OPEN_QUERIES} queries are open"):
         sim["n0"].query("weather", timeout=60.0)
     sim["n1"].pause()
     with pytest.raises(SimError, match="paused"):

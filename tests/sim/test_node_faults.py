@@ -175,11 +175,11 @@ def test_fast_clock_fires_timers_more_often() -> None:
 def test_increased_drift_reschedules_the_pending_timer() -> None:
     sim = converged_cluster()
     host = sim._driver.hosts[1]
-    before = host.due
+    before = host.timer_due
     sim["n1"].drift(9.0)
     assert before is not None
-    assert host.due is not None
-    assert sim._driver.queue.now <= host.due < before
+    assert host.timer_due is not None
+    assert sim._driver.queue.now <= host.timer_due < before
 
 
 def test_monotonic_jump_fires_pending_timers() -> None:

@@ -239,7 +239,10 @@ def test_icmp_errors_do_not_change_the_outcomes_of_datagrams() -> None:
 
 def test_firewall_alone_does_not_count_as_a_datagram_fault() -> None:
     assert not Faults(silent=1.0).chancy
-    assert Link(1, (0, 1), Faults(silent=1.0)).refuse(Network(2, 1, Faults()).fault_counts) is None
+    assert (
+        Link(1, (0, 1), Faults(silent=1.0)).draw_icmp_delay(Network(2, 1, Faults()).fault_counts)
+        is None
+    )
     network = Network(2, 1, Faults(silent=1.0))
     network.carry(0, 1, b"x")
     assert network._links == {}
@@ -279,8 +282,8 @@ def test_in_memory_socket_reports_errors_before_datagrams_like_a_real_socket() -
     async def main() -> None:
         wire = Wire([address_of(0)], 1, Faults(), Trace())
         sock = wire.listen(0)
-        sock.arrived(b"a datagram", address_of(0))
-        sock.bounced(b"refused")
+        sock.on_datagram(b"a datagram", address_of(0))
+        sock.on_refused(b"refused")
         assert sock.news.is_set()
         with pytest.raises(ConnectionRefusedError):
             sock.recvfrom(1)

@@ -16,14 +16,14 @@ async def test_recursive_delete_spans_multiple_batches():
         for number in range(300):
             entries.put(f"old/{number}/{'x' * 3800}", "")
         entries.put("new", "")
-        assert (await agent.ask("DELETE", "kv/old/?recurse")).value is True
+        assert (await agent.http_request("DELETE", "kv/old/?recurse")).value is True
         assert list(entries) == ["new"]
 
 
 async def test_key_can_contain_thousands_of_slashes():
     async with discovery_agent() as agent:
         key = "a/" * 1500
-        assert (await agent.ask("PUT", f"kv/{key}", "x")).value is True
+        assert (await agent.http_request("PUT", f"kv/{key}", "x")).value is True
         assert await agent.get(f"kv/{key}?keys") == [key]
     assert len([*_route_candidates(key, 4)]) == 6
 
@@ -64,7 +64,7 @@ async def test_concurrent_event_fires_each_return_their_own_event():
         fired = {}
 
         async def fire(payload):
-            fired[payload] = (await agent.ask("PUT", "event/fire/deploy", payload)).value
+            fired[payload] = (await agent.http_request("PUT", "event/fire/deploy", payload)).value
 
         for number in range(8):
             nursery.start_soon(fire, f"v{number}")
@@ -74,5 +74,7 @@ async def test_concurrent_event_fires_each_return_their_own_event():
 
 async def test_registration_rejects_non_list_checks():
     async with discovery_agent() as agent:
-        reply = await agent.ask("PUT", "agent/service/register", '{"Name": "x", "Checks": 5}')
+        reply = await agent.http_request(
+            "PUT", "agent/service/register", '{"Name": "x", "Checks": 5}'
+        )
         assert (reply.status, b"must be a list" in reply.body) == (400, True)

@@ -37,7 +37,9 @@ async def test_registered_service_appears_in_every_listing():
         await agent.put("agent/service/register", WEB | TTL | {"Weights": {"Passing": 5}})
 
         async def get(path):
-            return json.loads((await agent.ask("GET", path)).body, object_hook=without_indexes)
+            return json.loads(
+                (await agent.http_request("GET", path)).body, object_hook=without_indexes
+            )
 
         (entry,) = await get("health/service/web?passing")
         assert entry["Node"]["Node"] == "a"
@@ -78,7 +80,7 @@ async def test_registered_service_appears_in_every_listing():
         assert await get("catalog/node/nobody") is None
         own = entry["Service"] | {"Datacenter": "dc1"}
         assert await get("agent/services") == {"web/1": own}
-        reply = await agent.ask("GET", "agent/service/web/1")
+        reply = await agent.http_request("GET", "agent/service/web/1")
         has_hash = own | {"ContentHash": reply.headers["x-consul-contenthash"]}
         assert without_indexes(reply.value) == has_hash
         assert await get("agent/checks") == {"service:web/1": check}
@@ -93,7 +95,7 @@ async def test_registered_service_appears_in_every_listing():
         ((coordinate,),) = ((await get("coordinate/nodes")),)
         assert coordinate["Node"] == "a"
         assert await get("coordinate/node/A") == [coordinate]
-        assert (await agent.ask("GET", "coordinate/node/b")).status == 404
+        assert (await agent.http_request("GET", "coordinate/node/b")).status == 404
 
 
 async def test_coordinates_reproduce_rtt_between_other_members():
@@ -139,14 +141,14 @@ async def test_health_endpoint_filters_by_tag_status_and_expression():
         rows = await agent.get('agent/services?filter="y"+in+Tags')
         assert list(rows) == ["1"]
         for wrong in ("Service.Port", "Service.Prt==80", "Service.Port==x", "(", "a==b"):
-            reply = await agent.ask("GET", f"health/service/web?filter={wrong}")
+            reply = await agent.http_request("GET", f"health/service/web?filter={wrong}")
             assert reply.status == 400, wrong
             assert b"filter" in reply.body
 
 
 async def test_service_lookup_is_case_insensitive():
     async with discovery_agent() as agent:
-        first = await agent.ask("GET", "health/service/ORDERSERVICE")
+        first = await agent.http_request("GET", "health/service/ORDERSERVICE")
         assert first.value == []
         results = []
 
@@ -187,19 +189,19 @@ async def test_near_parameter_sorts_instances_by_rtt(monkeypatch):
 async def test_blocking_query_returns_when_response_changes():
     async with discovery_agent() as agent, trio.open_nursery() as nursery:
         await agent.put("agent/service/register", WEB | TTL)
-        first = await agent.ask("GET", "health/service/web")
+        first = await agent.http_request("GET", "health/service/web")
         results, answered = [], trio.Event()
 
         async def wait():
             target = f"health/service/web?index={first.index}&wait=1m"
-            results.append(await agent.ask("GET", target))
+            results.append(await agent.http_request("GET", target))
             answered.set()
 
         nursery.start_soon(wait)
         await agent.put("agent/service/register", {"Name": "other"})
         await agent.put("agent/check/pass/service:web/1?note=still+well")
         await agent.put("agent/service/register", WEB | TTL)
-        assert (await agent.ask("GET", "health/service/web")).index == first.index
+        assert (await agent.http_request("GET", "health/service/web")).index == first.index
         assert not results, "a change in check output alone must not wake the query"
         with trio.fail_after(10):
             await agent.put("agent/check/warn/service:web/1")
@@ -235,16 +237,18 @@ async def test_cache_is_bypassed_while_changes_are_unrecorded():
 async def test_blocking_query_with_foreign_index_returns_immediately():
     async with discovery_agent() as agent:
         with trio.fail_after(10):
-            reply = await agent.ask("GET", f"health/service/web?index={2**60}&wait=10m")
+            reply = await agent.http_request("GET", f"health/service/web?index={2**60}&wait=10m")
             assert reply.value == []
             assert 0 < reply.index < 2**53
-            again = await agent.ask("GET", f"health/service/web?index={reply.index}&wait=50ms")
+            again = await agent.http_request(
+                "GET", f"health/service/web?index={reply.index}&wait=50ms"
+            )
         assert again.index == reply.index
 
 
 async def test_blocking_query_ends_when_client_disconnects():
     async with discovery_agent() as agent:
-        index = (await agent.ask("GET", "catalog/services")).index
+        index = (await agent.http_request("GET", "catalog/services")).index
         stream = await trio.open_tcp_stream(*agent.consul)
         request = f"GET /v1/catalog/services?index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await stream.send_all(request.encode())
@@ -262,19 +266,21 @@ async def test_registration_accepts_legacy_client_formats():
         old = {"name": "old", "port": 1, "tags": None, "script": None, "EnableTagOverride": True}
         old |= {"check": {"ttl": "1m", "deregister_critical_service_after": "90m", "NoSuch": 1}}
         await agent.put("agent/service/register/", old | {"proxy": {}, "tagged_addresses": {}})
-        assert (await agent.ask("GET", "agent/check/pass/service:old")).status == 200
+        assert (await agent.http_request("GET", "agent/check/pass/service:old")).status == 200
         assert (await agent.get("health/checks/old"))[0]["Status"] == "passing"
         body = json.dumps({"Status": "warning", "Output": "hot"})
-        assert (await agent.ask("POST", "agent/check/update/service%3Aold", body)).status == 200
+        assert (
+            await agent.http_request("POST", "agent/check/update/service%3Aold", body)
+        ).status == 200
         (check,) = await agent.get("health/checks/old")
         assert (check["Status"], check["Output"]) == ("warning", "hot")
         more = {"ServiceID": "old", "Name": "disk", "TTL": "1m"}
         await agent.put("agent/check/register", more)
         assert len(await agent.get("health/checks/old")) == 2
-        assert (await agent.ask("GET", "agent/health/service/name/old")).status == 503
+        assert (await agent.http_request("GET", "agent/health/service/name/old")).status == 503
         await agent.put("agent/check/deregister/disk")
         assert (
-            await agent.ask("GET", "agent/health/service/id/old?format=text")
+            await agent.http_request("GET", "agent/health/service/id/old?format=text")
         ).body == b"warning"
         await agent.put("agent/service/deregister/old")
         assert await agent.get("catalog/services") == {}
@@ -312,7 +318,7 @@ async def test_reregistration_keeps_separately_added_checks():
         for number in range(MAX_CHECKS - 2):
             await agent.put("agent/check/register", added | {"ID": f"disk{number}"})
         more = {"Checks": [{"CheckID": name, "TTL": "60s"} for name in ("one", "two")]}
-        refused = await agent.ask("PUT", "agent/service/register", json.dumps(WEB | more))
+        refused = await agent.http_request("PUT", "agent/service/register", json.dumps(WEB | more))
         assert refused.status == 429
         await agent.put("agent/service/register?replace-existing-checks=true", WEB | TTL)
         assert len(await agent.get("health/checks/web")) == 1
@@ -386,7 +392,7 @@ async def test_duplicate_check_id_is_replaced_except_for_ttl_checks():
         ids = {row["ServiceID"]: row["CheckID"] for row in await agent.get("health/state/critical")}
         assert ids == {"web": "api", "db": "service:db"}
         reports = {"Name": "mail", "Check": {"ID": "api", "TTL": "60s"}}
-        refused = await agent.ask("PUT", "agent/service/register", json.dumps(reports))
+        refused = await agent.http_request("PUT", "agent/service/register", json.dumps(reports))
         assert (refused.status, b"already belongs to 'web'" in refused.body) == (400, True)
 
 
@@ -404,7 +410,7 @@ async def test_duplicate_check_id_is_replaced_except_for_ttl_checks():
 async def test_invalid_boolean_parameter_is_rejected(method, path):
     async with discovery_agent() as agent:
         await agent.put("agent/service/register", WEB)
-        reply = await agent.ask(method, path)
+        reply = await agent.http_request(method, path)
         assert (reply.status, b"nvalid value" in reply.body or b"Missing" in reply.body) == (
             400,
             True,
@@ -424,7 +430,7 @@ async def test_maintenance_is_a_critical_check():
         assert await agent.get("health/checks/web") == []
         await agent.put("agent/maintenance?enable=true")
         assert await agent.get("health/service/web?passing") == []
-        assert (await agent.ask("PUT", "agent/maintenance")).status == 400
+        assert (await agent.http_request("PUT", "agent/maintenance")).status == 400
 
 
 @pytest.mark.parametrize(
@@ -474,7 +480,7 @@ async def test_maintenance_is_a_critical_check():
 )
 async def test_rejected_request_has_status_and_plain_text_reason(method, path, body, status, text):
     async with discovery_agent() as agent:
-        reply = await agent.ask(method, path, body)
+        reply = await agent.http_request(method, path, body)
         assert (reply.status, text in reply.body.decode()) == (status, True), reply
         assert reply.headers["content-type"].startswith("text/plain")
         assert agent.node.services.own() == []
@@ -490,7 +496,7 @@ async def test_responses_have_date_and_allow_headers():
             ("GET", "catalog/services", 200, None),
             ("GET", "nothing", 404, None),
         ):
-            reply = await agent.ask(method, path)
+            reply = await agent.http_request(method, path)
             assert (reply.status, reply.headers.get("allow")) == (status, allow)
             assert parsedate_to_datetime(reply.headers["date"])
         assert agent.node.services.own_machine_checks() == ()
@@ -499,7 +505,7 @@ async def test_responses_have_date_and_allow_headers():
 async def test_hash_based_blocking_query_returns_when_row_changes():
     async with discovery_agent() as agent, trio.open_nursery() as nursery:
         await agent.put("agent/service/register", WEB | TTL)
-        first = await agent.ask("GET", "agent/service/web/1")
+        first = await agent.http_request("GET", "agent/service/web/1")
         known = first.headers["x-consul-contenthash"]
         results, answered = [], trio.Event()
 
@@ -511,7 +517,7 @@ async def test_hash_based_blocking_query_returns_when_row_changes():
         await until(count_blocked_queries)
         await agent.put("agent/check/warn/service:web/1")
         await agent.put("agent/service/register", {"Name": "other"})
-        same = await agent.ask("GET", f"agent/service/web/1?hash={known}&wait=10ms")
+        same = await agent.http_request("GET", f"agent/service/web/1?hash={known}&wait=10ms")
         assert same.value == first.value
         assert not results, "the query must block while the row is unchanged"
         with trio.fail_after(10):
@@ -528,34 +534,34 @@ async def test_hash_based_blocking_query_returns_when_row_changes():
 
 
 async def assert_status(agent, path, status):
-    assert (await agent.ask("GET", path)).status == status
+    assert (await agent.http_request("GET", path)).status == status
 
 
 async def test_deregistering_service_of_another_member_returns_404():
     async with discovery_agent() as a, discovery_agent(name="b", join=[str(a.node.address)]) as b:
         a.node.services.register("web")
         await until(partial(b.get, "catalog/service/web"))
-        reply = await b.ask("PUT", "agent/service/deregister/web")
+        reply = await b.http_request("PUT", "agent/service/deregister/web")
         assert (reply.status, b"registered at 'a'" in reply.body) == (404, True)
 
 
 async def test_kv_store_is_backed_by_replicated_map():
     async with discovery_agent() as agent:
         entries = agent.node.map("consul.kv")
-        missing = await agent.ask("GET", "kv/app/theme")
+        missing = await agent.http_request("GET", "kv/app/theme")
         assert (missing.status, missing.body) == (404, b"")
         assert missing.index > 0
-        assert (await agent.ask("PUT", "kv/app/theme", "dunkel, süß")).value is True
+        assert (await agent.http_request("PUT", "kv/app/theme", "dunkel, süß")).value is True
         assert entries["app/theme"] == "dunkel, süß"
         (row,) = await agent.get("kv/app/theme")
         assert b64decode(row["Value"]).decode() == "dunkel, süß"
-        assert row["ModifyIndex"] == (await agent.ask("GET", "kv/app/theme")).index
-        await agent.ask("PUT", "kv/app/logo?flags=42", b"\xff\0")
+        assert row["ModifyIndex"] == (await agent.http_request("GET", "kv/app/theme")).index
+        await agent.http_request("PUT", "kv/app/logo?flags=42", b"\xff\0")
         (row,) = await agent.get("kv/app/logo")
         assert (b64decode(row["Value"]), row["Flags"]) == (b"\xff\0", 42)
-        assert (await agent.ask("GET", "kv/app/logo?raw")).body == b"\xff\0"
+        assert (await agent.http_request("GET", "kv/app/logo?raw")).body == b"\xff\0"
         entries["app/size"] = {"width": 3}
-        assert (await agent.ask("GET", "kv/app/size?raw")).body == b'{"width": 3}'
+        assert (await agent.http_request("GET", "kv/app/size?raw")).body == b'{"width": 3}'
         rows = await agent.get("kv/app?recurse")
         assert [row["Key"] for row in rows] == ["app/logo", "app/size", "app/theme"]
         assert await agent.get("kv/app?recurse&raw") == rows
@@ -564,12 +570,12 @@ async def test_kv_store_is_backed_by_replicated_map():
             "app/logo", "app/size", "app/theme", "app/x/",
         ]  # fmt: skip
         assert await agent.get("kv/?keys&seperator=/") == ["app/", "apple"]
-        assert (await agent.ask("DELETE", "kv/app/?recurse")).value is True
+        assert (await agent.http_request("DELETE", "kv/app/?recurse")).value is True
         assert dict(entries) == {"apple": ""}
-        assert (await agent.ask("DELETE", "kv/app/theme")).value is True
-        assert (await agent.ask("PUT", "kv/big", b"x" * (512 * 1024 + 1))).status == 413
-        assert (await agent.ask("PUT", "kv/", "x")).status == 400
-        assert (await agent.ask("DELETE", "kv/")).status == 400
+        assert (await agent.http_request("DELETE", "kv/app/theme")).value is True
+        assert (await agent.http_request("PUT", "kv/big", b"x" * (512 * 1024 + 1))).status == 413
+        assert (await agent.http_request("PUT", "kv/", "x")).status == 400
+        assert (await agent.http_request("DELETE", "kv/")).status == 400
         assert await agent.get("kv?keys") == ["apple"]
 
 
@@ -579,11 +585,11 @@ async def test_kv_blocking_query_wakes_only_for_matching_keys():
         paths = ("kv/a?", "kv/b?recurse", "kv/c?")
 
         async def wait(path, index):
-            await agent.ask("GET", f"{path}&index={index}")
+            await agent.http_request("GET", f"{path}&index={index}")
             answered.send_nowait(path)
 
         for path in paths:
-            nursery.start_soon(wait, path, (await agent.ask("GET", path)).index)
+            nursery.start_soon(wait, path, (await agent.http_request("GET", path)).index)
 
         async def all_wait():
             return await count_blocked_queries() == len(paths)
@@ -601,7 +607,7 @@ async def test_kv_blocking_query_wakes_only_for_matching_keys():
 async def test_fired_events_are_broadcast_and_listed():
     async with discovery_agent() as agent:
         broadcasts = agent.node.broadcasts("deploy")
-        fired = (await agent.ask("PUT", "event/fire/deploy", "v1.2")).value
+        fired = (await agent.http_request("PUT", "event/fire/deploy", "v1.2")).value
         assert (await anext(broadcasts)).payload == "v1.2"
         await agent.node.broadcast("other", {"n": 1})
 
@@ -618,8 +624,8 @@ async def test_fired_events_are_broadcast_and_listed():
             digits = last["ID"].replace("-", "")
             # Clients use this formula to identify the last event they have seen.
             index = int(digits[:16], 16) ^ int(digits[16:], 16)
-            assert (await agent.ask("GET", f"event/list{path}")).index == index
-        assert (await agent.ask("GET", "event/list?name=none")).index == 1
+            assert (await agent.http_request("GET", f"event/list{path}")).index == index
+        assert (await agent.http_request("GET", "event/list?name=none")).index == 1
 
 
 async def test_token_scope_and_prefix_are_enforced(tmp_path):
@@ -629,7 +635,7 @@ async def test_token_scope_and_prefix_are_enforced(tmp_path):
     async with discovery_agent(http_tokens=tmp_path / "tokens") as agent:
 
         async def status(method, path, token, body=""):
-            return (await agent.ask(method, path, body, token)).status
+            return (await agent.http_request(method, path, body, token)).status
 
         read, write, web = (issued[name][0] for name in ("read", "write", "web"))
         assert await status("GET", "catalog/services", {}) == 403
@@ -673,7 +679,7 @@ async def test_token_scope_and_prefix_are_enforced(tmp_path):
 )  # fmt: skip
 async def test_cross_site_browser_requests_are_rejected(headers, method, path, status):
     async with discovery_agent() as agent:
-        assert (await agent.ask(method, path, "", headers)).status == status
+        assert (await agent.http_request(method, path, "", headers)).status == status
 
 
 async def test_keep_alive_connection_handles_all_request_forms():
@@ -703,7 +709,7 @@ async def test_keep_alive_connection_handles_all_request_forms():
 
 async def test_request_can_be_pipelined_behind_blocking_query():
     async with discovery_agent() as agent, await trio.open_tcp_stream(*agent.consul) as stream:
-        index = (await agent.ask("GET", "catalog/services")).index
+        index = (await agent.http_request("GET", "catalog/services")).index
         paths = f"catalog/services?index={index}&wait=50ms", "catalog/datacenters"
         requests = [f"GET /v1/{path} HTTP/1.1\r\nHost: localhost\r\n\r\n" for path in paths]
         await stream.send_all("".join(requests).encode())
@@ -740,7 +746,7 @@ async def test_catalog_read_waits_for_initial_sync(monkeypatch):
     monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 0.05)
     async with discovery_agent(join=["127.0.0.1:1"]) as agent:
         assert not agent.node.readiness.ready
-        reply = await agent.ask("GET", "catalog/services")
+        reply = await agent.http_request("GET", "catalog/services")
         assert (reply.status, b"No cluster leader" in reply.body) == (500, True)
         await agent.put("agent/service/register", WEB)
         monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 60.0)

@@ -80,7 +80,7 @@ async def test_mutual_tls_disables_plaintext_on_loopback(ca):
     server, client = make_cert(ca, "server"), make_cert(ca, "client", host="DNS:client")
     settings = {"http_cert": server.cert, "http_key": server.key, "http_client_ca": ca.cert}
     async with discovery_agent(**settings) as agent:
-        reply = await agent.ask("GET", "catalog/services")
+        reply = await agent.http_request("GET", "catalog/services")
         assert (reply.status, b"CONSUL_HTTP_SSL" in reply.body) == (400, True)
         async with await connect_tls(agent, ca, client) as stream:
             assert (await agent.request_on(stream, "GET", "catalog/services")).value == {}

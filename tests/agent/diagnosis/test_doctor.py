@@ -234,7 +234,7 @@ async def test_unhealthy_services_are_reported(monkeypatch):
             one.services.report("service:billing", "Passing", "")
             assert await findings_of(one, "services") == []
             # Skip the graceful leave, as if the process had been killed.
-            monkeypatch.setattr(two, "leave", trio.lowlevel.checkpoint)
+            monkeypatch.setattr(two._runtime, "leave", trio.lowlevel.checkpoint)
         await until(lambda: not one.services.healthy("orders"))
         assert await findings_of(one, "services") == [
             "orders has no healthy instance out of 1 (two has failed, and runs no checks)",

@@ -223,15 +223,15 @@ class Resolver(Client):
 CLIENTS = {
     "dig": Resolver("dig"),
     "py-consul": Library(sys.executable),
-    "traefik": Client("traefik", "traefik.yml", "--configFile={folder}/traefik.yml"),
-    "haproxy": Client("haproxy", "haproxy.cfg", "-db", "-f", "{folder}/haproxy.cfg"),
+    "traefik": Client("traefik", "traefik.yml", "--configFile={directory}/traefik.yml"),
+    "haproxy": Client("haproxy", "haproxy.cfg", "-db", "-f", "{directory}/haproxy.cfg"),
     "nginx": Client(
-        "nginx", "nginx.conf", "-c", "{folder}/nginx.conf", "-p", "{folder}",
-        "-g", "daemon off; pid {folder}/nginx.pid; error_log {folder}/nginx.err;",
+        "nginx", "nginx.conf", "-c", "{directory}/nginx.conf", "-p", "{directory}",
+        "-g", "daemon off; pid {directory}/nginx.pid; error_log {directory}/nginx.err;",
     ),
     "victoria-metrics": Scraper(
-        "victoria-metrics", "prometheus.yml", "-promscrape.config={folder}/prometheus.yml",
-        "-storageDataPath={folder}/vm", "-httpListenAddr=127.0.0.1:{port}",
+        "victoria-metrics", "prometheus.yml", "-promscrape.config={directory}/prometheus.yml",
+        "-storageDataPath={directory}/vm", "-httpListenAddr=127.0.0.1:{port}",
         "-promscrape.consulSDCheckInterval=1s",
     ),
 }  # fmt: skip

@@ -359,7 +359,7 @@ async def test_queries_fail_after_node_leaves():
         assert await agent.get("kv/?keys") == []
         await agent.node.leave()
         assert (await resolve(agent, "web.service.consul")).rcode() == dns.rcode.SERVFAIL
-        assert (await agent.ask("GET", "catalog/services")).status == 500
+        assert (await agent.http_request("GET", "catalog/services")).status == 500
 
 
 async def test_response_is_sent_from_queried_address():

@@ -10,8 +10,7 @@ import trio
 from coterie import Config, Node
 from coterie.agent.access import tokens
 from coterie.crdt import OverLimit
-from coterie.node import ConfigError
-from coterie.node import internal_api as inner
+from coterie.node import ConfigError, internal_api
 from coterie.node import service_definitions as definitions
 from tests.agent.discovery.listeners import discovery_agent, until
 from tests.node.discovery.test_registry import until_seen
@@ -92,15 +91,15 @@ async def until_status(node, check, status):
 async def test_reload_adds_replaces_and_removes_checks():
     async with Node(config("a", checks={"one": {"ttl": "1h"}, "two": {"ttl": "1h"}})) as a:
         a.services.report("two", "passing")
-        inner.change_settings(a, {"checks": {"two": {"ttl": "2h"}, "three": {"ttl": "1h"}}})
+        internal_api.change_settings(a, {"checks": {"two": {"ttl": "2h"}, "three": {"ttl": "1h"}}})
         found = [(each.id, each.status) for each in a.services.own_machine_checks()]
         assert found == [("two", "passing"), ("three", "critical")]
         service = {"web": {"check": {"id": "two", "ttl": "1h"}}}
-        inner.change_settings(a, {"checks": {"three": {"ttl": "1h"}}, "services": service})
+        internal_api.change_settings(a, {"checks": {"three": {"ttl": "1h"}}, "services": service})
         assert [each.id for each in a.services.own()[0].checks] == ["two"]
-        inner.change_settings(a, {"checks": {"two": {"ttl": "1h"}}, "services": {"web": {}}})
+        internal_api.change_settings(a, {"checks": {"two": {"ttl": "1h"}}, "services": {"web": {}}})
         assert [each.id for each in a.services.own_machine_checks()] == ["two"]
-        inner.change_settings(a, {"checks": {}})
+        internal_api.change_settings(a, {"checks": {}})
         assert a.services.own_machine_checks() == ()
         assert a._runtime.checks.number == 0
 
@@ -112,7 +111,9 @@ async def test_host_check_count_is_limited(monkeypatch):
         with pytest.raises(OverLimit):
             a.services.add_check(None, {"name": "three", "ttl": "1h"})
         with pytest.raises(ConfigError, match="there are 3"):
-            inner.change_settings(a, {"checks": {"one": {"ttl": "1h"}, "four": {"ttl": "1h"}}})
+            internal_api.change_settings(
+                a, {"checks": {"one": {"ttl": "1h"}, "four": {"ttl": "1h"}}}
+            )
 
 
 @pytest.mark.parametrize(
@@ -150,15 +151,15 @@ async def test_consul_api_registers_host_level_checks():
         (entry,) = await agent.get("health/service/web")
         assert [each["CheckID"] for each in entry["Checks"]] == ["serfHealth", "disk usage"]
         assert await agent.get("health/service/web?passing") == []
-        assert (await agent.ask("GET", "agent/health/service/name/web")).status == 503
+        assert (await agent.http_request("GET", "agent/health/service/name/web")).status == 503
         assert await dns_rcode(agent, "web.service.consul") == dns.rcode.NXDOMAIN
 
-        first = await agent.ask("GET", "health/service/web?passing")
+        first = await agent.http_request("GET", "health/service/web?passing")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.put, "agent/check/pass/disk%20usage?note=61%25")
             with trio.fail_after(10):
                 query = f"health/service/web?passing&index={first.index}&wait=1m"
-                (entry,) = (await agent.ask("GET", query)).value
+                (entry,) = (await agent.http_request("GET", query)).value
         assert entry["Checks"][1]["Output"] == "61%"
         assert await dns_rcode(agent, "web.service.consul") == dns.rcode.NOERROR
         await agent.put("agent/check/deregister/disk%20usage")
@@ -182,7 +183,7 @@ async def test_node_maintenance_appears_as_host_check():
         (check,) = (await agent.get("agent/checks")).values()
         assert (check["CheckID"], check["Notes"]) == ("_node_maintenance", "new disks")
         assert await agent.get("health/service/web?passing") == []
-        reply = await agent.ask("GET", "agent/health/service/name/web?format=text")
+        reply = await agent.http_request("GET", "agent/health/service/name/web?format=text")
         assert (reply.status, reply.body) == (503, b"maintenance")
         await agent.put("agent/maintenance?enable=false")
         assert await agent.get("agent/checks") == {}
@@ -200,7 +201,7 @@ async def test_node_maintenance_appears_as_host_check():
 )
 async def test_invalid_check_registration_is_rejected(body, status, text):
     async with discovery_agent() as agent:
-        reply = await agent.ask("PUT", "agent/check/register", json.dumps(body))
+        reply = await agent.http_request("PUT", "agent/check/register", json.dumps(body))
         assert (reply.status, text in reply.body.decode()) == (status, True), reply
         assert await agent.get("agent/checks") == {}
 
@@ -215,8 +216,8 @@ async def test_prefixed_token_cannot_modify_host_checks(tmp_path):
     async with discovery_agent(http_tokens=tmp_path / "tokens") as agent:
         for name, status in (("web", 403), ("all", 200)):
             token = {"X-Consul-Token": issued[name][0]}
-            reply = await agent.ask("PUT", "agent/check/register", body, token)
+            reply = await agent.http_request("PUT", "agent/check/register", body, token)
             assert reply.status == status
         web = {"X-Consul-Token": issued["web"][0]}
         for path in ("check/fail/disk", "check/deregister/disk", "maintenance?enable=true"):
-            assert (await agent.ask("PUT", f"agent/{path}", "", web)).status == 403
+            assert (await agent.http_request("PUT", f"agent/{path}", "", web)).status == 403

@@ -96,7 +96,9 @@ async def test_every_consul_endpoint_responds_and_mutations_are_audited(log, mon
         for route, endpoint in known.items():
             method, path = route.replace("* ", "PUT ").split()
             for body in BODIES if endpoint.scope != "read" else [""]:
-                reply = await agent.ask(method, f"{path}a/b" if path[-1] == "/" else path, body)
+                reply = await agent.http_request(
+                    method, f"{path}a/b" if path[-1] == "/" else path, body
+                )
                 assert reply.status < 500, (route, body, reply)
                 if endpoint.scope != "read":
                     (record,) = latest_records([log], None, None, 1)

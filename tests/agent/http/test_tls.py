@@ -178,8 +178,7 @@ async def test_doctor_reports_rejected_certificate(issuer, monkeypatch, capsys):
         assert await trio.to_thread.run_sync(run, *arguments) == 1
     assert capsys.readouterr().out == (
         f"agent: cannot reach https://{address} (cannot verify the agent's certificate:"
-        " certificate has"
-        " expired); try: renew the certificate in the agent's http_cert\n"
+        " certificate has expired); try: renew the certificate in the agent's http_cert\n"
     )
 
 

@@ -251,7 +251,7 @@ async def test_client_and_cli_send_token(tokens, tmp_path):
             url = f"http://{address}"
             with Client(url, token=secrets["till"]) as client:
                 client.request("PUT", "v1", "maps", "shop/prices", "tea", body="3")
-                with pytest.raises(AgentProblemError, match="names that begin with 'shop/'"):
+                with pytest.raises(AgentProblemError, match="names starting with 'shop/'"):
                     client.get("v1", "maps", "bank")
             with Client(url) as client, pytest.raises(AgentProblemError, match="bearer token"):
                 client.get("v1", "status")

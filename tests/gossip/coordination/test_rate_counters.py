@@ -127,14 +127,14 @@ def test_key_flood_uses_bounded_memory_and_does_not_disturb_membership(monkeypat
         flooded.add(KEY, WINDOW_NS, 1, RATE)
         sim.run(0.05)
     assert len(flooded._tallies) <= 3000
-    assert len(flooded._shared) <= 500
+    assert len(flooded._published) <= 500
     others = sim["n1"]._peer().counts
-    assert 100 < len(others._others) <= 500
+    assert 100 < len(others._remote_counts) <= 500
     # A key with repeated hits is published ahead of the flood.
     assert others.counted(KEY, WINDOW_NS)[0] >= 2
     assert sim["n2"].members() == dict.fromkeys(["n0", "n1", "n2", "n3"], "alive")
     sim.run(40)
-    assert not others._others
+    assert not others._remote_counts
 
 
 def test_small_backward_clock_step_does_not_restart_window():

@@ -84,7 +84,7 @@ def test_sender_uses_introductions_until_it_gets_a_response(established):
     alice, bob, session = established
     assert alice.seal(session, b"", KEY)[:1] == SESSION_FORM
     newcomer = session_table(3)
-    assert newcomer.seal(newcomer.to(bob.public), b"", KEY)[:1] == INTRODUCTION_FORM
+    assert newcomer.seal(newcomer.session_for(bob.public), b"", KEY)[:1] == INTRODUCTION_FORM
 
 
 @given(st.permutations(range(8)))
@@ -136,7 +136,7 @@ def test_only_the_intended_recipient_can_decrypt(established):
     assert drop_reason(session_table(3), datagram) == "unpaired"
     assert drop_reason(alice, datagram) == "unpaired"
     introduction = session_table(4)
-    first = introduction.seal(introduction.to(bob.public), b"plain", KEY)
+    first = introduction.seal(introduction.session_for(bob.public), b"plain", KEY)
     assert drop_reason(session_table(3), first) == "unpaired"
     assert drop_reason(bob, first, derive_join_key(b"another secret")) == "unopened"
 

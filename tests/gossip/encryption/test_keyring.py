@@ -74,7 +74,7 @@ def test_concurrent_expulsions_produce_a_closed_keyring():
     one, other = next_keyring(FIRST, "a", expels=["c"]), next_keyring(FIRST, "b", expels=["d"])
     both = merge_keyrings(one, other, identity("a"))
     assert both.closed
-    assert both.expulsions == one.out | other.expulsions
+    assert both.expulsions == one.expulsions | other.expulsions
     assert both.members == {IDS["a"], IDS["b"]}
     assert both.secrets in (one.secrets, other.secrets)
 

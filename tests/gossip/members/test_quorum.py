@@ -136,8 +136,9 @@ def test_departed_member_is_not_expected_and_has_an_unknown_view() -> None:
 
 
 def test_failed_members_are_expected_until_reaped() -> None:
-    """Ten of thirteen members vanish without leaving. The survivors eventually regain a
-    majority.
+    """Ten of thirteen members vanish without leaving.
+
+    The survivors eventually regain a majority.
     """
     net, peers = cluster(13, Timing(reap_after=600 * SECOND))
     gone = tuple(sorted(f"n{number}" for number in range(3, 13)))

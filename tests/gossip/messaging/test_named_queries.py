@@ -50,7 +50,9 @@ def test_large_queries_and_responses_are_delivered_once(loss):
     for peer in peers:
         assert not peer._rpc._pending
         assert not peer._rpc._response_bytes
-        assert not [transfer for transfer in peer._chunker._outgoing.values() if transfer.pinned]
+        assert not [
+            transfer for transfer in peer._chunker._transfers_out.values() if transfer.pinned
+        ]
 
 
 def test_cancelled_or_expired_query_is_not_retransmitted():

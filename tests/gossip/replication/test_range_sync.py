@@ -83,9 +83,11 @@ def test_mostly_missing_range_is_sent_as_one_chunked_section():
         "expected chunks instead of 45 sections"
     )
     assert ours.value == theirs.value
-    assert len(talk.peers["n1"]._chunker._outgoing) == 1, "only the last response is retained"
+    assert len(talk.peers["n1"]._chunker._transfers_out) == 1, "only the last response is retained"
     talk.run(30)
-    assert not talk.peers["n1"]._chunker._outgoing, "the server must eventually free the response"
+    assert not talk.peers["n1"]._chunker._transfers_out, (
+        "the server must eventually free the response"
+    )
 
 
 def test_new_member_persists_same_records_as_writer():
@@ -134,9 +136,9 @@ def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeyp
         setattr(talk, name, value)
     talk.heal()
     client, iteration = talk.peers["n0"]._replication.range_sync_client, 0
-    while not client.busy:
+    while not client.is_syncing:
         talk._step()
-    while client.busy:
+    while client.is_syncing:
         iteration += 1
         change(ours, keys[2 + iteration % 40 :: 97], f"ours {iteration}")
         change(theirs, keys[50 + iteration % 40 :: 97], f"theirs {iteration}")

@@ -282,8 +282,9 @@ class World:
         return old[0] if old and not any(o.deletes for o in old) else None
 
     def is_older(self, key, number, last):
-        """Return whether the value read predates operation `last`. Concurrent operations may
-        win.
+        """Return whether the value read predates operation `last`.
+
+        Concurrent operations may win.
         """
         found = (
             [o for o in self.operations if o.key == key and o.deletes]

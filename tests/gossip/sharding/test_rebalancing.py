@@ -216,7 +216,7 @@ def test_malformed_requests_are_counted_and_dropped():
     for body in MALFORMED_BODIES:
         to = caller._membership.get("n1")
         until = cluster.talk.now + SECOND
-        caller._calls.call(to, SHARD_RPC_KIND, body, until, cluster.talk.now, lambda *_: None)
+        caller._rpc.call(to, SHARD_RPC_KIND, body, until, cluster.talk.now, lambda *_: None)
         cluster.settle("n0")
     cluster.talk.run(3)
     assert other.statistics().dropped["malformed"] - before >= len(MALFORMED_BODIES) - 3

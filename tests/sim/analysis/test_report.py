@@ -218,7 +218,7 @@ def test_browser_renders_the_page(
     browse(tmp_path, path, theme, f"--screenshot={taken}", "--window-size=800,600")
     rows = pixels(taken)
     assert (len(rows), len(rows[0])) == (600, 800)
-    # Between the names of the lanes and the right edge, below the axis and the bands of cuts.
+    # Use the area to the right of the lane names, below the axis and the partition bands.
     drawn = Counter(pixel for row in rows[380:480] for pixel in row[120:780])
     # Lines blend with the strips they cross. Without lines there are half as many colors.
     assert len(drawn) > 1500
@@ -242,7 +242,7 @@ def test_page_draws_all_elements_and_responds_to_input(
     assert summary["dashed"] == summary["drops"] == len(dropped) > 50
     assert summary["strips"] > 50
     assert summary["markers"] > 20
-    # A click chooses a datagram: it was sent because of one that its sender had received.
+    # The self-test clicks a datagram that was sent in response to another datagram.
     first = next(
         record
         for record in log
@@ -254,7 +254,7 @@ def test_page_draws_all_elements_and_responds_to_input(
     assert used["past"] > used["causes"]
     assert used["effects"] > 1
     assert used["cleared"]
-    # Filters leave out lines, and lanes.
+    # Filters hide lines and lanes.
     assert used["lines"] > used["filtered"] > used["focused"] > 0
     assert used["alone"] == 1
     assert used["zoomed"] > 1.5

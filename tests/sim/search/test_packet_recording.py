@@ -78,8 +78,9 @@ def test_arrives_must_be_a_list_of_seconds(arrives: object) -> None:
 
 
 def suspected(plan: Plan) -> Failure | None:
-    """Report any suspicion as a failure. All nodes are healthy, so the network must be the
-    cause.
+    """Report any suspicion as a failure.
+
+    All nodes are healthy, so the network must be the cause.
     """
     for at, _, event in run_plan(plan).simulation.events:
         if isinstance(event, MemberSuspected):
