@@ -204,7 +204,7 @@ def test_delayed_or_replayed_response_is_ignored():
     answer = other.respond(question.request_id)
     clocks.now += MAX_READING_RTT_NS + 1
     requester.on_reading("b", answer)
-    requester.on_reading("b", answer._replace(answer=10**15))
+    requester.on_reading("b", answer._replace(response_to=10**15))
     assert clocks.offsets() == [0, 100]
     assert requester.request_reading("b") is not None
 

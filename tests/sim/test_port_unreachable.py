@@ -284,7 +284,7 @@ def test_in_memory_socket_reports_errors_before_datagrams_like_a_real_socket() -
         sock = wire.listen(0)
         sock.on_datagram(b"a datagram", address_of(0))
         sock.on_refused(b"refused")
-        assert sock.news.is_set()
+        assert sock.readable.is_set()
         with pytest.raises(ConnectionRefusedError):
             sock.recvfrom(1)
         assert sock.errors() == ([b"refused"], {})
