@@ -50,7 +50,7 @@ def complete(bill: Path) -> int:
     content = json.loads(bill.read_text())
     parts = content["components"]
     if not {"trio", "msgpack", "starlette"} <= {part["name"].lower() for part in parts}:
-        sys.exit(f"{bill} lacks what coterie needs")
+        sys.exit(f"{bill} is missing dependencies of coterie")
     for name, version in re.findall(r"(?m)^\| `\S+` \| (\S+) (\S+) \|", VENDORED.read_text()):
         purl = f"pkg:npm/{name}@{version}"
         part = {"type": "library", "name": name, "version": version}

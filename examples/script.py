@@ -1,8 +1,8 @@
-"""A plain script: all processes that run it share a step counter.
+"""A plain script whose processes share a step counter.
 
     python examples/script.py
 
-Start it in several terminals.
+Start the script in several terminals.
 """
 
 import signal

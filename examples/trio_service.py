@@ -1,9 +1,9 @@
-"""A trio service: all processes that run it share a visitor counter.
+"""A trio service whose processes share a visitor counter.
 
     python examples/trio_service.py 9001
     nc 127.0.0.1 9001
 
-Start it in several terminals, each with a different port.
+Start the service in several terminals, each with a different port.
 """
 
 import signal
