@@ -52,8 +52,8 @@ class Handle(NamedValues):
 
     __slots__ = ("_driver", "_host")
 
-    def __init__(self, driver: Driver, host: Host) -> None:
-        self._driver = driver
+    def __init__(self, world: Driver, host: Host) -> None:
+        self._driver = world
         self._host = host
 
     def __repr__(self) -> str:

@@ -419,7 +419,7 @@ class Simulation(Cluster):
     def _violation(self, broken: Violation) -> InvariantViolation:
         return InvariantViolation(
             invariant=broken.invariant.name,
-            words=broken.invariant.description,
+            words=broken.invariant.words,
             detail=broken.detail,
             node=broken.node,
             time=broken.at / SECOND,

@@ -153,7 +153,7 @@ def determinism_violations(args: argparse.Namespace, sim: Simulation) -> list[In
     return [
         InvariantViolation(
             invariant=DETERMINISTIC.name,
-            words=DETERMINISTIC.description,
+            words=DETERMINISTIC.words,
             detail=f"{each.variant} the trace hash is {each.found}, not {each.expected}",
             node="n0",
             time=sim.now,

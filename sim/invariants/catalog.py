@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 
 class Invariant(NamedTuple):
-    """A protocol guarantee. The description in `description` is printed when it is violated."""
+    """A protocol guarantee. `words` is its description, which is printed when it is violated."""
 
     name: str
-    description: str
+    words: str
 
 
 class Violation(NamedTuple):

@@ -56,7 +56,7 @@ def _to_violation(sim: Simulation, error: Exception) -> InvariantViolation:
     summary = shorten(f"{kind}: {error}", MAX_DETAIL_CHARS, placeholder=" …")
     return sim._violation(
         Violation(
-            Invariant(name, NO_CRASH.description),
+            Invariant(name, NO_CRASH.words),
             # The outermost frame with a node belongs to the node that was handling the event.
             next(nodes, "no node"),
             sim._driver.queue.now,

@@ -59,7 +59,7 @@ def row(seed: int) -> Row:
         outcome = run_plan(plan, begin=marks.begin)
         reached = marks.of(outcome)
     except Exception as error:  # noqa: BLE001  # The row must identify the seed for any error.
-        result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.description}
+        result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.words}
         where = traceback.extract_tb(error.__traceback__)[-1]
         detail = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"
         return result | {"detail": detail, "wall_seconds": round(perf_counter() - began, 3)}
