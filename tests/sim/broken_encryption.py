@@ -174,24 +174,25 @@ def nonces_ignore_the_plaintext(patch: Any) -> None:
 
 _TEST_DIR = "tests/gossip/encryption/"
 _HISTORY_TESTS = _TEST_DIR + "test_histories.py::test_"
-_THIEF_TEST = _HISTORY_TESTS + "a_thief_stays_out_wherever_nobody_was_cut_off_with_it"
-_TWO_OPERATORS_TEST = _HISTORY_TESTS + "two_operators_on_two_sides_end_with_one_keyring"
+_THIEF_TEST = _HISTORY_TESTS + "member_expelled_during_a_partition_stays_out"
+_TWO_OPERATORS_TEST = _HISTORY_TESTS + "concurrent_keyring_changes_converge"
 
 CAUGHT_BY = {
     accepts_legacy_envelope_from_any_member: _TEST_DIR
-    + "test_keys.py::test_cluster_secret_is_not_enough_to_impersonate_a_member",
+    + "test_keyring_sync.py::test_cluster_secret_is_not_enough_to_impersonate_a_member",
     accepts_keyring_from_expelled_member: _TEST_DIR
     + "test_keyring.py::test_expelled_member_cannot_list_itself_again",
-    both_directions_have_one_key: _TEST_DIR + "test_pairs.py::test_reflected_datagram_is_rejected",
+    both_directions_have_one_key: _TEST_DIR
+    + "test_sessions.py::test_reflected_datagram_is_rejected",
     nonces_ignore_the_plaintext: _TEST_DIR
-    + "test_pairs.py::test_clones_use_different_nonces_for_different_plaintexts",
+    + "test_sessions.py::test_clones_use_different_nonces_for_different_plaintexts",
     accepts_keyring_from_unknown_author: _TEST_DIR
-    + "test_keys.py::test_keyring_from_an_unknown_author_is_ignored",
-    accepts_claims_regardless_of_keyring: _TEST_DIR + "test_keys.py::"
+    + "test_keyring_sync.py::test_keyring_from_an_unknown_author_is_ignored",
+    accepts_claims_regardless_of_keyring: _TEST_DIR + "test_keyring_sync.py::"
     "test_sender_with_another_keyring_is_trusted_only_about_itself_and_listed_members",
     accepts_replies_from_expelled_members: _TEST_DIR
-    + "test_keys.py::test_sending_to_an_expelled_member_does_not_reopen_its_session",
-    never_rotates_session_key: _TEST_DIR + "test_keys.py::"
+    + "test_keyring_sync.py::test_sending_to_an_expelled_member_does_not_reopen_its_session",
+    never_rotates_session_key: _TEST_DIR + "test_keyring_sync.py::"
     "test_member_restored_from_a_snapshot_rotates_its_key",
     skips_replay_check: _THIEF_TEST + "[0]",
     advances_replay_window_before_decrypting: _THIEF_TEST + "[0]",

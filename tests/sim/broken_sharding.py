@@ -39,7 +39,7 @@ def acks_write_before_replication(patch):
 
 def new_replica_is_complete_immediately(patch):
     """Serve reads from a new replica before it has received the data."""
-    patch.setattr(rebalancing, "ShardReplica", partial(ShardReplica, whole=True))
+    patch.setattr(rebalancing, "ShardReplica", partial(ShardReplica, is_complete=True))
 
 
 def outgoing_replica_misses_writes(patch):

@@ -46,3 +46,10 @@ def test_unit_test_catches_mutant(inject: Callable[[Any], None], test: str) -> N
     pytest.main([str(ROOT / test), "-q", "-p", "no:cacheprovider"], plugins=[plugin])
     assert plugin.ran > 0
     assert plugin.failed > 0
+
+
+@pytest.mark.parametrize("test", sorted({*CAUGHT_BY.values()}))
+def test_named_test_exists(test: str) -> None:
+    path, _, name = test.partition("::")
+    source = (ROOT / path).read_text("utf-8")
+    assert not name or f"def {name.partition('[')[0]}(" in source

@@ -453,7 +453,9 @@ def test_sixteen_unnamed_nodes_join_with_unique_names() -> None:
 
     took, names = run(main, seed=7).value
     assert took < 5
-    assert names == sorted(["host", *(f"host-{number}" for number in range(2, 17))])
+    assert len({*names}) == 16
+    # A name that was taken during the conflict may be free again at the end.
+    assert {*names} <= {"host", *(f"host-{number}" for number in range(2, 18))}
 
 
 def test_sync_all_waits_only_for_live_members() -> None:
