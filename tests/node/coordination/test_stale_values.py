@@ -167,7 +167,7 @@ def counts_ttl_from_insertion(patch):
 
 
 def clears_only_locally(patch):
-    patch.setattr(Invalidations, "clear", lambda self: self._changed(None))
+    patch.setattr(Invalidations, "clear", lambda self: self._on_invalidated(None))
 
 
 @pytest.mark.parametrize(
