@@ -15,6 +15,7 @@ from .batch import BatchIndex
 from .codec import encode, pack_small
 from .context import NO_BASELINE, Baseline, CausalContext, Span
 from .fragment import Entry, Fragment, KeyContext, dots
+from .kernel import Change
 from .leaf_hashes import LeafHashes, RangeMerger
 from .range_sync import RangeContext, RangeSyncProgress
 from .store_format import (
@@ -53,6 +54,7 @@ class StoreState(Protocol):
     comparer: RangeMerger
     batches: BatchIndex
     _floor: CausalContext
+    _plan: Change
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
         """Return the writes and the causal context of a key."""
@@ -71,6 +73,8 @@ class StoreState(Protocol):
     def _commit_draft(self, draft: Self) -> None: ...
 
     def _leaf_record(self, key: bytes) -> bytes | None: ...
+
+    def _set_writes(self, key: bytes, entry: Entry) -> None: ...
 
 
 class StoreRecords:
