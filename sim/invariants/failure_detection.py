@@ -103,12 +103,20 @@ class SuspicionsChecker:
             event.member.state,
             clock if isinstance(event, MemberJoined) else joined,
         )
-        if isinstance(event, MemberLeft) and claim.accuser:
+        # A rename frees a name, and another process can take the name in the same step. The table
+        # then holds a claim that did not cause the event.
+        was_forced_out = (
+            isinstance(event, MemberLeft)
+            and claim.state is State.LEFT
+            and bool(claim.accuser)
+            and member_id(claim.key).hex() == event.member.id
+        )
+        if was_forced_out:
             self._report.checked("dismissed")
         if isinstance(event, MemberFailed):
             self._check_failure(host, peer, claim, now)
             self.on_failure_declared(host.member, claim)
-        elif isinstance(event, MemberLeft) and claim.accuser and previous_state == "alive":
+        elif was_forced_out and previous_state == "alive":
             ring = peer.keys.ring
             if ring.version and member_id(claim.key) not in ring.members:
                 # An expelled member may be removed while it is alive.

@@ -103,13 +103,17 @@ class MemberEventsChecker:
         if reported.name != peer.name:
             reported.name = peer.name
             self._names.setdefault(member_id(peer._membership.me.key).hex(), set()).add(peer.name)
+            last = reported.last.get(peer.name)
+            if last is not None and last.member.state in GONE_STATES:
+                # The name of a failed or departed member is free, and this process has taken it.
+                del reported.last[peer.name]
 
     def on_member_event(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
         """Check that `event` is a valid transition from the previous event for its member."""
         member, claim = event.member, peer._membership.get(event.member.name)
         reported = self._reported[host.index]
         is_freed = isinstance(event, MemberLeft) and (claim is None or claim.state.running)
-        if is_freed and self._names.get(member.id, set()) - {member.name}:
+        if is_freed and self._was_renamed(member):
             # A renamed member releases its old name immediately.
             reported.last.pop(member.name, None)
             return
@@ -147,12 +151,19 @@ class MemberEventsChecker:
         for name in [name for name in reported.last if name not in members]:
             last = reported.last.pop(name)
             self._report.checked("listed")
+            if last.member.state == "left" and self._was_renamed(last.member):
+                # The old name of a renamed member is released without a second leave event.
+                continue
             listed_for = reported.clock - last.at
             if last.member.state in RUNNING_STATES or listed_for < peer._timing.reap_after:
                 detail = (
                     f"{name} ({last.member.state}) was dropped after {listed_for / SECOND:.1f} s"
                 )
                 self._report("listed", host.name, now, detail)
+
+    def _was_renamed(self, member: Member) -> bool:
+        """Return whether a process with the ID of `member` has run under another name."""
+        return bool(self._names.get(member.id, set()) - {member.name})
 
 
 def _is_valid_transition(event: MemberEvent, last: LastEvent | None, claim: Claim) -> bool:

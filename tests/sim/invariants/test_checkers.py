@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.crdt import CausalContext
+from coterie.gossip import MemberLeft
 from coterie.gossip.member import State
 from coterie.gossip.peer import Peer
 from coterie.sim import Faults, Simulation
@@ -167,3 +168,28 @@ def test_nan_is_not_reported_as_a_different_value() -> None:
     sim.run(5.0)
     assert sim.converged()
     assert violated_invariants(sim) == set()
+
+
+def test_taking_the_name_of_a_departed_member_is_not_reported_as_early_reaping() -> None:
+    sim = formed_cluster()
+    sim["n2"].leave()
+    sim.run(5.0)
+    host, peer = process(sim, 0)
+    checker, clock = sim._driver.checkers.member_events, host.clocks.monotonic()
+    peer._membership.rename("n2", clock)
+    checker.on_step(host, peer, clock)
+    checker.check(host, peer, sim._driver.queue.now)
+    assert sim._driver.checkers.violations == []
+
+
+@pytest.mark.parametrize(("state", "found"), [(State.SUSPECT, []), (State.LEFT, ["dismissed"])])
+def test_leave_event_counts_as_forced_only_if_the_claim_is_a_forced_leave(state, found) -> None:
+    """After a rename, the table can hold an accusation against the next owner of the name."""
+    sim = formed_cluster()
+    host, peer = process(sim, 0)
+    membership, checkers = peer._membership, sim._driver.checkers
+    claim = membership.get("n2")
+    event = MemberLeft(membership.to_member(claim._replace(state=State.LEFT)))
+    membership._store(claim._replace(state=state, accuser="n1"))
+    checkers.suspicions.on_member_event(host, peer, event, sim._driver.queue.now)
+    assert [violation.invariant.name for violation in checkers.violations] == found
