@@ -1,16 +1,42 @@
-"""Smoothed round-trip times (RTTs) per member, and the probe timeouts derived from them.
+"""Round-trip times (RTTs) per member, and every timeout that is derived from them.
 
-As in TCP, the timeout is the smoothed RTT plus four times the RTT variation. A member without
-measurements gets the aggregate over all members, because most clusters run on a uniform network.
-Before the first measurement, the maximum timeout applies.
+As in TCP, a timeout is the smoothed RTT plus four times the RTT variation. There are two estimates
+per member:
+
+* The *probe* estimate uses only probes and their acks, which never wait behind data. It determines
+  the timeouts of the failure detector. A member without measurements gets the aggregate over all
+  members, because most clusters run on a uniform network.
+* The *exchange* estimate also uses the acks of data, so it includes the time that data waits in
+  queues. It determines the retransmission timeout of all other exchanges.
 
 References: Jacobson, "Congestion avoidance and control" (1988); RFC 6298, section 2.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from .statistics import Histogram
-from .timing import SECOND, Timing
+from .timing import MILLISECOND, SECOND, Timing
+
+MIN_TIMEOUT_NS = 50 * MILLISECOND
+"""Minimum retransmission timeout, which covers the ordinary pauses of a busy process."""
+
+MAX_BACKOFF_INITIAL_TIMEOUTS = 4
+"""The backoff stops at this multiple of `Timing.pull_timeout`, or at twice the timeout of a slower
+link. A higher limit would delay the recovery after a partition, and would save less traffic than
+the probes cause.
+"""
+
+LATENCY_SAMPLES = 3
+"""Number of recent probes whose minimum RTT counts as the latency of the link."""
+
+
+class Estimate(NamedTuple):
+    """A smoothed RTT and its variation, in nanoseconds."""
+
+    smoothed: int
+    variation: int
 
 
 class RttEstimator:
@@ -18,11 +44,13 @@ class RttEstimator:
 
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
-        self._links: dict[str, tuple[int, int]] = {}
-        """The smoothed RTT and its variation for each member, in nanoseconds."""
-        self._aggregate: tuple[int, int] | None = None
+        self._links: dict[str, Estimate] = {}
+        self._aggregate: Estimate | None = None
+        self._exchanges: dict[str, Estimate] = {}
+        self._recent: dict[str, tuple[int, ...]] = {}
+        """The RTTs of the latest probes of each member."""
         self.histogram = Histogram()
-        """A histogram of all measurements."""
+        """A histogram of the RTTs of all probes."""
         self.latest: dict[str, int] = {}
         """For each member, the send time of the latest datagram it responded to. Connectivity in
         both directions was confirmed at that time.
@@ -32,32 +60,83 @@ class RttEstimator:
         return len(self._links)
 
     def record(self, name: str, rtt: int) -> None:
-        """Record a measurement of `rtt` nanoseconds to the member `name`."""
+        """Record that the member `name` acknowledged a probe after `rtt` nanoseconds."""
         self._links[name] = _smoothed(self._links.get(name), rtt)
         self._aggregate = _smoothed(self._aggregate, rtt)
         self.histogram.add(rtt)
+        self.record_late(name, rtt)
+
+    def record_late(self, name: str, rtt: int) -> None:
+        """Record an ack that arrived after its probe had been concluded.
+
+        The member may only have been paused, so a single late ack does not slow down the failure
+        detector.
+        """
+        self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
+        self.record_exchange(name, rtt)
+
+    def record_exchange(self, name: str, rtt: int) -> None:
+        """Record that the member `name` responded to data or a request after `rtt` nanoseconds."""
+        self._exchanges[name] = _smoothed(self._exchanges.get(name), rtt)
 
     def seconds(self, name: str) -> float | None:
-        """Return the smoothed RTT to `name` in seconds, or None if it was never measured."""
+        """Return the smoothed RTT of probes to `name` in seconds, or None if there is none."""
         link = self._links.get(name)
-        return None if link is None else link[0] / SECOND
+        return None if link is None else link.smoothed / SECOND
 
-    def timeout(self, name: str) -> int:
-        """Return how long to wait for an ack from `name`, in nanoseconds."""
+    def smoothed(self, name: str) -> int | None:
+        """Return the smoothed RTT of all exchanges with `name`, or None if there was none."""
+        estimate = self._exchanges.get(name)
+        return None if estimate is None else estimate.smoothed
+
+    def distance(self, name: str) -> int | None:
+        """Return the RTT to `name` with as little queueing delay as possible, or None."""
+        recent = self._recent.get(name)
+        return min(recent) if recent else self.smoothed(name)
+
+    def timeout(self, name: str, attempt: int = 0) -> int:
+        """Return how long to wait for a response from `name` before retrying, in nanoseconds.
+
+        Args:
+            name: The member that must respond.
+            attempt: The number of consecutive timeouts so far. Each doubles the result, up to a
+                limit.
+        """
+        timeout = initial = self._timing.pull_timeout
+        estimate = self._exchanges.get(name)
+        if estimate is not None:
+            timeout = estimate.smoothed + max(MIN_TIMEOUT_NS, 4 * estimate.variation)
+        limit = max(MAX_BACKOFF_INITIAL_TIMEOUTS * initial, 2 * timeout)
+        return min(timeout << min(attempt, 16), limit)
+
+    def probe_timeout(self, name: str) -> int:
+        """Return how long to wait for the ack of a probe of `name`, in nanoseconds.
+
+        The result exceeds `Timing.probe_timeout` only if the link is too slow for that limit.
+        """
         timing = self._timing
         link = self._links.get(name, self._aggregate)
-        if link is None:
-            return timing.probe_timeout
-        return min(timing.probe_timeout, max(timing.probe_timeout_min, link[0] + 4 * link[1]))
+        timeout = timing.probe_timeout
+        if link is not None:
+            adaptive = link.smoothed + 4 * link.variation
+            timeout = min(timeout, max(timing.probe_timeout_min, adaptive))
+        return max(timeout, self.slow_link_timeout(name))
+
+    def slow_link_timeout(self, name: str) -> int:
+        """Return the minimum probe timeout if recent acks were all too late, and otherwise 0."""
+        recent = self._recent.get(name, ())
+        if len(recent) < LATENCY_SAMPLES or min(recent) < self._timing.probe_timeout:
+            return 0
+        return min(recent) * 5 // 4
 
     def forget(self, name: str) -> None:
-        self._links.pop(name, None)
-        self.latest.pop(name, None)
+        for table in (self._links, self._exchanges, self._recent, self.latest):
+            table.pop(name, None)
 
 
-def _smoothed(link: tuple[int, int] | None, rtt: int) -> tuple[int, int]:
-    if link is None:
-        return rtt, rtt // 2
-    smoothed, variation = link
+def _smoothed(estimate: Estimate | None, rtt: int) -> Estimate:
+    if estimate is None:
+        return Estimate(rtt, rtt // 2)
+    smoothed, variation = estimate
     variation += (abs(rtt - smoothed) - variation) // 4
-    return smoothed + (rtt - smoothed) // 8, variation
+    return Estimate(smoothed + (rtt - smoothed) // 8, variation)

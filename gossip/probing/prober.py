@@ -203,7 +203,7 @@ class Prober:
         target = self._membership.get(suspect) if suspect else self.probe_order.next()
         if target is None:
             return
-        timeout = self._membership.rtt.timeout(target.name) * factor
+        timeout = self._membership.rtt.probe_timeout(target.name) * factor
         due = min(self._due, now + PROBE_DEADLINE_TIMEOUTS * timeout)
         self._begin_probe(PendingProbe(self.next_sequence(), target, now, timeout, due=due))
 
@@ -434,11 +434,11 @@ class Prober:
         """
         if len(self._pending) >= MAX_EXTRA_PROBES or self._is_probed(target.name):
             return
-        timeout = self._membership.rtt.timeout(target.name) * self._health.factor
+        timeout = self._membership.rtt.probe_timeout(target.name) * self._health.factor
         sent = now - timeout if unresponsive else now
         due = sent + min(self._timing.probe_interval, PROBE_DEADLINE_TIMEOUTS * timeout)
         # Always leave the relays a full timeout.
-        due = max(due, now + self._membership.rtt.timeout(target.name))
+        due = max(due, now + self._membership.rtt.probe_timeout(target.name))
         pending = PendingProbe(self.next_sequence(), target, sent, timeout, due=due, extra=True)
         if unresponsive:
             self._pending[pending.sequence] = pending
@@ -466,7 +466,7 @@ class Prober:
         for claim in targets:
             self._send_extra_probe(claim, now)
         if targets:
-            timeout = max([self._membership.rtt.timeout(claim.name) for claim in targets])
+            timeout = max([self._membership.rtt.probe_timeout(claim.name) for claim in targets])
             names = [claim.name for claim in targets]
             self._timers.set("search", now + timeout, partial(self._search_further, names))
 
@@ -531,7 +531,7 @@ class Prober:
             return
         sequence = self.next_sequence()
         # As in Lifeguard, send the nack after 80% of the timeout.
-        wait = 4 * self._membership.rtt.timeout(target.name) // 5
+        wait = 4 * self._membership.rtt.probe_timeout(target.name) // 5
         self._relayed[sequence] = RelayedProbe(origin, request.sequence, target, now + wait)
         if len(self._relayed) > MAX_RELAYED_PROBES:
             self._timers.stop(("relay", self._relayed.popitem(last=False)[0]))

@@ -97,6 +97,8 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("unreachable members", len(peer._prober.unreached), members),
         ("name conflict challenges", len(peer._prober._challenges), MAX_CHALLENGES),
         ("round-trip times", len(membership.rtt), members),
+        ("round-trip times of exchanges", len(membership.rtt._exchanges), members),
+        ("recent probe round-trip times", len(membership.rtt._recent), members),
         ("latest RTT samples", len(membership.rtt.latest), members),
         ("remote coordinates", len(peer._coordinates._known), members),
         ("sent coordinate revisions", len(peer._coordinates._sent_revisions), members),

@@ -19,7 +19,7 @@ def test_first_measurement_initializes_the_rtt_and_its_variation() -> None:
     estimator = RttEstimator(WIDE)
     estimator.record("a", 8 * MILLISECOND)
     assert estimator.seconds("a") == 0.008
-    assert estimator.timeout("a") == (8 + 4 * 4) * MILLISECOND
+    assert estimator.probe_timeout("a") == (8 + 4 * 4) * MILLISECOND
 
 
 def test_further_measurements_are_smoothed() -> None:
@@ -29,20 +29,20 @@ def test_further_measurements_are_smoothed() -> None:
     estimator.record("a", 16 * MILLISECOND)
     assert estimator.seconds("a") == pytest.approx(0.009)
     assert (sum(estimator.histogram.counts), estimator.histogram.total) == (2, 24 * MILLISECOND)
-    assert estimator.timeout("a") == (9 + 4 * 5) * MILLISECOND
+    assert estimator.probe_timeout("a") == (9 + 4 * 5) * MILLISECOND
 
 
 def test_timeout_approaches_the_rtt_on_a_steady_link() -> None:
     estimator = RttEstimator(WIDE)
     for _ in range(100):
         estimator.record("a", 10 * MILLISECOND)
-    assert 10 * MILLISECOND <= estimator.timeout("a") < 11 * MILLISECOND
+    assert 10 * MILLISECOND <= estimator.probe_timeout("a") < 11 * MILLISECOND
 
 
 def test_timeout_is_the_maximum_before_any_measurement() -> None:
     estimator = RttEstimator(Timing.lan())
     assert estimator.seconds("a") is None
-    assert estimator.timeout("a") == Timing.lan().probe_timeout
+    assert estimator.probe_timeout("a") == Timing.lan().probe_timeout
 
 
 def test_unmeasured_member_uses_the_aggregate_estimate() -> None:
@@ -50,9 +50,9 @@ def test_unmeasured_member_uses_the_aggregate_estimate() -> None:
     for name in "abc":
         estimator.record(name, 10 * MILLISECOND)
     assert estimator.seconds("stranger") is None
-    assert estimator.timeout("stranger") < 30 * MILLISECOND
+    assert estimator.probe_timeout("stranger") < 30 * MILLISECOND
     estimator.record("far", 200 * MILLISECOND)
-    assert estimator.timeout("far") == 600 * MILLISECOND
+    assert estimator.probe_timeout("far") == 600 * MILLISECOND
 
 
 @given(st.lists(st.integers(0, 100 * SECOND), max_size=20))
@@ -62,7 +62,7 @@ def test_timeout_stays_within_its_bounds(samples: list[int]) -> None:
     for each in samples:
         estimator.record("a", each)
         for name in ("a", "stranger"):
-            assert lan.probe_timeout_min <= estimator.timeout(name) <= lan.probe_timeout
+            assert lan.probe_timeout_min <= estimator.probe_timeout(name) <= lan.probe_timeout
         smoothed = estimator.seconds("a")
         assert smoothed is not None
         assert 0 <= smoothed <= max(samples) / SECOND
@@ -71,7 +71,7 @@ def test_timeout_stays_within_its_bounds(samples: list[int]) -> None:
 def test_equal_bounds_disable_adaptive_timeouts() -> None:
     estimator = RttEstimator(Timing.lifeguard())
     estimator.record("a", MILLISECOND)
-    assert estimator.timeout("a") == Timing.lifeguard().probe_timeout
+    assert estimator.probe_timeout("a") == Timing.lifeguard().probe_timeout
 
 
 def test_forget_resets_the_estimate() -> None:
@@ -83,3 +83,29 @@ def test_forget_resets_the_estimate() -> None:
     assert estimator.seconds("a") is None
     estimator.record("a", 8 * MILLISECOND)
     assert estimator.seconds("a") == 0.008
+
+
+def test_retransmission_timeout_starts_at_pull_timeout_and_backs_off_to_a_limit():
+    estimator = RttEstimator(Timing.lan())
+    timeouts = [estimator.timeout("a", attempt) // MILLISECOND for attempt in (0, 1, 2, 3, 1000)]
+    assert timeouts == [500, 1000, 2000, 2000, 2000]
+
+
+def test_retransmission_timeout_follows_the_rtt_of_each_member():
+    estimator = RttEstimator(Timing.lan())
+    for _ in range(50):
+        estimator.record_exchange("near", MILLISECOND)
+        estimator.record_exchange("far", 3000 * MILLISECOND)
+    assert estimator.timeout("near") == 51 * MILLISECOND
+    assert estimator.timeout("far") == 3050 * MILLISECOND
+    assert estimator.timeout("far", 5) == 6100 * MILLISECOND
+    assert estimator.probe_timeout("far") == 500 * MILLISECOND
+
+
+def test_probe_timeout_exceeds_its_limit_only_while_every_recent_ack_is_late():
+    estimator = RttEstimator(Timing.lan())
+    for expected in (500, 500, 2500):
+        estimator.record_late("a", 2000 * MILLISECOND)
+        assert estimator.probe_timeout("a") == expected * MILLISECOND
+    estimator.record("a", MILLISECOND)
+    assert estimator.probe_timeout("a") == 100 * MILLISECOND
