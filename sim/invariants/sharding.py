@@ -151,6 +151,10 @@ class ShardingChecker:
             self._report_unconfirmed(
                 write, key, now, f"was acknowledged with {write.copies} of {required} replicas"
             )
+        # A member that stores a concurrent write is no additional replica of this write.
+        write.copies = max(
+            min(write.copies, required), self._count_replicas(key, write, or_later=False)
+        )
 
     def expected_writes(self, host: Host, peer: Peer, key: str) -> list[Write]:
         """Return the writes that a read of `key` on `host` must not be older than."""
@@ -264,21 +268,23 @@ class ShardingChecker:
         acked = [w for w in self._writes[key] if w.acked_at is not None and not w.is_lost]
         return max(acked, key=lambda write: write.started_at, default=None)
 
-    def _count_replicas(self, key: str, write: Write) -> int:
-        """Return the number of members that have `write` or a later write.
+    def _count_replicas(self, key: str, write: Write, *, or_later: bool = True) -> int:
+        """Return the number of members that have `write`.
 
-        The disks of stopped members are searched only if no running member has it.
+        With `or_later`, a member also counts if it has a write that may have won against `write`.
+        The disks of stopped members are searched only if no running member counts.
         """
         (shard, encoded_key), count = shard_key_of(key), 0
         hosts = [host for host in self._hosts if host.name not in self.expelled]
         for host in hosts:
             replica = host.peer.shards.copies.get(shard) if host.peer is not None else None
-            count += replica is not None and (
-                replica.shard.has_seen_dots([write.dot])
-                or not self._is_older(
-                    key, _write_number(replica.shard.lookup(encoded_key)[1]), write
-                )
-            )
+            if replica is None:
+                continue
+            if replica.shard.has_seen_dots([write.dot]):
+                count += 1
+            elif or_later:
+                number = _write_number(replica.shard.lookup(encoded_key)[1])
+                count += not self._is_older(key, number, write)
         if count:
             return count
         head = shard.to_bytes(2, "big")
@@ -317,9 +323,14 @@ class ShardingChecker:
         """Mark each write that has no replica left, and report it if too few members failed."""
         for key in self._writes:
             last = self._latest_acked(key)
-            if last is not None and not self._count_replicas(key, last):
+            if last is None:
+                continue
+            # After enough failures, a surviving concurrent write must not hide the loss. Otherwise
+            # the loss would be blamed on the later failure that destroys the concurrent write.
+            may_be_lost = self._failures >= last.copies
+            if not self._count_replicas(key, last, or_later=not may_be_lost):
                 last.is_lost = True
-                if self._failures < last.copies:
+                if not may_be_lost:
                     self._report_unconfirmed(
                         last, key, now, f"was lost after only {self._failures} failures"
                     )

@@ -127,3 +127,25 @@ def test_checker_reports_sharding_mutant(
     assert violated_invariants(scenario) == set()
     inject(monkeypatch)
     assert invariant in violated_invariants(scenario)
+
+
+def test_concurrent_write_is_not_counted_as_a_replica() -> None:
+    """Each side of a partition has one replica of its own write, so one failure may lose it."""
+    sim = Simulation(nodes=2, seed=4, timing=Timing.local())
+    sim.run(3.0)
+    sim["n0"].sharded("get", "any")
+    sim.run(5.0)
+    sim.partition({"n0"})
+    sim["n1"].jump(20.0)
+    sim.run(20.0)
+    for name in ("n1", "n0"):
+        sim[name].sharded("put", "key")
+        sim.run(1.0)
+    for name in ("n0", "n1"):
+        sim[name].crash()
+        sim[name].restart(lose_disk=True)
+        sim.run(15.0)
+        sim[name].sharded("get", "any")
+        sim.run(15.0)
+        sim[name].sharded("get", "any")
+    assert sim.violations() == []
