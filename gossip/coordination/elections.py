@@ -12,6 +12,9 @@ its own leader, and a paused process keeps leading until it learns of its succes
 leaders meet, the greater term wins. Until then, a resource can use the term as a fencing token, by
 remembering the greatest term and rejecting smaller terms.
 
+A candidate that requires a majority and does not see one *abstains*. It marks its presence entry,
+so that rendezvous hashing chooses among the candidates that are able to lead.
+
 A leader stays in office until it resigns, leaves or fails, regardless of other candidates.
 """
 
@@ -54,6 +57,14 @@ MAX_REJOIN_WAIT_NS = 10 * SECOND
 POLL_INTERVAL_NS = 100 * MILLISECOND
 """Interval between acknowledgement requests to members that have not confirmed a claim."""
 
+MAJORITY_CHECK_INTERVAL_NS = SECOND
+"""How often an abstaining candidate recounts the members. The number of expected members can fall
+without any change to the member table.
+"""
+
+ABSTAINING = "abstaining"
+"""The data in the presence entry of a candidate that lacks the majority it requires."""
+
 
 class Term(NamedTuple):
     """A member's period of leadership. Terms are unique, and a later term compares greater."""
@@ -95,6 +106,8 @@ class Candidacy:
         """For each member that has seen the claim, the updates that must arrive here before the
         member counts as having confirmed it.
         """
+        self.is_abstaining = False
+        """Whether this candidate lacks the majority that it requires."""
         self.is_dirty = False
         """Whether a candidate's entry has changed since the last evaluation."""
 
@@ -260,6 +273,8 @@ class Elections:
             if not self._shared.readiness.ready:
                 return
             candidacy.key = self._presences.add(TOPIC_PREFIX + candidacy.name, "", always=True)
+        if candidacy.term is None:
+            self._update_abstention(candidacy, now)
         contenders = list(self._contenders(candidacy.name, exclude=candidacy.key))
         leader = max((contender.term for contender in contenders if contender.leads), default=None)
         if candidacy.term is not None:
@@ -279,10 +294,19 @@ class Elections:
         elif (
             not contenders
             and now >= self._claims_deferred_until
-            and self._may_lead(candidacy)
+            and not candidacy.is_abstaining
             and self._is_chosen(candidacy)
         ):
             self._claim(candidacy, now)
+
+    def _update_abstention(self, candidacy: Candidacy, now: int) -> None:
+        """Abstain while the required majority is missing, and withdraw any unconfirmed claim."""
+        is_abstaining = not self._may_lead(candidacy)
+        if is_abstaining != candidacy.is_abstaining:
+            candidacy.is_abstaining, candidacy.claimed_term = is_abstaining, None
+            self._presences.replace(candidacy.key, ABSTAINING if is_abstaining else None)
+        if is_abstaining and "majority" not in self._timers:
+            self._timers.set("majority", now + MAJORITY_CHECK_INTERVAL_NS, self._poll)
 
     def _take_lead(self, candidacy: Candidacy, term: Term) -> None:
         """Start to lead with a confirmed `term`, or withdraw it if a later term is known."""
@@ -297,15 +321,20 @@ class Elections:
         candidacy.notify()
 
     def _may_lead(self, candidacy: Candidacy) -> bool:
+        if not candidacy.majority:
+            return True
         quorum = self._quorum.view
-        return not candidacy.majority or 2 * quorum.present > quorum.expected
+        return 2 * quorum.present > quorum.expected
 
     def _is_chosen(self, candidacy: Candidacy) -> bool:
         """Return whether `candidacy` should claim the next term when there is no leader."""
-        members = [
-            member for _, member, _, _ in self._presences.held(TOPIC_PREFIX + candidacy.name)
-        ]
-        first = next(each for each in self.candidacies if each.name == candidacy.name)
+        entries = self._presences.held(TOPIC_PREFIX + candidacy.name)
+        members = [member for _, member, _, data in entries if data != ABSTAINING]
+        first = next(
+            each
+            for each in self.candidacies
+            if each.name == candidacy.name and not each.is_abstaining
+        )
         best = self._ownership.best(candidacy.name, members)
         return first is candidacy and best == self._membership.me.name
 

@@ -147,3 +147,44 @@ def test_terms_increase_despite_disk_loss_and_slow_clock(sim):
 def test_term_strings_sort_like_terms():
     terms = [Term(5, "b"), Term(5, "a"), Term(10**18, "a"), Term(7, "é"), Term(7, "z")]
     assert sorted(terms, key=str) == sorted(terms)
+
+
+@pytest.mark.parametrize("eligible", ["n0", "n1", "n2"])
+def test_candidate_without_majority_does_not_block_other_candidates(eligible):
+    sim = Simulation(nodes=3, seed=3)
+    sim.run_until(Simulation.converged, timeout=60)
+    election = Election(sim, majority=True)
+    for node in sim.nodes:
+        if node.name != eligible:
+            node._peer()._quorum._expected = 7
+            election.stand(node.name)
+    sim.run(1)
+    election.stand(eligible)
+    sim.run(1)
+    assert election.observed_leaders() == [eligible] * 3
+
+
+def test_candidate_leads_when_fewer_members_are_expected():
+    """The number of expected members can fall without any change to the member table."""
+    sim = Simulation(nodes=1, seed=3)
+    peer = sim["n0"]._peer()
+    peer._quorum._remembered["absent"] = None
+    election = Election(sim, majority=True)
+    election.stand("n0")
+    sim.run(5)
+    assert election.leaders() == []
+    assert sim["n0"].force_leave("absent")
+    sim.run(2)
+    assert election.leaders() == ["n0"]
+
+
+def test_candidate_that_loses_majority_while_claiming_does_not_lead():
+    sim = Simulation(nodes=3, seed=3)
+    sim.run_until(Simulation.converged, timeout=60)
+    election = Election(sim, majority=True)
+    sim.partition({"n0"})
+    election.stand("n0")
+    sim.run(30)
+    assert election.terms == []
+    sim.heal()
+    sim.run_until(lambda _: election.leaders() == ["n0"], timeout=30)
