@@ -133,9 +133,18 @@ class CoordinationChecker:
         self, hosts: list[Host], peers: list[tuple[str, Peer]]
     ) -> Iterator[str]:
         leading: dict[str, list[str]] = {}
+        members = {host.member for host in hosts}
         for host in hosts:
+            # The `expected` setting may list names that no member of the core has.
+            expected = host.expected or ()
+            is_minority = bool(expected) and 2 * len(members.intersection(expected)) <= len(
+                expected
+            )
             for name, candidacy in self.candidacies.get((host.index, host.boots), {}).items():
-                if not candidacy.end_reason:
+                if candidacy.majority and is_minority:
+                    if candidacy.leads:
+                        yield f"{host.name} leads {name} without a majority of {expected}"
+                elif not candidacy.end_reason:
                     leading.setdefault(name, []).extend([host.member] if candidacy.leads else [])
         for name, leaders in sorted(leading.items()):
             if len(leaders) != 1:

@@ -83,6 +83,8 @@ class Exemptions:
         """The latest process of each host."""
         self._last_in: dict[object, Boot] = {}
         """The latest process in each data directory."""
+        self._former_names: dict[object, set[str]] = {}
+        """The member names of the processes that have exited, by data directory."""
         self._peaks: list[int] = []
         """The highest wall clock reading of each process that has exited."""
         self._exits_without_disk = False
@@ -128,6 +130,7 @@ class Exemptions:
         if boot is not None and boot.exited is None:
             boot.exited, boot.lost_power = now, not host.powered
             self._peaks.append(boot.peak_wall)
+            self._former_names.setdefault(boot.directory, set()).add(boot.peer.name)
             is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER_NS
             self._exits_without_disk |= boot.directory is None or boot.has_faulty_disk or is_young
 
@@ -286,7 +289,19 @@ class Exemptions:
         return self._grant("all directories were copied", shared)
 
     def rights_need_an_operator(self) -> bool:
-        """Return whether rights may belong to a process that no data directory remembers."""
+        """Return whether rights may belong to a process that has no heir.
+
+        Either no data directory remembers the process, or its member was renamed and waits for an
+        expected member that does not exist.
+        """
+        members = {host.member for host in self._hosts}
+        is_waiting = any(
+            not members.issuperset(host.expected or ())
+            and self._former_names.get(host.disk.identity, set()) - {host.member}
+            for host in self._hosts
+        )
+        if self._grant("a renamed heir waits for an expected member", is_waiting):
+            return True
         current = {host.disk.identity for host in self._hosts}
         is_lost = bool(self.copied or self._last_in.keys() - current or self._exits_without_disk)
         return self._grant("rights were lost with a directory", is_lost)
