@@ -139,8 +139,10 @@ class System:
             second = [
                 with_default_port(address, first) for address in config.advertise_addresses[1:]
             ]
-        elif len(config.bind_addresses) > 1:
-            second = [_reachable_address(sock, config.bind_addresses[1])]
+        elif isinstance(sock, udp.TwoSockets):
+            # The addresses of an interface may have changed since the sockets were bound.
+            bound = sock.parts[":" not in first.host].getsockname()
+            second = [_reachable_address(sock, Address(bound[0], bound[1]))]
         else:
             return udp.other_family(config.bind_address, first)
         return next(iter(second), None)
@@ -150,7 +152,8 @@ class System:
 
         It cannot if the socket does not support its address family, or if it is the node's own
         address. A socket that is bound to a wildcard address owns its port on every address of the
-        host.
+        host, but traffic to a service address may be forwarded to another host. Only a join request
+        shows which member is there.
         """
         bound = config.bind_address
         if to == local_address or not any(udp.can_send(at, to) for at in config.bind_addresses):
@@ -160,7 +163,7 @@ class System:
         ]:
             return False
         same = udp.is_wildcard_address(bound) and to.port == local_address.port
-        return not (same and self.is_local(to.host))
+        return not (same and self.is_local(to.host)) or udp.may_be_service_address(to.host)
 
     def temporary_socket(self, sock: Any) -> socket.socket | udp.TwoSockets | None:
         """Bind a new socket to the addresses of `sock` with an ephemeral port.

@@ -137,6 +137,9 @@ def _parse_bind_item(text: object, default_port: int) -> list[Address]:
             remedy=f"use an IP address or an interface: {', '.join(udp.interface_names())}",
         )
     hosts = udp.interface_addresses(host)
+    if all(map(udp.is_link_local, hosts)):
+        udp.wait_while_tentative(lambda each: each.interface == host)
+        hosts = udp.interface_addresses(host)
     global_v6 = [each for each in hosts if ":" in each and not udp.is_link_local(each)]
     # Prefer one IPv4 and one global IPv6 address, and fall back to a link-local address.
     chosen = [each for each in hosts if ":" not in each][:1] + global_v6[:1] or hosts[:1]

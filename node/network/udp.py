@@ -12,11 +12,12 @@ import ipaddress
 import select
 import socket
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.gossip import Address
 from coterie.node.errors import StartError
@@ -47,6 +48,23 @@ SIOCGIFADDR = 0x8915
 
 IFREQ_BYTES = 40
 """The size of `struct ifreq`: a 16-byte name followed by a `sockaddr_in`."""
+
+IPV6_ADDRESSES_PATH = Path("/proc/net/if_inet6")
+
+# The flags of an IPv6 address, from linux/if_addr.h.
+IFA_F_TEMPORARY = 0x01
+IFA_F_DADFAILED = 0x08
+IFA_F_DEPRECATED = 0x20
+IFA_F_TENTATIVE = 0x40
+
+# The socket option that selects stable instead of temporary source addresses, from linux/in6.h.
+IPV6_ADDR_PREFERENCES = 72
+IPV6_PREFER_SRC_PUBLIC = 0x02
+
+DAD_TIMEOUT_SECONDS = 3.0
+"""How long to wait for duplicate address detection, which takes up to 2 s by default."""
+
+DAD_POLL_SECONDS = 0.05
 
 DISCARD_PORT = 9
 """A placeholder port for `connect`, which sends nothing on a UDP socket."""
@@ -155,6 +173,8 @@ def bind(address: Address, *, take_over: bool = False) -> socket.socket:
             else interface and socket.if_nametoindex(interface)
         )
         sockaddr = (host, address.port, 0, scope_id) if interface else tuple(address)
+        if ":" in host:
+            wait_while_tentative(lambda each: each.host == host)
         try:
             sock.bind(sockaddr)
         except OSError as error:
@@ -196,10 +216,18 @@ def _open(address: Address) -> socket.socket:
     if not is_wildcard_address(address):
         return socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
     sock = DualStackSocket(socket.AF_INET6, socket.SOCK_DGRAM)
+    _prefer_stable_source(sock)
     # Some systems do not support dual-stack sockets.
     with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
     return sock
+
+
+def _prefer_stable_source(sock: socket.socket) -> None:
+    """Make an IPv6 socket avoid temporary source addresses (RFC 8981), which expire within days."""
+    if sys.platform == "linux" and sock.family == socket.AF_INET6:
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_IPV6, IPV6_ADDR_PREFERENCES, IPV6_PREFER_SRC_PUBLIC)
 
 
 def choose_advertised_host(bound: Address, seeds: Iterable[Address] = ()) -> str:
@@ -208,21 +236,25 @@ def choose_advertised_host(bound: Address, seeds: Iterable[Address] = ()) -> str
     For a wildcard socket, this is a guess. In order of preference, it is a local address that is
     listed as a seed, the source address of the route to a seed, the source address of the default
     route, or the address of any interface. Loopback is the last resort, because other hosts cannot
-    reach it.
+    reach it. A seed that may be a service address is ignored.
     """
     if not is_wildcard_address(bound):
         return unmap_address(bound.host)
     seeds = [to for to in seeds if can_send(bound, to)]
     seeds = [to for to in seeds if not (is_loopback(to.host) or is_wildcard_address(to))]
+    shared = [to.host for to in seeds if may_be_service_address(to.host)]
+    seeds = [to for to in seeds if to.host not in shared]
     local_seeds = [to.host for to in seeds if to.port == bound.port and is_local(to.host)]
     outside = (
         host for host in DOCUMENTATION_ADDRESSES if can_send(bound, Address(host, DISCARD_PORT))
     )
     sources = (source_address_for(host) for host in (*(to.host for to in seeds), *outside))
     fallbacks = (
-        host for host in all_interface_addresses() if can_send(bound, Address(host, DISCARD_PORT))
+        host
+        for host in all_interface_addresses()
+        if can_send(bound, Address(host, DISCARD_PORT)) and host not in shared
     )
-    for host in chain(local_seeds, sources, fallbacks):
+    for host in chain(local_seeds, sources, fallbacks, shared):
         if host and not is_loopback(host) and not is_link_local(host):
             return host
     return "::1" if ":" in bound.host else "127.0.0.1"
@@ -255,14 +287,50 @@ def interface_names() -> list[str]:
     return []
 
 
-def interface_addresses(interface: str) -> list[str]:
-    """Return the addresses of `interface`, IPv6 first. The list is empty except on Linux."""
-    found: list[str] = []
-    with suppress(OSError), Path("/proc/net/if_inet6").open() as file:
+class Ipv6Address(NamedTuple):
+    """An IPv6 address of a network interface."""
+
+    host: str
+    interface: str
+    flags: int
+
+
+def _ipv6_addresses() -> list[Ipv6Address]:
+    found: list[Ipv6Address] = []
+    with suppress(OSError), IPV6_ADDRESSES_PATH.open() as file:
         for line in file:
-            digits, *_, name = line.split()
-            if name == interface:
-                found.append(str(ipaddress.IPv6Address(bytes.fromhex(digits))))
+            digits, *_, flags, interface = line.split()
+            host = str(ipaddress.IPv6Address(bytes.fromhex(digits)))
+            found.append(Ipv6Address(host, interface, int(flags, 16)))
+    return found
+
+
+def wait_while_tentative(is_wanted: Callable[[Ipv6Address], bool]) -> None:
+    """Block for a limited time while duplicate address detection runs for a wanted address.
+
+    A new address cannot be bound until then, and a container often starts sooner.
+    """
+    deadline = time.monotonic() + DAD_TIMEOUT_SECONDS
+    while time.monotonic() < deadline and any(
+        each.flags & (IFA_F_TENTATIVE | IFA_F_DADFAILED) == IFA_F_TENTATIVE and is_wanted(each)
+        for each in _ipv6_addresses()
+    ):
+        time.sleep(DAD_POLL_SECONDS)
+
+
+def interface_addresses(interface: str) -> list[str]:
+    """Return the usable addresses of `interface`, IPv6 first. The list is empty except on Linux.
+
+    An IPv6 address is usable once it has passed duplicate address detection. Temporary and
+    deprecated addresses come after stable addresses, because they expire.
+    """
+    usable = [
+        each
+        for each in _ipv6_addresses()
+        if each.interface == interface and not each.flags & (IFA_F_TENTATIVE | IFA_F_DADFAILED)
+    ]
+    usable.sort(key=lambda each: each.flags & (IFA_F_TEMPORARY | IFA_F_DEPRECATED))
+    found = [each.host for each in usable]
     if sys.platform == "linux":
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             request = interface.encode().ljust(IFREQ_BYTES, b"\0")
@@ -278,6 +346,7 @@ def source_address_for(host: str) -> str | None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            _prefer_stable_source(probe)
             probe.connect((host, DISCARD_PORT))
             return str(probe.getsockname()[0])
     except OSError:
@@ -323,3 +392,16 @@ def is_local(host: str) -> bool:
     """
     ip = ipaddress.ip_address(host)
     return ip.is_loopback or ip.is_unspecified or source_address_for(host) == str(ip)
+
+
+def may_be_service_address(host: str) -> bool:
+    """Return whether `host` is a local address that other hosts may have too.
+
+    A load balancer such as kube-proxy in IPVS mode assigns each service address to every host, and
+    forwards the traffic for the address elsewhere. The host does not use such an address as a
+    source, not even for the adjacent addresses.
+    """
+    ip = ipaddress.ip_address(host)
+    if ip.is_loopback or ip.is_unspecified or ip.is_link_local or not is_local(host):
+        return False
+    return all(source_address_for(str(adjacent)) != str(ip) for adjacent in (ip - 1, ip + 1))
