@@ -21,6 +21,7 @@ from .member import (
 from .members.address_discovery import AddressDiscovery
 from .members.reconnect import Reconnect
 from .peer_context import PeerContext
+from .probing.mtu_check import MtuCheck
 from .rate_limit import RateLimiter
 from .readiness import ReadinessCheck
 from .wire.envelope import (
@@ -77,6 +78,7 @@ class Inbox:
         self._previous_name_hashes: deque[int] = deque(maxlen=MAX_PREVIOUS_NAMES)
         self._notice_limiter = RateLimiter()
         self.unopened = DecryptFailures()
+        self.mtu_check = MtuCheck(shared)
         self.datagrams = self.bytes = 0
 
     def renamed(self) -> None:
@@ -100,6 +102,8 @@ class Inbox:
                 reply_to = new_recipient((source, decoded.sender, key))
                 if key:
                     decoded = self._keys.filter_datagram(decoded, reply_to, now)
+                self._address_discovery.inspect(decoded, source, now)
+                self.mtu_check.inspect(decoded, now)
                 self._dispatcher.dispatch(decoded, reply_to, now)
                 self._address_discovery.on_datagram(reply_to.name, source, now, aside=aside)
         except Dropped as dropped:
@@ -153,10 +157,14 @@ class Inbox:
             if isinstance(message, Join) and public_key(message.claim.extensions):
                 if not self._channel.admits(call_key, message.claim.key):
                     raise Dropped("unopened")
-                # Ignore a request from this process to its own address.
-                if message.claim.extensions != self._membership.me.extensions:
+                if message.claim.extensions == self._membership.me.extensions:
+                    self._reconnect.on_own_request(message.request_id, source, now)
+                else:
                     self._outbox.respond_to_join(message, source, call_key)
                 return None
+        if not decoded.messages and not decoded.ignored:
+            self._reconnect.on_beacon(decoded.sender, now)
+            return None
         known = self._membership.get(decoded.sender)
         if not self._channel.allows_version_2:
             raise Dropped("version")

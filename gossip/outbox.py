@@ -48,6 +48,17 @@ because failure detection matters more, and because new events also get dedicate
 FRAME_BYTES = 24
 """Maximum overhead of a frame that carries a fragment or a chunk."""
 
+MIN_MTU_REQUEST_ID = 2**62
+"""A join request with at least this ID tests the path MTU, so its response is padded too."""
+
+
+def _pad_frame(frame: bytes, size: int) -> bytes:
+    """Lengthen `frame` by `size` bytes with an extra field, which every receiver skips."""
+    if size < 3:
+        return frame
+    field = b"\xc5" + (size - 3).to_bytes(2, "big") + bytes(size - 3)
+    return bytes([frame[0] + 1]) + frame[1:] + field
+
 
 class Outbox:
     """Turns frames into `Transmit` effects."""
@@ -174,6 +185,10 @@ class Outbox:
         plain = encode_datagram(self._header(), to.name, [join, padding])
         return self._transmit(to, self._channel.encrypt_join(plain))
 
+    def send_beacon(self, to: Destination) -> None:
+        """Send an empty datagram in the join form, which asks `to` for a join request."""
+        self._transmit(to, self._channel.encrypt_join(encode_datagram(self._header(), to.name, [])))
+
     def respond_to_join(self, join: Join, source: Address, join_key: bytes) -> None:
         """Respond to a join request from `source` that was encrypted with `join_key`.
 
@@ -197,6 +212,9 @@ class Outbox:
             room = MAX_PLAIN - ARRAY_BYTES - len(header) - INTRODUCTION_OVERHEAD
             if sum(map(len, frames)) + len(departure) <= room:
                 frames.insert(0, departure)
+        if join.request_id >= MIN_MTU_REQUEST_ID:
+            used = len(encode_plain(header, encode_fingerprint(self._channel.fingerprint), frames))
+            frames[-1] = _pad_frame(frames[-1], MAX_PLAIN - INTRODUCTION_OVERHEAD - used)
         answered = session.is_established
         # Force an introduction, in case the requester has lost the session in a snapshot restore.
         session.is_established = False

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from coterie.gossip.effects import NameConflict, Trouble
 from coterie.gossip.members.reconnect import WellKnownPorts
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.node.local_group.well_known_port import well_known_ports
 from coterie.node.log_events import LogMessage, log_event
 from coterie.node.network.addresses import GOSSIP_PORT
+
+BLOCKED_UDP_HINT = (
+    "a firewall may be blocking the UDP port, or the path MTU may be too small for datagrams of"
+    f" {MAX_DATAGRAM:,} bytes"
+)
+"""The likely causes if a running member does not respond to join requests."""
 
 WARNING_TEMPLATES = {
     "unread": (
@@ -55,7 +62,18 @@ WARNING_TEMPLATES = {
         "agent.alone",
         (
             "no other member has answered, so this node starts alone;"
-            " if other members exist, check the addresses in `join`{rest}"
+            " if other members exist, check the addresses in `join`; " + BLOCKED_UDP_HINT + "{rest}"
+        ),
+    ),
+    "unanswered": (
+        "join.unanswered",
+        "no member answers at {at}; if the address is correct, " + BLOCKED_UDP_HINT,
+    ),
+    "small mtu": (
+        "network.small_mtu",
+        (
+            "{member} at {at} responds to small datagrams, but full-size datagrams are lost and"
+            " data cannot be replicated; the path MTU is probably below the required 1280 bytes"
         ),
     ),
     "closed": (
@@ -130,7 +148,7 @@ def port_hint(trouble: Trouble, cluster: str | None, ports: WellKnownPorts | Non
     """
     at = trouble.address
     if trouble.kind == "alone" and ports is not None:
-        return f", and firewalls for UDP at ports {ports.default_port} and {ports.app_port}"
+        return f"; firewalls must allow UDP at ports {ports.default_port} and {ports.app_port}"
     if trouble.kind == "elsewhere" and ports is not None:
         return f"; port {ports.app_port} on that host does not respond, and firewalls must allow it"
     if trouble.kind == "unread" and ports is None and cluster and at and at.port == GOSSIP_PORT:

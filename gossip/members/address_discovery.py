@@ -5,11 +5,18 @@ guess its address, and a process in a container does not know the address outsid
 also become wrong, for example when a NAT mapping expires or the host moves to a different network.
 The affected member can still send, but datagrams to its advertised address are lost.
 
-Peers therefore report the source address that they observe, in a `Seen` message. Only the member
-itself can sign its claim, so the member decides when to advertise the observed address:
+Peers therefore report the source address that they observe, in an `ObservedAddress` message. A
+report alone proves nothing: behind masquerading, the observed address belongs to a gateway, and the
+advertised address is correct. The member therefore asks the observer to probe its advertised
+address. If only nacks come back, the observer counts as a *vote* for the observed address. So does
+an observer that reports a failed trial of its own (see `fallback_paths.py`).
 
-* immediately, if the current address is a recent guess;
-* later, if the member has had to refute accusations and enough peers report the same address;
+Only the member itself can sign its claim, so the member decides when to advertise the address:
+
+* after one vote, if the current address is a guess at which no probe has ever arrived;
+* after `MIN_OBSERVERS` votes otherwise;
+* without a vote, if the guess is a loopback address or of the wrong IP family, or if the previous
+  process of this member advertised the observed address;
 * never, if the address was configured.
 
 A dual-stack member advertises a second address in the other IP family. The second address is used
@@ -20,32 +27,66 @@ also send from the other family, in which case replies go to the source address.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from ipaddress import ip_address
 
 from coterie.gossip.effects import Effect, Straight, Transmit
-from coterie.gossip.member import Address, Claim, Destination, Recipient, second_address
+from coterie.gossip.member import ALIVE, Address, Claim, Destination, Recipient, second_address
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
-from coterie.gossip.wire.messages import encode_claims, encode_observed_address
+from coterie.gossip.wire.messages import (
+    NO_PROBE_SEQUENCE,
+    Claims,
+    DecodedDatagram,
+    Nack,
+    Probe,
+    ProbeRequest,
+    Table,
+    encode_claims,
+    encode_observed_address,
+)
 
+from .fallback_paths import MAX_RECHECK_INTERVAL_NS, FallbackPaths
 from .membership import MAX_MEMBERS
+from .path_trials import MIN_REQUEST_ID
 from .reconnect import Reconnect
 
 MIN_OBSERVERS = 2
-"""Number of peers that must report the same address before it is adopted, or all peers in a smaller
-cluster. A single peer could otherwise redirect this member's traffic anywhere.
+"""Number of peers that must vote for the same address before it is adopted, or all peers in a
+smaller cluster. A single peer could otherwise redirect this member's traffic anywhere.
 """
 
-UNREACHABLE_WINDOW_NS = 30 * SECOND
-"""How long after a refutation this member assumes that its address may be unreachable."""
+VOTE_TTL_NS = MAX_RECHECK_INTERVAL_NS + 30 * SECOND
+"""How long a vote counts. An observer that still cannot reach this member renews its vote before
+the vote expires.
+"""
+
+RETURN_DELAY_NS = 600 * SECOND
+"""How long an address that was voted out cannot be voted back in. Two groups of peers that need
+different addresses would otherwise make the address alternate.
+"""
 
 GUESS_WINDOW_NS = SECOND
-"""How long after first contact a single report can correct a guessed address. The first responses
-arrive within this window. Later reports may come from a network that only some members can reach.
+"""How long after first contact a report can change the IP family of a guessed address. Later
+reports may come from a network that only some members can reach.
 """
 
+MIN_NACKS = 4
+"""Number of the observer's probes that must be lost before the advertised address fails a test."""
+
+MAX_TEST_ROUNDS = 4
+"""Maximum number of times that an observer is asked for the nacks that are still missing."""
+
+MAX_PROBE_SEQUENCE = 2**40
+"""Upper bound on the sequence number of a regular probe. A probe with a higher, random number is a
+name challenge, which goes to the address of the previous process instead of the advertised address.
+"""
+
+MAX_TESTS = 4
+"""Maximum number of observers that test the advertised address at the same time."""
 
 ADDRESS_RETRANSMITS = 3
 """How many times a corrected address is resent to the peer that reported it. The two members cannot
@@ -61,7 +102,18 @@ class AddressFrom(Enum):
     SOCKET = "socket"
     """The socket's bind address. The address changes only if peers cannot reach it."""
     GUESS = "guess"
-    """A guess, because the socket is bound to all interfaces. The first peer may correct it."""
+    """A guess, because the socket is bound to all interfaces. A single peer may correct it."""
+
+
+@dataclass(slots=True)
+class AddressTest:
+    """A request that an observer probe the advertised address of this member."""
+
+    observed: Address
+    observer: Recipient
+    sequence: int
+    rounds: int = 0
+    nacks: int = 0
 
 
 class AddressDiscovery:
@@ -80,14 +132,26 @@ class AddressDiscovery:
         self._timing = shared.timing
         self._timers = shared.timers.scope(AddressDiscovery)
         self._outbox = shared.outbox
+        self._random = shared.random.stream("address discovery")
+        self._warnings = shared.warnings
         self._reconnect = reconnect
         self._address_from = address_from
         self._one_family = one_family
         self._guessed_until: int | None = None
         self._reported: tuple[str, Address] | None = None
-        self._candidate: tuple[Address, dict[str, None]] | None = None
+        self._is_untested_guess = address_from is AddressFrom.GUESS
+        """Whether the local address is the initial guess, and no probe has arrived at it."""
+        self._tests: dict[str, AddressTest] = {}
+        """The tests in progress, by observer."""
+        self._has_failed_trial = False
+        """Whether the current datagram says that the local address failed the sender's trial."""
+        self._votes: dict[str, tuple[Address, int]] = {}
+        """For each peer that cannot reach the local address, the observed address and the time."""
+        self._voted_out: tuple[Address, int] | None = None
+        """The address that votes last replaced, and the time of the change."""
         self.paths: dict[Address, Address] = {}
-        """Maps an advertised address to the address in the other IP family to use instead."""
+        """Maps an advertised address to the address to use instead."""
+        self._fallback_paths = FallbackPaths(shared, self.paths)
 
     def send_member_record(self, reply_to: Recipient, known: Claim) -> None:
         """Send a member the `known` claim about itself, and its source address if different."""
@@ -95,6 +159,42 @@ class AddressDiscovery:
         if reply_to.address != known.address:
             frames.append(encode_observed_address(reply_to.address))
         self._outbox.send(reply_to, *frames)
+
+    def inspect(self, datagram: DecodedDatagram, source: Address, now: int) -> None:
+        """Look for the results of address tests in `datagram`, before the datagram is processed."""
+        self._fallback_paths.inspect(datagram, now)
+        test = self._tests.get(datagram.sender)
+        self._has_failed_trial = False
+        for message in datagram.messages:
+            if type(message) is Probe and message.sequence <= MAX_PROBE_SEQUENCE:
+                self._is_untested_guess = False
+                if test is not None:
+                    self._end_test(datagram.sender)
+                return
+            if type(message) is Nack:
+                if message.sequence == NO_PROBE_SEQUENCE:
+                    me = self._membership.me
+                    self._has_failed_trial = self._lists_own_name_at(datagram, me.address)
+                elif test is not None and message.sequence == test.sequence:
+                    test.nacks += 1
+        if test is None:
+            return
+        # The claim of a previous process would look like a name conflict if it were processed
+        # before the address changes.
+        is_restart = self._is_untested_guess and self._lists_own_name_at(datagram, test.observed)
+        observer = self._membership.get(datagram.sender)
+        if observer is not None and (is_restart or test.nacks >= MIN_NACKS):
+            self._end_test(observer.name)
+            self._count_vote(test.observed, observer, source, now)
+
+    def _lists_own_name_at(self, datagram: DecodedDatagram, address: Address) -> bool:
+        """Return whether `datagram` has a claim with this member's name and with `address`."""
+        return any(
+            claim.name == self._membership.me.name and claim.address == address
+            for message in datagram.messages
+            if isinstance(message, Claims | Table)
+            for claim in message.claims
+        )
 
     def on_observed_address(self, address: Address, sender: str, _now: int) -> None:
         """Record that `sender` observes this member at `address`.
@@ -124,7 +224,7 @@ class AddressDiscovery:
                 self._reconnect.send_join(known)
             return
         if reported is not None and reported != self._membership.me.address:
-            self._maybe_adopt_address(reported, known, source, now)
+            self._on_report(reported, known, source, now)
         if self._guessed_until is None:
             self._guessed_until = now + GUESS_WINDOW_NS
             if self._address_from is AddressFrom.GUESS:
@@ -134,11 +234,17 @@ class AddressDiscovery:
                 self.paths[known.address] = source
             elif _is_ipv6(known.address) != _is_ipv6(source):
                 self._find_path(known, source, now)
-        elif self.paths:
-            self.paths.pop(source, None)
+            else:
+                self._fallback_paths.on_source(known, source)
+        else:
+            self._fallback_paths.on_advertised_source(known)
+            if self.paths:
+                self.paths.pop(source, None)
+        self._fallback_paths.start_trials(now)
 
     def route_effects(self, effects: list[Effect]) -> list[Effect]:
         """Return `effects` with each datagram redirected to its recipient's working address."""
+        self._fallback_paths.remove_outdated()
         return [
             effect._replace(destination=self._resolve(effect.destination))
             if isinstance(effect, Transmit) and type(effect) is not Straight
@@ -156,7 +262,11 @@ class AddressDiscovery:
         return to if _is_ipv6(to) == _is_ipv6(own_address) else second_addresses.get(to, to)
 
     def send_to_other_address(self, to: Claim) -> None:
-        """Send a copy of the last queued datagram to the other address of `to`, if it has two."""
+        """Send a copy of the last queued datagram to the other address of `to`, if it has two.
+
+        The caller doubts that `to` is reachable, so its advertised address is also tested.
+        """
+        self._fallback_paths.on_unresponsive(to)
         second = self._membership.second_addresses.get(to.address)
         if second is not None and not self._one_family:
             last = self._outbox.effects[-1]
@@ -165,7 +275,7 @@ class AddressDiscovery:
             self._outbox.effects.append(Straight(last.datagram, other))
 
     def _is_guess(self, now: int) -> bool:
-        """Return whether a single report may still correct the local address.
+        """Return whether the local address is a guess that a report may correct without a test.
 
         A loopback address remains a guess indefinitely, because no remote host can reach it.
         """
@@ -174,36 +284,92 @@ class AddressDiscovery:
         fresh = self._guessed_until is None or now < self._guessed_until
         return fresh or _is_loopback(self._membership.me.address)
 
-    def _maybe_adopt_address(
-        self, address: Address, observer: Claim, source: Address, now: int
-    ) -> None:
-        """Advertise the `address` reported by `observer`, if the evidence is sufficient."""
-        membership = self._membership
-        own_address = membership.me.address
+    def _on_report(self, observed: Address, observer: Claim, source: Address, now: int) -> None:
+        """Handle the report that `observer` sees this member at the address `observed`."""
+        own_address = self._membership.me.address
+        is_same_family = _is_ipv6(observed) == _is_ipv6(own_address)
         if self._address_from is AddressFrom.CONFIGURATION:
-            return
-        if self._is_guess(now) and _is_better(address, own_address, observer.address):
-            self._guessed_until = now
-            membership.move(address)
-            reply_to = Recipient(source, observer.name)
-            # Contact the observer directly, because it is still sending to the previous address.
-            self._reconnect.send_join(reply_to)
-            self._schedule_join_requests(reply_to, ADDRESS_RETRANSMITS, now)
-            return
-        if membership.refuted_at is None or now - membership.refuted_at > UNREACHABLE_WINDOW_NS:
-            # Without a recent accusation, the current address evidently works.
-            return
-        if _is_ipv6(address) != _is_ipv6(own_address):
+            if self._has_failed_trial:
+                self._warnings.warn("unreached", now, own_address, observer.name)
+        elif (
+            (_is_loopback(own_address) or not is_same_family)
+            and self._is_guess(now)
+            and _is_better(observed, own_address, observer.address)
+        ):
+            self._replace_guess(observed, Recipient(source, observer.name), now)
+        elif not is_same_family:
             # The observer will find its own path, and the remaining peers may not support this
             # family.
             return
-        if self._candidate is None or self._candidate[0] != address:
-            self._candidate = (address, {})
-        observers = self._candidate[1]
-        observers[observer.name] = None
-        if len(observers) >= min(MIN_OBSERVERS, max(1, len(membership.others()))):
-            self._candidate = None
-            membership.move(address)
+        elif self._has_failed_trial:
+            self._count_vote(observed, observer, source, now)
+        elif observer.name in self._tests:
+            self._tests[observer.name].observed = observed
+        elif len(self._tests) < MAX_TESTS and observer.name not in self._voters(observed, now):
+            reply_to = Recipient(source, observer.name)
+            test = AddressTest(observed, reply_to, MIN_REQUEST_ID + self._random.getrandbits(60))
+            self._tests[observer.name] = test
+            self._request_probes(test, now)
+
+    def _request_probes(self, test: AddressTest, now: int) -> None:
+        """Ask the observer to probe this member's advertised address, as a relay would.
+
+        Each nack follows its probe, so the result does not depend on the round-trip time.
+        """
+        me = self._membership.me
+        if test.rounds == MAX_TEST_ROUNDS or me.state is not ALIVE:
+            self._end_test(test.observer.name)
+            return
+        test.rounds += 1
+        for _ in range(MIN_NACKS - test.nacks):
+            request = ProbeRequest(test.sequence, me.name, me.epoch)
+            self._outbox.send_about(test.observer, me, request)
+        # The observer waits for up to one probe timeout before it sends a nack.
+        timeout = self._membership.rtt.timeout(test.observer.name, test.rounds - 1)
+        due = now + self._timing.probe_timeout + timeout
+        self._timers.set(("test", test.observer.name), due, partial(self._request_probes, test))
+
+    def _end_test(self, observer: str) -> None:
+        del self._tests[observer]
+        self._timers.stop(("test", observer))
+
+    def _voters(self, address: Address, now: int) -> list[str]:
+        """Discard the expired votes, and return the members that have voted for `address`."""
+        self._votes = {
+            name: vote
+            for name, vote in self._votes.items()
+            if now - vote[1] < VOTE_TTL_NS and self._membership.get(name) is not None
+        }
+        return [name for name, (observed, _) in self._votes.items() if observed == address]
+
+    def _count_vote(self, observed: Address, observer: Claim, source: Address, now: int) -> None:
+        """Record the vote of `observer`, and adopt `observed` if it has enough votes."""
+        own_address = self._membership.me.address
+        if self._is_untested_guess and _is_better(observed, own_address, observer.address):
+            self._replace_guess(observed, Recipient(source, observer.name), now)
+            return
+        self._votes[observer.name] = observed, now
+        voted_out = self._voted_out
+        if voted_out and voted_out[0] == observed and now - voted_out[1] < RETURN_DELAY_NS:
+            return
+        needed = min(MIN_OBSERVERS, max(1, len(self._membership.others())))
+        if len(self._voters(observed, now)) >= needed:
+            self._voted_out = own_address, now
+            self._move(observed)
+
+    def _replace_guess(self, address: Address, observer: Recipient, now: int) -> None:
+        self._guessed_until = now
+        self._move(address)
+        # Contact the observer directly, because it is still sending to the previous address.
+        self._reconnect.send_join(observer)
+        self._schedule_join_requests(observer, ADDRESS_RETRANSMITS, now)
+
+    def _move(self, address: Address) -> None:
+        """Advertise `address`, and discard the evidence about the previous address."""
+        self._membership.move(address)
+        self._is_untested_guess, self._votes = False, {}
+        for observer in [*self._tests]:
+            self._end_test(observer)
 
     def _schedule_join_requests(self, to: Destination, count: int, now: int) -> None:
         """Send `count` more join requests to `to`, in case a request or its response is lost."""

@@ -5,9 +5,14 @@ The receiver therefore does not add the sender to its table, and merely identifi
 sender then introduces itself with a second `Join`, encrypted with the pairwise session key.
 
 Reconnecting heals partitions. A member that was declared failed but is still running learns about
-its failure from the exchange, and refutes. Join addresses are retried at a low rate for the
-lifetime of the member, because two halves of a cluster that started during a partition have no
-failed members to reconnect to.
+its failure from the exchange, and refutes. Join requests are large, so a member sends only one per
+interval to a failed member, and that member may be one of many that are really dead. The remaining
+failed members get *beacons*: empty datagrams, to which a running member responds with a join
+request of its own.
+
+A join address is retried for as long as no live member is at that address, whichever member was
+there before. This finds a seed that was replaced, and merges two halves of a cluster that started
+during a partition and so have no failed members to reconnect to.
 """
 
 from __future__ import annotations
@@ -17,7 +22,7 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from coterie.gossip.effects import CallAgain, Transmit, transmit
-from coterie.gossip.member import Address, Destination, Recipient
+from coterie.gossip.member import FAILED, Address, Claim, Destination, Recipient
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
@@ -28,7 +33,7 @@ from coterie.gossip.wire.version_1 import Version1
 from .membership import MAX_MEMBERS
 
 MAX_JOIN_FANOUT = 8
-"""Maximum number of addresses contacted in each round of the initial join."""
+"""Maximum number of join addresses contacted in each round."""
 
 MAX_JOIN_ADDRESSES = 2 * MAX_MEMBERS
 """Maximum number of join addresses that are retried: twice the number of members that a previous
@@ -56,6 +61,34 @@ RECONNECTS_PER_INTERVAL = 8
 """Average number of members, cluster-wide, that attempt a reconnect in each interval. A lower value
 heals partitions more slowly. Without a limit, a large cluster would flood a dead address.
 """
+
+BEACON_RATE = 4
+"""A member that sees `a` live members sends a beacon to each failed member with probability
+`BEACON_RATE / a**2` per interval. The two sides of a partition then exchange at least
+`2 * BEACON_RATE` beacons on average, whatever their sizes and however many members are dead.
+"""
+
+MAX_BEACONS = 128
+"""Maximum number of beacons that a member sends in each interval."""
+
+MAX_RESPONDER_TTL_NS = 600 * SECOND
+"""Maximum time between join requests to an address that forwards to members elsewhere."""
+
+JOIN_WARNING_DELAY_NS = JOIN_TIMEOUT_NS + 2 * SECOND
+"""How long a member that is alone and not ready waits before it warns about its join addresses."""
+
+
+class Responder(NamedTuple):
+    """The process that last responded at a join address."""
+
+    name: str
+    epoch: int
+    first_response_at: int
+    """When any member first responded at the address."""
+    expires_at: int | None
+    """When to ask again, if the address may belong to a load balancer. Members that start together
+    behind a load balancer can form separate groups, which only further requests merge.
+    """
 
 
 class WellKnownPorts(NamedTuple):
@@ -103,7 +136,11 @@ class Reconnect:
         self._join_deadlines: dict[Address, int] = {}
         """The deadline of each join address that has not responded yet."""
         self._response_deadline = 0
-        self._responders: dict[Address, str] = {}
+        self._responders: dict[Address, Responder] = {}
+        self._retry_position = 0
+        """The position in the list of vacant join addresses at which the next round continues."""
+        self._warn_at: int | None = None
+        """When to warn that no join address has responded, or None if no warning is due."""
         self._pending_joins: OrderedDict[int, Address] = OrderedDict()
         self._nonces: OrderedDict[tuple[bytes, int], Address] = OrderedDict()
         """Destinations of recent join requests, keyed by nonce and port. The port is 0 except for
@@ -145,6 +182,8 @@ class Reconnect:
             if not full:
                 self._join_addresses[address] = name
                 self._join_deadlines.setdefault(address, now + JOIN_TIMEOUT_NS)
+                if not name and self._warn_at is None:
+                    self._warn_at = now + JOIN_WARNING_DELAY_NS
             self._response_deadline = now + SECOND
             if full or self._membership.others():
                 self.send_join(recipient)
@@ -152,8 +191,8 @@ class Reconnect:
 
     @property
     def joined(self) -> bool:
-        """Whether the table lists any peer, or there are no join addresses."""
-        return not self._join_addresses or len(self._membership.claims()) > 1
+        """Whether the table lists any peer, or all join addresses lead to this member itself."""
+        return len(self._membership.claims()) > 1 or all(map(self._is_own, self._join_addresses))
 
     def awaited_addresses(self, now: int) -> list[Address]:
         """Return the join addresses from which a response is still expected.
@@ -166,7 +205,7 @@ class Reconnect:
             if now < until
             and address not in self._responders
             and not (address in self._shared_port_addresses and address.host in self._owned_hosts)
-            and not self._is_known(address)
+            and address not in self._membership.addresses()
             and self._membership.get(self._join_addresses[address]) is None
         }
         return [*self._join_deadlines]
@@ -188,14 +227,11 @@ class Reconnect:
 
     def unresponsive_addresses(self, addresses: Iterable[Address]) -> list[Address]:
         """Return the `addresses` from which no live member has responded."""
-        others = self._membership.others()
-        running = {claim.address for claim in (self._membership.me, *others)}
-        running |= {self._membership.second_addresses.get(address, address) for address in running}
-        names = {claim.name for claim in others}
+        live = self._live_addresses()
         return [
             address
             for address in addresses
-            if address not in running and self._responders.get(address) not in names
+            if address not in live and self._live_responder(address) is None
         ]
 
     @property
@@ -218,7 +254,40 @@ class Reconnect:
         if address is not None:
             self._membership.rtt.latest[name] = now
         if address in self._join_addresses:
-            self._responders[address] = name
+            self._record_responder(address, name, now)
+
+    def on_own_request(self, request_id: int, source: Address, now: int) -> None:
+        """Handle a join request of this process that has arrived at this process from `source`.
+
+        If the request never left the host, then its destination is an address of this member.
+        """
+        me, address = self._membership.me, self._pending_joins.get(request_id)
+        if address in self._join_addresses and address == (source.host, me.address.port):
+            self._record_responder(address, me.name, now)
+
+    def _record_responder(self, address: Address, name: str, now: int) -> None:
+        member, previous = self._membership.get(name), self._responders.get(address)
+        first_response_at = now if previous is None else previous.first_response_at
+        expires_at = None
+        if member is None or member.address.host != address.host:
+            expires_at = now + min(now - first_response_at, MAX_RESPONDER_TTL_NS)
+        epoch = 0 if member is None else member.epoch
+        self._responders[address] = Responder(name, epoch, first_response_at, expires_at)
+
+    def on_beacon(self, name: str, now: int) -> None:
+        """Send a join request to the member `name` if it is failed or absent.
+
+        A beacon can be replayed, so the request goes to the member's advertised address instead of
+        the beacon's source, and at most twice per interval.
+        """
+        member = self._membership.get(name) or self._membership.restored_claims.get(name)
+        is_missing = member is not None and (
+            member.state is FAILED or name in self._membership.restored_claims
+        )
+        if member is not None and is_missing and ("beacon", name) not in self._timers:
+            until = now + self._timing.reconnect_interval // 2
+            self._timers.set(("beacon", name), until, lambda _: None)
+            self._shared.hooks.on_reconnect_sent(self.send_join(member), member)
 
     def expects_responses(self, now: int) -> bool:
         """Return whether responses from recently added join addresses may still be in flight."""
@@ -271,7 +340,11 @@ class Reconnect:
         app_address = self._nonces.pop((nonce, source.port), None)
         if app_address is not None:
             self._decrypt_failure_hosts.add(app_address.host)
-        return app_address or self._nonces.pop((nonce, 0), None)
+        address = app_address or self._nonces.pop((nonce, 0), None)
+        if address is not None:
+            # The network delivers the requests, and the decryption failure has its own warning.
+            self._warn_at = None
+        return address
 
     def mark_if_shared_port(self, address: Address) -> bool:
         """Record and return whether a decryption failure at `address` may mean a different cluster.
@@ -295,7 +368,7 @@ class Reconnect:
         )
         return (
             not has_responded
-            and not self._is_known(address)
+            and address not in self._membership.addresses()
             and address not in self.awaited_addresses(now)
         )
 
@@ -303,6 +376,9 @@ class Reconnect:
         joins = [*self._join_addresses]
         if self._membership.others():
             joins = [] if self._shared.readiness.ready else self.awaited_addresses(now)
+        if self._warn_at is not None and now >= self._warn_at:
+            self._warn_at = None
+            self._warn_if_unanswered(now)
         if not joins:
             return
         self._rounds += 1
@@ -325,11 +401,23 @@ class Reconnect:
                 self._outbox.effects.append(transmit((legacy_join, address)))
         self._timers.set("join", now + SECOND, self._send_join_round)
 
+    def _warn_if_unanswered(self, now: int) -> None:
+        """Warn about a join address if this member is still waiting for its first peer.
+
+        A member that has become ready alone has already warned.
+        """
+        if self.joined or self._shared.readiness.ready:
+            return
+        for address, name in self._join_addresses.items():
+            if not name and address not in self._responders:
+                self._shared.warnings.warn("unanswered", now, address)
+                return
+
     def _reconnect_round(self, now: int) -> None:
         self.start(now)
         failed = self._membership.failed()
-        unknown = [address for address in self._join_addresses if not self._is_known(address)]
         others = self._membership.others()
+        missing = None
         if failed and self._should_reconnect():
             missing = self._random.choice(failed)
             self._shared.hooks.on_reconnect_sent(self.send_join(missing), missing)
@@ -344,21 +432,78 @@ class Reconnect:
             for claim in self._random.sample(absent, min(MAX_STATUS_REQUESTS, len(absent))):
                 request = ProbeRequest(NO_PROBE_SEQUENCE, claim.name, claim.epoch)
                 self._outbox.send_message(informant, request)
-        if unknown and others and self._should_reconnect():
-            address = self._random.choice(unknown)
-            self.send_join(Recipient(address, self._join_addresses[address]), is_retry=True)
+        self._send_beacons(except_to=missing)
+        if others:
+            self._retry_join_addresses(now)
         if "join" not in self._timers:
             self._send_join_round(now)
+
+    def _send_beacons(self, except_to: Claim | None) -> None:
+        """Send beacons to a random sample of the failed and absent members."""
+        missing = [
+            claim
+            for claim in (*self._membership.failed(), *self._membership.absent())
+            if claim is not except_to
+        ]
+        if not missing:
+            return
+        live = self._live_addresses()
+        missing = [claim for claim in missing if claim.address not in live]
+        expected = len(missing) * BEACON_RATE / len(self._membership) ** 2
+        count = min(int(expected + self._random.random()), len(missing), MAX_BEACONS)
+        for claim in self._random.sample(missing, count):
+            self._outbox.send_beacon(claim)
+
+    def _retry_join_addresses(self, now: int) -> None:
+        """Send join requests to the join addresses at which there is no live member."""
+        live, known = self._live_addresses(), self._membership.addresses()
+        configured: list[Address] = []
+        persisted: list[Address] = []
+        for address, name in self._join_addresses.items():
+            if address in live or self._has_current_response(address, now):
+                continue
+            if not name:
+                configured.append(address)
+            # A request to a persisted address names its recipient, like a request to a failed
+            # member, and so would find nothing more.
+            elif address not in known:
+                persisted.append(address)
+        if not (configured or persisted) or not self._should_reconnect():
+            return
+        start = self._retry_position % max(1, len(configured))
+        targets = (configured[start:] + configured[:start])[:MAX_JOIN_FANOUT]
+        self._retry_position = start + len(targets)
+        if persisted:
+            targets.append(self._random.choice(persisted))
+        for address in targets:
+            self.send_join(Recipient(address, self._join_addresses[address]), is_retry=True)
 
     def _should_reconnect(self) -> bool:
         """Decide at random whether this member attempts a reconnect in the current interval."""
         return self._random.random() * len(self._membership) < RECONNECTS_PER_INTERVAL
 
-    def _is_known(self, address: Address) -> bool:
-        """Return whether `address` belongs to a live or failed member."""
-        if address in self._membership.addresses():
-            return True
-        member = self._membership.get(self._responders.get(address, ""))
-        if member is None or member.name == self._membership.me.name:
+    def _live_addresses(self) -> set[Address]:
+        """Return the advertised addresses of all live members, including this member."""
+        membership = self._membership
+        live = {claim.address for claim in (membership.me, *membership.others())}
+        return live | {membership.second_addresses.get(address, address) for address in live}
+
+    def _live_responder(self, address: Address) -> Responder | None:
+        """Return the process that responded at `address`, if that process is still running."""
+        responder = self._responders.get(address)
+        member = None if responder is None else self._membership.get(responder.name)
+        if responder is None or member is None or member.epoch != responder.epoch:
+            return None
+        return responder if member.state.running else None
+
+    def _has_current_response(self, address: Address, now: int) -> bool:
+        """Return whether a running process has responded at `address` recently enough."""
+        responder = self._live_responder(address)
+        if responder is None:
             return False
-        return member.state.running
+        return responder.expires_at is None or now < responder.expires_at
+
+    def _is_own(self, address: Address) -> bool:
+        """Return whether the last join request to `address` arrived at this member."""
+        responder = self._live_responder(address)
+        return responder is not None and responder.name == self._membership.me.name

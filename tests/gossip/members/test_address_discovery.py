@@ -7,8 +7,8 @@ import pytest
 from coterie.gossip import Address, Peer
 from coterie.gossip.member import State, encode_second_address, has_disk, second_address
 from coterie.gossip.members.address_discovery import ADDRESS_RETRANSMITS, AddressFrom
-from coterie.gossip.wire.messages import Join, ObservedAddress
-from tests.gossip.conversation import VirtualNetwork, accused, claim
+from coterie.gossip.wire.messages import Join, ObservedAddress, ProbeRequest
+from tests.gossip.conversation import Puppet, VirtualNetwork, accused, claim
 from tests.gossip.frames import frame
 from tests.gossip.table import LAN, LONG, Table
 
@@ -98,17 +98,26 @@ def test_configured_address_never_changes() -> None:
     assert fixed.address == at("10.9.0.11")
 
 
+def report_unreachable(net: VirtualNetwork, puppet: Puppet, peer: Peer, observed: Address) -> None:
+    """Report `observed` to `peer`, and respond to its address test with nacks."""
+    puppet.sends(peer, ObservedAddress(*observed))
+    net.run(0.01)
+    for request in puppet.take_received(ProbeRequest):
+        puppet.sends(peer, puppet.nack(request.sequence, peer._membership.me))
+
+
 def test_guess_is_corrected_once_and_never_to_loopback_or_a_proxy_port() -> None:
     net = VirtualNetwork()
     peer = net.peer("a", address=at("10.9.0.1"), address_from=GUESS)
     puppet = net.friend(peer)
-    puppet.sends(peer, ObservedAddress("127.0.0.1", 7847))
+    net.friend(peer, "other")
+    report_unreachable(net, puppet, peer, at("127.0.0.1"))
     assert peer.address == at("10.9.0.1")
-    puppet.sends(peer, ObservedAddress("172.17.0.1", 45678))
+    report_unreachable(net, puppet, peer, Address("172.17.0.1", 45678))
     assert peer.address == at("10.9.0.1"), "a proxy's address must not be adopted"
-    puppet.sends(peer, ObservedAddress("10.9.0.77", 7847))
+    report_unreachable(net, puppet, peer, at("10.9.0.77"))
     assert peer.address == at("10.9.0.77")
-    puppet.sends(peer, ObservedAddress("10.9.0.78", 7847))
+    report_unreachable(net, puppet, peer, at("10.9.0.78"))
     assert peer.address == at("10.9.0.77"), "a guess is corrected only once"
 
 
@@ -168,7 +177,7 @@ def test_corrected_address_is_retransmitted() -> None:
     net.run(0.6)
     assert len(puppet.take_received(Join)) == 1
     net._ends[at("10.9.0.1")] = peer
-    puppet.sends(peer, ObservedAddress("10.9.0.1", 7847))
+    report_unreachable(net, puppet, peer, at("10.9.0.1"))
     net.run(3)
     advertised = [join.claim.address for join in puppet.take_received(Join)]
     assert advertised == [at("10.9.0.1")] * (1 + ADDRESS_RETRANSMITS)
