@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from .admission_relay import AdmissionRelay
 from .auto_naming import CONFLICT_REPORT_DELAY_NS, AutoNamer
 from .clone_detection import CloneDetector
 from .cluster_clock import ClusterClock, Reading
@@ -42,6 +43,8 @@ from .wire.messages import (
     Claims,
     DecodedDatagram,
     Delta,
+    IndirectAdmission,
+    IndirectAdmissionRequest,
     Join,
     KeyringUpdate,
     Message,
@@ -73,12 +76,20 @@ _UNDISPUTED_STATES = (ALIVE, LEFT)
 """A sender in one of these states has nothing to refute."""
 
 _RATE_LIMITED = frozenset(
-    {AdmissionRequest, BaselineRequest, Join, Buckets, ProbeRequest, TagsRequest}
+    {
+        AdmissionRequest,
+        IndirectAdmissionRequest,
+        BaselineRequest,
+        Join,
+        Buckets,
+        ProbeRequest,
+        TagsRequest,
+    }
 )
 """Requests whose response is larger than the request. They are rate-limited per sender."""
 
-_HAS_CONTEXT = frozenset({Admission, Pull, RangeHashResponse, RangeData, Delta})
-"""Messages whose last field contains a causal context, which may be relative to a baseline."""
+_HAS_CONTEXT = frozenset({Admission, IndirectAdmission, Pull, RangeHashResponse, RangeData, Delta})
+"""Messages that contain a causal context, which may be relative to a baseline."""
 
 MAX_INTRODUCTIONS = MAX_MEMBERS
 """Maximum number of unknown senders to respond to per gossip interval. A process that has the
@@ -134,6 +145,7 @@ class Dispatcher:
         self._chunker = shared.outbox.chunks
         self._leave = leave
         self._readiness_check = readiness_check
+        self._admission_relay = AdmissionRelay(shared, replication)
         self._quotas = quotas
         self._shares = shares
         self._on_user_message = on_user_message
@@ -256,7 +268,11 @@ class Dispatcher:
             self._epoch = epoch
             self._handle(message, reply_to, now)
 
-        data: bytes = message[-1]  # type: ignore[assignment]
+        data: bytes
+        if isinstance(message, Admission | IndirectAdmission):
+            data = message.context
+        else:
+            data = message[-1]  # type: ignore[assignment]
         return self._replication.baselines.defer_if_unknown(data, known, handle, now)
 
     def _handle(self, message: Message, reply_to: Recipient, now: int) -> None:
@@ -318,6 +334,14 @@ class Dispatcher:
                 self._readiness_check.on_request(message, reply_to, self._epoch)
             case Admission():
                 self._readiness_check.on_admission(message, sender, self._epoch, now)
+            case IndirectAdmissionRequest() if message.target == self._membership.me.name:
+                self._readiness_check.on_indirect_request(message, sender)
+            case IndirectAdmissionRequest():
+                self._admission_relay.forward_request(message, sender, self._epoch)
+            case IndirectAdmission() if message.requester == self._membership.me.name:
+                self._readiness_check.on_indirect_admission(message, sender, now)
+            case IndirectAdmission():
+                self._admission_relay.forward_response(message, sender, self._epoch, now)
             case TagsRequest():
                 self._tags.on_tags_request(message, sender)
             case TagsResponse():

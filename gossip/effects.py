@@ -132,7 +132,9 @@ class Readiness:
 
     ready: bool
     reason: str
-    """Why the member is not ready, or a note that it is ready but alone. Otherwise empty."""
+    """Why the member is not ready, or a note that it became ready alone or without some data.
+    Otherwise empty.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +152,8 @@ class Trouble:
     * `not admitted`: `member` knows a different process under this member's name.
     * `unreached`: `member` cannot reach this member at its advertised `address`.
     * `alone`: no other member responded.
+    * `data missing`: this member is ready without the data that the unreachable `member` at
+      `address` announced.
     * `closed`: members were expelled on both sides of a partition.
     * `secret lost`: a concurrent keyring change discarded a secret that was added here.
     * `outdated`: the configured secret was removed from the keyring.

@@ -152,6 +152,8 @@ class Peer(NamedValues):
             during suspend. Without it, TTLs are affected by every wall-clock step.
         machine: The hostname. A clone of this member uses it as its name if the original already
             has `name`.
+        min_members: The member is not ready until it has once seen this many running members,
+            including itself, in this run or in a run that `recovered` records.
 
     Attributes:
         phase: "new", "running", "leaving" or "left".
@@ -186,6 +188,7 @@ class Peer(NamedValues):
         common_ports: WellKnownPorts | None = None,
         uptime: Callable[[], int] | None = None,
         machine: str = "",
+        min_members: int = 1,
     ) -> None:
         if not is_name(name):
             raise ValueError(
@@ -227,7 +230,7 @@ class Peer(NamedValues):
         self._init_coordination(expected, uptime)
         self._init_sharding()
         self._init_failure_detection()
-        self._init_join_and_leave(spare_names=spare_names)
+        self._init_join_and_leave(min_members, spare_names=spare_names)
         self._auto_namer = AutoNamer(self._shared, name, self._reconnect) if spare_names else None
         self._clone_detector = CloneDetector(self._shared, self._reconnect, self._on_clone_detected)
         self._init_inbox()
@@ -443,7 +446,7 @@ class Peer(NamedValues):
             extra_frames=self._clock_request_frames,
         )
 
-    def _init_join_and_leave(self, *, spare_names: bool) -> None:
+    def _init_join_and_leave(self, min_members: int, *, spare_names: bool) -> None:
         shared, store = self._shared, self.store
         self._readiness_check = ReadinessCheck(
             shared,
@@ -451,6 +454,9 @@ class Peer(NamedValues):
             replication=self._replication,
             reconnect=self._reconnect,
             lanes=self._lanes,
+            persistence=self._persistence,
+            probe_relays=self._prober.unreached,
+            min_members=min_members,
             renames_on_conflict=spare_names,
         )
         self._leave = Leave(
@@ -663,6 +669,7 @@ class Peer(NamedValues):
             now: The current time.
         """
         if self.phase not in ("new", "left"):
+            self._readiness_check.on_process_exited(replica)
             self._prober.on_process_exited(replica, now)
             self._run_pending_work(now)
 
@@ -967,7 +974,7 @@ class Peer(NamedValues):
     @property
     def readiness(self) -> Readiness:
         """Whether this member has joined and caught up. See `gossip/readiness.py`."""
-        readiness = self._shared.readiness
+        readiness = self._readiness_check.status()
         if readiness.ready and not self.shards.is_fully_replicated():
             return Readiness(ready=False, reason="shards lack copies")
         return readiness
@@ -1266,13 +1273,14 @@ class Peer(NamedValues):
 
     def _forget_epoch(self, name: str) -> None:
         """Discard the per-member state for `name`, which has failed, left or restarted."""
+        # The readiness check reads the member's causal context, so it must run first.
+        self._readiness_check.forget(name)
         self._replication.forget(name)
         self._anti_entropy.forget(name)
         self._coordinates.forget(name)
         self._clock.forget(name)
         self._prober.forget(name)
         self.keys.forget(name)
-        self._readiness_check.forget(name)
 
     def _forget_restored_claims(self) -> None:
         """Discard the previous run's claims about members that have not been seen since."""
@@ -1303,6 +1311,7 @@ class _HookDispatcher(PeerHooks):
             known = peer._membership.get(name)
             assert known is not None, "member event for a member that is not listed"
             peer._persistence.remember(known)
+            peer._readiness_check.on_member_running()
         if isinstance(event, MemberJoined | MemberFailed | MemberLeft):
             peer._forget_epoch(name)
 

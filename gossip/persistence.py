@@ -19,7 +19,7 @@ from .wire.envelope import Dropped
 
 _IDENTITY, _EPOCH, _MEMBER, _DATA, _NAME, _REPLICA = b"i", b"e", b"m", b"d", b"n", b"w"
 _CLAIM, _FAILURE, _KEYRING, _SHARD = b"c", b"f", b"k", b"h"
-_ABSENCE = b"a"
+_ABSENCE, _MEMBERS_SEEN = b"a", b"s"
 
 Record = tuple[bytes, bytes | None]
 
@@ -85,6 +85,13 @@ class Persistence:
 
     def keep_keyring(self, saved: bytes) -> None:
         self.pending.append((_KEYRING, saved))
+
+    def members_seen(self) -> int:
+        """Return the largest number of running members that a previous run saw."""
+        return int.from_bytes(self._recovered.get(_MEMBERS_SEEN, b""), "big")
+
+    def keep_members_seen(self, count: int) -> None:
+        self.pending.append((_MEMBERS_SEEN, count.to_bytes(4, "big")))
 
     def begin_replica(self, replica: str, name: str) -> None:
         """Record that this run writes as `replica`, under the member name `name`."""

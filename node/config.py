@@ -262,6 +262,10 @@ CONSTRAINTS: Mapping[str, tuple[str, Callable[[Any], object]]] = {
     "log_format": ("text or json", ("text", "json").__contains__),
     "fault_injection": ("true or false", lambda value: isinstance(value, bool)),
     "horizon_events": ("a positive integer", lambda value: type(value) is int and value > 0),
+    "min_members": (
+        f"an integer from 1 to {MAX_MEMBERS}",
+        lambda value: type(value) is int and 1 <= value <= MAX_MEMBERS,
+    ),
     "copies": (
         f"an integer from 1 to {MAX_COPIES}",
         lambda value: type(value) is int and 1 <= value <= MAX_COPIES,

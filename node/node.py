@@ -558,16 +558,16 @@ class Node(NamedValues):
         """Whether this node is ready to serve, and if not, the `reason`.
 
         A node is ready once all other members consider it alive and it has received the data that
-        they had at that time. With a data directory, the data must also be on disk. A node that has
-        become ready stays ready.
+        they had at that time. With a data directory, the data must also be on disk. The node must
+        also have seen `min_members` members. A node that has become ready stays ready.
+
+        The `reason` of a ready node is empty, unless the node became ready alone, or without data
+        that an unreachable member had announced.
         """
         peer = self._runtime.started_peer()
         readiness = peer.readiness
         if readiness.ready and not self._runtime.driver.is_saved:
             return Readiness(ready=False, reason="the data is not on the disk yet")
-        # The reason says that the node became ready alone. Omit it once other members are known.
-        if readiness.ready and readiness.reason and peer.count_others()[0]:
-            return Readiness(ready=True, reason="")
         return readiness
 
     @reads

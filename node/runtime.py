@@ -329,6 +329,7 @@ class Runtime:
                 ),
                 tags=config.tags,
                 expected=config.expected,
+                min_members=config.min_members,
                 recovered=self.disk.recovered if self.disk is not None else None,
                 machine=system.name,
                 shares_directory=self.is_recovering or self._group is not None,

@@ -197,6 +197,18 @@ class Settings:
     """The members over which `Node.quorum` computes a majority, as a count or a list of names. None
     means all known members that have not left."""
 
+    min_members: int = field(
+        default=1,
+        metadata=option(
+            "stay unready until this many members have been seen, including this one (default: 1)",
+            "N",
+            parse=int,
+        ),
+    )
+    """The number of members, including this member, that the node must once have seen before it is
+    ready. The wait has no time limit. ``data_dir`` remembers the number of members seen, so a
+    restarted node does not wait again."""
+
     handover: float = field(
         default=0.0,
         metadata=option(

@@ -61,6 +61,8 @@ spec:
             - { name: COTERIE_JOIN, value: coterie }
             - { name: COTERIE_SECRET_FILE, value: /etc/coterie/secret }
             - { name: COTERIE_HANDOVER, value: "30" }
+            # A new pod without a network must not pass for a new, empty cluster.
+            - { name: COTERIE_MIN_MEMBERS, value: "2" }
           ports:
             - { name: gossip, containerPort: 7847, protocol: UDP }
             - { name: health, containerPort: 7849 }

@@ -15,6 +15,7 @@ false suspicion.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from functools import lru_cache, partial
 from hashlib import blake2b
 from operator import call
@@ -200,6 +201,15 @@ class AdmissionRequest(NamedTuple):
     """The hash of a causal context the sender already has, so the response can omit it."""
 
 
+class ResponderState(IntEnum):
+    """The readiness of the member that sends an `Admission`."""
+
+    UNREPORTED = 0
+    """The sender runs a release before 0.4, which does not send the field."""
+    STARTING = 1
+    READY = 2
+
+
 class Admission(NamedTuple):
     """The response to an `AdmissionRequest`. See `gossip/readiness.py`."""
 
@@ -209,6 +219,40 @@ class Admission(NamedTuple):
     """The hash of the sender's causal context."""
     context: bytes
     """The sender's causal context, or empty if the receiver already has it."""
+    state: int = 0
+    """The sender's `ResponderState`."""
+    awaited: bytes = b""
+    """A causal context with some of the dots that the sender is waiting for, or empty."""
+
+
+class IndirectAdmissionRequest(NamedTuple):
+    """An `AdmissionRequest` that travels through a relay, after a direct request has timed out.
+
+    The relay forwards the message to `target`, which responds with an `IndirectAdmission`.
+    """
+
+    requester: str
+    requester_epoch: int
+    target: str
+    known: bytes
+
+
+class IndirectAdmission(NamedTuple):
+    """An `Admission` that returns through the relay of an `IndirectAdmissionRequest`."""
+
+    requester: str
+    requester_epoch: int
+    responder: str
+    responder_epoch: int
+    status: int
+    held: bytes
+    context: bytes
+    state: int
+    awaited: bytes
+
+    @property
+    def admission(self) -> Admission:
+        return Admission(self.status, self.held, self.context, self.state, self.awaited)
 
 
 class TagsRequest(NamedTuple):
@@ -453,6 +497,8 @@ Message = (
     | ObservedAddress
     | AdmissionRequest
     | Admission
+    | IndirectAdmissionRequest
+    | IndirectAdmission
     | TagsRequest
     | TagsResponse
     | Pull
@@ -504,6 +550,7 @@ _hash = blob_of(HASH_BYTES)
 _replica = blob_of(REPLICA_BYTES)
 _window = (integer(U64, 1), u64)
 _quotas = tuple_of(integer(U32), MAX_QUOTAS)
+_admission = (integer(U32), _hash, blob, integer(U32), blob)
 _pairs = tuple_of(pair, MAX_TAGS)
 
 # A new message also needs an entry in the `Message` union, a `case` in `gossip/dispatch.py` and a
@@ -527,7 +574,7 @@ KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     14: (TagsRequest, (name, blob_of(TAGS_HASH_BYTES))),
     15: (TagsResponse, (name, _tags)),
     16: (AdmissionRequest, (_hash,)),
-    17: (Admission, (integer(U32), _hash, blob)),
+    17: (Admission, _admission),
     30: (Position, (_coordinate, u64, u64, u64, u64)),
     31: (BaselineRequest, (_hash, _hash)),
     32: (BaselineResponse, (_hash, blob, blob)),
@@ -541,6 +588,8 @@ KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     40: (RangeData, (u64, integer(1), integer(MAX_RANGES_PER_MESSAGE - 1), blob, blob, blob, blob)),
     41: (KeyringUpdate, (blob,)),
     42: (SecretId, (blob,)),
+    45: (IndirectAdmissionRequest, (name, u64, name, _hash)),
+    46: (IndirectAdmission, (name, u64, name, u64, *_admission)),
     **USER_KINDS,
 }
 

@@ -4,7 +4,8 @@ At the end of a plan with `settle`, the seed selects a *core*, which is either a
 the nodes, minus any expelled nodes. The links, disks, clocks and processes of the core are healed.
 The remaining nodes are cut off permanently, and applications stop writing. The core then has
 `settle` seconds to agree on membership, secrets and data. Otherwise, the violation lists the
-remaining differences.
+remaining differences. The core gets `HOLDER_TIMEOUT_NS` more if none of its nodes is ready and one
+of them is waiting for the data of a node that was cut off.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from dataclasses import asdict
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
+from coterie.gossip.announced_data import HOLDER_TIMEOUT_NS
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -42,13 +44,10 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
     core = heal_core(sim)
     if not core:
         return core  # Every selected node has been expelled.
-    deadline = sim.now + seconds
-    while (
-        problem := next(convergence_problems(sim, core), None)
-    ) is not None and sim.now < deadline:
-        sim.run(min(POLL_SECONDS, deadline - sim.now))
-        if sim.found():
-            raise sim.found()[0]
+    problem = wait_for_convergence(sim, core, seconds)
+    if problem is not None and is_waiting_for_lost_data(sim, core):
+        seconds += HOLDER_TIMEOUT_NS / SECOND
+        problem = wait_for_convergence(sim, core, HOLDER_TIMEOUT_NS / SECOND)
     sim._driver.checkers.report.checked("live")
     if problem is not None:
         sim.broke(
@@ -60,6 +59,30 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
     if len(hosts) == len(sim.nodes):
         check_rights(sim, hosts)
     return core
+
+
+def wait_for_convergence(sim: Simulation, core: Collection[str], seconds: float) -> str | None:
+    """Run until the core converges or `seconds` have passed, and return a remaining problem."""
+    deadline = sim.now + seconds
+    while (
+        problem := next(convergence_problems(sim, core), None)
+    ) is not None and sim.now < deadline:
+        sim.run(min(POLL_SECONDS, deadline - sim.now))
+        if sim.found():
+            raise sim.found()[0]
+    return problem
+
+
+def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
+    """Return whether only the timeout for an unreachable holder can make the core ready."""
+    peers = [peer for _, peer in _peers(sim, core)]
+    if any(peer._shared.readiness.ready for peer in peers):
+        return False
+    return any(
+        announcement.lost_at is not None
+        for peer in peers
+        for announcement in peer._readiness_check._announced._incomplete()
+    )
 
 
 def check_rights(sim: Simulation, hosts: Sequence[Host]) -> None:

@@ -266,6 +266,7 @@ class VirtualNetwork:
         second_address: Address | None = None,
         one_family: bool = False,
         common_ports: WellKnownPorts | None = None,
+        min_members: int = 1,
     ) -> Peer:
         """Start a peer, replacing any previous peer with the same name or address.
 
@@ -281,6 +282,7 @@ class VirtualNetwork:
             timing=self.timing, tags=tags, recovered=recovered, expected=expected,
             address_from=address_from, spare_names=machine is not None, machine=host,
             second_address=second_address, one_family=one_family, common_ports=common_ports,
+            min_members=min_members,
         )  # fmt: skip
         self.peers[name] = peer
         self._disk_of[peer] = self.disks.setdefault(name, {})

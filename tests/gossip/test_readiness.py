@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
+import pytest
+
+from coterie.gossip import Timing
 from coterie.gossip.effects import Trouble
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.wire.messages import HASH_BYTES, Admission, AdmissionRequest, Claims, Join
@@ -103,7 +106,8 @@ def test_newcomer_releases_early_admissions_when_its_wait_ends() -> None:
     net.run(0.01)
     assert [each.status for each in old.take_received(Admission)] == [4]
     old.admits = True
-    net.run(0.2)
+    # The first request times out after `pull_timeout`, and the next round retries it.
+    net.run(0.8)
     assert [each.status for each in old.take_received(Admission)] == [1]
 
 
@@ -169,3 +173,86 @@ def test_simulator_detects_newcomers_that_do_not_wait_for_their_seeds(monkeypatc
     assert restarted() == set()
     monkeypatch.setattr(Reconnect, "awaited_addresses", lambda self, now: [])
     assert restarted() == {"met"}
+
+
+def test_member_stays_unready_until_it_has_seen_min_members() -> None:
+    net = VirtualNetwork()
+    first = net.peer("n0", min_members=3)
+    net.peer("n1", join=[where("n0")])
+    net.run(700)
+    assert ready(net) == ["n1"]
+    assert first.readiness.reason == "it has seen 2 of the 3 members that `min_members` requires"
+    net.peer("n2", join=[where("n0")])
+    net.until(lambda: len(ready(net)) == 3, 2)
+    net.cut(["n0"])
+    net.run(30)
+    assert first.readiness.ready
+
+
+def test_member_without_a_network_does_not_start_alone_with_min_members() -> None:
+    net = VirtualNetwork()
+    net.peer("n0").map("data")["key"] = "value"
+    net.cut(["n0"])
+    new = net.peer("n1", join=[where("n0")], min_members=2)
+    net.run(120)
+    assert not new.readiness.ready
+    assert not net.effects("n1", Trouble)
+    net.heal()
+    net.until(lambda: new.readiness.ready, 10)
+    assert new.map("data")["key"] == "value"
+
+
+def test_member_that_fails_before_it_announces_its_data_does_not_count_as_seen() -> None:
+    net = VirtualNetwork()
+    new = net.peer("n1", join=[where("old")], min_members=2)
+    old = net.puppet("old")
+    old.admits = False
+    old.sends(new, Join(old.claim, 1))
+    net.run(60)
+    assert new.readiness.reason == "it has seen 1 of the 2 members that `min_members` requires"
+
+
+@pytest.mark.parametrize("first_min_members", [1, 2])
+def test_data_directory_remembers_the_number_of_members_seen(first_min_members) -> None:
+    net = VirtualNetwork()
+    net.peer("n0", recovered={}, min_members=first_min_members)
+    other = net.peer("n1", join=[where("n0")])
+    net.until(lambda: len(ready(net)) == 2, 5)
+    net.leave(other)
+    net.run(5)
+    for min_members, is_ready in [(2, True), (3, False), (2, True)]:
+        net.kill("n0")
+        restarted = net.peer("n0", recovered=dict(net.disks["n0"]), min_members=min_members)
+        net.run(15)
+        assert restarted.readiness.ready == is_ready
+
+
+def test_restart_does_not_satisfy_min_members() -> None:
+    net = VirtualNetwork()
+    for _ in range(2):
+        peer = net.peer("n0", recovered=dict(net.disks.get("n0", {})), min_members=2)
+        net.run(15)
+        assert not peer.readiness.ready
+
+
+def test_admission_requests_back_off_and_a_late_response_is_used() -> None:
+    net = VirtualNetwork()
+    new = net.peer("n1", join=[where("old")])
+    old = net.puppet("old")
+    old.admits, old.acks_probes = False, True
+    net.capturing = True
+    old.sends(new, Join(old.claim, 1))
+    net.run(2)
+    requests = [each for _, each in net.captured_messages() if isinstance(each, AdmissionRequest)]
+    assert 2 <= len(requests) <= 4
+    old.sends(new, Admission(1, bytes(HASH_BYTES), NOTHING))
+    assert new.readiness.ready
+
+
+@pytest.mark.parametrize("timing", [Timing.lan(), Timing.wan()], ids=["lan", "wan"])
+def test_members_become_ready_at_a_round_trip_of_two_seconds(timing) -> None:
+    net = VirtualNetwork(timing=timing, delay=1.0)
+    net.peer("n0")
+    for name in ("n1", "n2"):
+        net.peer(name, join=[where("n0")], min_members=2)
+    net.until(lambda: len(ready(net)) == 3, 20)

@@ -40,6 +40,8 @@ from coterie.gossip.wire.messages import (
     ChunkRequest,
     Claims,
     Delta,
+    IndirectAdmission,
+    IndirectAdmissionRequest,
     Join,
     KeyringUpdate,
     Message,
@@ -158,7 +160,15 @@ GOLDEN: list[tuple[Message, str]] = [
     ),
     (ObservedAddress("10.0.0.7", 7847), "930dc4040a000007cd1ea7"),
     (AdmissionRequest(HASH), "9210c4083132333435363738"),
-    (Admission(1, HASH, b"context"), "941101c4083132333435363738c407636f6e74657874"),
+    (
+        Admission(1, HASH, b"context", 2, b"awaited"),
+        "961101c4083132333435363738c407636f6e7465787402c40761776169746564",
+    ),
+    (IndirectAdmissionRequest("a", 5, "b", HASH), "952da16105a162c4083132333435363738"),
+    (
+        IndirectAdmission("a", 5, "b", 6, 1, HASH, b"context", 2, b"awaited"),
+        "9a2ea16105a1620601c4083132333435363738c407636f6e7465787402c40761776169746564",
+    ),
     (RangeHashRequest(6, b"ends", HASH), "942506c404656e6473c4083132333435363738"),
     (RangeHashResponse(6, b"\1", b"context"), "942606c40101c407636f6e74657874"),
     (
@@ -245,6 +255,11 @@ def test_datagram_addresses_its_recipient_by_name_hash():
     assert decoded.recipient.to_bytes(4, "big") == blake2b(b"sue", digest_size=4).digest()
 
 
+def test_admission_of_release_0_3_is_decoded() -> None:
+    released = bytes.fromhex("941101c4083132333435363738c407636f6e74657874")
+    assert decode_reassembled(released) == Admission(1, HASH, b"context", state=0, awaited=b"")
+
+
 def test_every_kind_is_pinned_and_documented() -> None:
     assert {type(message) for message, _ in GOLDEN} == set(get_args(Message))
     assert {bytes.fromhex(golden)[1] for _, golden in GOLDEN} == set(KINDS)
@@ -312,7 +327,22 @@ messages = st.one_of(
     st.builds(Nack, u64, st.integers(0, 1), st.binary(max_size=80)),
     st.builds(ObservedAddress, hosts, st.integers(1, 65535)),
     st.builds(AdmissionRequest, hashes),
-    st.builds(Admission, st.integers(0, U32), hashes, st.binary()),
+    st.builds(
+        Admission, st.integers(0, U32), hashes, st.binary(), st.integers(0, U32), st.binary()
+    ),
+    st.builds(IndirectAdmissionRequest, names, u64, names, hashes),
+    st.builds(
+        IndirectAdmission,
+        names,
+        u64,
+        names,
+        u64,
+        st.integers(0, U32),
+        hashes,
+        st.binary(),
+        st.integers(0, U32),
+        st.binary(),
+    ),
     st.builds(TagsRequest, names, st.binary(min_size=16, max_size=16)),
     st.builds(TagsResponse, names, tags),
     positions,
@@ -379,7 +409,7 @@ def assert_skipped(*fields, reason="malformed"):
     assert set(ignored) == {reason}
 
 
-@pytest.mark.parametrize("fields", [(0,), (99,), (-1,), (18, 1), (19, 1), (45, 1)])
+@pytest.mark.parametrize("fields", [(0,), (99,), (-1,), (18, 1), (19, 1), (47, 1)])
 def test_unknown_kind_is_skipped(fields):
     assert_skipped(*fields, reason="unknown")
 

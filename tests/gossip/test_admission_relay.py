@@ -1,0 +1,96 @@
+"""Readiness of members that reach each other only through a third member."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.gossip import Address
+from coterie.gossip.effects import Trouble
+from coterie.gossip.wire.messages import IndirectAdmission, IndirectAdmissionRequest, Join
+from tests.gossip.conversation import NOTHING, WALL, VirtualNetwork, where
+
+
+def is_between_spokes(source: Address, destination: Address) -> bool:
+    return where("hub") not in (source, destination)
+
+
+@pytest.mark.parametrize("spokes", [2, 6])
+@pytest.mark.parametrize("delay", [0.001, 0.05])
+def test_spoke_becomes_ready_with_the_writes_of_the_other_spokes(spokes, delay) -> None:
+    net = VirtualNetwork(delay=delay)
+    net.blocked = is_between_spokes
+    net.peer("hub")
+    for number in range(spokes):
+        spoke = net.peer(f"s{number}", join=[where("hub")])
+        net.until(lambda spoke=spoke: spoke.readiness.ready, 9)
+        assert sorted(spoke.map("data")) == [f"s{earlier}" for earlier in range(number)]
+        spoke.map("data")[spoke.name] = 1
+    net.until(net.agreed, 15)
+    assert not any(net.effects(name, Trouble) for name in net.peers)
+
+
+@pytest.mark.parametrize("blocked", [("n1", "new"), ("new", "n1")])
+def test_member_becomes_ready_across_a_one_way_link(blocked) -> None:
+    net = VirtualNetwork()
+    net.cluster(3)
+    net.blocked = lambda *path: path == tuple(map(where, blocked))
+    new = net.peer("new", join=[where("n0")])
+    net.until(lambda: new.readiness.ready, 5)
+
+
+def test_indirect_admission_announces_data_that_the_relay_lacks() -> None:
+    net = VirtualNetwork()
+    net.blocked = is_between_spokes
+    net.peer("hub")
+    north = net.peer("north", join=[where("hub")])
+    net.until(lambda: north.readiness.ready, 5)
+    # The write is lost on its way to the hub.
+    net.loss = 1.0
+    north.map("data")["key"] = "value"
+    net.run(0.01)
+    net.loss = 0.0
+    west = net.peer("west", join=[where("hub")])
+    net.until(lambda: west.readiness.ready, 9)
+    assert west.map("data")["key"] == "value"
+
+
+def test_relay_does_not_admit_on_behalf_of_a_silent_member() -> None:
+    net = VirtualNetwork()
+    net.cluster(3)
+    new = net.peer("new", join=[where("n0")])
+    puppet = net.puppet("mute")
+    puppet.admits, puppet.acks_probes = False, True
+    for peer in net.peers.values():
+        puppet.sends(peer, Join(puppet.claim, 1))
+    net.run(20)
+    assert new.readiness.reason == "mute has not answered yet"
+
+
+def test_relay_forwards_only_messages_from_their_author() -> None:
+    net = VirtualNetwork()
+    hub = net.peer("hub")
+    north, west, third = (net.friend(hub, name) for name in ("north", "west", "third"))
+    request = IndirectAdmissionRequest("west", WALL, "north", bytes(8))
+    response = IndirectAdmission("west", WALL, "north", WALL, 1, bytes(8), NOTHING, 2, b"")
+    third.sends(hub, request, response)
+    west.sends(hub, request)
+    north.sends(hub, response)
+    net.run(0.01)
+    assert north.take_received(IndirectAdmissionRequest) == [request]
+    assert west.take_received(IndirectAdmission) == [response]
+
+
+def test_indirect_admission_for_an_earlier_epoch_is_ignored() -> None:
+    net = VirtualNetwork()
+    new = net.peer("new", join=[where("hub")])
+    hub, north = net.puppet("hub"), net.puppet("north")
+    north.admits = False
+    for puppet in (north, hub):
+        puppet.sends(new, Join(puppet.claim, 1))
+    net.run(0.01)
+    epoch = new._membership.me.epoch
+    response = IndirectAdmission("new", epoch, "north", WALL, 1, bytes(8), NOTHING, 2, b"")
+    hub.sends(new, response._replace(requester_epoch=epoch - 1))
+    assert new.readiness.reason == "north has not answered yet"
+    hub.sends(new, response)
+    assert new.readiness.ready
