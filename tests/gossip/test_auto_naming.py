@@ -59,7 +59,7 @@ def test_conflict_reported_by_another_member_is_resolved() -> None:
 
 # About one seed in twenty skips a number, which is harmless. These seeds do not.
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 3, 4, 5))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 3, 5, 7))]
 )
 @pytest.mark.parametrize("through", ["first", "each other", "another"])
 def test_eight_concurrent_members_get_distinct_names(through: str, seed: int) -> None:
