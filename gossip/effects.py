@@ -154,6 +154,8 @@ class Trouble:
     * `alone`: no other member responded.
     * `data missing`: this member is ready without the data that the unreachable `member` at
       `address` announced.
+    * `unanswered`: this member is not ready, and the join `address` has not responded.
+    * `small mtu`: `member` at `address` responds to small datagrams, but full-size ones are lost.
     * `closed`: members were expelled on both sides of a partition.
     * `secret lost`: a concurrent keyring change discarded a secret that was added here.
     * `outdated`: the configured secret was removed from the keyring.

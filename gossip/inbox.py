@@ -105,7 +105,9 @@ class Inbox:
                 self._address_discovery.inspect(decoded, source, now)
                 self.mtu_check.inspect(decoded, now)
                 self._dispatcher.dispatch(decoded, reply_to, now)
-                self._address_discovery.on_datagram(reply_to.name, source, now, aside=aside)
+                self._address_discovery.on_datagram(
+                    reply_to.name, decoded.epoch, source, now, aside=aside
+                )
         except Dropped as dropped:
             reason = dropped.reason
             undecrypted = reason in DECRYPT_FAILURE_REASONS

@@ -88,6 +88,7 @@ from .outbox import Outbox
 from .peer_context import PeerContext
 from .persistence import Persistence
 from .probing.coordinate_client import CoordinateClient
+from .probing.mtu_check import MtuCheck
 from .probing.port_unreachable import PortUnreachableMatcher
 from .probing.prober import Prober
 from .random_streams import RandomStreams
@@ -1000,6 +1001,11 @@ class Peer(NamedValues):
         live = dict.fromkeys(claim.name for claim in self._membership.others())
         unreached = self._prober.unreached.items()
         return {name: bool(relay) for name, relay in sorted(unreached) if name in live}
+
+    @property
+    def mtu_check(self) -> MtuCheck:
+        """The component that tests whether other members receive full-size datagrams."""
+        return self._inbox.mtu_check
 
     @property
     def health(self) -> int:

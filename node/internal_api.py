@@ -48,6 +48,12 @@ async def wait_for_datagrams(node: Node, timeout: float) -> None:
     await runtime_of(node).driver.wait_for_datagrams(timeout)
 
 
+def start_mtu_check(node: Node, names: Sequence[str]) -> None:
+    """Test whether full-size datagrams cross the paths to the members called `names`."""
+    runtime = runtime_of(node)
+    runtime.apply(runtime.active_peer().mtu_check.start, names, runtime.now())
+
+
 def close_on_leave(node: Node, reader: AnyReader) -> AnyReader:
     """Register `reader` to be closed when the node leaves, and return it."""
     return runtime_of(node).subscribe(reader)

@@ -22,7 +22,7 @@ from coterie.node.system import System
 MAX_QUEUED_REQUESTS = 64
 """Maximum number of join requests waiting to be sent. The oldest are dropped first."""
 
-PORT_LIFETIME_SECONDS = 2.0
+PORT_LIFETIME_SECONDS = 4.0
 """How long a temporary port waits for responses. This exceeds any realistic round-trip time."""
 
 

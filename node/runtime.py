@@ -63,7 +63,12 @@ from coterie.node.storage.disk import Disk
 from coterie.node.storage.erasure import ERASURE_TOPIC, wait_until_erased
 from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watchers
 from coterie.node.system import Socket, System, gc_paused, system_for
-from coterie.node.warning_messages import format_name_conflict, format_warning, port_hint
+from coterie.node.warning_messages import (
+    BLOCKED_UDP_HINT,
+    format_name_conflict,
+    format_warning,
+    port_hint,
+)
 
 log = logging.getLogger("coterie")
 
@@ -561,7 +566,7 @@ class Runtime:
         """Log a warning for each of the join `addresses` from which no member responds."""
         for address in await self.unresponsive(addresses, JOIN_WARNING_SECONDS):
             log.warning(
-                "no member answers at %s; check that the address is correct",
+                f"no member answers at %s; if the address is correct, {BLOCKED_UDP_HINT}",
                 address,
                 extra=log_event("join.unanswered", "address"),
             )

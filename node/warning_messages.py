@@ -65,6 +65,14 @@ WARNING_TEMPLATES = {
             " if other members exist, check the addresses in `join`; " + BLOCKED_UDP_HINT + "{rest}"
         ),
     ),
+    "data missing": (
+        "data.missing",
+        (
+            "this node is ready without data that {member} at {at} announced, because no member"
+            " with that data has been reachable for ten minutes; the data arrives if {member}"
+            " returns"
+        ),
+    ),
     "unanswered": (
         "join.unanswered",
         "no member answers at {at}; if the address is correct, " + BLOCKED_UDP_HINT,

@@ -204,7 +204,9 @@ class AddressDiscovery:
         """
         self._reported = (sender, address)
 
-    def on_datagram(self, sender: str, source: Address, now: int, *, aside: bool) -> None:
+    def on_datagram(
+        self, sender: str, epoch: int, source: Address, now: int, *, aside: bool
+    ) -> None:
         """Update the local address and the path to `sender` after a datagram has been processed.
 
         `aside` means that the datagram arrived on a temporary join port, so any address that the
@@ -229,6 +231,10 @@ class AddressDiscovery:
             self._guessed_until = now + GUESS_WINDOW_NS
             if self._address_from is AddressFrom.GUESS:
                 self._schedule_join_requests(Recipient(source, sender), 1, now)
+        if known.epoch != epoch:
+            # The sender is another process with the same name, so its source address says nothing
+            # about the path to the known member.
+            return
         if known.address != source:
             if source == second_address(known.extensions):
                 self.paths[known.address] = source

@@ -147,8 +147,6 @@ class Membership:
         """Number of accusations ignored for lack of a valid signature from a known member."""
         self.refutations = 0
         """Number of accusations that this member has refuted."""
-        self.refuted_at: int | None = None
-        """Time of the last refutation."""
         self._next_regossip_at = self._next_health_penalty_at = 0
         self._key_incarnation = 0
         """The incarnation in which the current X25519 key was announced."""
@@ -716,7 +714,6 @@ class Membership:
         )
         self._announce(self.me._replace(extensions=extensions, incarnation=claim.incarnation + 1))
         self.refutations += 1
-        self.refuted_at = now
         accuser = self._table.get(claim.accuser)
         if (
             accuser is not None

@@ -131,6 +131,9 @@ class Nack(NamedTuple):
     """Sent by a relay that has received no `Ack` shortly before its deadline.
 
     If the receiver goes on to suspect the target, it counts the relay as another accuser.
+
+    With `NO_PROBE_SEQUENCE`, the message instead reports that the sender reaches the receiver only
+    at the `ObservedAddress` in the same datagram. Release 0.3.0 ignores such a nack.
     """
 
     sequence: int
@@ -187,7 +190,7 @@ class Table(NamedTuple):
 class ObservedAddress(NamedTuple):
     """The source address observed for a member, sent if it differs from the advertised address.
 
-    The receiver adopts the address once enough members have reported it.
+    The receiver adopts the address if its advertised address fails a test.
     """
 
     host: str

@@ -25,6 +25,8 @@ from coterie.gossip.encryption.keyring import MAX_SECRETS
 from coterie.gossip.encryption.secure_channel import MAX_REMOVED_SECRETS
 from coterie.gossip.encryption.sessions import MAX_SESSIONS
 from coterie.gossip.inbox import MAX_PREVIOUS_NAMES
+from coterie.gossip.members.address_discovery import MAX_TESTS
+from coterie.gossip.members.fallback_paths import MAX_TRIALS
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.members.reconnect import MAX_PENDING_JOINS
 from coterie.gossip.members.suspicion import MAX_CASES
@@ -230,6 +232,8 @@ def _max_hashed_leaves(store: Store) -> int:
 def _contact_sizes(peer: Peer, members: int) -> list[Size]:
     """Return the sizes of the collections that have one row per known member or address."""
     membership, reconnect, dispatcher = peer._membership, peer._reconnect, peer._dispatcher
+    discovery = peer._address_discovery
+    fallbacks = discovery._fallback_paths
     return [
         ("member keys", len(membership._name_by_key), members),
         ("first-contact times", len(membership._known_since), members),
@@ -263,7 +267,16 @@ def _contact_sizes(peer: Peer, members: int) -> list[Size]:
         ("join request nonces", len(reconnect._nonces), MAX_PENDING_JOINS),
         ("logged operator warnings", len(peer._warnings._last_warned_at), MAX_WARNINGS),
         ("hosts with decryption failures", len(peer._inbox.unopened._sources), MAX_FAILURE_SOURCES),
-        ("paths to other address families", len(peer._address_discovery.paths), MAX_MEMBERS),
+        ("paths to other addresses", len(discovery.paths), MAX_MEMBERS),
+        ("tests of the local address", len(discovery._tests), MAX_TESTS),
+        ("votes for the local address", len(discovery._votes), members),
+        ("source addresses of members", len(fallbacks._sources), members),
+        ("members awaiting a path trial", len(fallbacks._unresponsive), members),
+        ("fallback paths", len(fallbacks._fallbacks), members),
+        ("source addresses on trial", len(fallbacks._candidates), MAX_TRIALS),
+        ("address trials", len(fallbacks._trials.running), MAX_TRIALS),
+        ("members that exchange data", len(peer.mtu_check._activity), MAX_MEMBERS),
+        ("members behind a small MTU", len(peer.mtu_check._too_small), members),
         ("second addresses of members", len(membership._second_addresses), members),
         ("pull sessions", len(peer._replication._latest_sessions), members),
         ("members with a rate limit", len(dispatcher._rate_limiter._tokens), members),
