@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Collection, Iterable
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from coterie.gossip.effects import CallAgain, Transmit, transmit
@@ -70,6 +71,11 @@ BEACON_RATE = 4
 
 MAX_BEACONS = 128
 """Maximum number of beacons that a member sends in each interval."""
+
+RESPONDER_TTL_FACTOR = 3
+"""An address that forwards to members elsewhere is asked again after this multiple of the time
+since its first response.
+"""
 
 MAX_RESPONDER_TTL_NS = 600 * SECOND
 """Maximum time between join requests to an address that forwards to members elsewhere."""
@@ -269,8 +275,10 @@ class Reconnect:
         member, previous = self._membership.get(name), self._responders.get(address)
         first_response_at = now if previous is None else previous.first_response_at
         expires_at = None
-        if member is None or member.address.host != address.host:
-            expires_at = now + min(now - first_response_at, MAX_RESPONDER_TTL_NS)
+        is_direct = member is not None and member.address.host == address.host
+        if not is_direct and not ip_address(address.host).is_loopback:
+            ttl = RESPONDER_TTL_FACTOR * (now - first_response_at)
+            expires_at = now + min(ttl, MAX_RESPONDER_TTL_NS)
         epoch = 0 if member is None else member.epoch
         self._responders[address] = Responder(name, epoch, first_response_at, expires_at)
 

@@ -76,10 +76,9 @@ class MtuCheck:
         self._next_trial_at: int | None = None
         self._too_small: dict[str, None] = {}
 
-    @property
-    def is_running(self) -> bool:
-        """Whether a trial is in progress."""
-        return bool(self._trials.running)
+    def is_testing(self, names: Iterable[str]) -> bool:
+        """Return whether a trial is in progress with any of the members called `names`."""
+        return any(name in self._trials.running for name in names)
 
     def failed_members(self) -> list[str]:
         """Return the names of the members whose latest trial showed that the MTU is too small."""

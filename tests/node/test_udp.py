@@ -13,6 +13,7 @@ import trio
 
 from coterie.gossip import Address
 from coterie.node import Config, ConfigError, MemberFailed, Node
+from coterie.node.network import udp
 from coterie.node.network.udp import (
     bind,
     can_send,
@@ -286,6 +287,81 @@ def test_is_local_is_not_fooled_by_ip_nonlocal_bind():
     """
     found = run_in_namespace("address add 10.9.0.5/24 dev one", code)
     assert found == [True, False, True, False]
+
+
+@networks
+def test_service_address_is_contacted_but_not_advertised():
+    setup = """address add 10.9.0.5/24 dev one
+    address add 10.9.1.5/24 dev two
+    address add 10.96.0.10/32 dev lo
+    address add 10.96.0.11/32 dev two-far"""
+    code = """
+        import json, trio
+        from coterie.node import Config, Node
+
+        async def main():
+            join = ["10.96.0.10", "10.96.0.11", "10.9.1.5"]
+            async with Node(Config(name="a", bind="0.0.0.0", secret="s", join=join)) as node:
+                # The requests arrive at the node itself, so it does not wait for the join timeout.
+                with trio.fail_after(8):
+                    while not node.readiness.ready:
+                        await trio.sleep(0.01)
+                contacted = node._runtime.peer._reconnect._join_addresses
+                return [node.address.host, [address.host for address in contacted]]
+
+        print(json.dumps(trio.run(main)))
+    """
+    assert run_in_namespace(setup, code) == ["10.9.1.5", ["10.96.0.10", "10.96.0.11"]]
+
+
+def test_unusable_ipv6_addresses_are_skipped_and_stable_addresses_come_first(tmp_path, monkeypatch):
+    flags = {
+        1: udp.IFA_F_TENTATIVE,
+        2: udp.IFA_F_TENTATIVE | udp.IFA_F_DADFAILED,
+        3: udp.IFA_F_DEPRECATED,
+        4: udp.IFA_F_TEMPORARY,
+        5: 0x80,
+    }
+    lines = [f"fd{host:030x} 02 40 00 {flag:02x}  test0\n" for host, flag in flags.items()]
+    (tmp_path / "if_inet6").write_text("".join(lines))
+    monkeypatch.setattr(udp, "IPV6_ADDRESSES_PATH", tmp_path / "if_inet6")
+    assert udp.interface_addresses("test0") == ["fd00::5", "fd00::4", "fd00::3"]
+
+
+@networks
+@pytest.mark.parametrize("bind", ["one", "[fd00::5]"])
+def test_node_waits_for_duplicate_address_detection(bind):
+    code = f"""
+        import json, subprocess, trio
+        from coterie.node import Config, Node
+
+        async def main():
+            subprocess.run("ip address add fd00::5/64 dev one".split(), check=True)
+            async with Node(Config(name="a", bind={bind!r}, secret="s")) as node:
+                return node.address.host
+
+        print(json.dumps(trio.run(main)))
+    """
+    assert run_in_namespace("", code) == "fd00::5"
+
+
+@networks
+def test_temporary_ipv6_address_is_not_advertised():
+    code = """
+        import json, subprocess
+        from pathlib import Path
+        from coterie.gossip import Address
+        from coterie.node.network import udp
+
+        Path("/proc/sys/net/ipv6/conf/one/use_tempaddr").write_text("2")
+        Path("/proc/sys/net/ipv6/conf/one/accept_dad").write_text("0")
+        subprocess.run("ip address add fd00::5/64 dev one mngtmpaddr".split(), check=True)
+        udp.wait_while_tentative(lambda each: each.interface == "one")
+        hosts = [host for host in udp.interface_addresses("one") if host.startswith("fd00")]
+        chosen = udp.choose_advertised_host(Address("::", 7847), [Address("fd00::6", 7847)])
+        print(json.dumps([len(hosts), hosts[0], chosen]))
+    """
+    assert run_in_namespace("", code) == [2, "fd00::5", "fd00::5"]
 
 
 # Tests with several bind addresses.

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.gossip import Address, Timing
+from coterie.gossip.effects import Trouble
+from coterie.gossip.member import State
 from coterie.gossip.members import reconnect
 from coterie.gossip.wire.messages import Join
-from tests.gossip.conversation import SECOND, VirtualNetwork, where
+from tests.gossip.conversation import SECOND, VirtualNetwork, claim, where
 
 
 @pytest.mark.parametrize("count", [2, 5, 12])
@@ -88,3 +91,134 @@ def test_partition_heals_despite_packet_loss() -> None:
     net.loss = 0.2
     net.heal()
     net.until(lambda: all(len(set(view.values())) == 1 for view in net.views().values()), 60)
+
+
+# Join addresses without a live member.
+
+MAX_ROUND_SECONDS = 1.5 * Timing.lan().reconnect_interval / SECOND
+
+
+def test_seed_that_was_replaced_under_another_name_is_found() -> None:
+    net = VirtualNetwork()
+    net.cluster(3)
+    net.kill("n0")
+    net.run(30)
+    net.peer("new", address=where("n0"))
+    assert net.until(net.settled, 30) < MAX_ROUND_SECONDS + 2
+
+
+def test_seed_address_is_retried_after_the_seed_has_moved() -> None:
+    net = VirtualNetwork()
+    net.cluster(3)
+    net.kill("n0")
+    net.run(30)
+    net.peer("n0", address=where("xx"), join=[where("n1")])
+    net.until(net.settled, 30)
+    net.peer("new", address=where("n0"))
+    assert net.until(net.settled, 30) < MAX_ROUND_SECONDS + 2
+
+
+def test_many_vacant_join_addresses_are_retried_in_turn() -> None:
+    net = VirtualNetwork()
+    vacant = [Address(f"10.1.0.{host}", 7847) for host in range(2 * reconnect.MAX_JOIN_FANOUT)]
+    net.peer("n0")
+    net.peer("n1", join=[where("n0"), *vacant])
+    net.run(30)
+    destinations: set[Address] = set()
+    net.blocked = lambda _, to: bool(destinations.add(to))
+    net.run(2 * MAX_ROUND_SECONDS)
+    assert destinations >= set(vacant)
+
+
+def test_join_addresses_of_live_members_get_no_requests() -> None:
+    net = VirtualNetwork()
+    net.cluster(3)
+    net.run(10)
+    net.capturing = True
+    net.run(60)
+    assert not [message for _, message in net.captured_messages() if isinstance(message, Join)]
+
+
+def test_groups_that_formed_behind_a_load_balancer_merge() -> None:
+    net, balancer = VirtualNetwork(), Address("10.96.0.10", 7847)
+    for backend, joiner in (("n0", "n1"), ("n2", "n3")):
+        net._ends[balancer] = net.peer(backend)
+        net.peer(joiner, join=[balancer])
+        net.run(0.1)
+    assert set(net.views()["n1"]) == {"n0", "n1"}
+    net.until(net.settled, 30)
+
+
+def test_member_does_not_wait_for_a_join_address_that_leads_to_itself() -> None:
+    net, service = VirtualNetwork(), Address("10.96.0.10", 7847)
+    net.capturing = True
+    peer = net.peer("n0", join=[service])
+    assert not peer.joined
+    net.deliver(peer, net.wire[0], service)
+    net.run(0.5)
+    assert peer.joined
+    assert peer.readiness.ready
+
+
+def test_member_that_stays_unready_warns_about_its_join_address() -> None:
+    net = VirtualNetwork()
+    peer = net.peer("n1", join=[where("n0")])
+    net.run(5)
+    # A further address extends the wait.
+    peer.join([where("n2")], net.now)
+    net.run(9)
+    assert not peer.readiness.ready
+    assert net.effects("n1", Trouble) == [Trouble("unanswered", where("n0"), "")]
+
+
+@pytest.mark.parametrize("loss", [0.0, 0.2])
+def test_join_succeeds_with_a_round_trip_of_two_seconds(loss: float) -> None:
+    net = VirtualNetwork(delay=1.0)
+    net.loss = loss
+    seed = net.peer("n0")
+    joiner = net.peer("n1", join=[where("n0")])
+    took = net.until(lambda: bool(seed.running() and joiner.running()), 10)
+    assert loss or took < 3.1
+
+
+# Partitions with many dead members.
+
+
+def add_dead_members(net: VirtualNetwork, count: int) -> None:
+    """Make every peer list `count` more members as failed."""
+    for peer in net.peers.values():
+        for number in range(count):
+            dead = claim(f"dead-{number}", address=Address(f"10.2.0.{number}", 7847))
+            peer._membership._accept(dead._replace(state=State.FAILED), None, net.now, spread=False)
+
+
+@pytest.mark.parametrize("dead_first", [True, False])
+@pytest.mark.parametrize("apart", [1, 2, 3])
+def test_partition_heals_despite_dead_members_and_a_dead_seed(apart: int, dead_first: bool) -> None:
+    net = VirtualNetwork(seed=apart)
+    net.cluster(7)
+    net.kill("n0")
+    names = [*net.peers]
+    if dead_first:
+        add_dead_members(net, 100)
+    net.run(20)
+    net.cut(names[:apart], names[apart:])
+    net.run(30)
+    if not dead_first:
+        add_dead_members(net, 100)
+    net.heal()
+    took = net.until(lambda: all(len(peer.running()) == 5 for peer in net.peers.values()), 60)
+    assert took <= MAX_ROUND_SECONDS + 2
+
+
+def test_replayed_beacon_causes_one_request_to_the_advertised_address() -> None:
+    net = VirtualNetwork()
+    peer = net.peer("n0")
+    failed, elsewhere = net.puppet("n1"), net.puppet("n2")
+    peer._membership._accept(failed.claim._replace(state=State.FAILED), None, 0, spread=False)
+    beacon = failed.sealed(to="n0")
+    for _ in range(3):
+        net.deliver(peer, beacon, elsewhere.address)
+    net.run(0.1)
+    assert len(failed.take_received(Join)) == 1
+    elsewhere.expects()
