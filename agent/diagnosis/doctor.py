@@ -13,7 +13,7 @@ import shlex
 import shutil
 import tempfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -36,10 +36,18 @@ from coterie.node.durations import NS
 from coterie.node.node import Node
 from coterie.node.warning_messages import format_warning
 
-PADDING = bytes(700)
-"""Makes a query and its response almost as large as a datagram that is full of data."""
-
 QUERY_TIMEOUT_SECONDS = 1.0
+"""How long members have to respond, in addition to the longest round-trip time."""
+
+MTU_TIMEOUT_SECONDS = 5.0
+"""Maximum duration of the MTU check. A responsive member takes a round trip, or a second more if
+its MTU is too small.
+"""
+
+MTU_BATCH_SIZE = 64
+"""Number of paths whose MTU is tested concurrently. The responses must fit in the socket buffer."""
+
+MTU_POLL_SECONDS = 0.05
 
 MAX_CLOCK_SKEW_SECONDS = 1.0
 """Maximum acceptable clock skew. Wall clocks decide which of two writes to a key wins, and when
@@ -80,17 +88,18 @@ RECENT_WINDOW_SECONDS = 660.0
 UNREADABLE_PEER_EVENTS = ("secret.differs", "version.differs")
 """Log events that identify a host with which this node cannot exchange datagrams."""
 
-IGNORED_EVENTS = ("certificate.expiring", "certificate.expired")
+IGNORED_EVENTS = ("certificate.expiring", "certificate.expired", "network.small_mtu")
 """Log events that are not reported, because a dedicated check covers their cause."""
 
 
 async def examine(node: Node, certificates: Certificates | None = None) -> dict[str, Any]:
-    """Run all checks and return the findings and measurements. This takes one or two seconds."""
+    """Run all checks and return the findings and measurements. This takes up to a few seconds."""
     doctor = Doctor(node)
     async with trio.open_nursery() as nursery:
         for check in (
             doctor.check_reachability,
-            doctor.check_clocks_and_mtu,
+            doctor.check_mtu,
+            doctor.check_clocks,
             doctor.check_loop_lag,
             doctor.check_disk,
         ):
@@ -114,6 +123,8 @@ class Doctor:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        rtts = [member.rtt or 0.0 for member in node.members() if member.state == "alive"]
+        self._query_timeout = QUERY_TIMEOUT_SECONDS + round(max(rtts, default=0.0), 1)
         self.findings: list[Finding] = []
         self.measured: dict[str, Any] = {}
         self._undecryptable_sources: dict[str, Source] = {}
@@ -145,7 +156,7 @@ class Doctor:
         addresses.
         """
         node = self._node
-        reachability = await node.reachability(QUERY_TIMEOUT_SECONDS)
+        reachability = await node.reachability(self._query_timeout)
         own = node.name
         inbound_failures = [row["from"] for row in reachability["unreached"] if row["to"] == own]
         outbound_failures = [row["to"] for row in reachability["unreached"] if row["from"] == own]
@@ -164,27 +175,38 @@ class Doctor:
                 "run `coterie reachability`",
             )
 
-    async def check_clocks_and_mtu(self) -> None:
-        """Check that the members' clocks agree and that large datagrams arrive in both
-        directions.
-        """
-        node = self._node
-        offsets, silent = await self._query_clock_offsets(PADDING, None)
-        if silent:
-            # Retry without padding to distinguish unresponsive members from an MTU problem.
-            small_only, silent = await self._query_clock_offsets(b"", silent)
-            offsets |= small_only
-            if silent:
-                what = f"{', '.join(silent)} did not respond within {QUERY_TIMEOUT_SECONDS:g} s"
-                self._report("members", what, f"run `coterie why {silent[0]}`")
-            if small_only:
-                names = ", ".join(sorted(small_only))
-                what = f"large datagrams are lost between this agent and {names}"
-                remedy = "ensure a path MTU of at least 1280, and that no firewall drops fragments"
-                self._report("datagrams", what, remedy)
+    async def check_mtu(self) -> None:
+        """Check that full-size datagrams arrive in both directions."""
+        node, peer = self._node, internal_api.peer(self._node)
+        names, tested = peer.running(), list[str]()
+        with trio.move_on_after(MTU_TIMEOUT_SECONDS):
+            for first in range(0, len(names), MTU_BATCH_SIZE):
+                batch = names[first : first + MTU_BATCH_SIZE]
+                tested += batch
+                internal_api.start_mtu_check(node, batch)
+                while peer.mtu_check.is_testing(batch):
+                    await internal_api.wait_for_datagrams(node, MTU_POLL_SECONDS)
+        failed = [name for name in peer.mtu_check.failed_members() if name in tested]
+        if failed:
+            what = f"large datagrams are lost between this agent and {', '.join(failed)}"
+            remedy = "ensure a path MTU of at least 1280, and that no firewall drops fragments"
+            self._report("datagrams", what, remedy)
         if node.statistics().undelivered.get("EMSGSIZE"):
             what = "this host could not send datagrams that were too large for its network"
             self._report("datagrams", what, "raise the MTU to at least 1280")
+
+    async def check_clocks(self) -> None:
+        """Check that the members respond and that their clocks agree."""
+        node = self._node
+        offsets, silent = await self._query_clock_offsets()
+        if silent:
+            # Retry, so that packet loss or a short pause does not cause a finding.
+            retried, still_silent = await self._query_clock_offsets()
+            offsets = retried | offsets
+            silent = [name for name in silent if name in still_silent]
+        if silent:
+            what = f"{', '.join(silent)} did not respond within {self._query_timeout:g} s"
+            self._report("members", what, f"run `coterie why {silent[0]}`")
         offsets.pop(node.name, None)
         self.measured["clock_offsets"] = {
             name: round(offset, 3) for name, offset in offsets.items()
@@ -204,14 +226,10 @@ class Doctor:
                 "clock", f"the clock of {name} is {format_offset(offset)} this host's", CLOCK_REMEDY
             )
 
-    async def _query_clock_offsets(
-        self, padding: bytes, names: Sequence[str] | None
-    ) -> tuple[dict[str, float], list[str]]:
+    async def _query_clock_offsets(self) -> tuple[dict[str, float], list[str]]:
         """Return each member's clock offset in seconds, and the members that did not respond."""
         sent_at = time.time_ns()
-        answers = await self._node.query(
-            PROCESS_STATS_TOPIC, padding, timeout=QUERY_TIMEOUT_SECONDS, where=names
-        )
+        answers = await self._node.query(PROCESS_STATS_TOPIC, timeout=self._query_timeout)
         offsets = {}
         async for answer in answers:
             midpoint = (sent_at + time.time_ns()) / 2

@@ -14,7 +14,7 @@ from coterie.gossip import Peer
 
 PROCESS_STATS_TOPIC = "coterie.vitals"
 """The topic of the query for process statistics. Its payload is padding, and the response is padded
-by the same number of bytes.
+by the same number of bytes. Only the doctor of release 0.3.0 sends padding.
 """
 
 MAX_PADDING_BYTES = 640

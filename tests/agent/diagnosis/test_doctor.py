@@ -15,6 +15,7 @@ from coterie.agent.diagnosis.doctor import examine
 from coterie.agent.process.log_format import LoggedEvent, RecentEvents
 from coterie.gossip import Address
 from coterie.gossip.effects import QuorumView, Trouble
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.node import Node
 from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
 from coterie.node.driver import clock
@@ -106,12 +107,13 @@ async def test_broken_link_is_reported_with_the_address():
         one.block([])
 
 
-async def test_loss_of_large_datagrams_is_reported():
+@pytest.mark.parametrize("limit", [750, MAX_DATAGRAM - 1])
+async def test_loss_of_large_datagrams_is_reported(limit):
     class LowMtuSocket(socket.socket):
         """A socket that silently drops large datagrams."""
 
         def sendto(self, data, to):
-            return len(data) if len(data) > 750 else super().sendto(data, to)
+            return len(data) if len(data) > limit else super().sendto(data, to)
 
     class LowMtuSystem(System):
         def listen(self, address):

@@ -1,0 +1,83 @@
+"""Tests for the detection of paths that lose full-size datagrams."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.gossip import Address
+from coterie.gossip.effects import Trouble
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
+from tests.gossip.conversation import VirtualNetwork, where
+
+
+class NarrowNetwork(VirtualNetwork):
+    """A network that drops datagrams above a size limit, which depends on the sender."""
+
+    def __init__(self, **options) -> None:
+        super().__init__(**options)
+        self.limits: dict[Address, int] = {}
+
+    def _carry(self, transmit, source):
+        if len(transmit.datagram) <= self.limits.get(source, MAX_DATAGRAM):
+            super()._carry(transmit, source)
+
+    def mtu_warnings(self) -> set[tuple[str, str]]:
+        """Return the members that have warned about an MTU, each with the member it named."""
+        return {
+            (name, warning.member)
+            for name in self.peers
+            for warning in self.effects(name, Trouble)
+            if warning.kind == "small mtu"
+        }
+
+
+@pytest.mark.parametrize("delay", [0.0005, 0.2])
+def test_member_that_cannot_receive_data_is_named_in_a_warning(delay: float) -> None:
+    net = NarrowNetwork(delay=delay)
+    writer, _ = net.cluster(2)
+    net.limits[where("n0")] = 1000
+    for number in range(200):
+        writer.map("m")[str(number)] = "x" * 100
+    net.until(lambda: ("n0", "n1") in net.mtu_warnings(), 15)
+    assert net.member_events("MemberSuspected") == []
+
+
+@pytest.mark.parametrize("narrow", ["n0", "n1"])
+@pytest.mark.parametrize("delay", [0.0005, 1.0])
+def test_check_uses_the_full_size_in_both_directions(narrow: str, delay: float) -> None:
+    net = NarrowNetwork()
+    peer, _ = net.cluster(2)
+    net.delay_between = lambda *_: delay
+    for limit, expected in ((MAX_DATAGRAM - 1, ["n1"]), (MAX_DATAGRAM, [])):
+        net.limits[where(narrow)] = limit
+        peer.mtu_check.start(["n1"], net.now)
+        net._perform(peer)
+        net.until(lambda: not peer.mtu_check.is_testing(["n1"]), 4)
+        assert peer.mtu_check.failed_members() == expected
+    assert "unknown" not in peer.statistics().dropped
+
+
+@pytest.mark.parametrize("fault", ["loss", "one way", "crash"])
+def test_other_faults_are_not_blamed_on_the_mtu(fault: str) -> None:
+    net = NarrowNetwork()
+    peer, _, _ = net.cluster(3)
+    if fault == "loss":
+        net.loss = 0.3
+    elif fault == "one way":
+        net.blocked = lambda source, to: (source, to) == (where("n0"), where("n1"))
+    else:
+        net.kill("n1")
+    for _ in range(20):
+        peer.mtu_check.start(["n1"], net.now)
+        net._perform(peer)
+        net.run(4)
+    assert net.mtu_warnings() == set()
+
+
+def test_idle_cluster_sends_no_full_size_datagrams() -> None:
+    net = NarrowNetwork()
+    net.cluster(3)
+    net.run(10)
+    net.capturing = True
+    net.run(120)
+    assert max(map(len, net.wire)) < MAX_DATAGRAM // 2
