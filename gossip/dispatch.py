@@ -154,6 +154,8 @@ class Dispatcher:
         self._clone_detector = clone_detector
         self._drops = drops
         self._rate_limiter = RateLimiter()
+        self._relay_rate_limiter = RateLimiter()
+        """Limits indirect admission requests separately, so they never displace indirect probes."""
         self._epoch = 0
         """The sender's epoch for the message being handled."""
         self._pending_introductions = 0
@@ -173,7 +175,7 @@ class Dispatcher:
         self._epoch = epoch
         for message in messages:
             if type(message) in _RATE_LIMITED:
-                self._enforce_rate_limit(sender, now)
+                self._enforce_rate_limit(message, sender, now)
         for message in messages:
             # Fast path: an idle cluster sends almost nothing but probes and acks.
             if type(message) is Probe:
@@ -226,8 +228,10 @@ class Dispatcher:
                 # never learn of the conflict.
                 self._outbox.send_table(reply_to, [me], 1, message.request_id)
 
-    def _enforce_rate_limit(self, sender: str, now: int) -> None:
-        if not self._rate_limiter.allow(sender, now):
+    def _enforce_rate_limit(self, message: Message, sender: str, now: int) -> None:
+        is_relayed = type(message) is IndirectAdmissionRequest
+        limiter = self._relay_rate_limiter if is_relayed else self._rate_limiter
+        if not limiter.allow(sender, now):
             raise Dropped("rate")
 
     def _introduce(self, known: Claim | None, reply_to: Recipient, epoch: int, now: int) -> None:
@@ -416,7 +420,7 @@ class Dispatcher:
         if isinstance(message, Chunk | ChunkRequest):
             raise Dropped("malformed")
         if type(message) in _RATE_LIMITED:
-            self._enforce_rate_limit(reply_to.name, now)
+            self._enforce_rate_limit(message, reply_to.name, now)
         self._handle(self._keys.filter_claims(message, reply_to.name, self._epoch), reply_to, now)
 
     def _on_probe(self, probe: Probe, reply_to: Recipient, now: int) -> None:

@@ -390,8 +390,8 @@ class ReadinessCheck:
         reachable = [
             other
             for other in self._membership.others()
-            if (request := self._latest_request(other)) is not None
-            and not (request.attempts > 1 or request.relay)
+            if self._admitted.get(other.name) == other.epoch
+            and not (self._latest_request(other) or Request(other.epoch)).relay
             and other.name != target.name
         ]
         return self._random.choice(reachable) if reachable else None
@@ -503,10 +503,10 @@ class ReadinessCheck:
         """Respond to `request` through the relay `sender`."""
         relay, me = self._membership.get(sender), self._membership.me
         if relay is not None:
-            requester = request.requester, request.requester_epoch
-            status = self._status_of(self._membership.get(request.requester), requester[1])
+            requester, epoch = request.requester, request.requester_epoch
+            status = self._status_of(self._membership.get(requester), epoch)
             admission = self._build_admission(status, request.known)
-            response = IndirectAdmission(*requester, me.name, me.epoch, *admission)
+            response = IndirectAdmission._make((requester, epoch, me.name, me.epoch, *admission))
             self._outbox.send_message(relay, response)
 
     def _status_of(self, known: Claim | None, epoch: int) -> AdmissionStatus:

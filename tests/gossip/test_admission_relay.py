@@ -6,7 +6,14 @@ import pytest
 
 from coterie.gossip import Address
 from coterie.gossip.effects import Trouble
-from coterie.gossip.wire.messages import IndirectAdmission, IndirectAdmissionRequest, Join
+from coterie.gossip.rate_limit import REQUEST_BURST
+from coterie.gossip.wire.messages import (
+    Ack,
+    IndirectAdmission,
+    IndirectAdmissionRequest,
+    Join,
+    ProbeRequest,
+)
 from tests.gossip.conversation import NOTHING, WALL, VirtualNetwork, where
 
 
@@ -94,3 +101,15 @@ def test_indirect_admission_for_an_earlier_epoch_is_ignored() -> None:
     assert new.readiness.reason == "north has not answered yet"
     hub.sends(new, response)
     assert new.readiness.ready
+
+
+def test_indirect_requests_do_not_use_up_the_rate_limit_of_indirect_probes() -> None:
+    net = VirtualNetwork()
+    hub = net.peer("hub")
+    north, west = net.friend(hub, "north"), net.friend(hub, "west")
+    for _ in range(REQUEST_BURST + 1):
+        west.sends(hub, IndirectAdmissionRequest("west", WALL, "north", bytes(8)))
+    west.sends(hub, ProbeRequest(7, "north", WALL))
+    net.run(0.01)
+    assert len(north.take_received(IndirectAdmissionRequest)) == REQUEST_BURST
+    assert [ack.sequence for ack in west.take_received(Ack)] == [7]

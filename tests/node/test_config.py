@@ -424,3 +424,14 @@ def test_config_file_accepts_lists_for_http_and_bind(tmp_path):
 def test_durations_accept_units(field: str) -> None:
     found = {getattr(Config(**{field: length}), field) for length in (120, "120", "120s", "2m")}
     assert found == {120.0}
+
+
+def test_min_members_defaults_to_one_and_loads_from_the_environment() -> None:
+    assert Config().min_members == 1
+    assert Config.load(environ={"COTERIE_MIN_MEMBERS": "2"}).min_members == 2
+
+
+@pytest.mark.parametrize("value", [0, -1, 2.0, True, "two", 8193])
+def test_invalid_min_members_is_rejected(value: object) -> None:
+    with pytest.raises(ConfigError, match=r"min_members.*must be an integer from 1 to"):
+        Config(min_members=value)
