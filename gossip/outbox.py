@@ -185,9 +185,20 @@ class Outbox:
         plain = encode_datagram(self._header(), to.name, [join, padding])
         return self._transmit(to, self._channel.encrypt_join(plain))
 
-    def send_beacon(self, to: Destination) -> None:
-        """Send an empty datagram in the join form, which asks `to` for a join request."""
-        self._transmit(to, self._channel.encrypt_join(encode_datagram(self._header(), to.name, [])))
+    def send_beacon(self, to: Claim) -> None:
+        """Send an empty session datagram to the failed member `to`, if it is allowed to respond."""
+        key = public_key(to.extensions)
+        if not key:
+            return
+        session = self._channel.sessions.session_for(key)
+        if session.is_closed:
+            if not self._channel.allows_version_2:
+                # The keyring has changed, so the member must first prove that it has a secret.
+                return
+            self._channel.sessions.authorize(session)
+        self._header()
+        frames = [] if session.highest_received else [self._own_claim_frame()]
+        self._transmit(to, self._encrypt(session, frames))
 
     def respond_to_join(self, join: Join, source: Address, join_key: bytes) -> None:
         """Respond to a join request from `source` that was encrypted with `join_key`.

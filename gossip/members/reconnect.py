@@ -7,8 +7,8 @@ sender then introduces itself with a second `Join`, encrypted with the pairwise 
 Reconnecting heals partitions. A member that was declared failed but is still running learns about
 its failure from the exchange, and refutes. Join requests are large, so a member sends only one per
 interval to a failed member, and that member may be one of many that are really dead. The remaining
-failed members get *beacons*: empty datagrams, to which a running member responds with a join
-request of its own.
+failed members get *beacons*: empty session datagrams, which are small and cannot be replayed. A
+running member responds as it does to any datagram from a failed member, and both members refute.
 
 A join address is retried for as long as no live member is at that address, whichever member was
 there before. This finds a seed that was replaced, and merges two halves of a cluster that started
@@ -23,7 +23,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from coterie.gossip.effects import CallAgain, Transmit, transmit
-from coterie.gossip.member import FAILED, Address, Claim, Destination, Recipient
+from coterie.gossip.member import Address, Claim, Destination, Recipient
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
@@ -282,21 +282,6 @@ class Reconnect:
         epoch = 0 if member is None else member.epoch
         self._responders[address] = Responder(name, epoch, first_response_at, expires_at)
 
-    def on_beacon(self, name: str, now: int) -> None:
-        """Send a join request to the member `name` if it is failed or absent.
-
-        A beacon can be replayed, so the request goes to the member's advertised address instead of
-        the beacon's source, and at most twice per interval.
-        """
-        member = self._membership.get(name) or self._membership.restored_claims.get(name)
-        is_missing = member is not None and (
-            member.state is FAILED or name in self._membership.restored_claims
-        )
-        if member is not None and is_missing and ("beacon", name) not in self._timers:
-            until = now + self._timing.reconnect_interval // 2
-            self._timers.set(("beacon", name), until, lambda _: None)
-            self._shared.hooks.on_reconnect_sent(self.send_join(member), member)
-
     def expects_responses(self, now: int) -> bool:
         """Return whether responses from recently added join addresses may still be in flight."""
         return now < self._response_deadline
@@ -434,25 +419,22 @@ class Reconnect:
                 # only live members. A peer with a newer claim responds with the claim.
                 request = ProbeRequest(NO_PROBE_SEQUENCE, missing.name, missing.epoch)
                 self._outbox.send_message(self._random.choice(others), request)
-        if others and (absent := self._membership.absent()):
+        absent = self._membership.absent()
+        if others and absent:
             # Members known before a restart may have left during the downtime.
             informant = self._random.choice(others)
             for claim in self._random.sample(absent, min(MAX_STATUS_REQUESTS, len(absent))):
                 request = ProbeRequest(NO_PROBE_SEQUENCE, claim.name, claim.epoch)
                 self._outbox.send_message(informant, request)
-        self._send_beacons(except_to=missing)
+        if failed or absent:
+            self._send_beacons([claim for claim in (*failed, *absent) if claim is not missing])
         if others:
             self._retry_join_addresses(now)
         if "join" not in self._timers:
             self._send_join_round(now)
 
-    def _send_beacons(self, except_to: Claim | None) -> None:
-        """Send beacons to a random sample of the failed and absent members."""
-        missing = [
-            claim
-            for claim in (*self._membership.failed(), *self._membership.absent())
-            if claim is not except_to
-        ]
+    def _send_beacons(self, missing: list[Claim]) -> None:
+        """Send beacons to a random sample of the `missing` members."""
         if not missing:
             return
         live = self._live_addresses()
@@ -494,7 +476,10 @@ class Reconnect:
         """Return the advertised addresses of all live members, including this member."""
         membership = self._membership
         live = {claim.address for claim in (membership.me, *membership.others())}
-        return live | {membership.second_addresses.get(address, address) for address in live}
+        if membership.has_second_addresses:
+            second = membership.second_addresses
+            live |= {second[address] for address in live if address in second}
+        return live
 
     def _live_responder(self, address: Address) -> Responder | None:
         """Return the process that responded at `address`, if that process is still running."""

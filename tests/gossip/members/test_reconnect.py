@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from coterie.gossip import Address, Timing
@@ -211,14 +213,19 @@ def test_partition_heals_despite_dead_members_and_a_dead_seed(apart: int, dead_f
     assert took <= MAX_ROUND_SECONDS + 2
 
 
-def test_replayed_beacon_causes_one_request_to_the_advertised_address() -> None:
-    net = VirtualNetwork()
-    peer = net.peer("n0")
-    failed, elsewhere = net.puppet("n1"), net.puppet("n2")
-    peer._membership._accept(failed.claim._replace(state=State.FAILED), None, 0, spread=False)
-    beacon = failed.sealed(to="n0")
-    for _ in range(3):
-        net.deliver(peer, beacon, elsewhere.address)
-    net.run(0.1)
-    assert len(failed.take_received(Join)) == 1
-    elsewhere.expects()
+def test_beacon_heals_a_partition_and_cannot_be_replayed() -> None:
+    net = VirtualNetwork(timing=replace(Timing.lan(), reconnect_interval=3600 * SECOND))
+    first, second = net.cluster(2)
+    net.run(10)
+    net.cut(["n0"])
+    net.until(lambda: not first.running() and not second.running(), 60)
+    net.run(5)
+    net.heal()
+    first._outbox.send_beacon(first._membership.get("n1"))
+    (beacon,) = [effect.datagram for effect in first._outbox.effects]
+    assert len(beacon) < 150
+    net._perform(first)
+    net.until(lambda: bool(first.running() and second.running()), 1)
+    second.receive(beacon, where("n0"), net.now)
+    assert not second.effects()
+    assert second.statistics().dropped["repeated"] == 1
