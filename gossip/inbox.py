@@ -59,6 +59,7 @@ class Inbox:
         reconnect: Reconnect,
         address_discovery: AddressDiscovery,
         readiness_check: ReadinessCheck,
+        mtu_check: MtuCheck,
         version_1: Version1 | None,
         drops: Counter[str],
     ) -> None:
@@ -78,7 +79,7 @@ class Inbox:
         self._previous_name_hashes: deque[int] = deque(maxlen=MAX_PREVIOUS_NAMES)
         self._notice_limiter = RateLimiter()
         self.unopened = DecryptFailures()
-        self.mtu_check = MtuCheck(shared)
+        self.mtu_check = mtu_check
         self.datagrams = self.bytes = 0
 
     def renamed(self) -> None:
@@ -91,7 +92,8 @@ class Inbox:
     ) -> None:
         """Process one datagram. See `Peer.receive` for the arguments."""
         self.datagrams += 1
-        self.bytes += len(datagram)
+        size = len(datagram)
+        self.bytes += size
         try:
             decoded: DecodedDatagram | None
             if datagram[:1] in SESSION_FORMS:
@@ -103,8 +105,8 @@ class Inbox:
                 if key:
                     decoded = self._keys.filter_datagram(decoded, reply_to, now)
                 self._address_discovery.inspect(decoded, source, now)
-                self.mtu_check.inspect(decoded, now)
                 self._dispatcher.dispatch(decoded, reply_to, now)
+                self.mtu_check.inspect(decoded, size, now)
                 self._address_discovery.on_datagram(
                     reply_to.name, decoded.epoch, source, now, aside=aside
                 )
@@ -164,9 +166,6 @@ class Inbox:
                 else:
                     self._outbox.respond_to_join(message, source, call_key)
                 return None
-        if not decoded.messages and not decoded.ignored:
-            self._reconnect.on_beacon(decoded.sender, now)
-            return None
         known = self._membership.get(decoded.sender)
         if not self._channel.allows_version_2:
             raise Dropped("version")

@@ -502,6 +502,7 @@ class Peer(NamedValues):
             reconnect=self._reconnect,
             address_discovery=self._address_discovery,
             readiness_check=self._readiness_check,
+            mtu_check=MtuCheck(shared, self.store, self._replication.seen_by),
             version_1=self._version_1,
             drops=self._drops,
         )

@@ -162,8 +162,9 @@ class AddressDiscovery:
 
     def inspect(self, datagram: DecodedDatagram, source: Address, now: int) -> None:
         """Look for the results of address tests in `datagram`, before the datagram is processed."""
-        self._fallback_paths.inspect(datagram, now)
-        test = self._tests.get(datagram.sender)
+        if self._fallback_paths.trials:
+            self._fallback_paths.inspect(datagram, now)
+        test = self._tests.get(datagram.sender) if self._tests else None
         self._has_failed_trial = False
         for message in datagram.messages:
             if type(message) is Probe and message.sequence <= MAX_PROBE_SEQUENCE:
@@ -243,10 +244,12 @@ class AddressDiscovery:
             else:
                 self._fallback_paths.on_source(known, source)
         else:
-            self._fallback_paths.on_advertised_source(known)
+            if self._fallback_paths.sources:
+                self._fallback_paths.on_advertised_source(known)
             if self.paths:
                 self.paths.pop(source, None)
-        self._fallback_paths.start_trials(now)
+        if self._fallback_paths.unresponsive:
+            self._fallback_paths.start_trials(now)
 
     def route_effects(self, effects: list[Effect]) -> list[Effect]:
         """Return `effects` with each datagram redirected to its recipient's working address."""

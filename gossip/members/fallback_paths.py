@@ -63,13 +63,15 @@ class FallbackPaths:
         self._outbox = shared.outbox
         self.paths = paths
         self._trials = PathTrials(shared, FallbackPaths, self._send_attempt, self._on_outcome)
-        self._sources: dict[str, tuple[Claim, Address]] = {}
+        self.trials = self._trials.running
+        """The trials in progress, by member name."""
+        self.sources: dict[str, tuple[Claim, Address]] = {}
         """The claim and the latest source address of each member that sends from an address other
         than its advertised address.
         """
         self._candidates: dict[str, Address] = {}
         """The source address that each trial in progress verifies."""
-        self._unresponsive: dict[str, None] = {}
+        self.unresponsive: dict[str, None] = {}
         """The members that need a trial."""
         self._fallbacks: dict[str, FallbackPath] = {}
         self._table_version = 0
@@ -77,24 +79,23 @@ class FallbackPaths:
     def on_source(self, member: Claim, source: Address) -> None:
         """Record that a datagram of `member` came from `source`, not its advertised address."""
         if public_key(member.extensions):
-            self._sources[member.name] = member, source
+            self.sources[member.name] = member, source
             if member.state is not ALIVE:
                 self.on_unresponsive(member)
 
     def on_advertised_source(self, member: Claim) -> None:
         """Record that a datagram of `member` came from its advertised address."""
-        if self._sources:
-            self._sources.pop(member.name, None)
-            self._remove(member.name)
+        self.sources.pop(member.name, None)
+        self._remove(member.name)
 
     def on_unresponsive(self, member: Claim) -> None:
         """Request a trial with `member`, which has missed a probe, if it has a source address."""
-        if member.name in self._sources:
-            self._unresponsive[member.name] = None
+        if member.name in self.sources:
+            self.unresponsive[member.name] = None
 
     def inspect(self, datagram: DecodedDatagram, now: int) -> None:
         """Pass the join responses in `datagram` to the trial with its sender."""
-        trial = self._trials.running.get(datagram.sender)
+        trial = self.trials.get(datagram.sender)
         if trial is None:
             return
         request_ids = [each.request_id for each in datagram.messages if type(each) is Table]
@@ -105,20 +106,19 @@ class FallbackPaths:
 
     def start_trials(self, now: int) -> None:
         """Start the trials that `on_unresponsive` has requested."""
-        if self._unresponsive:
-            names, self._unresponsive = self._unresponsive, {}
-            for name in names:
-                if ("verified", name) not in self._timers:
-                    self._start_trial(name, now)
+        names, self.unresponsive = self.unresponsive, {}
+        for name in names:
+            if ("verified", name) not in self._timers:
+                self._start_trial(name, now)
 
     def remove_outdated(self) -> None:
         """Forget the addresses of members that have stopped, restarted or moved."""
         if self._table_version == self._membership.version:
             return
         self._table_version = self._membership.version
-        for name, (member, _) in [*self._sources.items()]:
+        for name, (member, _) in [*self.sources.items()]:
             if not self._is_current(member):
-                del self._sources[name]
+                del self.sources[name]
         for name, fallback in [*self._fallbacks.items()]:
             if not self._is_current(fallback.member):
                 self._remove(name)
@@ -133,9 +133,8 @@ class FallbackPaths:
 
     def _start_trial(self, name: str, now: int) -> None:
         self.remove_outdated()
-        running = self._trials.running
-        if name in self._sources and name not in running and len(running) < MAX_TRIALS:
-            member, self._candidates[name] = self._sources[name]
+        if name in self.sources and name not in self.trials and len(self.trials) < MAX_TRIALS:
+            member, self._candidates[name] = self.sources[name]
             self._trials.start(member, self._membership.rtt.probe_timeout(name), now)
 
     def _send_attempt(self, trial: Trial) -> None:
@@ -160,8 +159,8 @@ class FallbackPaths:
             self._timers.set(("verified", name), now + MIN_RECHECK_INTERVAL_NS, lambda _: None)
         elif not trial.control_responses:
             self._remove(name)
-            if name in self._sources and self._sources[name][1] == source:
-                del self._sources[name]
+            if name in self.sources and self.sources[name][1] == source:
+                del self.sources[name]
 
     def _add(self, member: Claim, source: Address, now: int) -> None:
         """Send all datagrams for `member` to `source`, and notify the member."""

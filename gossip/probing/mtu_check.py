@@ -1,8 +1,8 @@
 """Detects paths that deliver small datagrams but lose full-size datagrams.
 
-Probes are small, so a path with a small MTU looks healthy although no data crosses it. A member
-that is missing data keeps asking for the data. When a member has been sending more than membership
-traffic for a few seconds, a path trial therefore tests the path. An idle cluster runs no trials.
+Probes are small, so a path with a small MTU looks healthy although no data crosses it. The symptom
+is a *stall*: a member keeps pulling, but for several seconds none of the updates that one side
+lacks arrive. Only a stall or an operator starts a path trial, so a healthy cluster runs none.
 
 The test request is a join request, which is padded to the full size, and so is its response.
 Release 0.3.0 does not pad the response, so only one direction is tested. The control request is a
@@ -12,35 +12,35 @@ request to probe this member, which gets either an ack or a nack.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
+from coterie.crdt import CausalContext, Store
 from coterie.gossip.member import Claim, public_key
-from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.members.path_trials import Outcome, PathTrials, Trial
 from coterie.gossip.outbox import MIN_MTU_REQUEST_ID
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.claims import encode_claim
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.gossip.wire.messages import (
     Ack,
-    Buckets,
-    Claims,
     DecodedDatagram,
-    Join,
     Nack,
-    ObservedAddress,
-    Position,
-    Probe,
     ProbeRequest,
+    Pull,
     Table,
     encode_join,
 )
 
-MIN_ACTIVITY_NS = 3 * SECOND
-"""How long a member must have been exchanging data before its path is tested."""
+MIN_STALL_NS = 3 * SECOND
+"""How long replication with a member must have made no progress before its path is tested."""
 
-MAX_ACTIVITY_GAP_NS = 90 * SECOND
-"""A pause of this length ends a period of activity. It exceeds the longest retry backoff."""
+MIN_FULL_SIZE_BYTES = MAX_DATAGRAM - 100
+"""A datagram of at least this size shows that data is arriving."""
+
+MAX_WATCHED_MEMBERS = 64
+"""Maximum number of members that are watched for a stall."""
 
 MEMBER_TRIAL_INTERVAL_NS = 60 * SECOND
 """Minimum time between automatic trials with the same member."""
@@ -54,25 +54,38 @@ ATTEMPT_INTERVAL_NS = 500 * MILLISECOND
 FAST_ATTEMPT_INTERVAL_NS = 100 * MILLISECOND
 """Time between the attempts of a trial for which an operator is waiting."""
 
-_MEMBERSHIP_MESSAGES = frozenset(
-    {Probe, Ack, Nack, ProbeRequest, Claims, Position, Join, Table, Buckets, ObservedAddress}
-)
+
+class Gap(NamedTuple):
+    """The difference between the local causal context and that of another member."""
+
+    missing_here: CausalContext
+    missing_there: CausalContext
+    due: int
+    """When the path is tested, unless the gap has narrowed by then."""
 
 
 class MtuCheck:
-    """Tests whether full-size datagrams cross the paths to other members, and warns if not."""
+    """Tests whether full-size datagrams cross the paths to other members, and warns if not.
 
-    def __init__(self, shared: PeerContext) -> None:
+    Args:
+        seen_by: Returns the latest known causal context of a member.
+    """
+
+    def __init__(
+        self, shared: PeerContext, store: Store, seen_by: Callable[[str], CausalContext | None]
+    ) -> None:
+        self._store = store
+        self._seen_by = seen_by
         self._membership = shared.membership
         self._outbox = shared.outbox
         self._warnings = shared.warnings
         self._trials = PathTrials(
             shared, MtuCheck, self._send_attempt, self._on_outcome, MIN_MTU_REQUEST_ID
         )
-        self._activity: OrderedDict[str, tuple[int, int]] = OrderedDict()
-        """For each active member, the earliest time for a trial and the time of its last datagram.
-        The least recently active member is first.
-        """
+        self._gaps: OrderedDict[str, Gap] = OrderedDict()
+        """The gap to each member that has pulled. The member that pulled last is at the end."""
+        self._full_size_at: int | None = None
+        """When the latest full-size datagram arrived outside a trial."""
         self._next_trial_at: int | None = None
         self._too_small: dict[str, None] = {}
 
@@ -90,35 +103,55 @@ class MtuCheck:
             self._too_small.pop(name, None)
             self._start_trial(name, FAST_ATTEMPT_INTERVAL_NS, now)
 
-    def inspect(self, datagram: DecodedDatagram, now: int) -> None:
-        """Pass the responses in `datagram` to the trial with its sender, or start a trial."""
-        sender, messages = datagram.sender, datagram.messages
-        trial = self._trials.running.get(sender)
-        if trial is not None:
-            if any(
-                type(each) is Table and each.request_id == trial.request_id for each in messages
-            ):
-                self._trials.finish(trial, Outcome.WORKING, now)
-            elif any(
-                isinstance(each, Ack | Nack) and each.sequence == trial.request_id
-                for each in messages
-            ):
-                trial.control_responses += 1
-        elif not _MEMBERSHIP_MESSAGES.issuperset(map(type, messages)):
-            self._on_activity(sender, now)
+    def inspect(self, datagram: DecodedDatagram, size: int, now: int) -> None:
+        """Look for trial responses and for a stall in a processed `datagram` of `size` bytes."""
+        sender = datagram.sender
+        if sender in self._trials.running:
+            self._inspect_responses(self._trials.running[sender], datagram, now)
+            return
+        if size >= MIN_FULL_SIZE_BYTES:
+            self._full_size_at = now
+        for message in datagram.messages:
+            if type(message) is Pull and message.session:
+                self._on_pull(sender, now)
 
-    def _on_activity(self, name: str, now: int) -> None:
-        activity = self._activity
-        while activity and (
-            len(activity) >= MAX_MEMBERS
-            or now - next(iter(activity.values()))[1] > MAX_ACTIVITY_GAP_NS
+    def _inspect_responses(self, trial: Trial, datagram: DecodedDatagram, now: int) -> None:
+        messages = datagram.messages
+        if any(type(each) is Table and each.request_id == trial.request_id for each in messages):
+            self._trials.finish(trial, Outcome.WORKING, now)
+        elif any(
+            isinstance(each, Ack | Nack) and each.sequence == trial.request_id for each in messages
         ):
-            activity.popitem(last=False)
-        due, _ = activity.pop(name, (now + MIN_ACTIVITY_NS, now))
-        if now >= due and (self._next_trial_at is None or now >= self._next_trial_at):
-            due, self._next_trial_at = now + MEMBER_TRIAL_INTERVAL_NS, now + TRIAL_INTERVAL_NS
+            trial.control_responses += 1
+
+    def _on_pull(self, name: str, now: int) -> None:
+        """Start a trial if the gap to the member `name` has not narrowed for too long."""
+        local, remote = self._store.context, self._seen_by(name)
+        gap = self._gaps.pop(name, None)
+        if remote is None:
+            return
+        if gap is None or not self._is_stalled(gap, remote, now):
+            here, there = CausalContext(remote.beyond(local)), CausalContext(local.beyond(remote))
+            gap = Gap(here, there, now + MIN_STALL_NS)
+        elif now >= gap.due and (self._next_trial_at is None or now >= self._next_trial_at):
+            gap = gap._replace(due=now + MEMBER_TRIAL_INTERVAL_NS)
+            self._next_trial_at = now + TRIAL_INTERVAL_NS
             self._start_trial(name, ATTEMPT_INTERVAL_NS, now)
-        activity[name] = due, now
+        self._gaps[name] = gap
+        if len(self._gaps) > MAX_WATCHED_MEMBERS:
+            self._gaps.popitem(last=False)
+
+    def _is_stalled(self, gap: Gap, remote: CausalContext, now: int) -> bool:
+        """Return whether one side has received none of the updates that it lacked in `gap`."""
+        # A range sync advances the context only at its end, so only its receiver can see progress.
+        is_receiving = self._full_size_at is not None and now - self._full_size_at < MIN_STALL_NS
+        if gap.missing_here and not is_receiving and _lacks(self._store.context, gap.missing_here):
+            return True
+        return (
+            bool(gap.missing_there)
+            and _lacks(remote, gap.missing_there)
+            and not self._store.is_behind(remote)
+        )
 
     def _start_trial(self, name: str, interval: int, now: int) -> None:
         member = self._membership.get(name)
@@ -146,3 +179,8 @@ class MtuCheck:
         if outcome is Outcome.BROKEN:
             self._too_small[member.name] = None
             self._warnings.warn("small mtu", now, member.address, member.name)
+
+
+def _lacks(context: CausalContext, dots: CausalContext) -> bool:
+    """Return whether `context` contains none of `dots`."""
+    return not dots.common(context)

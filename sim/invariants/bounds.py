@@ -47,6 +47,7 @@ from coterie.gossip.messaging.queries import (
 from coterie.gossip.messaging.reassembly import MAX_PARTIAL_EVENTS
 from coterie.gossip.messaging.transmit_queue import MAX_QUEUED_EVENTS
 from coterie.gossip.operator_warnings import MAX_WARNINGS
+from coterie.gossip.probing.mtu_check import MAX_WATCHED_MEMBERS
 from coterie.gossip.probing.port_unreachable import MAX_RECORDED_PROBES
 from coterie.gossip.probing.prober import (
     MAX_CHALLENGES,
@@ -258,6 +259,8 @@ def _contact_sizes(peer: Peer, members: int) -> list[Size]:
         ("admissions received", len(peer._readiness_check._admitted), members),
         ("members admitted early", len(peer._readiness_check._admitted_early), members),
         ("admission requests", len(peer._readiness_check._requested), members),
+        ("relays for admission requests", len(peer._readiness_check._probe_relays), members),
+        ("announcements", len(peer._readiness_check._announced._announcements), MAX_MEMBERS),
         ("admission rejections", len(peer._readiness_check._rejections), members),
         (
             "contexts awaited for readiness",
@@ -270,12 +273,13 @@ def _contact_sizes(peer: Peer, members: int) -> list[Size]:
         ("paths to other addresses", len(discovery.paths), MAX_MEMBERS),
         ("tests of the local address", len(discovery._tests), MAX_TESTS),
         ("votes for the local address", len(discovery._votes), members),
-        ("source addresses of members", len(fallbacks._sources), members),
-        ("members awaiting a path trial", len(fallbacks._unresponsive), members),
+        ("source addresses of members", len(fallbacks.sources), members),
+        ("members awaiting a path trial", len(fallbacks.unresponsive), members),
         ("fallback paths", len(fallbacks._fallbacks), members),
         ("source addresses on trial", len(fallbacks._candidates), MAX_TRIALS),
-        ("address trials", len(fallbacks._trials.running), MAX_TRIALS),
-        ("members that exchange data", len(peer.mtu_check._activity), MAX_MEMBERS),
+        ("address trials", len(fallbacks.trials), MAX_TRIALS),
+        ("members watched for a stall", len(peer.mtu_check._gaps), MAX_WATCHED_MEMBERS),
+        ("MTU trials", len(peer.mtu_check._trials.running), members),
         ("members behind a small MTU", len(peer.mtu_check._too_small), members),
         ("second addresses of members", len(membership._second_addresses), members),
         ("pull sessions", len(peer._replication._latest_sessions), members),

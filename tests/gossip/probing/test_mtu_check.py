@@ -6,6 +6,7 @@ import pytest
 
 from coterie.gossip import Address
 from coterie.gossip.effects import Trouble
+from coterie.gossip.probing.mtu_check import MtuCheck
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from tests.gossip.conversation import VirtualNetwork, where
 
@@ -81,3 +82,29 @@ def test_idle_cluster_sends_no_full_size_datagrams() -> None:
     net.capturing = True
     net.run(120)
     assert max(map(len, net.wire)) < MAX_DATAGRAM // 2
+
+
+@pytest.mark.parametrize("delay", [0.0005, 0.1])
+def test_busy_healthy_cluster_runs_no_trials(delay: float, monkeypatch) -> None:
+    trials = []
+    monkeypatch.setattr(MtuCheck, "_send_attempt", lambda _, trial: trials.append(trial))
+    net = NarrowNetwork(delay=delay)
+    peers = net.cluster(3)
+    for number in range(300):
+        peers[number % 3].map("m")[str(number)] = "x" * 2000
+        net.run(0.1)
+    newcomer = net.peer("n3", join=[where("n0")])
+    net.until(lambda: newcomer.readiness.ready, 60)
+    net.run(10)
+    assert trials == []
+
+
+def test_stall_is_detected_although_small_writes_arrive() -> None:
+    net = NarrowNetwork()
+    writer, _ = net.cluster(2)
+    net.limits[where("n0")] = 1000
+    writer.map("m")["large"] = "x" * 5000
+    for number in range(100):
+        writer.map("m")["small"] = number
+        net.run(0.2)
+    assert net.mtu_warnings()
