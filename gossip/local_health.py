@@ -59,7 +59,8 @@ class LocalHealth:
 
         The timer was set for `due`, with a duration of `waited`. A late timer raises the score.
         """
-        if not self._late_threshold or now - due <= max(self._late_threshold, waited // 4):
+        delay = now - due
+        if not self._late_threshold or delay <= self._late_threshold or delay <= waited // 4:
             return False
         self.penalize()
         return True

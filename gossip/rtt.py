@@ -14,7 +14,7 @@ References: Jacobson, "Congestion avoidance and control" (1988); RFC 6298, secti
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from .statistics import Histogram
 from .timing import MILLISECOND, SECOND, Timing
@@ -32,7 +32,8 @@ LATENCY_SAMPLES = 3
 """Number of recent probes whose minimum RTT counts as the latency of the link."""
 
 
-class Estimate(NamedTuple):
+@dataclass(slots=True)
+class Estimate:
     """A smoothed RTT and its variation, in nanoseconds."""
 
     smoothed: int
@@ -73,7 +74,7 @@ class RttEstimator:
         detector.
         """
         self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
-        self.record_exchange(name, rtt)
+        self._exchanges[name] = _smoothed(self._exchanges.get(name), rtt)
 
     def record_exchange(self, name: str, rtt: int) -> None:
         """Record that the member `name` responded to data or a request after `rtt` nanoseconds."""
@@ -119,13 +120,18 @@ class RttEstimator:
         timeout = timing.probe_timeout
         if link is not None:
             adaptive = link.smoothed + 4 * link.variation
-            timeout = min(timeout, max(timing.probe_timeout_min, adaptive))
-        return max(timeout, self.slow_link_timeout(name))
+            if adaptive < timing.probe_timeout_min:
+                timeout = timing.probe_timeout_min
+            elif adaptive < timeout:
+                timeout = adaptive
+        # A slow link timeout always exceeds `Timing.probe_timeout`.
+        return self.slow_link_timeout(name) or timeout
 
     def slow_link_timeout(self, name: str) -> int:
         """Return the minimum probe timeout if recent acks were all too late, and otherwise 0."""
         recent = self._recent.get(name, ())
-        if len(recent) < LATENCY_SAMPLES or min(recent) < self._timing.probe_timeout:
+        limit = self._timing.probe_timeout
+        if not recent or recent[-1] < limit or len(recent) < LATENCY_SAMPLES or min(recent) < limit:
             return 0
         return min(recent) * 5 // 4
 
@@ -135,8 +141,10 @@ class RttEstimator:
 
 
 def _smoothed(estimate: Estimate | None, rtt: int) -> Estimate:
+    """Add the sample `rtt` to `estimate` in place, or start a new estimate, and return it."""
     if estimate is None:
         return Estimate(rtt, rtt // 2)
-    smoothed, variation = estimate
-    variation += (abs(rtt - smoothed) - variation) // 4
-    return Estimate(smoothed + (rtt - smoothed) // 8, variation)
+    error = rtt - estimate.smoothed
+    estimate.variation += ((error if error > 0 else -error) - estimate.variation) // 4
+    estimate.smoothed += error // 8
+    return estimate

@@ -74,7 +74,8 @@ class Timers(TimerScope):
     def _drop_stale(self) -> None:
         """Pop stale entries from the top, and rebuild the heap if most entries are stale."""
         heap, live = self._heap, self._live
-        if len(heap) > 64 + 4 * len(live):
+        size = len(heap)
+        if size > 64 and size > 64 + 4 * len(live):
             heap[:] = live.values()
             heapify(heap)
         while heap:

@@ -191,9 +191,10 @@ class Prober:
     # Periodic probes.
 
     def _tick(self, now: int) -> None:
-        for pending in [*self._pending.values()]:
-            if pending.due <= now:
-                self._conclude_probe(pending, now)
+        if self._pending:
+            for pending in [*self._pending.values()]:
+                if pending.due <= now:
+                    self._conclude_probe(pending, now)
         interval = self._timing.probe_interval
         self._health.late(self._due, now, interval)
         factor = self._health.factor
