@@ -196,7 +196,7 @@ def test_member_without_a_network_does_not_start_alone_with_min_members() -> Non
     new = net.peer("n1", join=[where("n0")], min_members=2)
     net.run(120)
     assert not new.readiness.ready
-    assert not net.effects("n1", Trouble)
+    assert net.effects("n1", Trouble) == [Trouble("unanswered", where("n0"), "")]
     net.heal()
     net.until(lambda: new.readiness.ready, 10)
     assert new.map("data")["key"] == "value"

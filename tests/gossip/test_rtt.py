@@ -59,10 +59,14 @@ def test_unmeasured_member_uses_the_aggregate_estimate() -> None:
 def test_timeout_stays_within_its_bounds(samples: list[int]) -> None:
     lan = Timing.lan()
     estimator = RttEstimator(lan)
-    for each in samples:
+    for count, each in enumerate(samples, 1):
         estimator.record("a", each)
-        for name in ("a", "stranger"):
-            assert lan.probe_timeout_min <= estimator.probe_timeout(name) <= lan.probe_timeout
+        assert lan.probe_timeout_min <= estimator.probe_timeout("stranger") <= lan.probe_timeout
+        latency = min(samples[count - 3 : count]) if count >= 3 else 0
+        if latency >= lan.probe_timeout:
+            assert estimator.probe_timeout("a") == latency * 5 // 4
+        else:
+            assert lan.probe_timeout_min <= estimator.probe_timeout("a") <= lan.probe_timeout
         smoothed = estimator.seconds("a")
         assert smoothed is not None
         assert 0 <= smoothed <= max(samples) / SECOND

@@ -292,7 +292,7 @@ def test_request_smuggled_behind_conflicting_lengths_is_not_served(agent: Agent)
     request = f"GET /healthz HTTP/1.1\nHost: localhost\n{lengths}{following}"
     response = raw_exchange(agent, request)
     assert response.startswith("HTTP/1.1 400")
-    assert response.count("HTTP/1.1") == 2, "one status line, plus a mention in the error detail"
+    assert response.count("HTTP/1.1") == 1, "the second request must not get a response"
 
 
 async def test_every_stream_ends_when_node_leaves():
