@@ -12,7 +12,7 @@ from tempfile import gettempdir
 from typing import Any
 
 from coterie.bench import channel
-from coterie.bench.measure import Comparison, Measurement, Progress
+from coterie.bench.measure import UNFINISHED, Comparison, Measurement, Progress
 
 ROUNDS = 3
 
@@ -36,7 +36,8 @@ def compare_releases(
         ours, theirs = taken.values()
         for what, measurement in ours[0].items():
             if what in theirs[0]:
-                samples = [[run[what]["value"] for run in runs] for runs in (ours, theirs)]
+                values = [[run[what]["value"] for run in runs] for runs in (ours, theirs)]
+                samples = [[UNFINISHED if v is None else v for v in each] for each in values]
                 beside = [Comparison.of(name, *samples)]
                 yield Measurement.of(topic, what, samples[0], measurement["unit"], beside)
 

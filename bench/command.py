@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import platform
 import sys
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coterie.bench import against
-from coterie.bench.measure import Comparison, Measurement, Progress
+from coterie.bench.measure import UNFINISHED, Comparison, Measurement, Progress
 
 if TYPE_CHECKING:
     # The type that `add_subparsers` returns.
@@ -28,6 +29,7 @@ TOPICS = {
     "sim": "speed of the simulator with 10, 100 and 1,000 members, relative to real time",
     "membership": "detection times, false suspicions and traffic of a simulated cluster",
     "cluster": "real agents: latency of crash detection, leaves and events; cold starts; pauses",
+    "network": "real agents on slow and long links, compared with TCP (mostly needs root)",
     "store": "cost of a node's store after long use, with many entries, and under load",
     "embed": "embedded nodes: calls from threads and asyncio, startup, CPU-bound applications",
     "apps": "rate limits, caches, sessions, key ownership and leader election",
@@ -41,11 +43,14 @@ TOPICS = {
 OPTIONS = {
     "membership": ("full", "only", "jobs", "plots"),
     "cluster": ("full", "only"),
+    "network": ("full", "only", "scale", "against"),
     "store": ("full", "only", "plots"),
     "peers": ("full", "against"),
     "sharded": ("full",),
 }
 """The command-line options that each topic accepts."""
+
+MAX_SCALE = 10
 
 
 def add(subparsers: Subparsers) -> None:
@@ -61,7 +66,7 @@ def add(subparsers: Subparsers) -> None:
     parser.add_argument("-o", dest="output", default="table", choices=["table", "json"])
     text = "compare with the coterie release installed in PYTHON, using interleaved runs"
     parser.add_argument("--against", default="", metavar="PYTHON", help=text)
-    trials = parser.add_argument_group("membership, cluster and store")
+    trials = parser.add_argument_group("membership, cluster, network and store")
     trials.add_argument("--full", action="store_true", help="run all trials and sizes")
     text = "run only the cases whose name contains TEXT"
     trials.add_argument("--only", default="", metavar="TEXT", help=text)
@@ -72,7 +77,21 @@ def add(subparsers: Subparsers) -> None:
     campaign.add_argument(
         "--jobs", type=int, default=0, help="worker processes (default: one per core)"
     )
+    network = parser.add_argument_group("network")
+    text = "multiply data sizes by FACTOR, such as 0.1 for a quick run (default: 1)"
+    network.add_argument("--scale", type=parse_scale, default=1.0, metavar="FACTOR", help=text)
     parser.set_defaults(run=run)
+
+
+def parse_scale(text: str) -> float:
+    try:
+        scale = float(text)
+    except ValueError:
+        scale = math.nan
+    if not 0 < scale <= MAX_SCALE:
+        expected = f"a number above 0 and at most {MAX_SCALE}"
+        raise argparse.ArgumentTypeError(f"invalid factor {text!r}: expected {expected}")
+    return scale
 
 
 def run(args: argparse.Namespace) -> int:
@@ -85,17 +104,25 @@ def run(args: argparse.Namespace) -> int:
     options = {
         topic: {name: getattr(args, name) for name in names} for topic, names in OPTIONS.items()
     }
-    # The "peers" topic does its own comparison with the other release.
-    compare_all = args.against and args.topic != "peers"
-    taken = against.compare_releases(topics, args.against, progress) if compare_all else None
-    measurements = list(taken or measure(topics, progress, options))
+    measurements: list[Measurement] = []
+    for topic in topics:
+        # The "network" topic runs the other release's agents itself, so that release does not need
+        # to have the topic. The "peers" topic does its own comparison when it is run alone.
+        if args.against and topic != "network" and args.topic != "peers":
+            measurements += against.compare_releases([topic], args.against, progress)
+        else:
+            measurements += measure([topic], progress, options)
     if args.output == "json":
-        print(
-            json.dumps({"machine": machine(), "figures": [asdict(each) for each in measurements]})
-        )
-    else:
+        figures = [asdict(each, dict_factory=json_object) for each in measurements]
+        print(json.dumps({"machine": machine(), "figures": figures}))
+    elif measurements:
         show(measurements)
     return 0
+
+
+def json_object(fields: Sequence[tuple[str, object]]) -> dict[str, object]:
+    """Return `fields` as a dict with None for `UNFINISHED`, because JSON has no infinity."""
+    return {name: None if value == UNFINISHED else value for name, value in fields}
 
 
 def measure(
@@ -116,7 +143,7 @@ def machine() -> dict[str, object]:
     return {
         "python": platform.python_version(),
         "system": f"{platform.system()} {platform.machine()}",
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count(),
     }
 
 
@@ -148,8 +175,10 @@ def table(measurements: Sequence[Measurement]) -> list[list[str]]:
 
 def format_comparison(beside: Comparison) -> str:
     """Format another product's result together with the ratio of coterie's result to it."""
-    if beside.value is None or beside.ratio is None:
+    if beside.value is None:
         return f"{beside.peer} not installed"
+    if beside.ratio is None or beside.ratio == UNFINISHED:
+        return f"{beside.peer} {rounded(beside.value)}"
     return f"{beside.peer} {rounded(beside.value)} ({rounded(beside.ratio)}×)"
 
 
@@ -182,6 +211,8 @@ def aligned(rows: Sequence[Sequence[str]]) -> str:
 
 def rounded(number: float) -> str:
     """Format `number` with three significant digits. Further digits would be noise."""
+    if number == UNFINISHED:
+        return "did not finish"
     if abs(number) < 100:
         return f"{number:.3g}"
     digits = len(str(int(abs(number)))) - 3

@@ -7,6 +7,7 @@ shared host varies and both must be measured under the same conditions.
 from __future__ import annotations
 
 import gc
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
@@ -23,6 +24,9 @@ Prepare = Callable[[], Run]
 
 RUNS = 7
 
+UNFINISHED = math.inf
+"""The sample of a run that did not finish. It sorts last, and is null in the JSON output."""
+
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
@@ -33,12 +37,17 @@ class Comparison:
     low: float | None = None
     high: float | None = None
     ratio: float | None = None
-    """The median of the per-round ratios of coterie's sample to the other product's sample."""
+    """The median of the per-round ratios of coterie's sample to the other product's sample.
+
+    Rounds in which the other sample is zero or `UNFINISHED` have no ratio.
+    """
 
     @classmethod
     def of(cls, peer: str, ours: Sequence[float], theirs: Sequence[float]) -> Comparison:
         """Compare two lists of interleaved samples."""
-        ratio = median(mine / other for mine, other in zip(ours, theirs, strict=True))
+        rounds = zip(ours, theirs, strict=True)
+        ratios = [mine / other for mine, other in rounds if other not in (0, UNFINISHED)]
+        ratio = median(ratios) if ratios else None
         return cls(peer, median(theirs), min(theirs), max(theirs), ratio)
 
 
