@@ -40,6 +40,8 @@ def compare_releases(
                 samples = [[UNFINISHED if v is None else v for v in each] for each in values]
                 beside = [Comparison.of(name, *samples)]
                 yield Measurement.of(topic, what, samples[0], measurement["unit"], beside)
+            else:
+                progress(f"{topic}: skipping {what!r}, because {name} has no row with this label")
 
 
 def run_topic(topic: str, python: str, progress: Progress) -> dict[str, Any]:

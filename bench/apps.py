@@ -52,7 +52,7 @@ def measure(progress: Progress) -> Iterator[Measurement]:
     yield from owners()
     progress("leader failover")
     yield from failover()
-    progress(f"the memory of two processes with {SESSIONS:,} sessions")
+    progress(f"memory of two processes with {SESSIONS:,} sessions")
     yield from memory()
 
 
@@ -63,7 +63,7 @@ def owners() -> Iterator[Measurement]:
     node = sim["n0"]
     ours = {
         f"owner(key), {MEMBERS} members": repeat(lambda: node.owner("job")),
-        "the same, another key each time": repeat(lambda: node.owner(next(keys))),
+        "owner(key), a different key per call": repeat(lambda: node.owner(next(keys))),
     }
     yield from compare("apps", ours, {}, "µs", micro, "≤ 5")
 
@@ -81,7 +81,7 @@ def failover() -> Iterator[Measurement]:
             next(each for each in candidates if each.name == leader).kill()
             observer.call(leader_after, leader)
             taken.append(time.perf_counter() - began)
-    yield Measurement.of("apps", "another leads after the leader was killed", taken, "s", bar="≤ 1")
+    yield Measurement.of("apps", "failover after the leader is killed", taken, "s", bar="≤ 1")
 
 
 async def start_candidate(node: Node) -> None:
@@ -102,7 +102,7 @@ def limits(node: BlockingNode, server: Any) -> Iterator[Measurement]:
     limiter, clients = node.limiter("calls", rate=10**9, per=60.0), cycle(range(CALLS))
     ours = {
         "limiter.hit(key)": repeat(lambda: limiter.hit("ann")),
-        f"the same, {CALLS:,} keys": repeat(lambda: limiter.hit(next(clients))),
+        f"limiter.hit(key), {CALLS:,} keys": repeat(lambda: limiter.hit(next(clients))),
     }
 
     def in_redis() -> bool:
@@ -157,8 +157,8 @@ def memory() -> Iterator[Measurement]:
     """
     program = "import sys; from coterie.bench import apps; apps.begin_sessions(int(sys.argv[1]))"
     began, received = map(float, run(program, str(SESSIONS)).split())
-    for what, size in ("began", began), ("received", received):
-        label = f"a process that {what} {SESSIONS:,} sessions"
+    for what, size in ("created", began), ("replicated", received):
+        label = f"memory of a process that {what} {SESSIONS:,} sessions"
         yield Measurement.of("apps", label, [size], "MiB", bar="≤ 57")
 
 

@@ -53,11 +53,11 @@ def measure(progress: Progress, *, python: str = sys.executable) -> Iterator[Mea
         cluster.wait_until_together(SIZE + 2.0)
         idle = [each.share for each in observe_idle(cluster.running, IDLE_SECONDS)]
         yield measurement("CPU of an idle agent, % of a core", mean(idle))
-        yield measurement("CPU time for a garbage datagram, µs", garbage(cluster.running[-1]))
+        yield measurement("CPU time per invalid datagram, µs", garbage(cluster.running[-1]))
         arrived = broadcast_events(cluster, EVENTS)
-        yield measurement(f"event, until all of {SIZE} have it, s", median(map(max, arrived)))
+        yield measurement(f"user event delivery to all {SIZE} agents, s", median(map(max, arrived)))
         took = [max(kill_one(cluster)) for _ in range(CRASHES)]
-        yield measurement("killed, until all others know, s", median(took))
+        yield measurement("crash detection by all other agents, s", median(took))
 
 
 def measurement(what: str, value: float) -> Measurement:
@@ -83,5 +83,5 @@ def garbage(agent: Agent) -> float:
                 sender.sendto(JOIN_FORM + os.urandom(200), agent.address)
             if not sent % 1000:
                 arrived = partial(_at_least, received, before + sent * 9 // 10)
-                wait_for(arrived, "for garbage to arrive")
+                wait_for(arrived, "for the invalid datagrams to arrive")
         return (agent.cpu_seconds() - cpu) / (received() - before) * 1e6

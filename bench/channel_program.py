@@ -29,14 +29,16 @@ ENTRIES = 100_000
 
 
 def main() -> None:
-    measurements = {"CPU time of 100 simulated members, forming and 60 s after it, s": simulated()}
+    measurements = {
+        "CPU time of 100 simulated members, cluster formation plus 60 s, s": simulated()
+    }
     for size in SIZES:
         took, sealed = sealing(size - OVERHEAD)
-        measurements[f"sealed and opened, {size:,} bytes, µs"] = took
-        measurements[f"bytes around {size - OVERHEAD:,}"] = sealed - (size - OVERHEAD)
-    measurements[f"start with {ENTRIES:,} entries, from a sealed disk if there are any, s"] = (
-        started()
-    )
+        measurements[f"encrypt and decrypt {size:,} bytes, µs"] = took
+        measurements[f"overhead for a payload of {size - OVERHEAD:,} bytes, B"] = sealed - (
+            size - OVERHEAD
+        )
+    measurements[f"startup with {ENTRIES:,} entries, encrypted at rest if supported, s"] = started()
     print(json.dumps(measurements))
 
 

@@ -84,8 +84,8 @@ def killed(size: int) -> Case:
 
     def case(trials: int, progress: Progress) -> Iterator[Measurement]:
         took = repeated(kill_one, trials, progress, size)
-        yield measurement(f"killed, until the first of {size} knows", [*map(min, took)], "")
-        yield measurement(f"killed, until all of {size} know", [*map(max, took)], "≤ 2.0")
+        yield measurement(f"crash detection, first of {size} agents", [*map(min, took)], "")
+        yield measurement(f"crash detection, all {size} agents", [*map(max, took)], "≤ 2.0")
 
     return case
 
@@ -107,7 +107,7 @@ def kill_one(cluster: Agents) -> list[float]:
 def leave(trials: int, progress: Progress) -> Iterator[Measurement]:
     """Measure how long a graceful leave takes to reach all other agents."""
     took = [max(seconds) for seconds in repeated(leave_one, trials, progress)]
-    yield measurement(f"told to leave, until all of {SIZE} know", took, "≤ 0.05")
+    yield measurement(f"leave propagation to all {SIZE} agents", took, "≤ 0.05")
 
 
 def leave_one(cluster: Agents) -> list[float]:
@@ -136,13 +136,13 @@ def summarize_broadcasts(arrived: Sequence[Sequence[float]], size: int) -> Itera
     For each event, `arrived` has the latency in seconds at every agent that received the event.
     """
     took = sorted(max(each) for each in arrived if len(each) == size)
-    what = f"event of a user, until all of {size} have it"
+    what = f"user event delivery to all {size} agents"
     yield measurement(what, took, "≤ 0.05")
     yield replace(
-        measurement(f"{what}, 99%", took, "≤ 0.25"), value=took[ceil(0.99 * len(took)) - 1]
+        measurement(f"{what}, p99", took, "≤ 0.25"), value=took[ceil(0.99 * len(took)) - 1]
     )
     missed = sum(size - len(each) for each in arrived)
-    yield measurement("event of a user, missed by some agent", [missed], "0", "")
+    yield measurement("user events missed by at least one agent", [missed], "0", "")
 
 
 class Listener:
@@ -210,10 +210,10 @@ def cold(trials: int, progress: Progress) -> Iterator[Measurement]:
         since_fork.append(together - forked)
         since_bound.append(together - bound)
     yield measurement(
-        f"{COLD_START_AGENTS} start, from the first fork to full views", since_fork, "≤ 3.0"
+        f"{COLD_START_AGENTS} agents start, first fork to convergence", since_fork, "≤ 3.0"
     )
     yield measurement(
-        f"{COLD_START_AGENTS} start, from the last socket to full views", since_bound, "≤ 3.0"
+        f"{COLD_START_AGENTS} agents start, last bind to convergence", since_bound, "≤ 3.0"
     )
 
 
@@ -237,7 +237,7 @@ def stopped(trials: int, progress: Progress) -> Iterator[Measurement]:
     """Measure how long the cluster takes to converge after half of its agents were paused."""
     took = repeated(partial(stop_half, seconds=STOPPED_SECONDS), trials, progress)
     yield measurement(
-        f"half of {SIZE} stopped for {STOPPED_SECONDS:.0f} s, until all agree", took, "≤ 1.0"
+        f"convergence after half of {SIZE} pause for {STOPPED_SECONDS:.0f} s", took, "≤ 1.0"
     )
 
 

@@ -37,22 +37,22 @@ ENTRIES = 100_000
 TARGETS = {
     "LWWMap.put, each with its delta": "≥ 1.5× pycrdt (target 3×)",
     "LWWMap.put, each delta as bytes": "≥ 1× pycrdt",
-    "LWWMap.update of all, one delta": "≥ 1× pycrdt (target 2×)",
+    "LWWMap.update of all entries, one delta": "≥ 1× pycrdt (target 2×)",
     "PNCounter.increment": "≥ 1× loro (target 3×)",
     "ORSet.add": "≥ 150,000",
     "ORSet.remove": "≥ 150,000",
     "LWWMap[key]": "≥ 0.5× loro (target 1×)",
     "LWWMap.merge of 100 entries into 100,000": "< 2",
     "LWWMap.merge of 100 entries into 10,000": "< 2",
-    "LWWMap.merge, the one divided by the other": "0.8 to 1.2",
+    "LWWMap.merge, large map relative to small": "0.8 to 1.2",
     "LWWMap.from_bytes": "≥ 0.5× pycrdt (target 1×)",
     "LWWMap.to_bytes, one entry changed": "≥ 0.33× pycrdt",
-    "LWWMap.to_bytes, one entry new": "≥ 0.33× pycrdt",
-    "state of an LWWMap, for each entry": "≤ 30",
+    "LWWMap.to_bytes, one entry added": "≥ 0.33× pycrdt",
+    "state of an LWWMap, per entry": "≤ 30",
     "digest and delta, 100 entries changed": "≤ 2,800",
-    "state after 100,000 sets of 10 keys": "≤ 1,024",
-    "memory of an LWWMap, for each entry": "≤ 450",
-    "memory of an LWWMap read in key order, for each entry": "≤ 450",
+    "state after 100,000 writes to 10 keys": "≤ 1,024",
+    "memory of an LWWMap, per entry": "≤ 450",
+    "memory of an LWWMap read in key order, per entry": "≤ 450",
 }
 """The target for each measurement at `ENTRIES` entries, as an absolute value or a ratio."""
 
@@ -128,7 +128,7 @@ def update(pairs: Pairs, progress: Progress) -> list[Measurement]:
     progress("LWWMap.update")
     mapping: dict[str | bytes, str] = dict(pairs)
     ours: dict[str, Prepare] = {
-        "LWWMap.update of all, one delta": lambda: partial(LWWMap("bench").update, mapping)
+        "LWWMap.update of all entries, one delta": lambda: partial(LWWMap("bench").update, mapping)
     }
     theirs = dict([library_runs(Pycrdt, lambda doc: partial(doc.put_all, pairs))])
     return compare("crdt", ours, theirs, "writes/s", rate(len(pairs)))
@@ -203,8 +203,8 @@ def in_key_order(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     progress("LWWMap in key order")
     entries = filled(pairs)
     ours: dict[str, Prepare] = {
-        "LWWMap in key order, the first time": lambda: partial(walk, entries.fork("bench")),
-        "LWWMap in key order, again": lambda: partial(walk, entries),
+        "LWWMap in key order, first read": lambda: partial(walk, entries.fork("bench")),
+        "LWWMap in key order, repeated read": lambda: partial(walk, entries),
     }
     yield from compare("crdt", ours, {}, "entries/s", rate(len(pairs)))
     prefixes = [
@@ -247,7 +247,7 @@ def merges(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
         yield Measurement.of("crdt", name, [1e3 * each / MERGES for each in taken[name]], "ms")
     many, few = (taken[name] for name in names)
     ratios = [much / little for much, little in zip(many, few, strict=True)]
-    yield Measurement.of("crdt", "LWWMap.merge, the one divided by the other", ratios, "×")
+    yield Measurement.of("crdt", "LWWMap.merge, large map relative to small", ratios, "×")
 
 
 def merging(pairs: Pairs) -> Prepare:
@@ -285,7 +285,7 @@ def encodings(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
 
     ours = {
         "LWWMap.to_bytes, one entry changed": encoding(pairs, new=False),
-        "LWWMap.to_bytes, one entry new": encoding(pairs, new=True),
+        "LWWMap.to_bytes, one entry added": encoding(pairs, new=True),
     }
     theirs = dict([with_library(Pycrdt, partial(their_encoding, pairs))])
     yield from compare("crdt", ours, theirs, "entries/s", rate(len(pairs)))
@@ -352,7 +352,7 @@ def states(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
         return len(doc.state()) / len(pairs)
 
     ours = len(filled(pairs).to_bytes()) / len(pairs)
-    what = "state of an LWWMap, for each entry"
+    what = "state of an LWWMap, per entry"
     yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
 
 
@@ -391,9 +391,9 @@ def overwritten(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
         return len(doc.shallow_state())
 
     ours = len(filled(again).to_bytes())
-    what = f"state after {len(again):,} sets of {KEYS} keys"
+    what = f"state after {len(again):,} writes to {KEYS} keys"
     yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
-    yield size(f"{what}, loro's shallow", ours, "B", with_library(Loro, without_history))
+    yield size(f"{what}, loro's shallow snapshot", ours, "B", with_library(Loro, without_history))
 
 
 def memory(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
@@ -412,8 +412,8 @@ def memory(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
         walked = allocated() - before
     finally:
         tracemalloc.stop()
-    yield size("memory of an LWWMap, for each entry", written / len(pairs), "B")
-    yield size("memory of an LWWMap read in key order, for each entry", walked / len(pairs), "B")
+    yield size("memory of an LWWMap, per entry", written / len(pairs), "B")
+    yield size("memory of an LWWMap read in key order, per entry", walked / len(pairs), "B")
 
 
 def allocated() -> int:
@@ -452,9 +452,9 @@ Write = Callable[[int], object]
 
 def in_member(progress: Progress) -> Iterator[Measurement]:
     cases: dict[str, Callable[[Peer], Write]] = {
-        "LWWMap.put of a new key, in a member": lambda peer: puts_in(peer.map("m")),
-        "PNCounter.increment, in a member": lambda peer: peer.counter("c").increment,
-        "ORSet.add of a new element, in a member": lambda peer: adds_in(peer.set("s")),
+        "LWWMap.put of a new key, inside a node": lambda peer: puts_in(peer.map("m")),
+        "PNCounter.increment, inside a node": lambda peer: peer.counter("c").increment,
+        "ORSet.add of a new element, inside a node": lambda peer: adds_in(peer.set("s")),
     }
     for what, collection in cases.items():
         progress(what)

@@ -47,7 +47,7 @@ def measure(progress: Progress) -> Iterator[Measurement]:
                 member.ask(until_status, "critical")
             knew = [member.answer() for member in members.running]
             taken.append((max(knew) - min(knew)) * 1000)
-        what = f"a failed check: from the first of {MEMBERS} members that knows to the last"
+        what = f"propagation of a failed check, first to last of {MEMBERS} members"
         yield of(what, taken, "ms", bar="≤ 50")
         owner.call(deregister_checked)
 
@@ -164,10 +164,10 @@ def measure_queries(progress: Progress) -> Iterator[Measurement]:
             agent.register(f"web-{number}")
         progress(f"{DNS_QUERIES} DNS queries, {RUNS} times")
         rates = [by_dns(agent) for _ in range(RUNS)]
-        yield Measurement.of(topic, "answers by DNS", rates, "/s of a core", bar="≥ 3,000")
+        yield Measurement.of(topic, "DNS responses", rates, "/CPU s", bar="≥ 3,000")
         progress(f"{HTTP_QUERIES} HTTP health queries, {RUNS} times")
         rates = [over_http(agent) for _ in range(RUNS)]
-        yield Measurement.of(topic, "answers over HTTP", rates, "/s of a core", bar="≥ 2,000")
+        yield Measurement.of(topic, "HTTP responses", rates, "/CPU s", bar="≥ 2,000")
         progress(f"{BLOCKING_QUERIES} blocking queries")
         yield from waiting(agent, cluster)
 
@@ -227,12 +227,12 @@ def waiting(agent: DiscoveryAgent, stack: ExitStack) -> Iterator[Measurement]:
         parked.append(connection)
     settle(agent)
     taken = (agent.agent.mebibytes("Private_") - before) * 1024 / BLOCKING_QUERIES
-    yield Measurement.of("discovery", "memory of a client that waits", [taken], "KiB", bar="≤ 32")
+    yield Measurement.of("discovery", "memory per blocking query", [taken], "KiB", bar="≤ 32")
     began = time.perf_counter()
     agent.register("web-0", "changed")
     responses = answered(parked[::QUERIED_SERVICES])
     elapsed = 1000 * (time.perf_counter() - began)
-    what = f"all {responses} clients of one of {QUERIED_SERVICES} services hear of its change"
+    what = f"notifying all {responses} clients of one of {QUERIED_SERVICES} services"
     yield Measurement.of("discovery", what, [elapsed], "ms")
     assert not answered(parked[1::QUERIED_SERVICES], seconds=0.0), "clients of another service woke"
 

@@ -57,7 +57,7 @@ def measure(progress: Progress) -> Iterator[Measurement]:
     yield from visible()
     progress(f"a program that is busy for {BUSY_SECONDS:g} s")
     yield from busy()
-    progress(f"{WORKERS} workers that start at once")
+    progress(f"{WORKERS} workers that start concurrently")
     yield concurrent_start()
 
 
@@ -130,7 +130,7 @@ def calls(node: BlockingNode) -> Iterator[Measurement]:
         yield from compare("embed", read, {"redis GET": get}, "µs", micro, "≤ 3")
         write = {
             "increment of a counter": repeat(visits.increment),
-            "the same in four threads": in_threads,
+            "increment of a counter, four threads": in_threads,
         }
         yield from compare("embed", write, {"redis INCR": increment}, "µs", micro, "≤ 30")
 
@@ -237,7 +237,9 @@ def visible() -> Iterator[Measurement]:
             time.sleep(0.005)
     yield Measurement.of("embed", "write until another process reads it", taken, "ms", bar="≤ 5")
     tail = quantiles(taken, n=100)[-1]
-    yield Measurement.of("embed", "the same, 99th percentile", [tail], "ms", bar="≤ 50")
+    yield Measurement.of(
+        "embed", "write until another process reads it, p99", [tail], "ms", bar="≤ 50"
+    )
 
 
 BUSY_PROGRAM = """
@@ -296,5 +298,5 @@ def concurrent_start() -> Measurement:
         for worker in workers:
             worker.communicate("")
     took = max(seen for _, seen in times) - max(up for up, _ in times)
-    what = f"{WORKERS} local workers, from the last start until all see all"
+    what = f"{WORKERS} local workers, last start to convergence"
     return Measurement.of("embed", what, [took], "s", bar="≤ 1")

@@ -60,7 +60,7 @@ def speed(agent: Agent) -> Iterator[Measurement]:
         ("/healthz", "", "GET", "/healthz", ""),
     ):
         taken = [1 / cpu(agent.server, method, path, body) for _ in range(RUNS)]
-        yield Measurement.of("http", what, taken, "/s of a core", bar=bar)
+        yield Measurement.of("http", what, taken, "/CPU s", bar=bar)
 
 
 def additions(agent: Agent) -> Iterator[Measurement]:
@@ -75,7 +75,9 @@ def additions(agent: Agent) -> Iterator[Measurement]:
         small.append(cpu(agent.server, "PUT", "/v1/sets/small/000005", headers=MINIMAL) * 1e6)
         large.append(cpu(agent.server, "PUT", "/v1/sets/large/050005", headers=MINIMAL) * 1e6)
     yield Measurement.of("http", "add an element to a set of 10", small, "µs")
-    yield Measurement.of("http", f"the same, {ELEMENTS:,} elements", large, "µs", bar="as above")
+    yield Measurement.of(
+        "http", f"add an element to a set of {ELEMENTS:,}", large, "µs", bar="as above"
+    )
 
 
 def watchers(agent: Agent) -> Measurement:
@@ -96,7 +98,7 @@ def watchers(agent: Agent) -> Measurement:
             read_response(probe)
             waited.append((time.perf_counter() - began) * 1e3)
             time.sleep(0.01)
-    what = f"/healthz, 99 of 100, with {WATCHERS:,} watchers"
+    what = f"/healthz, p99, with {WATCHERS:,} watchers"
     return Measurement.of("http", what, [quantiles(waited, n=100)[-1]], "ms", bar="≤ 1,000")
 
 
@@ -109,7 +111,7 @@ def idle() -> Iterator[Measurement]:
         cluster.wait_until_together(SETTLE_SECONDS)
         shares = [each.share for each in observe_idle(cluster.running, WINDOW_SECONDS)]
         private = [agent.mebibytes("Private_") for agent in cluster.running]
-    where = f"an idle agent of {MEMBERS} that was asked"
+    where = f"an idle agent of {MEMBERS} after serving requests"
     yield Measurement.of("http", f"CPU of {where}", shares, "% of a core", bar="≤ 0.3")
     yield Measurement.of("http", f"private memory of {where}", private, "MiB", bar="≤ 32")
 

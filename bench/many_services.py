@@ -35,7 +35,7 @@ CONVERGENCE_TIMEOUT_SECONDS = 60.0
 
 def measure(progress: Progress) -> Iterator[Measurement]:
     """Measure CPU time and the number of Python function calls, which is the same on every host."""
-    what = f"for each of {MEMBERS * EACH} instances at each of {MEMBERS} members"
+    what = f"per instance and member, {MEMBERS * EACH} instances on {MEMBERS} members"
     progress(f"{MEMBERS * EACH} instances at {MEMBERS} simulated members, twice")
     profile = Profile(builtins=False)
     spread(profile)
@@ -44,7 +44,7 @@ def measure(progress: Progress) -> Iterator[Measurement]:
     yield Measurement.of(
         "discovery", f"CPU time {what}", [1e6 * spread() / pairs], "µs", bar="≤ 900"
     )
-    yield Measurement.of("discovery", f"Python functions {what}", [calls / pairs], "calls")
+    yield Measurement.of("discovery", f"Python function calls {what}", [calls / pairs], "calls")
 
 
 def spread(profile: Profile | None = None) -> float:

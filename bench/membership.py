@@ -98,7 +98,10 @@ CASES: dict[str, Case] = {
     ),
     "one cut off": Case(
         play=partial(membership_cases.cuts, one=True),
-        figures=(*figures.KNOWN, Metric("to the one itself, most", figures.worst("alone"), "s")),
+        figures=(
+            *figures.KNOWN,
+            Metric("detection by the isolated member, maximum", figures.worst("alone"), "s"),
+        ),
         quick={"nodes": PARTITION_SIZES[::3]},
         full={"nodes": PARTITION_SIZES},
         seeds=(2, len(PARTITION_SIZES)),
@@ -107,7 +110,7 @@ CASES: dict[str, Case] = {
         play=membership_cases.survivors,
         figures=(
             figures.KNOWN[0],
-            Metric("to the last, most", figures.worst("known"), "s", "≤ 4.0"),
+            Metric("last detection, maximum", figures.worst("known"), "s", "≤ 4.0"),
         ),
         quick={"nodes": PARTITION_SIZES[::3]},
         full={"nodes": PARTITION_SIZES},
@@ -117,7 +120,7 @@ CASES: dict[str, Case] = {
         play=membership_cases.stops,
         figures=(
             Metric(
-                "longest after which no member was declared failed",
+                "longest pause never declared a failure",
                 figures.longest_tolerated_pause,
                 "s",
             ),
@@ -170,8 +173,8 @@ CASES: dict[str, Case] = {
     "healed halves": Case(
         play=membership_cases.halves,
         figures=(
-            Metric("to agreement, median", figures.p50("agreement"), "s"),
-            Metric("to agreement, most", figures.worst("agreement"), "s", "≤ 30"),
+            Metric("convergence, median", figures.p50("agreement"), "s"),
+            Metric("convergence, maximum", figures.worst("agreement"), "s", "≤ 30"),
         ),
         quick={"seconds": 120.0},
         full={"seconds": 3600.0},
@@ -179,7 +182,7 @@ CASES: dict[str, Case] = {
     ),
     "joining through one": Case(
         play=membership_cases.joining,
-        figures=(Metric("to full views, most", figures.worst("full"), "s", "≤ 20 at 1,000"),),
+        figures=(Metric("convergence, maximum", figures.worst("full"), "s", "≤ 20 at 1,000"),),
         quick={"nodes": 100},
         full={"nodes": 1000},
         seeds=(2, 1),

@@ -79,45 +79,49 @@ def counted(name: str, of: str, unit: str, bar: str = "") -> Metric:
 def detection(median_bar: str, bar: str) -> tuple[Metric, ...]:
     """Return the metrics for a crash, with their targets."""
     return (
-        Metric("to the first, median", p50("first"), "s", median_bar),
-        Metric("to the first, 99%", p99("first"), "s", bar),
-        Metric("to the first, most", worst("first"), "s"),
-        Metric("first to all, median", p50("spread"), "s"),
-        Metric("first to all, 99%", p99("spread"), "s"),
-        Metric("first to all, most", worst("spread"), "s", "≤ 0.25"),
-        counted("not by all within 120 s", "missed", "crashes", "0"),
-        counted("healthy members failed", "false", "verdicts", "0"),
+        Metric("first detection, median", p50("first"), "s", median_bar),
+        Metric("first detection, p99", p99("first"), "s", bar),
+        Metric("first detection, maximum", worst("first"), "s"),
+        Metric("dissemination, median", p50("spread"), "s"),
+        Metric("dissemination, p99", p99("spread"), "s"),
+        Metric("dissemination, maximum", worst("spread"), "s", "≤ 0.25"),
+        counted("not detected by all within 120 s", "missed", "crashes", "0"),
+        counted("healthy members failed", "false", "events", "0"),
     )
 
 
 def stopped(failed_bar: str, back_bar: str, suspected_bar: str) -> tuple[Metric, ...]:
     """Return the metrics for a paused member, with their targets."""
     return (
-        Metric("failed", mean("failed"), "of stops", failed_bar),
-        Metric("alive everywhere after it, median", p50("back"), "s"),
-        Metric("alive everywhere after it, most", worst("back"), "s", back_bar),
-        counted("others suspected", "suspected-others", "verdicts", suspected_bar),
-        counted("others failed", "failed-others", "verdicts", "0"),
+        Metric("failed", mean("failed"), "of pauses", failed_bar),
+        Metric("recovery after the pause, median", p50("back"), "s"),
+        Metric("recovery after the pause, maximum", worst("back"), "s", back_bar),
+        counted("others suspected", "suspected-others", "events", suspected_bar),
+        counted("others failed", "failed-others", "events", "0"),
     )
 
 
 KNOWN = (
-    Metric("to the last, median", p50("known"), "s"),
-    Metric("to the last, most", worst("known"), "s"),
-    Metric("to the last, over 4 s", lambda samples: sum(t > 4 for t in samples["known"]), "cuts"),
-    counted("healthy members failed", "false", "verdicts", "0"),
+    Metric("last detection, median", p50("known"), "s"),
+    Metric("last detection, maximum", worst("known"), "s"),
+    Metric(
+        "last detection, over 4 s",
+        lambda samples: sum(t > 4 for t in samples["known"]),
+        "partitions",
+    ),
+    counted("healthy members failed", "false", "events", "0"),
 )
 """The metrics for a partitioned cluster."""
 FALSE = (
-    counted("healthy members failed", "false", "verdicts", "0"),
-    counted("healthy members suspected", "suspected", "verdicts"),
+    counted("healthy members failed", "false", "events", "0"),
+    counted("healthy members suspected", "suspected", "events"),
 )
 STARVED = (
-    counted("healthy members failed", "false", "verdicts"),
-    counted("the same, seen by healthy ones", "false-at-healthy", "verdicts"),
-    counted("healthy members suspected", "suspected", "verdicts"),
+    counted("healthy members failed", "false", "events"),
+    counted("healthy members failed by healthy members", "false-at-healthy", "events"),
+    counted("healthy members suspected", "suspected", "events"),
 )
 LOAD = (
-    Metric("sent by each member", mean("datagrams"), "datagrams/s", "≤ 2.5, flat"),
-    Metric("bytes sent by each member", mean("bytes"), "B/s", "≤ 800 at 1,000"),
+    Metric("datagrams sent per member", mean("datagrams"), "datagrams/s", "≤ 2.5, flat"),
+    Metric("bytes sent per member", mean("bytes"), "B/s", "≤ 800 at 1,000"),
 )

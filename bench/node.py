@@ -39,7 +39,7 @@ def measure(progress: Progress) -> Iterator[Measurement]:
             rates.append(acked / (time.perf_counter() - began))
             costs.append((agent.cpu_seconds() - before) * 1e6 / max(1, acked))
     yield Measurement.of("node", "probes answered by an agent over loopback", rates, "answers/s")
-    yield Measurement.of("node", "CPU time of the agent for each answer", costs, "µs")
+    yield Measurement.of("node", "CPU time of the agent per ack", costs, "µs")
 
 
 class Membership(ExitStack):

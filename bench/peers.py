@@ -64,7 +64,7 @@ def measure(progress: Progress, *, full: bool = False, against: str = "") -> Ite
         "process startup and shutdown": partial(process_lifetime, against),
         "values": partial(values, progress),
         "idle members": peers_clusters.idle,
-        "members that start at once": partial(peers_clusters.started, 48 if full else 16),
+        "members that start concurrently": partial(peers_clusters.started, 48 if full else 16),
     }
     for size in (5, 16, 48) if full else (5,):
         cases[f"faults among {size} agents"] = partial(peers_clusters.faults, size)
@@ -107,7 +107,7 @@ def redis_server(directory: str, *options: str) -> Iterator[Redis]:
                 except redis.ConnectionError:
                     return False
 
-            wait_for(answers, "for Redis to answer")
+            wait_for(answers, "for Redis to respond")
             yield Redis(server.pid, port, client, cpu_seconds(server.pid))
         finally:
             server.kill()
@@ -120,9 +120,9 @@ def large_data_set(number: int) -> Iterator[Measurement]:
     """Measure startup from disk, for both the writer and a replica, and a new member's sync."""
     ours, theirs = our_data(number), their_data(number) if has_redis() else ()
     about = [
-        ("start of the writer", "s", "≤ 8 times", 1.0),
-        ("start of another member", "s", "≤ 8 times", 1.0),
-        ("sync of a newcomer, for an entry", "µs", "≤ 22 times", 1e6 / number),
+        ("startup of the writer", "s", "≤ 8 times", 1.0),
+        ("startup of a replica", "s", "≤ 8 times", 1.0),
+        ("initial sync, per entry", "µs", "≤ 22 times", 1e6 / number),
     ]
     for at, (what, unit, bar, scale) in enumerate(about):
         mine, others = ([each * scale for each in taken[at : at + 1]] for taken in (ours, theirs))
@@ -166,7 +166,7 @@ def their_data(number: int) -> tuple[float, float, float]:
         with redis_server(directory) as again:
             before = cpu_seconds(again.pid)
             with redis_server(empty, "--replicaof", "127.0.0.1", str(again.port)) as copy:
-                wait_for(lambda: copy.client.dbsize() == number, "for the copy")
+                wait_for(lambda: copy.client.dbsize() == number, "for the replica")
                 sync = cpu_seconds(again.pid) - before + cpu_seconds(copy.pid)
             return again.started, again.started, sync
 

@@ -51,7 +51,7 @@ def idle() -> Iterator[Measurement]:
     where = f"an idle member of {SIZE}"
     for what, unit, bar, taken in (
         (f"CPU of {where}", "% of a core", "≤ 0.1", shares),
-        (f"memory of its own of {where}", "MiB", "≤ 20", sizes),
+        (f"private memory of {where}", "MiB", "≤ 20", sizes),
     ):
         measurements = {
             name: taken[number * SIZE : (number + 1) * SIZE] for number, name in enumerate(products)
@@ -62,7 +62,7 @@ def idle() -> Iterator[Measurement]:
 def started(size: int) -> Iterator[Measurement]:
     """Measure convergence when all but one of `size` member processes start concurrently."""
     took = {name: [bounded(partial(start, size, member(name)))] for name in ("coterie", *peers())}
-    what = f"{size} members start at once, until full views"
+    what = f"{size} members start concurrently, until convergence"
     yield compare_products(what, "s", "≤ 3.3 times kinship", took)
 
 
@@ -90,12 +90,12 @@ def faults(size: int) -> Iterator[Measurement]:
             return {name: [one.result()] for name, one in zip(clusters, running, strict=True)}
 
         killed = each(lambda cluster: max(kill_one(cluster)))
-        what = f"one of {size} agents is killed, until all others know"
+        what = f"crash detection by all of {size} agents"
         yield compare_products(what, "s", "≤ 2", killed)
         for cluster in clusters.values():
             cluster.add(1)
         stopped = each(partial(stop_half, seconds=STOPPED_SECONDS))
-        what = f"half of {size} agents stopped for {STOPPED_SECONDS:.0f} s, until all agree"
+        what = f"convergence after half of {size} agents pause for {STOPPED_SECONDS:.0f} s"
         yield compare_products(what, "s", bars.get(size, ""), stopped)
 
 

@@ -24,7 +24,7 @@ REQUESTS = 800
 CALLS = 320
 """Number of gRPC calls per run. `REQUESTS` is the equivalent for HTTP."""
 
-CONCURRENCY = {"": 1, f", {CONNECTIONS} at once": CONNECTIONS}
+CONCURRENCY = {"": 1, f", {CONNECTIONS} connections": CONNECTIONS}
 """Number of concurrent requests, by label suffix."""
 
 
@@ -53,7 +53,7 @@ def compare_rates(
     for _ in range(ROUNDS):
         for name, timer in timers.items():
             taken[name].append(1 / timer())
-    return row(what, "/s of a core", bar, taken.pop("coterie"), taken)
+    return row(what, "/CPU s", bar, taken.pop("coterie"), taken)
 
 
 def over_grpc(against: str) -> Iterator[Measurement]:
@@ -148,7 +148,7 @@ def run_server(argv: list[str], http: str, path: str, marker: str) -> Iterator[S
     quiet = subprocess.DEVNULL
     with subprocess.Popen(argv, stdout=quiet, stderr=quiet) as server:
         try:
-            wait_for(ready, f"for {argv[0]} to answer")
+            wait_for(ready, f"for {argv[0]} to respond")
             yield Server(server.pid, http)
         finally:
             server.kill()

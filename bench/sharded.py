@@ -96,7 +96,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         empty = alone.memory
         alone.call(fill_map, number)
         one = alone.memory - empty
-        what = f"memory of all for {number:,} entries, against node.map in one process"
+        what = f"total memory for {number:,} entries, relative to one node.map"
         yield Measurement.of("sharded", what, [held / one], "times", [], "≤ 2.6")
         progress("adding a member")
         sent = sum(member.call(bytes_sent) for member in members)
@@ -104,7 +104,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         stack.callback(members[-1].process.kill)
         members[-1].call(wait_until_replicated, PROCESSES + 1)
         sent = sum(member.call(bytes_sent) for member in members) - sent
-        what = "sent when one joins, against what it has to hold"
+        what = "traffic of a join, relative to the new member's data"
         yield Measurement.of(
             "sharded", what, [sent / members[-1].call(bytes_held)], "times", [], "≤ 1.2"
         )
@@ -113,13 +113,13 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         began = time.monotonic()
         for member in members:
             member.call(wait_until_replicated, PROCESSES)
-        what = "one is killed, until no copy is lacking"
+        what = "full redundancy after a member is killed"
         yield Measurement.of("sharded", what, [time.monotonic() - began], "s", [], "≤ 10")
 
 
 LABELS = {
-    "here": "get of an entry held here",
-    "elsewhere": "get of one held elsewhere",
+    "here": "get from a local replica",
+    "elsewhere": "get from a remote replica",
     "put": "put",
     "many": f"get_many of {MANY} keys",
 }

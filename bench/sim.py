@@ -40,17 +40,17 @@ REST_OF_NONCE, TAG = bytes(NONCE_BYTES - HINT_BYTES), bytes(TAG_BYTES)
 def measure(progress: Progress) -> Iterator[Measurement]:
     """Measure random plans, then the time to form and the steady-state speed for each size."""
     progress(f"five members, {PLANS} random plans")
-    yield Measurement.of("sim", "5 members, data, swarm of faults", [*swarm()], "virtual s/s")
+    yield Measurement.of("sim", "5 members, data, random faults", [*swarm()], "virtual s/s")
     for nodes, window in WINDOW_SECONDS.items():
         progress(f"{nodes:,} members, forming")
         simulation = Simulation(nodes=nodes, seed=1)
         wall = form(simulation)
         if not simulation.converged():
-            progress(f"not formed after {wall:.0f} s, {simulation.now:.1f} virtual s: gave up")
+            progress(f"not formed after {wall:.0f} s, {simulation.now:.1f} virtual s: timed out")
             continue
         what = f"{nodes:,} members, until formed"
-        yield Measurement.of("sim", f"{what}, in the simulation", [simulation.now], "virtual s")
-        yield Measurement.of("sim", f"{what}, in real time", [wall], "s")
+        yield Measurement.of("sim", f"{what}, simulated time", [simulation.now], "virtual s")
+        yield Measurement.of("sim", f"{what}, wall-clock time", [wall], "s")
         progress(f"{nodes:,} members, settled")
         simulation.run(SETTLE_SECONDS)
         for what in ("settled", "bare"):

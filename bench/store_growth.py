@@ -115,14 +115,14 @@ def changes(number: int, progress: Progress, *, change: Change, what: str) -> It
         took = cluster.add("new", disk=False).catch_up(wanted)
     yield from curves.figures(
         {
-            "memory": ("memory above the start", "MiB", "≤ 10"),
-            "disk": ("disk above the start", "MiB", "≤ 10"),
+            "memory": ("memory growth", "MiB", "≤ 10"),
+            "disk": ("disk growth", "MiB", "≤ 10"),
             "message": ("a datagram with one put", "bytes", ""),
-            "start": ("restart until it has all data", "ms", ""),
+            "start": ("catch-up after a restart", "ms", ""),
         }
     )
     after = f"after {done:,} changes of {what}"
-    yield Measurement.of("store", f"a newcomer has all, {after}", [took], "s", bar="≤ 1")
+    yield Measurement.of("store", f"initial sync, {after}", [took], "s", bar="≤ 1")
 
 
 async def rewrite(node: Node, number: int, before: int) -> None:
@@ -151,7 +151,7 @@ async def replace(node: Node, number: int, before: int) -> None:
 
 def boots(number: int, progress: Progress, *, disks: bool) -> Iterator[Measurement]:
     """Measure growth while members crash and restart in turn, writing after each restart."""
-    curves = Curves(progress, "boots", " with disks" if disks else " without disks")
+    curves = Curves(progress, "restarts", " with disks" if disks else " without disks")
     sim = Simulation(nodes=MEMBERS)
     sim.run_until(Simulation.converged, timeout=60)
     done = 0
@@ -162,7 +162,7 @@ def boots(number: int, progress: Progress, *, disks: bool) -> Iterator[Measureme
             done += 1
         sim.run(10.0)
         sim.run_until(Simulation.converged, timeout=60)
-        assert sim["n0"].counter("boots").value == done, "boots were not counted"
+        assert sim["n0"].counter("boots").value == done, "restarts were not counted"
         counter, other = (len(sim["n0"].counter(name).to_bytes()) for name in ("boots", "none"))
         records = sim["n0"].snapshot().records.items()
         curves.add(
@@ -175,8 +175,8 @@ def boots(number: int, progress: Progress, *, disks: bool) -> Iterator[Measureme
         )
     yield from curves.figures(
         {
-            "counter": ("parts of a counter of all boots", "bytes", "≤ 300"),
-            "disk": ("records on a disk", "KiB", ""),
+            "counter": ("parts of a counter that every process changed", "bytes", "≤ 300"),
+            "disk": ("records on disk", "KiB", ""),
             "message": ("a datagram with one put", "bytes", "≤ 300"),
             "start": ("CPU time of all members for a restart", "ms", ""),
         }

@@ -65,14 +65,14 @@ def visible(number: int, progress: Progress) -> Iterator[Measurement]:
         progress(f"{2 * number:,} puts")
         took, plain = put_for_all(cluster.running, number, 0)
         _, filled = put_for_all(cluster.running, number, PADDING_BYTES)
-    what = f"put on one of {MEMBERS} members, until all have it"
+    what = f"put on one of {MEMBERS} members, until fully replicated"
     progress("repeating the puts with Redis replicas")
     theirs = redis_replicas(number)
     beside = Comparison("Redis") if theirs is None else Comparison.of("Redis", took, theirs)
     yield of(what, took, "ms", [beside], "≤ 5")
-    yield of(f"{what}, 99%", [quantiles(took, n=100)[-1]], "ms", bar="≤ 50")
+    yield of(f"{what}, p99", [quantiles(took, n=100)[-1]], "ms", bar="≤ 50")
     copies = (filled - plain) / (number * PADDING_BYTES * (MEMBERS - 1))
-    yield of(f"copies of a put that each of {MEMBERS} members gets", [copies], "", bar="≤ 1.5")
+    yield of(f"copies of a put received per member, {MEMBERS} members", [copies], "", bar="≤ 1.5")
 
 
 def put_for_all(members: Sequence[Member], number: int, size: int) -> tuple[list[float], int]:
@@ -148,7 +148,7 @@ def writes(number: int, progress: Progress) -> Iterator[Measurement]:
         redis_fsync = running.enter_context(redis("--appendonly", "yes", "--appendfsync", "always"))
         theirs: dict[str, list[float]] = {"later": [], "sure": []}
         for turn in range(ROUNDS):
-            progress(f"puts on a disk, {turn + 1} of {ROUNDS}")
+            progress(f"durable puts, {turn + 1} of {ROUNDS}")
             unsynced, saved = member.call(put_many, number, turn)
             rates["at once"].append(unsynced)
             rates["saved"].append(saved)
@@ -162,9 +162,9 @@ def writes(number: int, progress: Progress) -> Iterator[Measurement]:
         Comparison.of("Redis", rates[ours], theirs[how]) if theirs[how] else Comparison("Redis")
         for ours, how in (("at once", "later"), ("waits", "sure"))
     ]
-    yield of("puts on a disk, not waiting", rates["at once"], "/s", redises[:1], "≥ 100,000")
-    yield of("the same, until all are saved", rates["saved"], "/s")
-    what = f"puts on a disk, {TASKS} tasks that wait for each"
+    yield of("durable puts, without waiting", rates["at once"], "/s", redises[:1], "≥ 100,000")
+    yield of("durable puts, until all are saved", rates["saved"], "/s")
+    what = f"durable puts, {TASKS} tasks that await each put"
     yield of(what, rates["waits"], "/s", [alone, redises[1]], "≥ 10,000")
 
 
@@ -290,9 +290,9 @@ def entries(number: int, progress: Progress) -> Iterator[Measurement]:
             beside = len("key-0000000") + SHORT
             each = [(used - empty.memory) * 2**20 / number - beside for used in memory]
     what = f"{number:,} entries"
-    yield of(f"{what}: start from a disk", [member.started], "s", bar="≤ 8")
-    yield of(f"{what}: a newcomer has all", [synced], "s", bar="≤ 40")
-    yield of(f"{what}: memory beside key and value", each, "bytes each", bar="≤ 500")
+    yield of(f"{what}: startup from disk", [member.started], "s", bar="≤ 8")
+    yield of(f"{what}: initial sync", [synced], "s", bar="≤ 40")
+    yield of(f"{what}: memory excluding key and value", each, "bytes/entry", bar="≤ 500")
     yield of(f"{what}: digest after one change", hashed, "ms", bar="≤ 0.1")
 
 
@@ -327,10 +327,10 @@ def few_differ(number: int, progress: Progress) -> Iterator[Measurement]:
     progress(what)
     sim = filled(number, LONG)
     encoded = len(LWWMap("a").update(changed).to_bytes())
-    for how, away, bar in (("log", cut_off, "≤ 1.2"), ("full comparison", absent, "≤ 2")):
+    for how, away, bar in (("pull", cut_off, "≤ 1.2"), ("range sync", absent, "≤ 2")):
         changed = {key: value[::-1] for key, value in changed.items()}
         sent, trips = exchange(sim, changed, away)
-        yield of(f"{what}, by {how}", [sent / encoded], "times their bytes", bar=bar)
+        yield of(f"{what}, by {how}", [sent / encoded], "times their size", bar=bar)
         yield of(f"{what}, by {how}: round trips", [trips], "", bar="≤ 3")
 
 
@@ -338,7 +338,7 @@ def one_differs(number: int, progress: Progress) -> Iterator[Measurement]:
     """Measure the sync of two members when one of `number` entries differs."""
     progress(f"{number:,} entries, one of which differs")
     sent, _ = exchange(filled(number, SHORT), {"key-0000000": "other"}, cut_off)
-    yield of(f"1 of {number:,} entries differs, by log", [sent], "bytes", bar="≤ 4,000")
+    yield of(f"1 of {number:,} entries differs, by pull", [sent], "bytes", bar="≤ 4,000")
 
 
 def filled(number: int, size: int) -> Simulation:

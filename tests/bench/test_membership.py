@@ -264,7 +264,7 @@ def test_every_case_reports_its_metrics() -> None:
     messages: list[str] = []
     figures = list(measure(messages.append, jobs=1))
     assert len(messages) == 2 * len(FEW) * len(CONFIGURATIONS)
-    slowest = [each for each in figures if each.figure == "to the first, 99%"]
+    slowest = [each for each in figures if each.figure == "first detection, p99"]
     assert [(each.case, each.configuration) for each in slowest] == [
         (case, configuration)
         for case in ("process crash", "host gone")

@@ -37,7 +37,7 @@ def test_request_rates_are_measured_for_http_and_grpc(small):
         f"{protocol}: {what}{how}"
         for protocol in ("HTTP", "gRPC")
         for what in ("write", "read")
-        for how in ("", f", {http.CONNECTIONS} at once")
+        for how in ("", f", {http.CONNECTIONS} connections")
     ]
     assert all(measurement.value > 0 for measurement in measurements)
     etcd, earlier = measurements[-1].beside
