@@ -203,13 +203,14 @@ class Reconnect:
     def awaited_addresses(self, now: int) -> list[Address]:
         """Return the join addresses from which a response is still expected.
 
-        An address that has responded or timed out is never awaited again.
+        An address that has responded or timed out is never awaited again. A request that returns to
+        this member is not a response, because a load balancer may send the next one elsewhere.
         """
         self._join_deadlines = {
             address: until
             for address, until in self._join_deadlines.items()
             if now < until
-            and address not in self._responders
+            and (address not in self._responders or self._may_lead_elsewhere(address))
             and not (address in self._shared_port_addresses and address.host in self._owned_hosts)
             and address not in self._membership.addresses()
             and self._membership.get(self._join_addresses[address]) is None
@@ -500,3 +501,7 @@ class Reconnect:
         """Return whether the last join request to `address` arrived at this member."""
         responder = self._live_responder(address)
         return responder is not None and responder.name == self._membership.me.name
+
+    def _may_lead_elsewhere(self, address: Address) -> bool:
+        """Return whether `address` has led to this member, but may be that of a load balancer."""
+        return self._is_own(address) and self._responders[address].expires_at is not None

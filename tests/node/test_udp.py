@@ -302,10 +302,11 @@ def test_service_address_is_contacted_but_not_advertised():
         async def main():
             join = ["10.96.0.10", "10.96.0.11", "10.9.1.5"]
             async with Node(Config(name="a", bind="0.0.0.0", secret="s", join=join)) as node:
-                # The requests arrive at the node itself, so it does not wait for the join timeout.
+                # The requests arrive at the node itself, but a retry may reach another member.
                 with trio.fail_after(8):
-                    while not node.readiness.ready:
+                    while not node._runtime.peer.joined:
                         await trio.sleep(0.01)
+                assert not node.readiness.ready
                 contacted = node._runtime.peer._reconnect._join_addresses
                 return [node.address.host, [address.host for address in contacted]]
 

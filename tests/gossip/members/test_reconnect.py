@@ -151,15 +151,27 @@ def test_groups_that_formed_behind_a_load_balancer_merge() -> None:
     net.until(net.settled, 30)
 
 
-def test_member_does_not_wait_for_a_join_address_that_leads_to_itself() -> None:
+def test_first_member_behind_a_service_address_starts_alone_after_the_join_timeout() -> None:
     net, service = VirtualNetwork(), Address("10.96.0.10", 7847)
     net.capturing = True
     peer = net.peer("n0", join=[service])
     assert not peer.joined
     net.deliver(peer, net.wire[0], service)
-    net.run(0.5)
     assert peer.joined
-    assert peer.readiness.ready
+    assert net.until(lambda: peer.readiness.ready, 12) >= 10
+
+
+def test_member_that_a_load_balancer_first_sends_to_itself_waits_for_the_data() -> None:
+    net, service = VirtualNetwork(), Address("10.96.0.10", 7847)
+    old = net.peer("n0")
+    old.map("data")["key"] = "value"
+    net.capturing = True
+    new = net.peer("n1", join=[service])
+    net.deliver(new, net.wire[0], service)
+    net.run(0.5)
+    net._ends[service] = old
+    net.until(lambda: new.readiness.ready, 5)
+    assert new.map("data").get("key") == "value"
 
 
 def test_member_that_stays_unready_warns_about_its_join_address() -> None:
