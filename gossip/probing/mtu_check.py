@@ -77,6 +77,7 @@ class MtuCheck:
         self._store = store
         self._seen_by = seen_by
         self._membership = shared.membership
+        self._timers = shared.timers.scope(MtuCheck)
         self._outbox = shared.outbox
         self._warnings = shared.warnings
         self._trials = PathTrials(
@@ -86,7 +87,6 @@ class MtuCheck:
         """The gap to each member that has pulled. The member that pulled last is at the end."""
         self._full_size_at: int | None = None
         """When the latest full-size datagram arrived outside a trial."""
-        self._next_trial_at: int | None = None
         self._too_small: dict[str, None] = {}
 
     def is_testing(self, names: Iterable[str]) -> bool:
@@ -102,6 +102,14 @@ class MtuCheck:
         for name in names:
             self._too_small.pop(name, None)
             self._start_trial(name, FAST_ATTEMPT_INTERVAL_NS, now)
+
+    def on_stall(self, name: str, now: int) -> None:
+        """Test the path to the member `name`, unless a trial has started recently."""
+        if "any member" in self._timers or ("member", name) in self._timers:
+            return
+        self._timers.set("any member", now + TRIAL_INTERVAL_NS, lambda _: None)
+        self._timers.set(("member", name), now + MEMBER_TRIAL_INTERVAL_NS, lambda _: None)
+        self._start_trial(name, ATTEMPT_INTERVAL_NS, now)
 
     def inspect(self, datagram: DecodedDatagram, size: int, now: int) -> None:
         """Look for trial responses and for a stall in a processed `datagram` of `size` bytes."""
@@ -133,10 +141,8 @@ class MtuCheck:
         if gap is None or not self._is_stalled(gap, remote, now):
             here, there = CausalContext(remote.beyond(local)), CausalContext(local.beyond(remote))
             gap = Gap(here, there, now + MIN_STALL_NS)
-        elif now >= gap.due and (self._next_trial_at is None or now >= self._next_trial_at):
-            gap = gap._replace(due=now + MEMBER_TRIAL_INTERVAL_NS)
-            self._next_trial_at = now + TRIAL_INTERVAL_NS
-            self._start_trial(name, ATTEMPT_INTERVAL_NS, now)
+        elif now >= gap.due:
+            self.on_stall(name, now)
         self._gaps[name] = gap
         if len(self._gaps) > MAX_WATCHED_MEMBERS:
             self._gaps.popitem(last=False)
