@@ -146,13 +146,17 @@ PATH_SUBSTITUTES = ("name", "key", "element")
 TYPO_SIMILARITY_CUTOFF = 0.66
 """Minimum `difflib` similarity for a name to count as a typo, such as `tll` for `ttl`."""
 
+TTL_SYNONYMS = ("ex", "px", "expire", "expires")
+"""Query parameters that set a TTL in other systems, such as Redis."""
+
 
 def check_parameters(route: Route, query: bytes) -> None:
     """Raise a 400 `Problem` if a query parameter looks like a misspelling of a known parameter.
 
     Ignoring a typo is dangerous: with ``?ackz=3`` the client would believe that three members have
-    its write, and with ``?tll=30s`` an entry would never expire. Other unknown parameters are
-    ignored, because some clients add their own to every request.
+    its write, and with ``?tll=30s`` an entry would never expire. For the same reason, a write
+    rejects `TTL_SYNONYMS`. Other unknown parameters are ignored, because some clients add their own
+    to every request.
     """
     details: RouteDetails | None = getattr(route.endpoint, "details", None)
     if details is None:
@@ -161,6 +165,9 @@ def check_parameters(route: Route, query: bytes) -> None:
     for name in QueryParams(query):
         if name in known or name in PATH_SUBSTITUTES:
             continue
+        if name.lower() in TTL_SYNONYMS and "GET" not in (route.methods or ()):
+            hint = "use ttl, as in ?ttl=30s" if "ttl" in known else "this route has no ttl"
+            raise Problem(400, f"unknown parameter {name!r}; {hint}")
         # Import lazily: difflib takes half a megabyte and is needed only for unknown parameters.
         from difflib import get_close_matches
 

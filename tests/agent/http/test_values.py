@@ -295,6 +295,19 @@ def test_misspelled_parameter_is_rejected_and_changes_nothing(agent):
     assert http_request(agent, "PUT", "/v1/registers/misspelt?_=17&utm=x", "1")[0] == 200
 
 
+@pytest.mark.parametrize("name", ["ex", "px", "expire", "expires", "EX"])
+def test_write_rejects_ttl_parameter_of_other_systems(agent, name):
+    for method, path, body, hint in [
+        ("PUT", "/v1/maps/foreign/k", "1", "use ttl"),
+        ("PUT", "/v1/sharded/foreign/k", "1", "use ttl"),
+        ("POST", "/v1/counters/foreign", '{"by": 1}', "has no ttl"),
+    ]:
+        problem = assert_problem(http_request(agent, method, f"{path}?{name}=1", body), 400)
+        assert hint in problem["detail"]
+    assert "foreign" not in http_request(agent, "GET", f"/v1/names?{name}=1")[2]["names"]
+    assert http_request(agent, "GET", "/v1/sharded/foreign/k")[0] == 404
+
+
 @pytest.mark.parametrize(
     ("body", "expected"),
     [
