@@ -17,6 +17,9 @@ After calling `Peer.start`, a driver repeats these steps:
 or late. However, the driver must deliver all queued datagrams first. Otherwise a probe could time
 out while its ack is waiting in the socket buffer.
 
+A driver that reads many datagrams at once should pass `defers=True` to `receive`, and then call
+`process_backlog` while `has_backlog` is true. Probes are then answered before any data is merged.
+
 Two optional calls speed up failure detection. `refused(quoted, now)` reports an ICMP port
 unreachable error, and `ended(replica, now)` reports the exit of another member's process on the
 same host.
@@ -28,6 +31,7 @@ subpackages:
 
 * `members`: the member table, suspicion, dissemination and reconnection.
 * `probing`: the failure detector and network coordinates.
+* `transport`: congestion control, pacing and retransmission of data.
 * `replication`: push, pull and range sync of CRDT state.
 * `messaging`: user events and queries.
 * `coordination`: presence, leader election, service discovery and rate limits.

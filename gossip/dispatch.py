@@ -29,6 +29,7 @@ from .probing.prober import Prober
 from .rate_limit import RateLimiter
 from .readiness import ReadinessCheck
 from .replication.push_pull import Replication
+from .transport.backlog import ReceivedData
 from .wire.claims import encode_claim
 from .wire.envelope import Dropped
 from .wire.messages import (
@@ -61,6 +62,8 @@ from .wire.messages import (
     RangeHashResponse,
     RangeRequest,
     SecretId,
+    Segment,
+    SegmentAck,
     ShareRequest,
     ShareResponse,
     Table,
@@ -70,7 +73,7 @@ from .wire.messages import (
     encode_claims,
     new_ack,
 )
-from .wire.user_messages import UserMessage
+from .wire.user_messages import USER_KINDS, UserMessage
 
 _UNDISPUTED_STATES = (ALIVE, LEFT)
 """A sender in one of these states has nothing to refute."""
@@ -90,6 +93,22 @@ _RATE_LIMITED = frozenset(
 
 _HAS_CONTEXT = frozenset({Admission, IndirectAdmission, Pull, RangeHashResponse, RangeData, Delta})
 """Messages that contain a causal context, which may be relative to a baseline."""
+
+_DATA = frozenset(
+    {
+        Pull,
+        Delta,
+        RangeHashRequest,
+        RangeHashResponse,
+        RangeRequest,
+        RangeData,
+        Chunk,
+        *(kind for kind, _ in USER_KINDS.values()),
+    }
+)
+"""Messages that can take long to handle. They wait in the backlog while membership messages are
+answered.
+"""
 
 MAX_INTRODUCTIONS = MAX_MEMBERS
 """Maximum number of unknown senders to respond to per gossip interval. A process that has the
@@ -143,6 +162,9 @@ class Dispatcher:
         self._tags = tags
         self._prober = prober
         self._chunker = shared.outbox.chunks
+        self._transport = shared.outbox.transport
+        self.defers = False
+        """Whether data is left in the backlog instead of being handled on arrival."""
         self._leave = leave
         self._readiness_check = readiness_check
         self._admission_relay = AdmissionRelay(shared, replication)
@@ -176,17 +198,35 @@ class Dispatcher:
         for message in messages:
             if type(message) in _RATE_LIMITED:
                 self._enforce_rate_limit(message, sender, now)
-        for message in messages:
+        deferred: list[Message] = []
+        for index, message in enumerate(messages):
             # Fast path: an idle cluster sends almost nothing but probes and acks.
             if type(message) is Probe:
                 self._on_probe(message, reply_to, now)
             elif type(message) is Ack:
                 self._on_ack(message, reply_to, now)
+            elif type(message) is Segment:
+                data = ReceivedData(reply_to, epoch, messages[index + 1 :])
+                self._transport.receive(data, message, now)
+                break
+            elif self.defers and type(message) in _DATA:
+                deferred.append(message)
             else:
                 self._handle(message, reply_to, now)
+        if deferred:
+            self._transport.receive(ReceivedData(reply_to, epoch, deferred), None, now)
         known = self._membership.get(sender)
         if known is None or known.epoch != epoch or known.state not in _UNDISPUTED_STATES:
             self._introduce(known, reply_to, epoch, now)
+
+    def process_backlog(self, now: int) -> None:
+        """Handle the data of the oldest datagram in the backlog."""
+        reply_to, self._epoch, messages, _ = self._transport.take_received()
+        for message in messages:
+            try:
+                self._handle(message, reply_to, now)
+            except Dropped as dropped:
+                self._drops[dropped.reason] += 1
 
     def _on_own_name(self, datagram: DecodedDatagram, reply_to: Recipient, now: int) -> None:
         """Handle a datagram whose sender has this member's name.
@@ -284,6 +324,11 @@ class Dispatcher:
             return
         source, sender, _ = reply_to
         match message:
+            case SegmentAck() if reply_to.key:
+                self._transport.on_ack(message, sender, self._epoch, now)
+            case Chunk(transfer=0, total=1):
+                # The transport has reassembled this frame.
+                self._on_reassembled(message.data, reply_to, now)
             case Chunk():
                 frame = self._chunker.on_chunk(message, sender, source, now)
                 if frame is not None:
@@ -388,8 +433,8 @@ class Dispatcher:
                 self._keys.on_keyring(message, reply_to, now)
             case SecretId():
                 self._keys.on_secret(message, reply_to)
-            case Probe() | Ack():
-                # `dispatch` handles probes and acks, so this message arrived in chunks.
+            case Probe() | Ack() | Segment() | SegmentAck():
+                # These messages are never part of a chunked frame or a segment.
                 raise Dropped("malformed")
             case _:
                 self._on_user_message(message, sender, self._epoch, now)

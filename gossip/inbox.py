@@ -13,6 +13,7 @@ from .encryption.sessions import Session
 from .member import (
     OLDEST_PROTOCOL,
     PROTOCOL,
+    SESSION_PROTOCOL,
     Address,
     Recipient,
     new_recipient,
@@ -187,7 +188,7 @@ class Inbox:
         so that the sender can warn its operator.
         """
         notice = decode_notice(datagram)
-        own_oldest = OLDEST_PROTOCOL if self._channel.allows_version_2 else PROTOCOL
+        own_oldest = OLDEST_PROTOCOL if self._channel.allows_version_2 else SESSION_PROTOCOL
         if notice is not None:
             nonce, oldest, newest = notice
             called = self._reconnect.match_decrypt_failure(nonce, source)

@@ -25,10 +25,16 @@ from functools import lru_cache, partial
 from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
 
-PROTOCOL = 3
+PROTOCOL = 4
 """The newest protocol version this release speaks. A release that adds messages or fields
 increments it. Adjacent versions interoperate, because members ignore unknown messages and fields.
 """
+
+TRANSPORT_PROTOCOL = 4
+"""The first protocol version with the congestion-controlled transport."""
+
+SESSION_PROTOCOL = 3
+"""The first protocol version with pairwise session keys."""
 
 OLDEST_PROTOCOL = 2
 """The oldest protocol version this release speaks."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .chunking import Chunker
 from .effects import Effect, transmit
 from .encryption.secure_channel import SecureChannel
 from .encryption.sessions import INTRODUCTION_OVERHEAD, Session
@@ -13,6 +12,8 @@ from .members.membership import Membership
 from .messaging.transmit_queue import TransmitQueue
 from .timers import Timers
 from .timing import Timing
+from .transport.chunking import Chunker
+from .transport.transport import Transport, has_transport
 from .wire.claims import encode_claim
 from .wire.envelope import MAX_PLAIN
 from .wire.messages import (
@@ -48,6 +49,9 @@ because failure detection matters more, and because new events also get dedicate
 FRAME_BYTES = 24
 """Maximum overhead of a frame that carries a fragment or a chunk."""
 
+SEGMENT_BYTES = 17
+"""Maximum size of a `Segment` frame, as long as its numbers fit in 32 bits."""
+
 MIN_MTU_REQUEST_ID = 2**62
 """A join request with at least this ID tests the path MTU, so its response is padded too."""
 
@@ -71,7 +75,7 @@ class Outbox:
         timers: Timers,
         first: int,
     ) -> None:
-        """Create an outbox. `first` is the random initial transfer number for `Chunker`."""
+        """Create an outbox. `first` is the random initial number for datagrams and transfers."""
         self._channel = channel
         self._membership = membership
         self._timing = timing
@@ -86,18 +90,35 @@ class Outbox:
             timers=timers,
             first=first,
             timeout=timing.pull_timeout // 2,
-            chunk_bytes=self.room - INTRODUCTION_OVERHEAD,
+            chunk_bytes=self.room,
             send=self.send_message,
         )
-        """Sends and receives frames that are too large for one datagram."""
+        """Exchanges frames that are too large for one datagram with members of earlier releases."""
+        self.transport = Transport(
+            membership,
+            timers,
+            self.chunks,
+            first=first,
+            capacity=lambda: self.room + FRAME_BYTES,
+            send=lambda to, frames: self.send(to, *frames),
+            send_segment=self._send_segment,
+        )
+        """Sends data, under congestion control."""
 
     @property
     def room(self) -> int:
-        """The maximum size of a fragment or a chunk that fits in one datagram."""
-        return MAX_PLAIN - ARRAY_BYTES - len(self._header()) - FRAME_BYTES
+        """The maximum size of a fragment or a chunk that fits in any datagram."""
+        overhead = ARRAY_BYTES + INTRODUCTION_OVERHEAD + SEGMENT_BYTES + FRAME_BYTES
+        return MAX_PLAIN - overhead - len(self._header())
 
-    def send(self, to: Destination, *frames: bytes) -> bytes:
-        """Encrypt and send `frames`, with as many piggybacked claims and events as fit.
+    def _send_segment(self, to: Destination, frames: Sequence[bytes]) -> None:
+        """Send `frames` without gossip, whose transmissions a long transfer would use up."""
+        # The frames no longer fit if this member has taken a longer name since they were queued.
+        if sum(map(len, frames)) <= self.room + FRAME_BYTES + SEGMENT_BYTES:
+            self.send(to, *frames, gossip=False)
+
+    def send(self, to: Destination, *frames: bytes, gossip: bool = True) -> bytes:
+        """Encrypt and send `frames` immediately, with as much piggybacked gossip as fits.
 
         Return the datagram that carries the last frame, or `b""` if the frame was sent in chunks or
         could not be sent.
@@ -119,7 +140,7 @@ class Outbox:
                     self.send(to, own)
         if room < 0:
             return self._send_separately(to, *frames)
-        if membership.rumors.waiting or self.transmit_queue.frames:
+        if gossip and (membership.rumors.waiting or self.transmit_queue.frames):
             frames = (*frames, *self._piggyback(room))
         if session is None:
             if not self._channel.allows_version_2:
@@ -255,7 +276,11 @@ class Outbox:
     def _send_separately(self, to: Destination, *frames: bytes) -> bytes:
         """Send each frame in its own datagram, or in chunks if it is too large even then."""
         if len(frames) == 1:
-            self.chunks.send_chunked(to, frames[0])
+            known = self._membership.get(to.name)
+            if known is not None and has_transport(known):
+                self.transport.send(known, frames[0])
+            else:
+                self.chunks.send_chunked(to, frames[0])
             return b""
         *others, last = frames
         for frame in others:

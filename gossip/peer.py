@@ -331,9 +331,9 @@ class Peer(NamedValues):
         recalled += self._persistence.known_claims()
         self._membership.restored_claims = {claim.name: claim for claim in recalled}
         self._membership.restored_claims.pop(me.name, None)
-        first_transfer = streams.stream("chunks").getrandbits(32)
+        first_transfer = streams.stream("chunks").getrandbits(31)
         self._outbox = Outbox(self._channel, self._membership, timing, timers, first_transfer)
-        self._chunker = self._outbox.chunks
+        self._chunker, self._transport = self._outbox.chunks, self._outbox.transport
         self._warnings = OperatorWarnings(self._outbox)
         self._shared = PeerContext(
             self._membership,
@@ -633,7 +633,8 @@ class Peer(NamedValues):
         *,
         aside: bool = False,
         elsewhere: bool = False,
-    ) -> None:
+        defers: bool = False,
+    ) -> bool:
         """Process one incoming datagram. Invalid input is counted and dropped; it never raises.
 
         Args:
@@ -644,10 +645,33 @@ class Peer(NamedValues):
                 sent, not on the main gossip port.
             elsewhere: Other clusters also send to the receiving port, so a datagram that fails to
                 decrypt is probably meant for one of them.
+            defers: Handle only membership messages now, and leave the data to `process_backlog`. A
+                driver uses this to answer all waiting probes before it merges anything.
+
+        Returns:
+            Whether data is waiting for `process_backlog`.
         """
         if self.phase in ("new", "left"):
-            return
+            return False
+        self._dispatcher.defers = defers
         self._inbox.receive(datagram, source, now, aside, elsewhere)
+        backlog = self._transport.backlog.entries
+        while backlog and not defers and self.has_backlog:
+            self._dispatcher.process_backlog(now)
+        self._run_pending_work(now)
+        return self.has_backlog if backlog else False
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether received data is waiting for `process_backlog`."""
+        return bool(self._transport.backlog.entries) and self.phase != "left"
+
+    def process_backlog(self, now: int, has_time: Callable[[], bool] = lambda: True) -> None:
+        """Merge the data that `receive` has deferred, for as long as `has_time` returns True."""
+        while self.has_backlog:
+            self._dispatcher.process_backlog(now)
+            if not has_time():
+                break
         self._run_pending_work(now)
 
     def refused(self, quoted: bytes, now: int) -> None:
@@ -1108,6 +1132,9 @@ class Peer(NamedValues):
             accusations_unattributed=self._membership.unattributed,
             users=self.user_counts(),
             measurements_ignored=self._coordinates.ignored,
+            lost_datagrams=self._transport.counts["lost"],
+            retransmitted_datagrams=self._transport.counts["retransmitted"],
+            links=self._transport.links(),
         )
 
     def unopened(self) -> list[Source]:
@@ -1237,6 +1264,8 @@ class Peer(NamedValues):
             if store.unsent:
                 self._replication.queue_local_writes(now)
             self._entry_expiry.reschedule(now)
+            if self._transport.needs_flush:
+                self._transport.flush(now)
         records = (
             self._persistence.take(store) if self._persistence.pending or store.is_unsaved else ()
         )
@@ -1283,6 +1312,7 @@ class Peer(NamedValues):
         # The readiness check reads the member's causal context, so it must run first.
         self._readiness_check.forget(name)
         self._replication.forget(name)
+        self._transport.forget(name)
         self._anti_entropy.forget(name)
         self._coordinates.forget(name)
         self._clock.forget(name)

@@ -1,8 +1,8 @@
 """At-most-once request/response between two members.
 
-The caller retransmits a request with exponential backoff until the response arrives or the deadline
-passes. The responder caches its response and resends it for duplicate requests. This tolerates loss
-without separate acknowledgements, and executes each request at most once.
+The caller retransmits a request with exponential backoff (`rtt.py`) until the response arrives or
+the deadline passes. The responder caches its response and resends it for duplicate requests. This
+tolerates loss, and executes each request at most once.
 
 Requests and responses can be as large as stored values, and are then sent in chunks. Instead of
 retransmitting a large request, the caller polls with a `RpcPoll` message. It uses the same message
@@ -20,6 +20,9 @@ from typing import Protocol
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
+from coterie.gossip.transport.chunking import ChunkedFrame
+from coterie.gossip.transport.send_queue import Transfer
+from coterie.gossip.transport.transport import has_transport
 from coterie.gossip.wire.user_messages import (
     RpcPoll,
     RpcRequest,
@@ -38,9 +41,6 @@ LARGE_RESPONSE_TTL_NS = 10 * SECOND
 """Minimum time for which a chunked response stays available, regardless of the request's
 timeout.
 """
-
-MAX_BACKOFF_INTERVALS = 8
-"""Maximum retry interval, in gossip intervals. The backoff starts at a quarter of an interval."""
 
 ResponseCallback = Callable[[bytes | None, int], None]
 """Receives the response body, or None after a timeout, and the current time."""
@@ -73,9 +73,9 @@ class PendingRpc:
     timeout: int
     """The time allowed without progress."""
     then: ResponseCallback
-    backoff: int
-    transfer: int = 0
-    """The transfer number if the request is chunked, otherwise 0."""
+    attempts: int = 0
+    transfer: Transfer | ChunkedFrame | None = None
+    """The transfer of the request, if the request exceeds a datagram."""
 
 
 @dataclass(slots=True)
@@ -84,7 +84,7 @@ class CachedResponse:
 
     until: int
     frame: bytes = b""
-    transfer: int = 0
+    transfer: Transfer | ChunkedFrame | None = None
 
 
 class Rpc:
@@ -92,9 +92,9 @@ class Rpc:
 
     def __init__(self, shared: PeerContext) -> None:
         self._membership = shared.membership
-        self._timing = shared.timing
         self._timers = shared.timers.scope(Rpc)
         self._outbox = shared.outbox
+        self._transport = shared.outbox.transport
         self.handlers: dict[int, Handler] = {}
         """The handler for each request kind."""
         self._number = 0
@@ -127,8 +127,7 @@ class Rpc:
         """
         self._number += 1
         frame = encode_user(RpcRequest(self._number, kind, (until - now) // MILLISECOND, body))
-        backoff = self._timing.gossip_interval // 4
-        pending = PendingRpc(to.name, to.epoch, frame, until, latest, until - now, then, backoff)
+        pending = PendingRpc(to.name, to.epoch, frame, until, latest, until - now, then)
         self._pending[self._number] = pending
         self._send(self._number, pending, now)
         return self._number
@@ -138,32 +137,33 @@ class Rpc:
         pending = self._pending.pop(number, None)
         if pending is not None:
             self._timers.stop(("call", number))
-            self._outbox.chunks.forget(pending.transfer)
+            if pending.transfer is not None:
+                pending.transfer.cancel()
 
     def _send(self, number: int, pending: PendingRpc, now: int) -> None:
         to = self._membership.get(pending.to)
         if to is not None and to.epoch == pending.epoch:
-            if pending.transfer:
-                self._outbox.chunks.resend_first_chunk(pending.transfer)
-                self._outbox.send(to, encode_user(RpcPoll(number, 0)))
-            else:
+            if pending.transfer is None or pending.transfer.needs_restart():
                 pending.transfer = self._deliver(to, pending.frame)
-        at = min(now + pending.backoff, pending.until)
-        pending.backoff = min(
-            2 * pending.backoff, MAX_BACKOFF_INTERVALS * self._timing.gossip_interval
-        )
+            else:
+                self._transport.send(to, encode_user(RpcPoll(number, 0)))
+        timeout = self._membership.rtt.timeout(pending.to, pending.attempts)
+        pending.attempts += 1
+        at = min(now + timeout, pending.until)
         self._timers.set(("call", number), at, partial(self._retry, number))
 
-    def _deliver(self, to: Claim, frame: bytes) -> int:
-        """Send `frame`. Return the transfer number if it is chunked, otherwise 0."""
-        if len(frame) > self._outbox.room:
-            return self._outbox.chunks.send_chunked(to, frame, pinned=True)
-        self._outbox.send(to, frame)
-        return 0
+    def _deliver(self, to: Claim, frame: bytes) -> Transfer | ChunkedFrame | None:
+        """Send `frame`, and return its transfer if it exceeds a datagram."""
+        if len(frame) <= self._outbox.room:
+            self._transport.send(to, frame)
+            return None
+        if has_transport(to):
+            return self._transport.transfer(to, [frame])
+        return ChunkedFrame(self._outbox.chunks, to, frame)
 
     def _retry(self, number: int, now: int) -> None:
         pending = self._pending[number]
-        if now < pending.latest and self._is_progressing(pending):
+        if now < pending.latest and self._is_progressing(pending, now):
             pending.until = min(now + pending.timeout, pending.latest)
         if now < pending.until:
             self._send(number, pending, now)
@@ -171,10 +171,12 @@ class Rpc:
             self.cancel(number)
             pending.then(None, now)
 
-    def _is_progressing(self, pending: PendingRpc) -> bool:
-        """Return whether a chunked request or response has made progress recently."""
-        chunks = self._outbox.chunks
-        return chunks.is_arriving(pending.to) or chunks.has_requests(pending.transfer)
+    def _is_progressing(self, pending: PendingRpc, now: int) -> bool:
+        """Return whether a large request or response has made progress recently."""
+        is_sending = pending.transfer is not None and pending.transfer.is_active
+        if is_sending and not self._transport.is_stalled(pending.to):
+            return True
+        return self._transport.is_arriving(pending.to, now)
 
     # Messages.
 
@@ -188,7 +190,7 @@ class Rpc:
             case RpcResponse():
                 pending = self._pending.get(message.number)
                 if len(message.body) > self._outbox.room:
-                    self._outbox.send(sender, encode_user(RpcPoll(message.number, 1)))
+                    self._transport.send(sender, encode_user(RpcPoll(message.number, 1)))
                 if pending is not None and pending.to == sender.name:
                     self.cancel(message.number)
                     pending.then(message.body, now)
@@ -219,15 +221,13 @@ class Rpc:
         self._response_bytes += len(cached.frame)
         if caller is not None and caller.epoch == key[1]:
             cached.transfer = self._deliver(caller, cached.frame)
-        if cached.transfer:
+        if cached.transfer is not None:
             cached.until = max(cached.until, now + LARGE_RESPONSE_TTL_NS)
             self._responses.move_to_end(key)
         self._evict(now)
 
     def _resend_response(self, cached: CachedResponse, caller: Claim) -> None:
-        if cached.transfer:
-            self._outbox.chunks.resend_first_chunk(cached.transfer)
-        elif cached.frame:
+        if cached.frame and (cached.transfer is None or cached.transfer.needs_restart()):
             cached.transfer = self._deliver(caller, cached.frame)
 
     def _evict(self, now: int) -> None:
@@ -238,16 +238,18 @@ class Rpc:
                 len(self._responses) > MAX_CACHED_RESPONSES
                 or self._response_bytes > MAX_CACHED_RESPONSE_BYTES
             )
-            if now < oldest.until and not is_full:
+            is_sending = isinstance(oldest.transfer, Transfer) and oldest.transfer.is_active
+            if (now < oldest.until or is_sending) and not is_full:
                 break
             self._drop_response(oldest)
             del self._responses[key]
 
     def _drop_response(self, cached: CachedResponse) -> None:
         """Free the response but keep its entry, so a duplicate request is not executed."""
-        self._outbox.chunks.forget(cached.transfer)
+        if cached.transfer is not None:
+            cached.transfer.cancel()
         self._response_bytes -= len(cached.frame)
-        cached.frame, cached.transfer = b"", 0
+        cached.frame, cached.transfer = b"", None
 
     def check(self) -> None:
         assert len(self._responses) <= MAX_CACHED_RESPONSES, "the response cache exceeds its limit"

@@ -22,11 +22,16 @@ from .timing import MILLISECOND, SECOND, Timing
 MIN_TIMEOUT_NS = 50 * MILLISECOND
 """Minimum retransmission timeout, which covers the ordinary pauses of a busy process."""
 
+MIN_ROUND_TIMEOUT_NS = 2 * MIN_TIMEOUT_NS
+"""Minimum timeout for a request to several members, of which the slowest counts."""
+
 MAX_BACKOFF_INITIAL_TIMEOUTS = 4
 """The backoff stops at this multiple of `Timing.pull_timeout`, or at twice the timeout of a slower
 link. A higher limit would delay the recovery after a partition, and would save less traffic than
 the probes cause.
 """
+
+MAX_BACKOFF_STEPS = 16
 
 LATENCY_SAMPLES = 3
 """Number of recent probes whose minimum RTT counts as the latency of the link."""
@@ -65,20 +70,24 @@ class RttEstimator:
         self._links[name] = _smoothed(self._links.get(name), rtt)
         self._aggregate = _smoothed(self._aggregate, rtt)
         self.histogram.add(rtt)
-        self.record_late(name, rtt)
+        self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
+        self._exchanges[name] = _smoothed(self._exchanges.get(name), rtt)
 
     def record_late(self, name: str, rtt: int) -> None:
         """Record an ack that arrived after its probe had been concluded.
 
-        The member may only have been paused, so a single late ack does not slow down the failure
-        detector.
+        The member may only have been paused, so a single late ack does not lengthen any
+        timeout.
         """
-        self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
-        self._exchanges[name] = _smoothed(self._exchanges.get(name), rtt)
+        recent = self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
+        self._exchanges[name] = _smoothed(self._exchanges.get(name), min(recent))
 
     def record_exchange(self, name: str, rtt: int) -> None:
         """Record that the member `name` responded to data or a request after `rtt` nanoseconds."""
-        self._exchanges[name] = _smoothed(self._exchanges.get(name), rtt)
+        # The member may have been paused, so limit the weight of a single sample.
+        self._exchanges[name] = _smoothed(
+            self._exchanges.get(name), min(rtt, self.max_timeout(name))
+        )
 
     def seconds(self, name: str) -> float | None:
         """Return the smoothed RTT of probes to `name` in seconds, or None if there is none."""
@@ -106,9 +115,19 @@ class RttEstimator:
         timeout = initial = self._timing.pull_timeout
         estimate = self._exchanges.get(name)
         if estimate is not None:
-            timeout = estimate.smoothed + max(MIN_TIMEOUT_NS, 4 * estimate.variation)
+            timeout = _timeout_for(estimate)
+        elif self._aggregate is not None:
+            timeout = min(initial, _timeout_for(self._aggregate))
         limit = max(MAX_BACKOFF_INITIAL_TIMEOUTS * initial, 2 * timeout)
-        return min(timeout << min(attempt, 16), limit)
+        return min(timeout << min(attempt, MAX_BACKOFF_STEPS), limit)
+
+    def max_timeout(self, name: str) -> int:
+        """Return the timeout for the member `name` at the end of the backoff."""
+        return self.timeout(name, MAX_BACKOFF_STEPS)
+
+    def round_timeout(self) -> int:
+        """Return how long to wait for the responses to a request that went to several members."""
+        return max(MIN_ROUND_TIMEOUT_NS, 2 * max(map(min, self._recent.values()), default=0))
 
     def probe_timeout(self, name: str) -> int:
         """Return how long to wait for the ack of a probe of `name`, in nanoseconds.
@@ -138,6 +157,10 @@ class RttEstimator:
     def forget(self, name: str) -> None:
         for table in (self._links, self._exchanges, self._recent, self.latest):
             table.pop(name, None)
+
+
+def _timeout_for(estimate: Estimate) -> int:
+    return estimate.smoothed + max(MIN_TIMEOUT_NS, 4 * estimate.variation)
 
 
 def _smoothed(estimate: Estimate | None, rtt: int) -> Estimate:

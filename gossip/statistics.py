@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from .timing import MILLISECOND
 
@@ -36,6 +37,15 @@ class Histogram:
         self.total += duration
 
 
+class LinkStatistics(NamedTuple):
+    """The state of the transport to one member."""
+
+    rtt: float | None
+    """The smoothed round-trip time in seconds, including queueing delay, if it is known."""
+    congestion_window: int
+    """The maximum number of bytes in flight."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Statistics:
     """A member's counters since it started."""
@@ -63,6 +73,11 @@ class Statistics:
     measurements_ignored: int
     users: Mapping[str, int]
     """Counters for user events, queries and responses, by name."""
+    lost_datagrams: int = 0
+    """Datagrams with data that were sent and never acknowledged in time."""
+    retransmitted_datagrams: int = 0
+    links: Mapping[str, LinkStatistics] = field(default_factory=dict)
+    """The state of the transport to each member that has been sent data."""
     undelivered: Mapping[str, int] = field(default_factory=dict)
     """Datagrams that could not be sent or were reported as undeliverable, by error name. The driver
     fills in this field.

@@ -138,8 +138,8 @@ class Timing:
     """
 
     pull_timeout: int = 500 * MILLISECOND
-    """How long to wait for the next datagram of a response before retrying. Lowering it recovers
-    from loss sooner and sends more duplicate requests to slow members.
+    """The retransmission timeout until a round-trip time has been measured. The backoff after
+    repeated timeouts stops at four times this value, unless the link needs longer.
     """
 
     leave_timeout: int = 3 * SECOND

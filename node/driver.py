@@ -4,6 +4,9 @@ One task waits for the socket, and a second task waits for the peer's next deadl
 holds protocol state; `gossip/__init__.py` describes what a peer requires of its driver. The socket
 is non-blocking and is always drained before timers fire, so a response that has arrived counts even
 if this process was paused past the deadline.
+
+Draining answers membership messages and only queues data. The data is then merged in short slices,
+with another drain after each slice, so a probe never waits for more than one slice.
 """
 
 from __future__ import annotations
@@ -41,9 +44,10 @@ MAX_DATAGRAMS_PER_DRAIN = 256
 """Maximum number of datagrams that are read before other tasks get to run."""
 
 MAX_DRAIN_NS = 10_000_000
-"""Maximum duration of a drain before other tasks and threads get to run. A single datagram with a
-lot of data can take a millisecond to process.
-"""
+"""Maximum duration of a drain before other tasks and threads get to run."""
+
+MERGE_SLICE_NS = 5_000_000
+"""How long received data is merged before the socket is drained again."""
 
 MAX_CONSECUTIVE_DRAINS = 64
 """Maximum number of drains before the timers run. Together they read more datagrams than the
@@ -143,7 +147,7 @@ class Driver:
         while True:
             self._due = self.peer.next_wake
             until = min(to_trio_deadline(self._due), self._flush_at)
-            if self.peer.prepare():
+            if not self.peer.has_backlog and self.peer.prepare():
                 until = min(until, trio.current_time() + INDEXING_INTERVAL_SECONDS)
             with trio.move_on_at(until) as self._sleep:
                 await self._woken.wait()
@@ -152,8 +156,8 @@ class Driver:
             # Only timers can declare a member unresponsive, so a wakeup that merely flushes writes
             # does not need to drain the socket first.
             now = clock()
-            if self.peer.is_due(now):
-                now = await self.drain_backlog()
+            if self.peer.is_due(now) or self.peer.has_backlog:
+                now = await self.drain_socket()
             self.apply(self.peer.wake, now)
 
     async def report_saved_records(self, disk: Disk) -> None:
@@ -183,7 +187,7 @@ class Driver:
         with trio.move_on_after(timeout):
             await self._received.wait()
 
-    async def drain_backlog(self) -> int:
+    async def drain_socket(self) -> int:
         """Process all datagrams that have arrived, and return the time at which to run the timers.
 
         After the process was paused or the application blocked the event loop, the socket may be
@@ -192,8 +196,9 @@ class Driver:
         """
         now = clock()
         # A leaving member no longer detects failures, and a flood must not delay its exit.
-        for _ in range(1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS):
-            start, emptied, now = now, self.drain(), clock()
+        for count in range(1 if self.peer.phase == "leaving" else MAX_CONSECUTIVE_DRAINS):
+            # Merge only once, so that a long backlog does not delay the timers.
+            start, emptied, now = now, self.drain(merges=not count), clock()
             if emptied and now - start < DRAIN_STALL_NS:
                 break
             await trio.lowlevel.checkpoint()
@@ -208,11 +213,26 @@ class Driver:
         self.perform()
         return result
 
-    def drain(self) -> bool:
-        """Process up to `MAX_DATAGRAMS_PER_DRAIN` datagrams, and return whether the socket is
-        empty.
+    def drain(self, *, merges: bool = True) -> bool:
+        """Read up to `MAX_DATAGRAMS_PER_DRAIN` datagrams, and return whether the socket is empty.
+
+        If `merges` is true, also merge one slice of the received data.
         """
-        return self._node_lock.run_locked(self._drain)
+        emptied = self._node_lock.run_locked(self._drain_and_merge if merges else self._drain)
+        if self.peer.has_backlog:
+            # The timer task merges the rest, in turn with the timers.
+            self._woken.set()
+        return emptied
+
+    def _drain_and_merge(self) -> bool:
+        emptied = self._drain()
+        if self.peer.has_backlog:
+            now = clock()
+            self.peer.process_backlog(now, lambda: clock() - now < MERGE_SLICE_NS)
+            self.perform()
+        self._received.set()
+        self._received = trio.Event()
+        return emptied
 
     def _drain(self) -> bool:
         received, emptied, now = 0, False, clock()
@@ -233,14 +253,12 @@ class Driver:
             received += 1
             address = Address(source[0], source[1])
             if address not in self._blocked:
-                self.peer.receive(datagram, address, now)
+                self.peer.receive(datagram, address, now, defers=True)
             now = clock()
         # A queued error can make the socket readable without making `recvfrom` fail.
         if not received:
             self._read_error_queue()
         self.perform()
-        self._received.set()
-        self._received = trio.Event()
         return emptied
 
     def _on_join_response(self, datagram: bytes, source: Address) -> None:

@@ -629,7 +629,7 @@ class Runtime:
         try:
             # Let other runnable tasks write first, so that this flush covers their writes too.
             await trio.lowlevel.checkpoint()
-            now = await self.driver.drain_backlog()
+            now = await self.driver.drain_socket()
             self.apply(self.active_peer().wake, now)
             self._last_successful_flush = flush
         finally:

@@ -143,7 +143,11 @@ class Driver:
             return
         while host.inbox:
             datagram, source, self._cause = host.inbox.popleft()
-            self._receive(host, datagram, source)
+            self._receive(host, datagram, source, merges=False)
+        if host.peer is not None and host.peer.has_backlog:
+            clock, host.in_step = host.clocks.monotonic(), True
+            host.peer.process_backlog(clock)
+            self.perform(host, host.peer, clock)
         self.set_timer(host)
 
     def _boot(self, host: Host, join: Sequence[Address]) -> None:
@@ -234,10 +238,13 @@ class Driver:
         host.inbox.append((datagram, source, self._cause))
         self._schedule_next_event(host)
 
-    def _receive(self, host: Host, datagram: bytes, source: Address | None) -> None:
+    def _receive(
+        self, host: Host, datagram: bytes, source: Address | None, *, merges: bool = True
+    ) -> None:
         """Pass a datagram to the process.
 
-        Without `source`, pass it as the quote in an ICMP error.
+        Without `source`, pass it as the quote in an ICMP error. Unless `merges` is true, its data
+        may stay in the backlog of the process.
         """
         peer = host.peer
         assert peer is not None
@@ -246,10 +253,12 @@ class Driver:
         if source is None:
             peer.refused(datagram, clock)
         elif self.network.intact:
-            peer.receive(datagram, source, clock)
+            if peer.receive(datagram, source, clock, defers=True) and merges:
+                peer.process_backlog(clock)
         else:
-            before = self.checkers.replays.before(host, peer, datagram)
-            peer.receive(datagram, source, clock)
+            before = self.checkers.replays.before(peer, datagram)
+            if peer.receive(datagram, source, clock, defers=True):
+                peer.process_backlog(clock)
             self.checkers.encryption.on_receive(host, peer, datagram, self.queue.now)
             self.checkers.replays.after(host, peer, datagram, before, self.queue.now)
         self.perform(host, peer, clock)
@@ -443,7 +452,7 @@ class Driver:
         replay = self.network.draw_replay(host.index, target.index)
         if replay is not None:
             delay, index = replay
-            self.checkers.replays.on_recorded(target, datagram)
+            self.checkers.replays.on_recorded(host.process, datagram)
             recipient = self.hosts[index]
             self.queue.put(
                 now + delay,

@@ -41,7 +41,8 @@ FOLDERS = {
     "wire": frozenset[str](),
     "members": frozenset({"wire"}),
     "probing": frozenset({"wire", "members"}),
-    "replication": frozenset({"wire", "members"}),
+    "transport": frozenset({"wire", "members"}),
+    "replication": frozenset({"wire", "members", "transport"}),
     "messaging": frozenset({"wire", "members"}),
     "coordination": frozenset({"wire", "members"}),
 }

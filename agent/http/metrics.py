@@ -44,13 +44,17 @@ MAX_MISSING_MEMBERS = 16
 members.
 """
 
+MAX_LINKS = 64
+"""Maximum number of members with their own transport metrics. The slowest links are exported."""
+
 STATES = ("alive", "suspect", "failed", "left")
 LEVELS = ("INFO", "WARNING", "ERROR", "CRITICAL")
 QUORUM_STATES = ("majority", "minority", "unknown")
 
 DROP_REASONS = (
-    "forged", "malformed", "not for us", "not introduced", "notice unknown", "own name", "rate",
-    "refusal unknown", "repeated", "size", "stale", "unknown", "unopened", "unpaired", "version",
+    "backlog", "forged", "malformed", "not for us", "not introduced", "notice unknown", "own name",
+    "rate", "refusal unknown", "repeated", "size", "stale", "unknown", "unopened", "unpaired",
+    "version",
 )  # fmt: skip
 """Reasons for dropping a message. Like all known label values, each reason is exported from
 startup, because Prometheus sees no increase in a series whose first sample is 1.
@@ -88,6 +92,12 @@ HELP_TEXTS = {
     "coterie_undelivered_datagrams_total": (
         "Datagrams that could not be sent or were reported as undeliverable."
     ),
+    "coterie_lost_datagrams_total": "Datagrams with data that the receiver did not acknowledge.",
+    "coterie_retransmitted_datagrams_total": "Datagrams with data that were retransmitted.",
+    "coterie_link_rtt_seconds": (
+        f"Smoothed round-trip time to each member that is sent data, up to {MAX_LINKS} series."
+    ),
+    "coterie_congestion_window_bytes": "Maximum amount of data in flight to each of those members.",
     "coterie_user_events_sent_total": "Broadcasts and queries sent by this member.",
     "coterie_user_events_received_total": ("Broadcasts and queries received from other members."),
     "coterie_user_events_repaired_total": "Broadcasts and queries recovered by retransmission.",
@@ -199,6 +209,16 @@ def _datagrams(statistics: Statistics) -> Iterator[Metric]:
         sum(dropped.get(reason, 0) for reason in DECRYPT_FAILURE_REASONS),
     )
     yield coterie_metric("coterie_undelivered_datagrams_total", statistics.undelivered, "error")
+    yield coterie_metric("coterie_lost_datagrams_total", statistics.lost_datagrams)
+    yield coterie_metric(
+        "coterie_retransmitted_datagrams_total", statistics.retransmitted_datagrams
+    )
+    measured = {name: link.rtt for name, link in statistics.links.items() if link.rtt is not None}
+    slowest = sorted(sorted(measured, key=measured.__getitem__)[-MAX_LINKS:])
+    windows = {name: statistics.links[name].congestion_window for name in slowest}
+    rtts = {name: measured[name] for name in slowest}
+    yield coterie_metric("coterie_link_rtt_seconds", rtts, "member")
+    yield coterie_metric("coterie_congestion_window_bytes", windows, "member")
 
 
 def _user_events(counts: Mapping[str, int]) -> Iterator[Metric]:

@@ -43,8 +43,6 @@ rejected.
 MAX_CACHED_LOANS = 4096
 """Maximum number of responses cached for retransmitted requests."""
 
-RETRANSMIT_INTERVAL_NS = 100 * MILLISECOND
-
 MAX_ATTEMPTS = 20
 """Maximum number of attempts per request. By then, an unresponsive member has been declared
 failed.
@@ -252,7 +250,7 @@ class ExactRateLimits:
                 request.asked[name] = None
                 self._outbox.send_message(known, request.wanted)
         if "shares" not in self._timers:
-            self._timers.set("shares", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
+            self._timers.set("shares", now + self._membership.rtt.round_timeout(), self._retransmit)
 
     def _retransmit(self, now: int) -> None:
         """Retransmit the pending requests, and stop waiting for members that are gone."""
@@ -263,7 +261,7 @@ class ExactRateLimits:
                 self._send(request, asked, now)
             self._resolve_hits(request, now)
         if self._borrow_requests:
-            self._timers.set("shares", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
+            self._timers.set("shares", now + self._membership.rtt.round_timeout(), self._retransmit)
 
     def _resolve_hits(self, request: BorrowRequest, now: int) -> None:
         """Admit the waiting hits that fit the share. Borrow more for the rest, or reject them."""

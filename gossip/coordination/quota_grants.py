@@ -40,7 +40,7 @@ from coterie.crdt.values import pack
 from coterie.gossip.member import REPLICA_BYTES, Claim
 from coterie.gossip.members.quorum import ExpectedMembers
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.timing import MILLISECOND, SECOND
+from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import HASH_BYTES, QuotaRequest, QuotaResponse
 
 MAX_CLOCK_SKEW_NS = SECOND
@@ -52,8 +52,6 @@ STARTUP_EMBARGO_NS = 3 * MAX_CLOCK_SKEW_NS
 """Windows that begin within this time after startup may have been known to the previous process.
 Its clock and the local clock may each have differed from the requester's.
 """
-
-RETRANSMIT_INTERVAL_NS = 100 * MILLISECOND
 
 MAX_ATTEMPTS = 5
 """Maximum number of attempts per ballot. After the last attempt, a hit proceeds without the
@@ -209,7 +207,7 @@ class QuotaGrants:
         if ballot.won or not has_pending or ballot.tries > MAX_ATTEMPTS:
             self._finish_ballot(ballot, now)
         elif "quotas" not in self._timers:
-            self._timers.set("quotas", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
+            self._timers.set("quotas", now + self._membership.rtt.round_timeout(), self._retransmit)
 
     def _retransmit(self, now: int) -> None:
         """Retransmit the requests of all undecided ballots."""
@@ -217,7 +215,7 @@ class QuotaGrants:
             if ballot.waiting:
                 self._send_requests(window, ballot, now)
         if any(ballot.waiting for ballot in self._ballots.values()):
-            self._timers.set("quotas", now + RETRANSMIT_INTERVAL_NS, self._retransmit)
+            self._timers.set("quotas", now + self._membership.rtt.round_timeout(), self._retransmit)
 
     def _count_votes(self, ballot: Ballot, quotas: list[int], name: str) -> None:
         """Record that member `name` has promised `quotas` to this process."""

@@ -33,7 +33,7 @@ from .keyring import Expulsion, Keyring, decode, is_expelled, merge_keyrings
 from .secure_channel import SecureChannel
 
 RETRY_INTERVAL_NS = SECOND // 2
-"""Interval between retransmissions of the keyring to members that have a different keyring."""
+"""Minimum interval between retransmissions of the keyring to members with a different keyring."""
 
 MAX_BYTES_PER_ROUND = 256 * 1024
 """Maximum total size of the keyrings sent in one round. The recipients spread it further."""
@@ -259,7 +259,8 @@ class KeyringSync:
                 other = self._membership.get(name)
                 assert other is not None
                 self._outbox.send_message(other, message)
-            self._timers.set("keyring", now + RETRY_INTERVAL_NS, self._spread)
+            timeout = max(RETRY_INTERVAL_NS, self._membership.rtt.round_timeout())
+            self._timers.set("keyring", now + timeout, self._spread)
 
     # Surveying the configured secrets.
 

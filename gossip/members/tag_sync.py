@@ -98,10 +98,9 @@ class TagSync:
             )
             if target is not None:
                 self._outbox.send_message(target, TagsRequest(name, entry.hash))
-            entry.due = now + (
-                self._timing.pull_timeout
-                << min(entry.attempts // ATTEMPTS_PER_BACKOFF_STEP, MAX_BACKOFF_STEPS)
-            )
+            timeout = max(self._timing.pull_timeout, self._membership.rtt.timeout(name))
+            steps = min(entry.attempts // ATTEMPTS_PER_BACKOFF_STEP, MAX_BACKOFF_STEPS)
+            entry.due = now + (timeout << steps)
             entry.attempts += 1
         if missing:
             soonest = min(entry.due for entry in missing.values())

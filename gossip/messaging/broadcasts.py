@@ -30,8 +30,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection
 from typing import Any
 
-from coterie.gossip.member import Claim
-from coterie.gossip.outbox import FRAME_BYTES
+from coterie.gossip.member import REPLICA_BYTES, Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.wire.user_messages import (
     MAX_EVENT_BYTES,
@@ -81,9 +80,6 @@ active origin are evicted first.
 MAX_UNKNOWN_ORIGIN_EVENTS = 64
 """Maximum number of events buffered until a claim about their unknown origin arrives."""
 
-MAX_REPAIR_DATAGRAMS = 32
-"""Maximum number of datagrams in response to a `EventNack` message: one per requested event."""
-
 RECOVERY_SENDERS = 8
 """Average number of members, cluster-wide, that send `HighWaterMarks` to a recovered member."""
 
@@ -122,6 +118,7 @@ class Broadcasts:
         self._timers = shared.timers.scope(Broadcasts)
         self._random = shared.random.stream("broadcasts")
         self._outbox = shared.outbox
+        self._transport = shared.outbox.transport
         self._deliver = deliver
         self._on_lost = on_lost
         self.counts: Counter[str] = Counter()
@@ -165,7 +162,7 @@ class Broadcasts:
     @property
     def all_sent(self) -> bool:
         """Whether every local event has been transmitted."""
-        return self._bursts.idle
+        return self._bursts.idle and not (self._own.highest and self._transport.has_unsent_frames())
 
     def publish(
         self, event: Event, now: int, on_numbered: Callable[[Any, int], None] = lambda *_: None
@@ -209,7 +206,7 @@ class Broadcasts:
         """Resend the retained local events if the local epoch has changed.
 
         The epoch changes when it turns out to be lower than the epoch of a previous process. Peers
-        have ignored all events sent under the old epoch.
+        that know the previous process have ignored all events sent under the old epoch.
         """
         if self._own.epoch != epoch:
             self._stream_starts = {
@@ -253,7 +250,7 @@ class Broadcasts:
         others = [other for other in self._membership.others() if other.name not in exclude]
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
         for other in chosen:
-            self._outbox.send(other, frame)
+            self._transport.send(other, frame)
         if 0 < len(chosen) < self._timing.retransmits(len(self._membership)):
             self._outbox.transmit_queue.add(frame, len(chosen))
         self._restart_ticks(now)
@@ -287,10 +284,11 @@ class Broadcasts:
         others, transmit_queue = self._membership.others(), self._outbox.transmit_queue
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
         for other in chosen[:1]:
-            self._outbox.send(other, self._encode_high_water_marks())
+            # The marks must not overtake the events, so they take the same queue.
+            self._transport.send(other, self._encode_high_water_marks(), key="high-water marks")
         for other in chosen:
             for _ in range(MAX_BACKLOG_DATAGRAMS):
-                if transmit_queue.frames:
+                if transmit_queue.frames and not self._transport.is_congested(other.name):
                     self._outbox.send(other)
         for name, remaining in list(self._burst_acks_due.items()):
             self._send_burst_ack(name)
@@ -400,7 +398,11 @@ class Broadcasts:
             self._retained_bytes -= stream.retained_bytes if stream is not None else 0
             self._repair.stop(origin.name)
             self._reassembler.drop(origin.name)
-            stream = self._streams[origin.name] = EventStream(epoch)
+            previous, replica = stream, origin.extensions[:REPLICA_BYTES]
+            stream = self._streams[origin.name] = EventStream(epoch, replica=replica)
+            # A process that raises its epoch resends its events under the same sequence numbers.
+            if previous is not None and previous.next and replica and previous.replica == replica:
+                stream.next, stream.highest = previous.next, previous.next - 1
             self._prune()
         return stream
 
@@ -475,23 +477,8 @@ class Broadcasts:
                 frames.append(
                     encode_user(StreamStart(nack.origin, nack.boot, first_owed, first_retained))
                 )
-        frames += [stream.retained[number] for number in nack.numbers if number in stream.retained]
-        self._send_packed(requester, frames)
-
-    def _send_packed(self, to: Claim, frames: list[bytes]) -> None:
-        capacity = self._outbox.room + FRAME_BYTES
-        batch: list[bytes] = []
-        size = sent = 0
-        for frame in frames:
-            if size + len(frame) > capacity:
-                self._outbox.send(to, *batch)
-                batch, size, sent = [], 0, sent + 1
-                if sent == MAX_REPAIR_DATAGRAMS:
-                    return
-            batch.append(frame)
-            size += len(frame)
-        if batch:
-            self._outbox.send(to, *batch)
+        retained = [stream.retained[number] for number in nack.numbers if number in stream.retained]
+        self._transport.send(requester, *frames, *retained[:MAX_EVENTS_PER_NACK])
 
     def on_stream_start(self, start: StreamStart, sender: str, now: int) -> None:
         """Apply the origin's starting point for this member, and skip events no longer retained."""

@@ -7,10 +7,10 @@ fit. The burst goes to all members, or to `MAX_BURST_RECEIVERS` members in a lar
 Receivers do not forward bursts. The remaining members discover the events through `HighWaterMarks`
 and request them.
 
-Flow control keeps a burst from filling a receiver's socket buffer, which probes share. Receivers
-send cumulative acks (`BurstAck`), and the origin limits the number of unacknowledged datagrams. A
-receiver that is short of CPU time thus slows down the origin, for up to `BURST_ACK_TIMEOUT_NS`,
-instead of losing events.
+The transport paces a burst for each link. In addition, receivers send cumulative acks for the
+events that they have delivered (`BurstAck`), and the origin limits the number of unacknowledged
+datagrams. A slow receiver thus slows down the origin, for up to `BURST_ACK_TIMEOUT_NS`, instead of
+losing events.
 """
 
 from __future__ import annotations
@@ -32,11 +32,6 @@ are batched.
 
 MAX_BURST_RECEIVERS = 12
 """Maximum number of members that receive a burst directly. The rest fetch the events from them."""
-
-MAX_DATAGRAMS_PER_RECEIVER = 24
-"""Maximum number of datagrams per receiver and step: a quarter of a typical Linux receive
-buffer.
-"""
 
 MAX_DATAGRAMS_PER_STEP = 96
 """Maximum total number of datagrams per step. Encrypting this many takes a few milliseconds."""
@@ -135,7 +130,7 @@ class Bursts:
             self._unacked_datagrams.popleft()
         steps = 1 + min(MAX_CATCH_UP_STEPS, (now - self._due) // STEP_INTERVAL_NS)
         budget = min(
-            steps * min(MAX_DATAGRAMS_PER_RECEIVER, MAX_DATAGRAMS_PER_STEP // len(receivers)),
+            steps * (MAX_DATAGRAMS_PER_STEP // len(receivers)),
             MAX_UNACKED_DATAGRAMS - len(self._unacked_datagrams),
         )
         for _ in range(budget):
@@ -144,7 +139,7 @@ class Bursts:
                 break
             self._unacked_datagrams.append(self.sent)
             for receiver in receivers:
-                self._outbox.send(receiver, *batch)
+                self._outbox.transport.send(receiver, *batch)
         self._due = now + STEP_INTERVAL_NS
         self._timers.set("burst", self._due, self._step)
 
@@ -169,7 +164,7 @@ class Bursts:
         while not self.idle:
             frame = own.retained[self.sent + 1]
             capacity -= len(frame)
-            if capacity < 0:
+            if capacity < 0 and batch:
                 break
             batch.append(frame)
             self.sent += 1

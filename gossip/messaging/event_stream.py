@@ -43,6 +43,8 @@ class EventStream:
     """The next sequence number to deliver, or None until the start of the stream is known."""
     highest: int = 0
     """The highest sequence number known to exist."""
+    replica: bytes = b""
+    """The replica ID of the origin's process, which does not change with its epoch."""
     retained: SortedDict[int, bytes] = field(default_factory=SortedDict)
     retained_bytes: int = 0
     waiting: dict[int, SequencedMessage] = field(default_factory=dict)

@@ -20,6 +20,9 @@ from .event_stream import EventStream
 REPAIR_TIMEOUT_INTERVALS = 25
 """Number of gossip intervals without progress after which missing events are considered lost."""
 
+MIN_REPAIR_ATTEMPTS = 6
+"""Minimum number of requests without progress, which take longer than that on a slow link."""
+
 MAX_GAPS = 64
 """Maximum number of streams under repair. This also bounds the total number of out-of-order events
 to `MAX_GAPS` times `MAX_WAITING`.
@@ -112,17 +115,20 @@ class GapRepair:
             if gap.due > now:
                 continue
             stream = self._streams[origin]
-            if now - gap.since > REPAIR_TIMEOUT_INTERVALS * self._timing.gossip_interval:
+            is_overdue = now - gap.since > REPAIR_TIMEOUT_INTERVALS * self._timing.gossip_interval
+            if is_overdue and gap.attempts >= MIN_REPAIR_ATTEMPTS:
                 del self._gaps[origin]
                 self._on_timeout(origin, stream, gap.source, now)
                 continue
             target = self._choose_target(origin, stream, gap)
+            timeout = self._timing.gossip_interval
             if target is not None:
+                timeout = max(timeout, self._membership.rtt.timeout(target.name))
                 gap.requested = stream.missing(MAX_EVENTS_PER_NACK)
                 frame = encode_user(EventNack(origin, stream.epoch, gap.requested))
                 self._outbox.send(target, frame)
             gap.attempts += 1
-            gap.due = now + self._timing.gossip_interval
+            gap.due = now + timeout
         self._schedule()
 
     def _choose_target(self, origin: str, stream: EventStream, gap: Gap) -> Claim | None:

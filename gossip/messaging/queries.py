@@ -54,9 +54,7 @@ MAX_UNACKED_RESPONSES = 512
 """Maximum number of unacknowledged responses. The oldest is evicted first."""
 
 MAX_RESPONSE_ATTEMPTS = 6
-"""Maximum number of transmissions of a response. The retry interval doubles each time, from a
-quarter of a gossip interval to eight intervals.
-"""
+"""Maximum number of transmissions of a response."""
 
 
 QUERY_RPC_KIND = 1
@@ -115,7 +113,6 @@ class Queries:
         counts: Counter[str],
     ) -> None:
         self._membership = shared.membership
-        self._timing = shared.timing
         self._timers = shared.timers.scope(Queries)
         self._random = shared.random.stream("queries")
         self._outbox = shared.outbox
@@ -315,12 +312,12 @@ class Queries:
     def _send(self, query_id: QueryId, unacked: UnackedResponse, now: int) -> None:
         asker = self._membership.get(query_id.asker)
         if asker is not None and asker.epoch == query_id.boot:
-            self._outbox.send(asker, unacked.frame)
+            self._outbox.transport.send(asker, unacked.frame)
             others = [o for o in self._membership.others() if o.name != query_id.asker]
             relay_count = max(unacked.relays, min(unacked.attempts, 1))
             for relay in self._random.sample(others, min(relay_count, len(others))):
-                self._outbox.send(relay, unacked.frame)
-        unacked.due = now + (self._timing.gossip_interval << unacked.attempts) // 4
+                self._outbox.transport.send(relay, unacked.frame)
+        unacked.due = now + self._membership.rtt.timeout(query_id.asker, unacked.attempts)
         unacked.attempts += 1
 
     def _schedule_retransmit(self) -> None:
@@ -367,7 +364,7 @@ class Queries:
         known = self._membership.get(to)
         if known is not None and known.state.running and epoch in (None, known.epoch):
             self._counts["relayed"] += 1
-            self._outbox.send(known, encode_user(message))
+            self._outbox.transport.send(known, encode_user(message))
 
     def check(self) -> None:
         assert len(self._open) <= MAX_OPEN_QUERIES, "too many open queries"

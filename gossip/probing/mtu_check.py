@@ -80,6 +80,7 @@ class MtuCheck:
         self._timers = shared.timers.scope(MtuCheck)
         self._outbox = shared.outbox
         self._warnings = shared.warnings
+        shared.outbox.transport.on_stall = self.on_stall
         self._trials = PathTrials(
             shared, MtuCheck, self._send_attempt, self._on_outcome, MIN_MTU_REQUEST_ID
         )

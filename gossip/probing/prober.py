@@ -65,6 +65,12 @@ then, the accuser waits for the suspicion to expire.
 MAX_CHALLENGES = 64
 """Maximum number of pending challenges over conflicting names. The oldest is evicted first."""
 
+MAX_LATE_PROBES = 64
+"""Maximum number of concluded probes whose late acks still measure the round-trip time."""
+
+MAX_LATE_ACK_NS = 5 * SECOND
+"""An ack that takes longer than this shows a paused process rather than a slow link."""
+
 PROBE_DEADLINE_TIMEOUTS = 4
 """Total time allowed for a probe, as a multiple of the direct timeout, capped at the probe
 interval. This leaves enough time for relays that use a similar timeout.
@@ -142,6 +148,8 @@ class Prober:
         self._send_to_other_address = send_to_other_address
         self._sequence = self._random.getrandbits(32)
         self._pending: dict[int, PendingProbe] = {}
+        self._late: OrderedDict[int, PendingProbe] = OrderedDict()
+        """The probes that were concluded without a direct ack."""
         self._due = 0
         self._last_search_at = -self._timing.probe_interval
         self._relayed: OrderedDict[int, RelayedProbe] = OrderedDict()
@@ -209,6 +217,10 @@ class Prober:
         self._begin_probe(PendingProbe(self.next_sequence(), target, now, timeout, due=due))
 
     def _begin_probe(self, pending: PendingProbe) -> None:
+        if pending.timeout > self._timing.probe_timeout:
+            # On a slow link, the direct and the indirect probes outlast the probe interval.
+            slow = self._membership.rtt.slow_link_timeout(pending.target.name)
+            pending.due = max(pending.due, pending.sent + pending.timeout + 2 * slow if slow else 0)
         self._pending[pending.sequence] = pending
         self._set_timer(pending, pending.sent + pending.timeout, self._probe_indirectly)
         self.send_probe(pending.sequence, pending.target, *self._extra_frames(pending.target.name))
@@ -252,6 +264,13 @@ class Prober:
                 self._timers.stop(("relay", sequence))
                 relayed = self._relayed.pop(sequence)
                 return relayed.origin, relayed.sequence
+        elif sequence in self._late:
+            late = self._late[sequence]
+            is_target = (sender, epoch) == (late.target.name, late.target.epoch)
+            if is_target and self._membership.get(sender) is not None:
+                del self._late[sequence]
+                if now - late.sent <= MAX_LATE_ACK_NS:
+                    self._membership.rtt.record_late(sender, now - late.sent)
         elif sequence in self._challenges:
             known, successor = self._challenges.pop(sequence)
             # Only the process at the challenged address can know this sequence number.
@@ -271,6 +290,10 @@ class Prober:
         self.outcomes[outcome] += 1
         del self._pending[pending.sequence]
         self._timers.stop(("pending", pending.sequence))
+        if outcome in ("indirect", "unanswered"):
+            self._late[pending.sequence] = pending
+            if len(self._late) > MAX_LATE_PROBES:
+                self._late.popitem(last=False)
 
     def _probe_indirectly(self, pending: PendingProbe, now: int) -> None:
         """Start the indirect probes and retry the direct probe, after a timeout or an ICMP

@@ -35,7 +35,6 @@ class Baselines:
 
     def __init__(self, shared: PeerContext, store: Store) -> None:
         self._membership = shared.membership
-        self._timing = shared.timing
         self._timers = shared.timers.scope(Baselines)
         self._outbox = shared.outbox
         self._store = store
@@ -68,7 +67,7 @@ class Baselines:
             sender, BaselineRequest(baseline_id, self._store.context.baseline.id)
         )
         # This timer does nothing when it fires. It only limits the rate of requests to `sender`.
-        retry_at = now + self._timing.pull_timeout
+        retry_at = now + self._membership.rtt.timeout(sender.name)
         self._timers.set(("baseline", sender.name), retry_at, lambda _: None)
 
     def on_baseline_request(self, message: BaselineRequest, sender: Claim) -> None:

@@ -3,14 +3,15 @@
 *Push.* A member sends each local write directly to all members. If the push would take too many
 datagrams, the member sends it to a few random members instead, and each receiver forwards the
 updates it had not seen before. Most members then have the write within a few round trips. Pushes
-are neither acknowledged nor retransmitted.
+are not retransmitted. A member whose link is congested gets only the causal context, and pulls the
+updates at the rate that the link allows.
 
 *Pull.* Every probe piggybacks a hash of the sender's causal context. If the hashes differ and a
 push does not close the gap within `Timing.pull_delay`, the member sends its context in a `Pull`.
-The response contains exactly the missing updates, up to a window of datagrams. Each datagram is
-self-contained: it has complete keys, the context under which they were read, and the dots they
-cover. Datagrams may therefore be lost, duplicated or reordered. A converged cluster sends no
-replication traffic at all.
+The response contains exactly the missing updates (`pull_client.py`, `pull_server.py`). Each
+fragment is self-contained: it has complete keys, the context under which they were read, and the
+dots they cover. Fragments may therefore be lost, duplicated or reordered. A converged cluster sends
+no replication traffic at all.
 
 If the missing updates have already been truncated from the log, the member falls back to range sync
 (`range_sync_client.py`). Correctness rests on the join in `coterie.crdt.kernel`; see also
@@ -20,25 +21,32 @@ If the missing updates have already been truncated from the log, the member fall
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from enum import IntEnum
 from hashlib import blake2b
 
-from coterie.crdt import CausalContext, CrdtError, Store
-from coterie.crdt.batch import Missing, required_dots
+from coterie.crdt import CausalContext, Store
 from coterie.crdt.context import Span
 from coterie.crdt.fragment import Fragment
 from coterie.gossip.member import Claim
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
-from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import HASH_BYTES, Delta, Pull, RangeHashRequest, RangeRequest
+from coterie.gossip.wire.messages import (
+    HASH_BYTES,
+    Delta,
+    DeltaEnd,
+    Pull,
+    RangeHashRequest,
+    RangeRequest,
+    encode,
+)
 
 from .absences import Absences
 from .baselines import Baselines
 from .expiry import EntryExpiry
-from .flow_control import INITIAL_WINDOW_DATAGRAMS, MAX_WINDOW_DATAGRAMS, next_window
+from .fragments import decode_fragment, encode_fragments
 from .name_expiry import NameExpiry
+from .pull_client import PullClient
+from .pull_server import PullServer
 from .range_sync_client import RangeSyncClient
 from .range_sync_server import RangeSyncServer
 from .stability import Stability
@@ -89,23 +97,6 @@ Each fragment is at most one datagram long. Fragments that are not buffered are 
 """
 
 
-class DeltaEnd(IntEnum):
-    """The values of `Delta.end`, which are part of the wire format.
-
-    A push uses only the first two: `DONE` if it went to all members, and `PARTIAL` if it went to a
-    few, which must forward it.
-    """
-
-    PARTIAL = 0
-    """More datagrams of this response follow."""
-    DONE = 1
-    """The response is complete, and there is nothing more to pull."""
-    MORE_AVAILABLE = 2
-    """The response is complete, but some missing updates did not fit. Pull again."""
-    NEEDS_RANGE_SYNC = 3
-    """The missing updates cannot be served from the log. Start a range sync."""
-
-
 class Replication:
     """Keeps the local store in sync with the stores of the other members.
 
@@ -127,6 +118,7 @@ class Replication:
         self._timers = shared.timers.scope(Replication)
         self._random = shared.random.stream("replication")
         self._outbox = shared.outbox
+        self._transport = shared.outbox.transport
         self._store = store
         self._datagram_bytes = self._outbox.room
         self._unpushed: dict[bytes, tuple[Span, ...]] = {}
@@ -137,18 +129,9 @@ class Replication:
         """The latest known causal context of each member."""
         self._waiting: list[tuple[Fragment, bool]] = []
         """Fragments that depend on a missing batch, each with a flag for whether to forward it."""
-        self._pull_candidates: dict[str, CausalContext | None] = {}
-        """Members that may have updates missing here, each with its causal context if known."""
         self._latest_sessions: dict[str, tuple[int, int]] = {}
         """The epoch and the latest session number of each requester, for replay protection."""
         self._session = self._random.getrandbits(32)
-        self._pull_source: str | None = None
-        self._window = INITIAL_WINDOW_DATAGRAMS
-        self._pull_immediately = True
-        """Whether the missing updates are too old to arrive by push, as they are after startup. If
-        so, the next pull starts without a delay.
-        """
-        self._pull_made_progress = False
         self._to_prune: list[bytes] = []
         self._cached_hash: tuple[int, bytes] = (-1, b"")
         self._mismatch = -1, 0
@@ -168,6 +151,10 @@ class Replication:
             shared, store, self._next_session, self._on_range_sync_done
         )
         self.range_sync_server = RangeSyncServer(shared, store)
+        self._pull_client = PullClient(
+            shared, store, self.range_sync_client, self._next_session, self._start_pruning
+        )
+        self._pull_server = PullServer(shared, store)
 
     def _on_log_truncated(self, now: int) -> None:
         """Garbage-collect the state that grows with the number of restarts."""
@@ -231,45 +218,29 @@ class Replication:
             return
         if any(member.name not in self._member_contexts for member in others):
             self._store.batches.relist_truncated()
-        fragments, _ = self._encode_fragments(keys, MAX_PUSH_DATAGRAMS)
+        fragments, _ = encode_fragments(self._store, keys, MAX_PUSH_DATAGRAMS, self._datagram_bytes)
         datagrams = sum(1 + len(fragment) // self._datagram_bytes for fragment in fragments)
         fanout = self._timing.gossip_fanout
         to_all = len(others) <= fanout or len(others) * datagrams <= MAX_DIRECT_PUSH_DATAGRAMS
         if not to_all:
             others = self._random.sample(others, fanout)
         end = DeltaEnd.DONE if to_all else DeltaEnd.PARTIAL
+        frames = [encode(Delta(0, end, fragment)) for fragment in fragments]
         for member in others:
-            for fragment in fragments:
-                self._outbox.send_message(member, Delta(0, end, fragment))
+            if self._transport.is_congested(member.name):
+                self._send_context(member)
+            else:
+                self._transport.send(member, *frames)
+        self._transport.flush(now)
         self._next_push = max(
             self._next_push, now + PUSH_DELAY_PER_DATAGRAM_NS * datagrams * len(others)
         )
 
-    def _encode_fragments(
-        self, keys: dict[bytes, tuple[Span, ...]], limit: int
-    ) -> tuple[list[bytes], bool]:
-        """Encode the current values of `keys` in about `limit` datagrams.
-
-        Returns:
-            The fragments, and whether they include all the keys.
-        """
-        context_bytes = len(self._store.summary())
-        # Every fragment repeats the causal context. If the context is large, let fragments exceed a
-        # datagram so that it does not dominate the payload.
-        size = (
-            self._datagram_bytes
-            if context_bytes <= self._datagram_bytes // 2
-            else 4 * context_bytes
-        )
-        fragments: list[bytes] = []
-        remaining = len(keys)
-        for included, fragment in self._store.fragments(keys, size):
-            if limit <= 0:
-                break
-            fragments.append(fragment)
-            remaining -= len(included)
-            limit -= min(INITIAL_WINDOW_DATAGRAMS, 1 + len(fragment) // self._datagram_bytes)
-        return fragments or [self._store.summary()], not remaining
+    def _send_context(self, member: Claim) -> None:
+        """Queue the causal context for `member`, in place of any older context in the queue."""
+        frame = encode(Delta(0, DeltaEnd.DONE, self._store.summary()))
+        if len(frame) <= self._datagram_bytes:
+            self._transport.send(member, frame, key="context")
 
     # Pull.
 
@@ -286,7 +257,7 @@ class Replication:
             remote_hash != local_hash
             and remote_hash[:CONTEXT_HASH_BYTES] != local_hash[:CONTEXT_HASH_BYTES]
         ):
-            self._schedule_pull(name, None, now)
+            self._pull_client.schedule(name, None, now)
             return
         if self._cached_context[0] != store.version:
             self._cached_context = store.version, store.context.copy()
@@ -305,39 +276,6 @@ class Replication:
         elif now - since >= REPAIR_DELAY_NS and (member := self._membership.get(name)) is not None:
             self.range_sync_client.repair(member, now)
 
-    def _schedule_pull(self, name: str, context: CausalContext | None, now: int) -> None:
-        """Schedule a pull, because member `name` may have updates that are missing here."""
-        self._pull_candidates[name] = context
-        if self._pull_source is None and "pull" not in self._timers:
-            delay = 0 if self._pull_immediately else self._timing.pull_delay
-            self._timers.set("pull", now + delay, self._catch_up)
-
-    def _catch_up(self, now: int) -> None:
-        """Pull from the first member that is still ahead, now that pushes have had time to
-        arrive.
-        """
-        candidates, self._pull_candidates = self._pull_candidates, {}
-        for name, context in candidates.items():
-            if context is None or not self._store.context.covers(context):
-                member = self._membership.get(name)
-                if member is None or not member.state.running:
-                    continue
-                # The chunked message in flight may contain everything that is missing.
-                if self._outbox.chunks.is_arriving(name):
-                    self._pull_candidates = candidates
-                    self._timers.set("pull", now + self._timing.pull_timeout, self._catch_up)
-                else:
-                    self._window = INITIAL_WINDOW_DATAGRAMS
-                    self._pull(member, now)
-                return
-
-    def _pull(self, member: Claim, now: int) -> None:
-        self._pull_source = member.name
-        self._pull_made_progress = self._pull_immediately = False
-        pull = Pull(self._next_session(), self._window, self._store.summary())
-        self._outbox.send_message(member, pull)
-        self._timers.set("pull", now + self._timing.pull_timeout, self._on_pull_timeout)
-
     def _next_session(self) -> int:
         self._session += 1
         return self._session
@@ -350,29 +288,9 @@ class Replication:
         if self._store.comparer.repaired > self._reported_repairs and member is not None:
             self._warnings.warn("repaired", now, member.address, member.name)
         self._reported_repairs = self._store.comparer.repaired
-        self._to_prune = list(self._store.extra)
-        self._prune(now)
+        self._start_pruning(now)
         if context is None or not self._store.context.covers(context):
-            self._pull_immediately = True
-            self._schedule_pull(name, context, now)
-
-    def _on_pull_timeout(self, now: int) -> None:
-        """Handle a timeout while waiting for the next datagram of a pull response.
-
-        Pull again if part of the response arrived; otherwise leave the retry to the next probe. The
-        timeout is extended while a chunked message is arriving.
-        """
-        name = self._pull_source
-        if name is not None and self._outbox.chunks.is_arriving(name):
-            self._timers.set("pull", now + self._timing.pull_timeout, self._on_pull_timeout)
-            return
-        self._pull_source = None
-        member = self._membership.get(name) if name is not None else None
-        if self._pull_made_progress and member is not None and member.state.running:
-            self._window = next_window(lossless=False)
-            self._pull(member, now)
-        elif self._pull_candidates:
-            self._catch_up(now)
+            self._pull_client.schedule(name, context, now, immediately=True)
 
     def on_pull(self, pull: Pull, sender: Claim, now: int) -> bool:
         """Send `sender` the updates it is missing, and schedule a pull if `sender` is ahead.
@@ -388,30 +306,7 @@ class Replication:
         if pull.session and self._is_replay(sender, pull.session):
             return False
         remote_context = self.receive_context(sender.name, sender.epoch, pull.context, now)
-        needs_range_sync = self._store.is_behind(remote_context)
-        missing = (
-            Missing({}, more=False) if needs_range_sync else self._store.missing(remote_context)
-        )
-        fragments, all_sent = self._encode_fragments(
-            missing.keys, max(1, min(MAX_WINDOW_DATAGRAMS, pull.window))
-        )
-        is_split = missing.more or not all_sent or len(fragments) > 1
-        if is_split and not remote_context.covers(
-            required_dots(self._store.batches.global_dependencies())
-        ):
-            # The receiver would reject every fragment, because each depends on batches in the rest.
-            fragments, needs_range_sync = self._encode_fragments({}, 1)[0], True
-        if not pull.session and len(fragments[0]) > self._datagram_bytes:
-            fragments, all_sent = [self._store.summary()], False
-        if needs_range_sync:
-            end = DeltaEnd.NEEDS_RANGE_SYNC
-        elif missing.more or not all_sent:
-            end = DeltaEnd.MORE_AVAILABLE
-        else:
-            end = DeltaEnd.DONE
-        for fragment in fragments[:-1]:
-            self._outbox.send_message(sender, Delta(pull.session, DeltaEnd.PARTIAL, fragment))
-        self._outbox.send_message(sender, Delta(pull.session, end, fragments[-1]))
+        self._pull_server.on_pull(pull, sender, remote_context, now)
         return True
 
     def _is_replay(self, sender: Claim, session: int) -> bool:
@@ -439,7 +334,7 @@ class Replication:
         Other new updates are forwarded only if their key is already queued. The fragment for such a
         key will include these updates, so it must also cover their dots.
         """
-        fragment = self._decode(delta.fragment)
+        fragment = decode_fragment(self._store, delta.fragment)
         pending = [(fragment, delta.session == 0 and delta.end == DeltaEnd.PARTIAL)]
         while pending:
             current, forward = pending.pop()
@@ -452,8 +347,9 @@ class Replication:
             elif self._merge(current, now, forward=forward):
                 pending, self._waiting = pending + self._waiting, []
         self._record_context(sender, epoch, fragment.known, now)
-        if delta.session == self._session and self._pull_source == sender:
-            self._advance_pull(delta.end, now)
+        member = self._membership.get(sender)
+        if member is not None:
+            self._pull_client.on_delta(delta, member, fragment.known, now)
 
     def _merge(self, fragment: Fragment, now: int, *, forward: bool) -> bool:
         """Merge `fragment` into the store, and return whether it contained new updates."""
@@ -466,26 +362,10 @@ class Replication:
                     self._queue(key, new_dots, now)
         return not seen.covers(self._store.context)
 
-    def _advance_pull(self, end: int, now: int) -> None:
-        """Continue the current pull after merging a datagram of its response."""
-        self._pull_made_progress = True
-        if end == DeltaEnd.PARTIAL:
-            self._timers.set("pull", now + self._timing.pull_timeout, self._on_pull_timeout)
-            return
-        name, self._pull_source = self._pull_source, None
-        self._timers.stop("pull")
-        # Per-key contexts become redundant only once the store's context is complete.
-        if end == DeltaEnd.DONE:
-            self._to_prune = list(self._store.extra)
-            self._prune(now)
-        member = self._membership.get(name) if name is not None else None
-        if end == DeltaEnd.NEEDS_RANGE_SYNC and member is not None:
-            self.range_sync_client.begin(member, now)
-        elif end == DeltaEnd.MORE_AVAILABLE and member is not None:
-            self._window = next_window(lossless=True)
-            self._pull(member, now)
-        elif self._pull_candidates:
-            self._catch_up(now)
+    def _start_pruning(self, now: int) -> None:
+        """Prune the per-key contexts, which become redundant once the store has caught up."""
+        self._to_prune = list(self._store.extra)
+        self._prune(now)
 
     def _prune(self, now: int) -> None:
         """Drop the per-key contexts that the store no longer needs.
@@ -497,17 +377,6 @@ class Replication:
         if self._to_prune:
             self._timers.set("prune", now + 1, self._prune)
 
-    def _decode(self, data: bytes) -> Fragment:
-        try:
-            fragment = self._store.read(data)
-        except CrdtError:
-            raise Dropped("malformed") from None
-        # Merging a full state would remove the keys it omits, so a delta must never claim to be
-        # one.
-        if fragment.complete:
-            raise Dropped("malformed")
-        return fragment
-
     # Replication progress of other members.
 
     def receive_context(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
@@ -515,7 +384,7 @@ class Replication:
 
         Schedule a pull if the member is ahead.
         """
-        remote_context = self._decode(context).known
+        remote_context = decode_fragment(self._store, context).known
         self._record_context(name, epoch, remote_context, now)
         return remote_context
 
@@ -535,7 +404,7 @@ class Replication:
             self._member_contexts[name] = context
             self.stability.record_context(name, context, now)
         if not self._store.context.covers(context):
-            self._schedule_pull(name, context, now)
+            self._pull_client.schedule(name, context, now)
 
     def seen_by(self, name: str) -> CausalContext | None:
         """Return the latest known causal context of member `name`, or None."""
@@ -568,12 +437,16 @@ class Replication:
         holders = self.held_by(self._store.context)
         for member in self._membership.others():
             if member.name not in holders:
-                self._outbox.send_message(member, Pull(0, 1, self._store.summary()))
+                # The request must not overtake the push, so it takes the same queue.
+                request = encode(Pull(0, 1, self._store.summary()))
+                self._transport.send(member, request, key="context request")
+        self._transport.flush(now)
 
     def forget(self, name: str) -> None:
         """Discard all state about a member that is gone or has restarted."""
         self._member_contexts.pop(name, None)
-        self._pull_candidates.pop(name, None)
+        self._pull_client.forget(name)
+        self._pull_server.forget(name)
         self._latest_sessions.pop(name, None)
         self.stability.forget(name)
         self.baselines.forget(name)

@@ -7,8 +7,7 @@ for it. The protocol takes a few round trips and transfers little more than the 
 1. The client sends a hash of each key range (`RangeHashRequest`), and the server reports which
    ranges match (`RangeHashResponse`). A client with few leaves skips this step.
 2. For the remaining ranges, the client sends a short hash of each leaf (`RangeRequest`), and the
-   server responds with the leaves the client is missing (`RangeData`), a window of datagrams at a
-   time.
+   server responds with the leaves the client is missing (`RangeData`).
 
 Updates made during the sync are still in the logs, and are pulled afterwards.
 `coterie.crdt.range_sync` explains why the result is exact. The responding side is in
@@ -28,7 +27,7 @@ from collections.abc import Callable, Iterator
 from itertools import compress, islice
 from typing import NamedTuple
 
-from coterie.crdt import CausalContext, CrdtError, Store
+from coterie.crdt import CausalContext, Store
 from coterie.crdt.batch import MAX_BATCH_BYTES, required_dots
 from coterie.crdt.fragment import Entry, Fragment
 from coterie.crdt.keys import shortest_separator
@@ -36,6 +35,8 @@ from coterie.crdt.range_sync import Range, RangeSyncProgress
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
+from coterie.gossip.transport.send_queue import Transfer
+from coterie.gossip.transport.transport import has_transport
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.key_ranges import pack_bounds
 from coterie.gossip.wire.messages import (
@@ -45,9 +46,11 @@ from coterie.gossip.wire.messages import (
     RangeHashRequest,
     RangeHashResponse,
     RangeRequest,
+    encode,
 )
 
-from .flow_control import INITIAL_WINDOW_DATAGRAMS, next_window
+from .flow_control import next_window
+from .fragments import decode_fragment
 from .range_hashes import MAX_HASHED_KEYS_PER_SLICE, RangeHashes
 from .range_sync_server import leaf_hash, unpack_bits
 
@@ -62,9 +65,7 @@ in a few datagrams.
 """
 
 MAX_FETCH_KEYS = 5120
-"""Maximum number of leaf hashes in a request. They take about as many datagrams as the initial
-window.
-"""
+"""Maximum number of leaf hashes in a request. They take about 30 datagrams."""
 
 MAX_BUFFERED_BYTES = MAX_BATCH_BYTES
 """Maximum number of bytes to buffer for an atomic merge, equal to the size limit of a batch.
@@ -75,6 +76,13 @@ tolerates even on a busy CPU.
 
 MAX_SYNC_ATTEMPTS = 5
 """Maximum number of consecutive attempts when new batches keep forcing a restart."""
+
+
+MAX_OPEN_REQUESTS = 4
+"""Number of recent attempts of a request whose responses are accepted."""
+
+MAX_TIMEOUTS = 6
+"""Number of consecutive timeouts after which the sync continues with another member."""
 
 
 class RequestedRange(NamedTuple):
@@ -121,16 +129,21 @@ class RangeSyncClient:
         self._store = store
         self._next_session = session
         self._on_done = on_done
-        self._session: int | None = None
-        self._server: str | None = None
+        self._transport = shared.outbox.transport
+        self._requests: dict[int, list[RequestedRange]] = {}
+        """The ranges of each attempt of the current request, by session."""
+        self._request_transfer: Transfer | None = None
+        self._timeouts = 0
+        """Number of timeouts since the latest response."""
+        self.server: str | None = None
         self._hashes: RangeHashes | None = None
         """The local range hashes, until the server reports which ranges match. None if the store
         has too few leaves to need them.
         """
         self._matching: MatchingRanges | None = None
         """Matching ranges that must be rechecked, because the store changed after hashing."""
-        self._asked: list[RequestedRange] = []
-        self._window = INITIAL_WINDOW_DATAGRAMS
+        self._was_lossless = False
+        """Whether the latest response arrived without loss."""
         self._max_fetch_keys = MAX_FETCH_KEYS
         """Maximum number of leaf hashes in the next request. It shrinks when a response does not
         cover all requested ranges.
@@ -148,15 +161,15 @@ class RangeSyncClient:
         """Stop syncing with a member that is gone, or has restarted and may have lost its data.
         `resume` then picks a new server.
         """
-        if self._server == name:
-            self._server = None
+        if self.server == name:
+            self.server = None
 
     # Starting and driving a sync.
 
     def begin(self, server: Claim, now: int) -> None:
         """Start a range sync with `server`, unless a sync is already in progress."""
-        if self._server is None:
-            self._server, self._round, self._window = server.name, 0, INITIAL_WINDOW_DATAGRAMS
+        if self.server is None:
+            self.server, self._round = server.name, 0
             self._begin_round()
             self._send_next_request(now)
 
@@ -169,25 +182,21 @@ class RangeSyncClient:
     def _reset(self) -> None:
         self._progress, self._matching, self._hashes = RangeSyncProgress(), None, None
         # Ignore any late datagrams of the previous response.
-        self._session = None
+        self._requests, self._timeouts, self._was_lossless = {}, 0, False
         self._needs_range_hashes = len(self._store.entries) > MAX_KEYS_WITHOUT_RANGE_HASHES
         self._max_fetch_keys = MAX_FETCH_KEYS
 
     def repair(self, server: Claim, now: int) -> None:
         """Fetch the leaves that differ on `server` even though both causal contexts are equal."""
-        if self._server is None and self._store.comparer.progress is None:
+        if self.server is None and self._store.comparer.progress is None:
             self._store.comparer.begin(repairs=True)
             self._reset()
-            self._server, self._buffered_ranges, self._window = (
-                server.name,
-                None,
-                INITIAL_WINDOW_DATAGRAMS,
-            )
+            self.server, self._buffered_ranges = server.name, None
             self._send_next_request(now)
 
     @property
     def is_syncing(self) -> bool:
-        return self._server is not None
+        return self.server is not None
 
     def occupy(self, source: str) -> bool:
         """Start a sync from a `source` that is not a member. The caller merges the ranges itself.
@@ -199,14 +208,14 @@ class RangeSyncClient:
             return False
         # The previous sync may have left its timer running.
         self._timers.stop("compare")
-        self._server = source
+        self.server = source
         self._store.comparer.begin()
         self._reset()
         return True
 
     def release(self, source: str, now: int) -> None:
         """End the sync started by `occupy`. If it is incomplete, a member's sync will finish it."""
-        self._server = None
+        self.server = None
         if self._store.comparer.progress is None:
             self._on_done(source, None, now)
 
@@ -218,11 +227,11 @@ class RangeSyncClient:
 
     def _send_next_request(self, now: int) -> None:
         """Send the next request as soon as all leaves are hashed and sorted, or finish the sync."""
-        server = None if self._server is None else self._membership.get(self._server)
+        server = None if self.server is None else self._membership.get(self.server)
         if server is None or not server.state.running:
-            self._server = None
+            self.server = None
         elif self._store.comparer.progress is None or self._progress.is_complete:
-            self._server = None
+            self.server = None
             self._on_done(server.name, self._server_context, now)
         elif self._store.comparer.newcomer_keys is None and self._store.hashes.prepare():
             self._timers.set("compare", now + MILLISECOND, self._send_next_request)
@@ -231,16 +240,41 @@ class RangeSyncClient:
         else:
             self._fetch(server, now)
 
+    def _open_request(self, ranges: list[RequestedRange]) -> int:
+        """Return the session for a new attempt. Responses to recent attempts remain valid."""
+        session = self._next_session()
+        self._requests[session] = ranges
+        if len(self._requests) > MAX_OPEN_REQUESTS:
+            del self._requests[next(iter(self._requests))]
+        return session
+
     def _send(self, server: Claim, request: RangeHashRequest | RangeRequest, now: int) -> None:
-        self._outbox.send_message(server, request)
-        self._timers.set("compare", now + self._timing.pull_timeout, self._on_timeout)
+        frame, self._request_transfer = encode(request), None
+        if len(frame) > self._outbox.room and has_transport(server):
+            self._request_transfer = self._transport.transfer(server, [frame])
+        else:
+            self._outbox.send(server, frame)
+        self._wait(server.name, now)
+
+    def _wait(self, server: str, now: int) -> None:
+        # The server may have to hash its store first, which takes longer than a round trip.
+        timeout = self._membership.rtt.timeout(server, self._timeouts)
+        self._timers.set("compare", now + max(timeout, self._timing.pull_timeout), self._on_timeout)
 
     def _on_timeout(self, now: int) -> None:
-        """Retry after a response timeout, unless a chunked message is still arriving."""
-        if self._server is not None and self._outbox.chunks.is_arriving(self._server):
-            self._timers.set("compare", now + self._timing.pull_timeout, self._on_timeout)
+        """Repeat the request, unless the request or the response is still in transit."""
+        server, transfer = self.server, self._request_transfer
+        if server is None:
+            return
+        if self._transport.is_arriving(server, now) or (transfer and transfer.is_active):
+            self._wait(server, now)
+            return
+        self._timeouts += 1
+        self._was_lossless = False
+        if self._timeouts >= MAX_TIMEOUTS and len(self._membership.others()) > 1:
+            # The next member whose probe or ack arrives becomes the server (see `resume`).
+            self.server = None
         else:
-            self._window = next_window(lossless=False)
             self._send_next_request(now)
 
     # Step 1: find the ranges that differ.
@@ -253,24 +287,25 @@ class RangeSyncClient:
         if self._hashes.advance():
             self._timers.set("compare", now + MILLISECOND, self._send_next_request)
             return
-        self._session = self._next_session()
         # A range that is too large to hash in one step has no hash, and counts as different.
         hashes = b"".join(each or b"\xff" * HASH_BYTES for each in self._hashes.hashes)
         self._send(
-            server, RangeHashRequest(self._session, pack_bounds(self._hashes.ends), hashes), now
+            server,
+            RangeHashRequest(self._open_request([]), pack_bounds(self._hashes.ends), hashes),
+            now,
         )
 
     def on_compared(self, compared: RangeHashResponse, sender: str, now: int) -> None:
         """Handle the server's report of which ranges match."""
         ours = self._hashes
-        if (compared.session, sender) != (self._session, self._server) or ours is None:
+        if compared.session not in self._requests or sender != self.server or ours is None:
             return
         same = unpack_bits(compared.same, len(ours.ends))
         seen = self._decode(compared.context)
         ranges = list(compress(zip(ours.ranges(), ours.hashes, strict=True), same))
         self._matching = MatchingRanges(seen, ours.version, ranges[::-1])
-        self._hashes, self._needs_range_hashes, self._session = None, False, None
-        self._window = next_window(lossless=True)
+        self._hashes, self._needs_range_hashes = None, False
+        self._requests, self._timeouts, self._was_lossless = {}, 0, True
         self._accept_matching_ranges(now)
 
     def _accept_matching_ranges(self, now: int) -> None:
@@ -301,12 +336,13 @@ class RangeSyncClient:
 
     def _fetch(self, server: Claim, now: int) -> None:
         """Request the missing leaves of the next ranges."""
-        self._asked = list(islice(self._next_ranges(), MAX_RANGES_PER_MESSAGE))
-        self._session = self._next_session()
-        bounds = pack_bounds([bound or b"" for each in self._asked for bound in each[:2]])
-        counts = bytes(len(requested.leaves) for requested in self._asked)
-        hashes = b"".join(digest for requested in self._asked for _, _, digest in requested.leaves)
-        self._send(server, RangeRequest(self._session, self._window, bounds, counts, hashes), now)
+        ranges = list(islice(self._next_ranges(), MAX_RANGES_PER_MESSAGE))
+        bounds = pack_bounds([bound or b"" for each in ranges for bound in each[:2]])
+        counts = bytes(len(requested.leaves) for requested in ranges)
+        hashes = b"".join(digest for requested in ranges for _, _, digest in requested.leaves)
+        window = next_window(server, lossless=self._was_lossless)
+        request = RangeRequest(self._open_request(ranges), window, bounds, counts, hashes)
+        self._send(server, request, now)
 
     def _next_ranges(self) -> Iterator[RequestedRange]:
         """Yield the next unfinished ranges, split so that each has at most `KEYS_PER_RANGE`
@@ -336,11 +372,11 @@ class RangeSyncClient:
 
     def on_section(self, section: RangeData, sender: str, now: int) -> None:
         """Merge or buffer the server's data for a key range."""
-        store = self._store
-        is_expected = (section.session, sender) == (self._session, self._server)
-        if not is_expected or store.comparer.progress is None:
+        store, ranges = self._store, self._requests.get(section.session)
+        if not ranges or sender != self.server or store.comparer.progress is None:
             return
-        span, fragment = self._expand_section(section)
+        span, fragment = self._expand_section(section, ranges)
+        self._timeouts = 0
         self._progress = self._progress.with_ranges((span,), fragment.known)
         gap = next(self._progress.gaps(), None)
         if self._buffered_ranges is None:
@@ -350,28 +386,31 @@ class RangeSyncClient:
             self._buffered_bytes += len(section.fragment)
         self._merge_buffered(fragment)
         if section.end:
-            lossless = gap is None or (span[1] is not None and gap[0] >= span[1])
-            self._window = next_window(lossless=lossless)
+            self._requests = {}
+            self._was_lossless = gap is None or (span[1] is not None and gap[0] >= span[1])
             self._max_fetch_keys = MAX_FETCH_KEYS
-            if section.high or section.range_index + 1 < len(self._asked):
-                served_keys = sum(
-                    len(requested.leaves) for requested in self._asked[: section.range_index + 1]
-                )
+            if section.high or section.range_index + 1 < len(ranges):
+                served_keys = sum(len(each.leaves) for each in ranges[: section.range_index + 1])
                 self._max_fetch_keys = min(MAX_FETCH_KEYS, max(KEYS_PER_RANGE, 2 * served_keys))
             self._send_next_request(now)
+        elif self._progress.is_complete or not self._requests:
+            # The attempts together have covered all ranges, or the sync has restarted.
+            self._send_next_request(now)
         else:
-            self._timers.set("compare", now + self._timing.pull_timeout, self._on_timeout)
+            self._wait(sender, now)
 
-    def _expand_section(self, section: RangeData) -> tuple[Range, Fragment]:
+    def _expand_section(
+        self, section: RangeData, ranges: list[RequestedRange]
+    ) -> tuple[Range, Fragment]:
         """Validate `section`, and return its key range with the server's full contents of the
         range.
 
         The server omits the leaves that both sides have. They are filled in from the snapshot taken
         when the request was sent.
         """
-        if section.range_index >= len(self._asked):
+        if section.range_index >= len(ranges):
             raise Dropped("malformed")
-        requested = self._asked[section.range_index]
+        requested = ranges[section.range_index]
         fragment = self._decode(section.fragment)
         low, high = section.low or requested.low, section.high or requested.high
         bounds = RangeSyncProgress(done=((low, high),))
@@ -391,12 +430,7 @@ class RangeSyncClient:
         return (low, high), fragment._replace(entries={**entries, **fragment.entries})
 
     def _decode(self, data: bytes) -> Fragment:
-        try:
-            fragment = self._store.read(data)
-        except CrdtError:
-            raise Dropped("malformed") from None
-        if fragment.complete:
-            raise Dropped("malformed")
+        fragment = decode_fragment(self._store, data)
         self._server_context = fragment.known
         return fragment
 

@@ -7,6 +7,7 @@ together cannot delay this member's probes. `range_sync_client.py` describes the
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from operator import eq, ge
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from coterie.crdt.leaf_hashes import HASH_BITS
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
+from coterie.gossip.transport.send_queue import Transfer
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.key_ranges import unpack_bounds
 from coterie.gossip.wire.messages import (
@@ -30,11 +32,11 @@ from coterie.gossip.wire.messages import (
     encode,
 )
 
-from .flow_control import MAX_WINDOW_DATAGRAMS
+from .flow_control import MAX_WINDOW_DATAGRAMS, STREAM_FRAGMENT_DATAGRAMS, wants_stream
 from .range_hashes import MAX_HASHED_KEYS_PER_SLICE, RangeHashes
 
 MAX_RESPONSE_KEYS = 2048
-"""Maximum number of leaves in a response. Encoding them takes a few milliseconds."""
+"""Maximum number of leaves in a slice of a response. Encoding them takes a few milliseconds."""
 
 MIN_BULK_KEYS = 512
 """Minimum number of missing leaves for which a range is sent in sections larger than a datagram.
@@ -65,11 +67,15 @@ class FetchRange(NamedTuple):
 
 
 class PendingFetch(NamedTuple):
-    """A `RangeRequest` request that has not been served yet."""
+    """A `RangeRequest` request that has not been served completely."""
 
     session: int
     window: int
     ranges: list[FetchRange]
+    first_range: int = 0
+    """The index of the first range that has not been sent completely."""
+    resume_at: bytes = b""
+    """The first unsent key in that range, or empty for the start of the range."""
 
 
 class RangeSyncServer:
@@ -83,12 +89,19 @@ class RangeSyncServer:
         self._waiting: dict[str, PendingCompare | PendingFetch] = {}
         """The latest unserved request of each client."""
         self._transfer_ids: dict[str, range] = {}
-        """The IDs of the chunked messages in the latest response to each client."""
+        """The IDs of the chunked messages in the latest response to each 0.3.0 client."""
+        self._slices: dict[str, Transfer] = {}
+        """The latest slice of the stream to each client."""
 
     def forget(self, name: str) -> None:
         """Discard all state about a client that is gone or has restarted."""
         self._waiting.pop(name, None)
         self._transfer_ids.pop(name, None)
+        self._cancel_stream(name)
+
+    def _cancel_stream(self, name: str) -> None:
+        if name in self._slices:
+            self._slices.pop(name).cancel()
 
     def on_compare(self, compare: RangeHashRequest, sender: str, now: int) -> None:
         """Queue a request to report which of the client's range hashes match."""
@@ -97,12 +110,14 @@ class RangeSyncServer:
             raise Dropped("malformed")
         client_hashes = [hashes[at : at + HASH_BYTES] for at in range(0, len(hashes), HASH_BYTES)]
         ranges, context = RangeHashes(self._store, ends), self._store.outline()
+        self._cancel_stream(sender)
         self._waiting[sender] = PendingCompare(compare.session, ranges, client_hashes, context)
         self._serve_next(now)
 
     def on_fetch(self, fetch: RangeRequest, sender: str, now: int) -> None:
         """Queue a request for the leaves that the client is missing."""
         self._waiting[sender] = PendingFetch(fetch.session, fetch.window, _parse_ranges(fetch))
+        self._cancel_stream(sender)
         self._serve_next(now)
 
     def _serve_next(self, now: int) -> None:
@@ -113,48 +128,61 @@ class RangeSyncServer:
             if client is None:
                 pass
             elif isinstance(request, PendingFetch):
-                self._replace_response(client, self._build_sections(request), now)
+                self._serve_fetch(client, request, now)
             elif request.ranges.advance():
                 # Move the unfinished request to the back of the queue.
                 self._waiting[name] = request
             else:
                 same = list(map(eq, request.ranges.hashes, request.client_hashes))
                 response = RangeHashResponse(request.session, pack_bits(same), request.context)
-                self._outbox.send_message(client, response)
+                self._outbox.transport.send(client, encode(response))
         if self._waiting:
             self._timers.set("serve", now + MILLISECOND, self._serve_next)
 
-    def _replace_response(self, client: Claim, sections: list[RangeData], now: int) -> None:
+    def _serve_fetch(self, client: Claim, request: PendingFetch, now: int) -> None:
+        """Send the next slice of the response to `request`."""
+        is_stream = wants_stream(client, request.window)
+        sections = self._build_sections(request, is_stream=is_stream)
+        last, on_sent = sections[-1], None
+        if is_stream and (last.high or last.range_index + 1 < len(request.ranges)):
+            first_range = last.range_index if last.high else last.range_index + 1
+            rest = request._replace(first_range=first_range, resume_at=last.high)
+            on_sent = partial(self._continue_stream, client.name, rest)
+        else:
+            sections[-1] = last._replace(end=1)
+        frames = [encode(section) for section in sections]
+        if is_stream:
+            self._slices[client.name] = self._outbox.transport.transfer(client, frames, on_sent)
+        else:
+            self._replace_response(client, frames, now)
+
+    def _continue_stream(self, name: str, rest: PendingFetch, now: int) -> None:
+        self._waiting[name] = rest
+        if "serve" not in self._timers:
+            self._timers.set("serve", now + MILLISECOND, self._serve_next)
+
+    def _replace_response(self, client: Claim, frames: list[bytes], now: int) -> None:
         """Send a response, and free the previous response, which is obsolete and may be large."""
         chunks = self._outbox.chunks
         for number in self._transfer_ids.get(client.name, ()):
             chunks.forget(number)
         before = chunks.number
-        self._send(client, sections)
+        self._outbox.transport.send(client, *frames)
         self._transfer_ids[client.name] = range(before + 1, chunks.number + 1)
         chunks.schedule_eviction(now)
 
-    def _send(self, client: Claim, sections: list[RangeData]) -> None:
-        """Pack `sections` into as few datagrams as possible and send them."""
-        frames: list[bytes] = []
-        free_bytes = self._outbox.room
-        for section in sections:
-            frame = encode(section)
-            if frames and len(frame) > free_bytes:
-                self._outbox.send(client, *frames)
-                frames, free_bytes = [], self._outbox.room
-            frames.append(frame)
-            free_bytes -= len(frame)
-        self._outbox.send(client, *frames)
-
-    def _build_sections(self, request: PendingFetch) -> list[RangeData]:
-        """Build the response to `request`, with as many missing leaves as the limits allow."""
+    def _build_sections(self, request: PendingFetch, *, is_stream: bool) -> list[RangeData]:
+        """Build a slice of the response, with as many missing leaves as the limits allow."""
         store, empty_fragment = self._store, self._store.outline()
-        section_bytes = max(self._outbox.room - SECTION_OVERHEAD_BYTES, 4 * len(empty_fragment))
+        section_bytes = self._outbox.room * (STREAM_FRAGMENT_DATAGRAMS if is_stream else 1)
+        section_bytes = max(section_bytes - SECTION_OVERHEAD_BYTES, 4 * len(empty_fragment))
         budget_bytes = min(MAX_WINDOW_DATAGRAMS, request.window) * self._outbox.room
         scanned, sent = 0, 0
         sections: list[RangeData] = []
-        for index, (low, high, client_hashes) in enumerate(request.ranges):
+        for index in range(request.first_range, len(request.ranges)):
+            low, high, client_hashes = request.ranges[index]
+            resume_at = request.resume_at if index == request.first_range else b""
+            low = resume_at or low
             if scanned == MAX_HASHED_KEYS_PER_SLICE or sent == MAX_RESPONSE_KEYS:
                 break
             same, keys, stop = [False] * len(client_hashes), list[bytes](), high
@@ -181,14 +209,13 @@ class RangeSyncServer:
                 else:
                     same[leaf_index] = True
             section = RangeData(
-                request.session, 0, index, b"", b"", pack_bits(same), empty_fragment
+                request.session, 0, index, resume_at, b"", pack_bits(same), empty_fragment
             )
             if not keys:
                 sections.append(section._replace(high=b"" if stop == high else stop))
                 budget_bytes -= SECTION_OVERHEAD_BYTES + len(empty_fragment)
             next_keys = [*keys[1:], stop]
-            # If many leaves are missing, send the range as a single chunked message, which the
-            # client downloads at its own pace.
+            # If many leaves are missing, send the range as a single chunked message.
             fragment_bytes = (
                 max(section_bytes, budget_bytes) if len(keys) >= MIN_BULK_KEYS else section_bytes
             )
@@ -208,7 +235,6 @@ class RangeSyncServer:
                     break
             if budget_bytes <= 0 or stop != high:
                 break
-        sections[-1] = sections[-1]._replace(end=1)
         return sections
 
 

@@ -271,7 +271,9 @@ class ShardCoordinator:
             name = order[write.tries % len(order)]
             write.tries += 1
             timeout = 5 * HEDGE_DELAY_NS + write.tries * len(write.payload) * TIMEOUT_PER_BYTE_NS
-            until = min(now + timeout, write.until)
+            # The first member must in turn wait for the other replicas.
+            rtt = self._membership.rtt
+            until = min(now + max(timeout, rtt.timeout(name) + rtt.round_timeout()), write.until)
             on_response = partial(self._on_write_response, write, write.stamp)
             self._send(name, request, until, on_response, now, write.until)
 
@@ -458,7 +460,7 @@ class ShardCoordinator:
         for name, locations in by_name.items():
             own = [[*self._own_writes.get(shard, ())] for shard, _ in locations]
             timeout = HEDGE_DELAY_NS if read.request_type == READ else 10 * HEDGE_DELAY_NS
-            until = min(now + timeout, read.until)
+            until = min(now + max(timeout, self._membership.rtt.timeout(name)), read.until)
             on_response = partial(self._on_read_response, read, name, locations)
             self._send(
                 name, [read.request_type, locations, own], until, on_response, now, read.until

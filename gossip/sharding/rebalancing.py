@@ -76,7 +76,10 @@ MAX_BLOCKED_BACKOFF_NS = 30 * SECOND
 """Maximum backoff between requests about replicas that are blocked on a missing member."""
 
 SHARD_RPC_TIMEOUT_NS = 2 * SECOND
-"""How long a round waits for a response."""
+"""Minimum time that a round waits for a response."""
+
+MAX_TRANSFER_NS = 120 * SECOND
+"""Maximum duration of a transfer that keeps making progress."""
 
 MAX_TRANSFER_BYTES = 256 * 1024
 """Approximate limit on the bytes transferred by a single RPC, a few milliseconds of work."""
@@ -235,8 +238,6 @@ class ShardReplicas:
         self._is_moving = False
         self._moves_until = 0
         """When to stop waiting for the response to the current transfer."""
-        self._transfer_timeout = SHARD_RPC_TIMEOUT_NS
-        """The transfer timeout, which doubles after each timeout."""
         self._next_gc_at = 0
         self._is_published = False
 
@@ -406,7 +407,8 @@ class ShardReplicas:
         if not asked:
             return
         versions = {shard_id: self.copies[shard_id].version for shard_id in asked}
-        self._round = round_ = Round(asked, versions, now + 2 * SHARD_RPC_TIMEOUT_NS)
+        timeout = self._rpc_timeout()
+        self._round = round_ = Round(asked, versions, now + 2 * timeout)
         by_name: dict[str, list[int]] = {}
         for shard_id, names in asked.items():
             round_.reports[shard_id] = {}
@@ -419,7 +421,7 @@ class ShardReplicas:
             self.send_request(
                 name,
                 [RoundRequest.COMPARE, shard_ids, seen],
-                now + SHARD_RPC_TIMEOUT_NS,
+                now + timeout,
                 on_response,
                 now,
             )
@@ -480,6 +482,10 @@ class ShardReplicas:
             min(2 * backoff, MAX_BLOCKED_BACKOFF_NS),
         )
         return True
+
+    def _rpc_timeout(self) -> int:
+        """Return the timeout for a request that makes no progress."""
+        return max(SHARD_RPC_TIMEOUT_NS, 2 * self._membership.rtt.round_timeout())
 
     def send_request(
         self,
@@ -649,7 +655,8 @@ class ShardReplicas:
         if not self._moves:
             self._is_moving = False
             return
-        self._is_moving, self._moves_until = True, now + 2 * self._transfer_timeout
+        deadline, latest = now + self._rpc_timeout(), now + MAX_TRANSFER_NS
+        self._is_moving, self._moves_until = True, latest + SHARD_RPC_TIMEOUT_NS
         name, _, first_context = self._moves[0]
         batch = list[Move]()
         while self._moves and len(batch) < MAX_TRANSFER_SHARDS:
@@ -664,9 +671,10 @@ class ShardReplicas:
             self.send_request(
                 name,
                 [RoundRequest.FETCH, shard_ids, seen],
-                now + self._transfer_timeout,
+                deadline,
                 self._on_fetch_response,
                 now,
+                latest,
             )
             return
         payload, size = list[Any](), 0
@@ -680,9 +688,10 @@ class ShardReplicas:
         self.send_request(
             name,
             [RoundRequest.PUSH, payload],
-            now + self._transfer_timeout,
+            deadline,
             self._on_transfer_response,
             now,
+            latest,
         )
 
     def _on_fetch_response(self, response: list[Any] | None, now: int) -> None:
@@ -691,14 +700,7 @@ class ShardReplicas:
         self._on_transfer_response(response, now)
 
     def _on_transfer_response(self, response: list[Any] | None, now: int) -> None:
-        """Continue with the next transfer. After the last, start a new round unless it timed out.
-
-        The timeout grows after each failure, because large values may simply need more time.
-        """
-        if response is None:
-            self._transfer_timeout = min(2 * self._transfer_timeout, 8 * SHARD_RPC_TIMEOUT_NS)
-        else:
-            self._transfer_timeout = SHARD_RPC_TIMEOUT_NS
+        """Continue with the next transfer. After the last, start a new round unless it failed."""
         self._send_next_transfer(now)
         if not self._is_moving and response is not None:
             self._timers.set("shards", now + 1, self._begin_round)

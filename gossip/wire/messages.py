@@ -81,6 +81,12 @@ KEY_BYTES = 12
 MAX_QUOTAS = 4096
 """Maximum number of quotas in one message."""
 
+MAX_ACK_SPAN = 128
+"""Maximum number of datagrams that one `SegmentAck` describes."""
+
+MAX_STREAM_SPAN = 2048
+"""Maximum distance from the oldest unacknowledged position of a reliable stream to the newest."""
+
 BUCKETS = 64
 """Number of separately hashed buckets in a member table, used to locate differences."""
 
@@ -278,13 +284,30 @@ class TagsResponse(NamedTuple):
 class Pull(NamedTuple):
     """Requests missing updates when two causal contexts keep having different hashes.
 
-    The receiver responds with the updates that are not in `context`, as `Delta` messages in at most
-    `window` datagrams.
+    The receiver responds with the updates that are not in `context`, as `Delta` messages. See
+    `gossip/replication/flow_control.py` for `window`.
     """
 
     session: int
     window: int
     context: bytes
+
+
+class DeltaEnd(IntEnum):
+    """The values of `Delta.end`.
+
+    A push uses only the first two: `DONE` if it went to all members, and `PARTIAL` if it went to a
+    few, which must forward it.
+    """
+
+    PARTIAL = 0
+    """More parts of this response follow."""
+    DONE = 1
+    """The response is complete, and there is nothing more to pull."""
+    MORE_AVAILABLE = 2
+    """The response is complete, but some missing updates did not fit. Pull again."""
+    NEEDS_RANGE_SYNC = 3
+    """The missing updates cannot be served from the log. Start a range sync."""
 
 
 class Delta(NamedTuple):
@@ -296,10 +319,7 @@ class Delta(NamedTuple):
 
     session: int
     end: int
-    """In a pull response: 0 if more datagrams follow, 1 if the response is complete, 2 if there is
-    more to pull, or 3 if the log has been truncated and a range sync is needed. In a push: 1 if it
-    was sent to all members and need not be forwarded.
-    """
+    """A `DeltaEnd`."""
     fragment: bytes
 
 
@@ -334,7 +354,7 @@ class RangeHashResponse(NamedTuple):
 class RangeRequest(NamedTuple):
     """Requests the data in key ranges that differ.
 
-    The receiver responds with `RangeData` messages in at most `window` datagrams.
+    The receiver responds with `RangeData` messages. `window` is as in `Pull`.
     """
 
     session: int
@@ -437,10 +457,36 @@ class ShareResponse(NamedTuple):
     n: int
 
 
+class Segment(NamedTuple):
+    """Marks the remaining frames of the datagram as data that is under congestion control.
+
+    The receiver responds with a `SegmentAck`. See `gossip/transport/transport.py`.
+    """
+
+    number: int
+    """The number of the datagram. A retransmission has a new number."""
+    position: int = 0
+    """The position of the frames in the reliable stream, or 0 if they are not retransmitted."""
+    lag: int = 0
+    """The distance back to the oldest position that the sender may still retransmit."""
+    has_more: int = 0
+    """1 if the sender has further data for the reliable stream, otherwise 0."""
+
+
+class SegmentAck(NamedTuple):
+    """Acknowledges the `span` datagram numbers up to `highest`, except for those in `missing`."""
+
+    highest: int
+    span: int
+    missing: bytes
+    """A little-endian bitmap in which bit `n` stands for the number `highest - n`."""
+
+
 class Chunk(NamedTuple):
-    """One chunk of a frame that is too large for a datagram. See `gossip/chunking.py`."""
+    """One chunk of a frame that is too large for a datagram."""
 
     transfer: int
+    """0 in the reliable stream. Otherwise see `gossip/transport/chunking.py`."""
     chunk_index: int
     total: int
     data: bytes
@@ -516,6 +562,8 @@ Message = (
     | QuotaResponse
     | ShareRequest
     | ShareResponse
+    | Segment
+    | SegmentAck
     | Chunk
     | ChunkRequest
     | Position
@@ -558,8 +606,7 @@ _pairs = tuple_of(pair, MAX_TAGS)
 
 # A new message also needs an entry in the `Message` union, a `case` in `gossip/dispatch.py` and a
 # row in `docs/reference/wire-format.md`. If its response is larger than the message, add it to
-# `_RATE_LIMITED` in
-# `gossip/dispatch.py` too. Never reuse a kind number; 18 and 19 are retired.
+# `_RATE_LIMITED` in `gossip/dispatch.py` too. Never reuse a kind number; 18 and 19 are retired.
 KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     1: (Probe, (u64, name, _hash, _hash, integer(U32))),
     2: (Ack, (u64, _hash, _hash)),
@@ -593,6 +640,8 @@ KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     42: (SecretId, (blob,)),
     45: (IndirectAdmissionRequest, (name, u64, name, _hash)),
     46: (IndirectAdmission, (name, u64, name, u64, *_admission)),
+    100: (Segment, (integer(U64, 1), u64, integer(MAX_STREAM_SPAN), integer(1))),
+    101: (SegmentAck, (u64, integer(MAX_ACK_SPAN), blob)),
     **USER_KINDS,
 }
 

@@ -308,6 +308,10 @@ def describe_message(message: Message) -> str:
         words = f"fetch {len(message.counts)} ranges of keys"
     elif isinstance(message, wire.RangeData):
         words = f"keys for range sync {message.session}{', the last' if message.end else ''}"
+    elif isinstance(message, wire.Segment):
+        words = f"segment {message.number}"
+    elif isinstance(message, wire.SegmentAck):
+        words = f"ack of segments up to {message.highest}"
     elif isinstance(message, wire.Chunk):
         words = f"chunk {message.chunk_index + 1} of {message.total}"
     elif isinstance(message, wire.ChunkRequest):

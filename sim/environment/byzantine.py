@@ -69,7 +69,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
     send = partial(type(outbox).send, outbox)
     remaining = frames
 
-    def send_with_variant(to: Destination, *valid_frames: bytes) -> bytes:
+    def send_with_variant(to: Destination, *valid_frames: bytes, gossip: bool = True) -> bytes:
         nonlocal remaining
         if remaining and valid_frames and len(valid_frames[-1]) < outbox.room:
             remaining -= 1
@@ -78,7 +78,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
                 if len(variant) < outbox.room and _is_malformed(variant, peer):
                     send(to, variant)
                     break
-        return send(to, *valid_frames)
+        return send(to, *valid_frames, gossip=gossip)
 
     outbox.send = send_with_variant  # type: ignore[method-assign]
 

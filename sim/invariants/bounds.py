@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from coterie.crdt.store import MAX_BASELINES, Store
 from coterie.gossip import Peer
 from coterie.gossip.auto_naming import MAX_CONFLICTS
-from coterie.gossip.chunking import MAX_OUTGOING_BYTES, MAX_TRANSFERS
 from coterie.gossip.coordination.ownership import MAX_CACHED_OWNERS, MAX_CACHED_SELECTIONS
 from coterie.gossip.coordination.quota_borrowing import (
     MAX_BORROW_REQUESTS,
@@ -52,13 +51,20 @@ from coterie.gossip.probing.port_unreachable import MAX_RECORDED_PROBES
 from coterie.gossip.probing.prober import (
     MAX_CHALLENGES,
     MAX_EXTRA_PROBES,
+    MAX_LATE_PROBES,
     MAX_RELAYED_PROBES,
     MAX_SUSPECT_PROBES,
 )
 from coterie.gossip.readiness import MAX_CACHED_CONTEXTS
 from coterie.gossip.replication.baselines import MAX_DEFERRED_MESSAGES
+from coterie.gossip.replication.range_sync_client import MAX_OPEN_REQUESTS
 from coterie.gossip.rpc import MAX_CACHED_RESPONSES
 from coterie.gossip.sharding.placement import SHARDS
+from coterie.gossip.transport.backlog import MAX_BACKLOG_DATAGRAMS
+from coterie.gossip.transport.chunking import MAX_OUTGOING_BYTES, MAX_TRANSFERS
+from coterie.gossip.transport.send_queue import MAX_UNRELIABLE_BYTES
+from coterie.gossip.transport.sender import MAX_LOST_RECORDS
+from coterie.gossip.wire.messages import MAX_STREAM_SPAN
 from coterie.gossip.wire.user_messages import MAX_PARTS
 from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
 
@@ -117,7 +123,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("remote configured secrets", len(peer.keys.settings), members),
         ("previous names", len(peer._inbox._previous_name_hashes), MAX_PREVIOUS_NAMES),
         ("remote contexts", len(replication._member_contexts), members),
-        ("members to pull from", len(replication._pull_candidates), members),
+        ("members to pull from", len(replication._pull_client._candidates), members),
         ("uncovered remote contexts", len(replication.stability._uncovered_contexts), members),
         ("covered remote contexts", len(replication.stability._covered_contexts), members),
         ("absent members", len(replication.stability._away_since), members),
@@ -216,9 +222,10 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         (
             "timers",
             len(timers._live),
-            MAX_FIXED_TIMERS + 3 * members + MAX_TRANSFERS + MAX_OPEN_QUERIES,
+            MAX_FIXED_TIMERS + 5 * members + MAX_TRANSFERS + MAX_OPEN_QUERIES,
         ),
         ("timer heap entries", len(timers._heap), 66 + 4 * len(timers._live)),
+        *_transport_sizes(peer, members),
         *_contact_sizes(peer, members),
         *_coordination_sizes(peer, members),
         ("queued datagrams", len(host.inbox), DEFAULT_INBOX_CAPACITY),
@@ -228,6 +235,43 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
 def _max_hashed_leaves(store: Store) -> int:
     """Return an upper bound on the number of leaves in `store`, now and when it was last hashed."""
     return len(store.entries) + len(store.hashes.changed)
+
+
+def _transport_sizes(peer: Peer, members: int) -> list[Size]:
+    """Return the sizes of the collections of the transport, and of the streams that it carries."""
+    transport, replication = peer._transport, peer._replication
+    queued = segments = lost = early = 0
+    for sender in transport._senders.values():
+        queued = max(queued, sender.queue.frame_bytes)
+        segments = max(segments, len(sender._segments))
+        lost = max(lost, len(sender._lost))
+    for receiver in transport._receivers.values():
+        early = max(early, len(receiver._early))
+    return [
+        ("transport senders", len(transport._senders), members),
+        ("transport receivers", len(transport._receivers), members),
+        ("senders to flush", len(transport._to_flush), members),
+        ("acks to send", len(transport._acks_due), members),
+        ("allowances for untracked data", len(transport._untracked), members),
+        ("bytes of queued frames for a member", queued, MAX_UNRELIABLE_BYTES),
+        ("unacknowledged segments for a member", segments, MAX_STREAM_SPAN + 1),
+        ("lost datagrams for a member", lost, MAX_LOST_RECORDS),
+        ("out-of-order segments from a member", early, MAX_STREAM_SPAN + 1),
+        (
+            "datagrams to merge",
+            len(transport.backlog.entries),
+            MAX_BACKLOG_DATAGRAMS + MAX_STREAM_SPAN,
+        ),
+        ("members with datagrams to merge", len(transport.backlog.senders), members),
+        ("pull streams", len(replication._pull_server._streams), members),
+        ("range sync streams", len(replication.range_sync_server._slices), members),
+        (
+            "open range sync requests",
+            len(replication.range_sync_client._requests),
+            MAX_OPEN_REQUESTS,
+        ),
+        ("probes without a direct ack", len(peer._prober._late), MAX_LATE_PROBES),
+    ]
 
 
 def _contact_sizes(peer: Peer, members: int) -> list[Size]:

@@ -9,7 +9,8 @@ for its application.
 from __future__ import annotations
 
 from coterie.gossip import MemberEvent, Peer, QueryAnswered, QueryAsked, Transmit, UserEvent
-from coterie.gossip.wire.envelope import JOIN_FORM, decode_notice
+from coterie.gossip.encryption.sessions import HINT_BYTES
+from coterie.gossip.wire.envelope import JOIN_FORM, decode_notice, nonce_of
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 
@@ -27,16 +28,19 @@ class ReplaysChecker:
 
     def __init__(self, report: Report) -> None:
         self._report = report
-        self._receivers: dict[bytes, tuple[int, bool]] = {}
-        """For each recorded datagram, its intended receiver and whether it has been accepted."""
+        self._receivers: dict[bytes, tuple[bytes, bool]] = {}
+        """For each recorded datagram, its receiver's public key and whether it was accepted."""
 
-    def on_recorded(self, receiver: Host, datagram: bytes) -> None:
-        """Track a datagram for `receiver` that an attacker has recorded and will replay."""
+    def on_recorded(self, sender: Peer, datagram: bytes) -> None:
+        """Track a datagram from `sender` that an attacker has recorded and will replay."""
         # Decryption-failure notices are not authenticated, so any host can forge them.
         if decode_notice(datagram) is None:
-            self._receivers[datagram] = receiver.index, False
+            # The session determines the receiver, because the address may lead to another member.
+            hint, sessions = nonce_of(datagram)[:HINT_BYTES], sender._channel.sessions._sessions
+            key = next((each.other for each in sessions.values() if each.hint == hint), b"")
+            self._receivers[datagram] = key, False
 
-    def before(self, host: Host, peer: Peer, datagram: bytes) -> State | None:
+    def before(self, peer: Peer, datagram: bytes) -> State | None:
         """Take a snapshot of a process that is about to handle `datagram`, to be passed to `after`.
 
         Return None if no check applies. For a datagram that has not been accepted yet, the snapshot
@@ -46,7 +50,8 @@ class ReplaysChecker:
             # Any step sends the unpushed writes, which would look like an effect of the replay.
             return None
         receiver, is_accepted = self._receivers[datagram]
-        is_first = host.index == receiver and not is_accepted and datagram[:1] != JOIN_FORM
+        own_keys = [public for _, public in peer._channel.sessions._key_pairs]
+        is_first = receiver in own_keys and not is_accepted
         return {"drops": peer._drops.total()} if is_first else replay_sensitive_state(peer)
 
     def after(
@@ -57,7 +62,7 @@ class ReplaysChecker:
             return
         if "drops" in before:
             if peer._drops.total() == before["drops"]:
-                self._receivers[datagram] = host.index, True
+                self._receivers[datagram] = self._receivers[datagram][0], True
             return
         self._report.checked("replay")
         sent = [len(e.datagram) for e in peer._outbox.effects if isinstance(e, Transmit)]

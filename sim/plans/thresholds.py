@@ -73,7 +73,7 @@ REPLICATION_THRESHOLDS: Mapping[str, Threshold] = {
 """The thresholds of replication and garbage collection, which most plans lower."""
 
 OTHER_THRESHOLDS: Mapping[str, Threshold] = {
-    "chunk_transfers": Threshold("gossip.chunking.MAX_TRANSFERS", 4, 8),
+    "chunk_transfers": Threshold("gossip.transport.chunking.MAX_TRANSFERS", 4, 8),
     "rtt_filters": Threshold("gossip.coordinates.MAX_RTT_FILTERS", 1, 3),
     "cached_owners": Threshold("gossip.coordination.ownership.MAX_CACHED_OWNERS", 1, 4),
     "invalidated_keys": Threshold("gossip.coordination.invalidations.MAX_INVALIDATED_KEYS", 1, 2),
@@ -82,7 +82,12 @@ OTHER_THRESHOLDS: Mapping[str, Threshold] = {
     "rate_limited_sources": Threshold("gossip.rate_limit.MAX_RATE_LIMITED_SENDERS", 1, 3),
     "remembered_warnings": Threshold("gossip.operator_warnings.MAX_WARNINGS", 1, 2),
     "stream_heads": Threshold("gossip.messaging.broadcasts.MAX_HEADS", 2, 3),
-    "repair_datagrams": Threshold("gossip.messaging.broadcasts.MAX_REPAIR_DATAGRAMS", 1, 3),
+    "repair_datagrams": Threshold(
+        "gossip.messaging.gap_repair.MAX_EVENTS_PER_NACK"
+        " gossip.messaging.broadcasts.MAX_EVENTS_PER_NACK",
+        1,
+        3,
+    ),
     "relayed_event_bytes": Threshold(
         "gossip.messaging.broadcasts.MAX_RETAINED_EVENT_BYTES", 200, 5000
     ),
@@ -108,6 +113,14 @@ OTHER_THRESHOLDS: Mapping[str, Threshold] = {
     "service_renewal": Threshold("gossip.coordination.services.RENEW_INTERVAL_NS", 2.0, 20.0),
     "service_check": Threshold("gossip.coordination.services.CLOCK_CHECK_INTERVAL_NS", 1.0, 5.0),
     "service_restore": Threshold("gossip.coordination.services.RESTORE_DELAY_NS", 1.0, 5.0),
+    "stream_span": Threshold("gossip.transport.sender.MAX_STREAM_SPAN", 1, 8),
+    "segment_transmissions": Threshold("gossip.transport.sender.MAX_TRANSMISSIONS", 2, 6),
+    "transport_timeouts": Threshold("gossip.transport.sender.MAX_TIMEOUTS", 3, 5),
+    "queued_frame_bytes": Threshold(
+        "gossip.transport.send_queue.MAX_UNRELIABLE_BYTES", 2000, 20000
+    ),
+    "datagrams_per_ack": Threshold("gossip.transport.transport.MAX_DATAGRAMS_PER_ACK", 1, 4),
+    "surveyed_updates": Threshold("gossip.replication.pull_client.MIN_UPDATES_FOR_SURVEY", 1, 4),
 }
 """The capacities of tables and queues, and rare timers, which fewer plans lower."""
 

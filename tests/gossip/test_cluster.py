@@ -148,7 +148,11 @@ def test_idle_cluster_does_not_leak_memory() -> None:
             peer._chunker._transfers_out,
             peer._replication._member_contexts,
         )
-        timers = (peer._timers._heap, peer._timers._live, peer._replication._pull_candidates)
+        timers = (
+            peer._timers._heap,
+            peer._timers._live,
+            peer._replication._pull_client._candidates,
+        )
         return [len(part) for part in (*held, *timers, peer._membership.rumors)]
 
     initial = sizes()

@@ -12,11 +12,11 @@ from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.gossip.wire.messages import (
     BUCKETS,
     Buckets,
-    ChunkRequest,
     Claims,
     Message,
     Probe,
     Pull,
+    SegmentAck,
 )
 from tests.gossip.conversation import VirtualNetwork, claim
 from tests.gossip.frames import frame
@@ -63,7 +63,7 @@ def after_large_write() -> tuple[VirtualNetwork, Peer, Peer]:
 def test_replayed_session_datagram_gets_no_response() -> None:
     net, one, other = after_large_write()
     dropped = one.statistics().dropped.get("repeated", 0)
-    captured = [recorded(net, other.name, kind) for kind in (ChunkRequest, Pull, Probe)]
+    captured = [recorded(net, other.name, kind) for kind in (SegmentAck, Pull, Probe)]
     assert all(captured)
     for old in chain(*captured):
         for source in (other.address, THIRD_PARTY):

@@ -97,13 +97,23 @@ def test_retransmission_timeout_starts_at_pull_timeout_and_backs_off_to_a_limit(
 
 def test_retransmission_timeout_follows_the_rtt_of_each_member():
     estimator = RttEstimator(Timing.lan())
-    for _ in range(50):
+    for _ in range(200):
         estimator.record_exchange("near", MILLISECOND)
         estimator.record_exchange("far", 3000 * MILLISECOND)
     assert estimator.timeout("near") == 51 * MILLISECOND
-    assert estimator.timeout("far") == 3050 * MILLISECOND
-    assert estimator.timeout("far", 5) == 6100 * MILLISECOND
+    assert round(estimator.timeout("far") / MILLISECOND) == 3050
+    assert round(estimator.timeout("far", 5) / MILLISECOND) == 6100
     assert estimator.probe_timeout("far") == 500 * MILLISECOND
+
+
+def test_pause_of_a_member_barely_lengthens_its_timeouts():
+    estimator = RttEstimator(Timing.lan())
+    for _ in range(20):
+        estimator.record("a", MILLISECOND)
+    estimator.record_late("a", 4 * SECOND)
+    assert (estimator.timeout("a"), estimator.round_timeout()) == (51 * MILLISECOND, SECOND // 10)
+    estimator.record_exchange("a", 60 * SECOND)
+    assert estimator.timeout("a") < 3 * SECOND
 
 
 def test_probe_timeout_exceeds_its_limit_only_while_every_recent_ack_is_late():

@@ -50,7 +50,7 @@ class Spy:
 
 
 RUNNING = SimpleNamespace(phase="running")
-"""A stub with the only attribute of a peer that `drain_backlog` reads."""
+"""A stub with the only attribute of a peer that `drain_socket` reads."""
 
 
 def settings(**more: Any) -> Config:
@@ -138,7 +138,7 @@ async def test_flood_delays_timers_but_does_not_starve_them() -> None:
             drained.append(clock())
             return False
 
-    now = await Driver.drain_backlog(Flooded())  # type: ignore[arg-type]
+    now = await Driver.drain_socket(Flooded())  # type: ignore[arg-type]
     assert len(drained) == module.MAX_CONSECUTIVE_DRAINS
     assert now >= drained[-1]
 
@@ -155,7 +155,7 @@ async def test_stalled_drain_is_repeated() -> None:
             return True
 
     before = clock()
-    now = await Driver.drain_backlog(Interrupted())  # type: ignore[arg-type]
+    now = await Driver.drain_socket(Interrupted())  # type: ignore[arg-type]
     assert naps == [0.03]
     assert before + 60_000_000 <= now <= clock()
 

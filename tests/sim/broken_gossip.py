@@ -31,7 +31,7 @@ from coterie.gossip.probing.probe_order import ProbeOrder
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.replication import range_sync_client
 from coterie.gossip.replication.expiry import EntryExpiry
-from coterie.gossip.replication.push_pull import Replication
+from coterie.gossip.replication.pull_client import PullClient
 from coterie.gossip.timing import SECOND, Timing
 from coterie.gossip.wire import claims
 from coterie.gossip.wire.envelope import SESSION_FORM, Cipher
@@ -123,7 +123,9 @@ def accepts_modified_datagrams(patch: Any) -> None:
 
 def never_pulls(patch: Any) -> None:
     """Never pull missing data."""
-    patch.setattr(Replication, "_schedule_pull", lambda self, name, context, now: None)
+    patch.setattr(
+        PullClient, "schedule", lambda self, name, context, now, *, immediately=False: None
+    )
 
 
 def does_not_save_data(patch: Any) -> None:

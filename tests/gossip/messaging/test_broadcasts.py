@@ -10,12 +10,15 @@ from coterie.gossip import Peer, Timing, TooManyEvents, UserEvent, UserEventsLos
 from coterie.gossip.member import State
 from coterie.gossip.messaging.broadcasts import (
     MAX_EVENTS_IN_FLIGHT,
-    MAX_REPAIR_DATAGRAMS,
     MAX_UNKNOWN_ORIGIN_EVENTS,
     PIGGYBACK_PERIOD,
 )
 from coterie.gossip.messaging.event_stream import MAX_STREAM_BYTES, MAX_WAITING_EVENTS
-from coterie.gossip.messaging.gap_repair import MAX_GAPS, REPAIR_TIMEOUT_INTERVALS
+from coterie.gossip.messaging.gap_repair import (
+    MAX_EVENTS_PER_NACK,
+    MAX_GAPS,
+    REPAIR_TIMEOUT_INTERVALS,
+)
 from coterie.gossip.wire.messages import Ack, Claims, Probe
 from coterie.gossip.wire.user_messages import (
     MAX_LARGE_PAYLOAD,
@@ -24,7 +27,7 @@ from coterie.gossip.wire.user_messages import (
     HighWaterMarks,
     StreamStart,
 )
-from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork, where
+from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork, claim, where
 
 GOSSIP_INTERVAL_S = Timing().gossip_interval / SECOND
 
@@ -255,6 +258,16 @@ def test_new_epoch_restarts_the_stream_and_old_events_are_ignored() -> None:
     assert numbers == [(WALL, 1), (WALL + 1, 1), (WALL + 1, 2)]
 
 
+def test_process_that_raises_its_epoch_does_not_repeat_its_events() -> None:
+    net, peer, friend = peer_with_friend()
+    for epoch in (WALL + 1, WALL + 2):
+        friend.epoch = epoch
+        same_process = claim(friend.name, address=friend.address, epoch=epoch, more=b"r" * 9)
+        friend.sends(peer, Claims((same_process,)), make_event(friend, 1, epoch))
+    friend.sends(peer, make_event(friend, 2, WALL + 2))
+    assert [effect.payload for effect in net.effects("n0", UserEvent)] == [1, 2]
+
+
 # Joins and partitions.
 
 
@@ -362,8 +375,8 @@ def test_repair_response_is_bounded_and_sent_only_to_members() -> None:
     sent = net.sent
     friend.sends(peer, EventNack("n0", peer._membership.me.epoch, tuple(range(137, 201))))
     net.run(0.01)
-    assert net.sent - sent <= MAX_REPAIR_DATAGRAMS
-    assert len(friend.take_received(Broadcast)) == MAX_REPAIR_DATAGRAMS
+    assert net.sent - sent <= MAX_EVENTS_PER_NACK
+    assert len(friend.take_received(Broadcast)) == MAX_EVENTS_PER_NACK
     stranger = net.puppet("stranger")
     sent = net.sent
     stranger.sends(peer, EventNack("n0", peer._membership.me.epoch, (200,)))

@@ -15,7 +15,7 @@ from coterie.gossip.messaging.bursts import (
 )
 from coterie.gossip.messaging.gap_repair import REPAIR_TIMEOUT_INTERVALS
 from coterie.gossip.messaging.reassembly import MAX_PARTIAL_EVENTS
-from coterie.gossip.wire.messages import Claims
+from coterie.gossip.wire.messages import Claims, SegmentAck
 from coterie.gossip.wire.user_messages import (
     Broadcast,
     EventNack,
@@ -80,11 +80,14 @@ def test_large_events_are_delivered_in_order_despite_loss_duplication_and_jitter
 def test_large_event_is_sent_to_each_member_about_once() -> None:
     net, peers = make_cluster(6)
     net.run(5)
-    sent = net.sent
+    net.capturing = True
     net.broadcast(peers[0], "t", TEXT)
     net.run(0.5)
     datagrams = len(TEXT) / 900 * 5
-    assert datagrams < net.sent - sent < 1.5 * datagrams
+    contents = [[*map(type, net.wiretap.open(datagram).messages)] for datagram in net.wire]
+    acks = contents.count([SegmentAck])
+    assert acks <= len(contents) - acks
+    assert datagrams < len(contents) - acks < 1.5 * datagrams
 
 
 def test_burst_is_paced_and_batched() -> None:

@@ -226,7 +226,7 @@ def test_range_sync_survives_server_restart():
         newcomer.store.comparer.progress and newcomer._replication.range_sync_client._progress.done
     ):
         talk._step()
-    source = newcomer._replication.range_sync_client._server
+    source = newcomer._replication.range_sync_client.server
     (other,) = {"n0", "n1"} - {source}
     talk.kill(source)
     restarted = talk.peer(source, join=[talk.peers[other].address])

@@ -16,8 +16,7 @@ from coterie.crdt.keys import encode_component, encode_key
 from coterie.crdt.store_format import MAX_FRAGMENT_DOTS, STORE
 from coterie.gossip import Peer, Timing
 from coterie.gossip.replication import push_pull
-from coterie.gossip.replication.push_pull import DeltaEnd
-from coterie.gossip.wire.messages import Delta, Pull
+from coterie.gossip.wire.messages import Delta, DeltaEnd, Pull
 from coterie.sim import Simulation
 from tests.crdt.messages import encode_message
 from tests.gossip.conversation import SECOND, Puppet, VirtualNetwork, where
@@ -412,7 +411,7 @@ def test_per_member_state_is_bounded_by_member_table() -> None:
         puppet = talk.puppet(f"stranger {number}")
         puppet.sends(peer, Pull(1, 1, known), Delta(0, DeltaEnd.PARTIAL, known))
     assert len(peer._replication._member_contexts) <= len(peer.members())
-    assert len(peer._replication._pull_candidates) <= len(peer.members())
+    assert len(peer._replication._pull_client._candidates) <= len(peer.members())
 
 
 def test_lost_push_is_repaired_under_wan_and_local_timing() -> None:

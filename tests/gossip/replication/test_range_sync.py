@@ -17,6 +17,7 @@ from coterie.gossip.replication.range_sync_server import RangeSyncServer, pack_b
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.key_ranges import pack_bounds
 from coterie.gossip.wire.messages import (
+    KINDS,
     Chunk,
     Delta,
     RangeData,
@@ -58,9 +59,10 @@ def test_large_differing_entries_cost_less_than_twice_their_size():
     talk, ours, theirs = partitioned_pair(100 * KEYS_PER_RANGE)
     theirs.update({f"{number:05}": "y" * 1000 for number in range(0, 100 * KEYS_PER_RANGE, 480)})
     messages = heal_and_sync(talk)
-    assert [type(message) for message in messages].count(RangeData) == 10, (
-        "expected one section per difference"
-    )
+    # A section with such an entry exceeds a datagram, so it starts with a first chunk.
+    first_chunks = [each for each in messages if isinstance(each, Chunk) and not each.chunk_index]
+    kinds = [KINDS[chunk.data[1]][0] for chunk in first_chunks]
+    assert kinds.count(RangeData) == 10, "expected one section per difference"
     sizes = [len(frame(message)) for message in messages if isinstance(message, Chunk | RangeData)]
     assert sum(sizes) < 2 * 10 * 1000
     assert ours.value == theirs.value
@@ -83,11 +85,10 @@ def test_mostly_missing_range_is_sent_as_one_chunked_section():
         "expected chunks instead of 45 sections"
     )
     assert ours.value == theirs.value
-    assert len(talk.peers["n1"]._chunker._transfers_out) == 1, "only the last response is retained"
-    talk.run(30)
-    assert not talk.peers["n1"]._chunker._transfers_out, (
-        "the server must eventually free the response"
-    )
+    talk.run(1)
+    sender = talk.peers["n1"]._transport._senders["n0"]
+    assert not sender.queue
+    assert not sender._segments, "the server must eventually free the response"
 
 
 def test_new_member_persists_same_records_as_writer():

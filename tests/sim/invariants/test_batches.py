@@ -23,7 +23,8 @@ def run_batches() -> set[str]:
     set_loss(sim, 0.5)
     for number in range(20):
         with sim[f"n{number % 3}"].batch():
-            sim[f"n{number % 3}"].map("m").update({"a": number, "b": number, "c": number})
+            # No two of these values fit in one datagram.
+            sim[f"n{number % 3}"].map("m").update(dict.fromkeys("abc", f"{number:600}"))
         sim.run(0.05)
     set_loss(sim, 0.0)
     sim.run(10.0)

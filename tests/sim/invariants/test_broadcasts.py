@@ -133,7 +133,7 @@ def test_event_from_crashing_origin_is_delivered_fully_or_reported_lost() -> Non
         sim["n0"].broadcast("t", "before")
         sim.run(2)
         sim["n0"].broadcast("film", "x" * 60_000)
-        sim.run(0.005 * (seed + 1))
+        sim.run(0.005 * 3**seed)
         sim["n0"].crash()
         sim.run(20)
         sim.check()

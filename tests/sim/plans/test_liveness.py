@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coterie.gossip.replication.pull_client import PullClient
 from coterie.gossip.replication.push_pull import Replication
 from coterie.sim import Simulation
 from coterie.sim.environment.network import Faults
@@ -67,7 +68,7 @@ def test_violation_lists_the_missing_updates(monkeypatch: pytest.MonkeyPatch) ->
         self._unpushed.clear()
 
     monkeypatch.setattr(Replication, "push", discard_updates)
-    monkeypatch.setattr(Replication, "_schedule_pull", discard_updates)
+    monkeypatch.setattr(PullClient, "schedule", lambda *_, **__: None)
     (found,) = run_plan(plan(1)).violations
     assert found.invariant == "live"
     assert found.time == 80

@@ -75,7 +75,7 @@ def test_exhausted_budget_returns_the_current_plan() -> None:
     assert not shrinker.complete
 
 
-@pytest.mark.parametrize(("canary", "seed"), [("lost-write", 2), ("second-life", 8)])
+@pytest.mark.parametrize(("canary", "seed"), [("lost-write", 2), ("second-life", 7)])
 def test_typical_failure_shrinks_to_at_most_ten_steps(canary: str, seed: int) -> None:
     plan = draw(seed)
     with planted(canary):

@@ -1,4 +1,4 @@
-"""Splits frames that exceed one datagram into chunks, and reassembles them.
+"""Exchanges frames that exceed one datagram with members of release 0.3.0 and earlier.
 
 Sending one such frame is a *transfer*. The sender transmits the first window of `Chunk` messages
 unprompted. When a chunk from the last quarter of a window arrives, the receiver sends a
@@ -283,3 +283,24 @@ class Chunker:
     def _drop(self, key: tuple[Address, int]) -> None:
         self._incoming_bytes -= self._incoming.pop(key).size
         self._timers.stop(("transfer", *key))
+
+
+class ChunkedFrame:
+    """A pinned transfer, with the interface of `send_queue.Transfer`."""
+
+    def __init__(self, chunker: Chunker, destination: Destination, frame: bytes) -> None:
+        self._chunker = chunker
+        self._number = chunker.send_chunked(destination, frame, pinned=True)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the receiver has requested chunks since the last call to `needs_restart`."""
+        return self._chunker.has_requests(self._number)
+
+    def needs_restart(self) -> bool:
+        """Prompt a receiver that requests nothing, and return False, because it resumes."""
+        self._chunker.resend_first_chunk(self._number)
+        return False
+
+    def cancel(self) -> None:
+        self._chunker.forget(self._number)

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie.gossip import Address
-from coterie.gossip import chunking as module
-from coterie.gossip.chunking import MAX_RETRIES, WINDOW, Chunker
 from coterie.gossip.timers import Timers
+from coterie.gossip.transport import chunking as module
+from coterie.gossip.transport.chunking import MAX_RETRIES, WINDOW, Chunker
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.messages import (
     MAX_CHUNKS,

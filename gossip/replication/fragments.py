@@ -1,0 +1,53 @@
+"""Encodes the fragments of pushes and pull responses, and decodes received fragments."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from coterie.crdt import CrdtError, Store
+from coterie.crdt.context import Span
+from coterie.crdt.fragment import Fragment
+from coterie.gossip.wire.envelope import Dropped
+
+from .flow_control import INITIAL_WINDOW_DATAGRAMS
+
+
+def encode_fragments(
+    store: Store,
+    keys: Mapping[bytes, tuple[Span, ...]],
+    limit: int,
+    datagram_bytes: int,
+    datagrams_each: int = 1,
+) -> tuple[list[bytes], list[bytes]]:
+    """Encode the current values of `keys` in about `limit` datagrams.
+
+    Returns:
+        At least one fragment, each about `datagrams_each` datagrams long, and the included keys.
+    """
+    summary = store.summary()
+    # Every fragment repeats the causal context. If the context is large, let fragments exceed their
+    # size so that it does not dominate the payload.
+    size = datagram_bytes * datagrams_each
+    if len(summary) > size // 2:
+        size = 4 * len(summary)
+    fragments: list[bytes] = []
+    included: list[bytes] = []
+    for fragment_keys, fragment in store.fragments(keys, size):
+        fragments.append(fragment)
+        included += fragment_keys
+        limit -= min(INITIAL_WINDOW_DATAGRAMS, 1 + len(fragment) // datagram_bytes)
+        if limit <= 0:
+            break
+    return fragments or [summary], included
+
+
+def decode_fragment(store: Store, data: bytes) -> Fragment:
+    """Decode an untrusted fragment. Raise `Dropped` if it is malformed."""
+    try:
+        fragment = store.read(data)
+    except CrdtError:
+        raise Dropped("malformed") from None
+    # Merging a full state would remove the keys it omits, so a fragment must never claim to be one.
+    if fragment.complete:
+        raise Dropped("malformed")
+    return fragment

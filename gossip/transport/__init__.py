@@ -1,0 +1,1 @@
+"""The congestion-controlled transport that carries all data between members."""

@@ -1,0 +1,94 @@
+"""The receiving side of the transport from one member: acks, ordering and reassembly."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from coterie.gossip.wire.messages import MAX_ACK_SPAN, Chunk, Message, Segment, SegmentAck
+
+_ACK_MASK = (1 << MAX_ACK_SPAN) - 1
+
+
+class Receiver:
+    """Tracks the segments of the process with the given `epoch`."""
+
+    def __init__(self, epoch: int) -> None:
+        self.epoch = epoch
+        self.unacked = 0
+        """Number of datagrams recorded since the latest ack."""
+        self.stream_active_at: int | None = None
+        """When the latest part of the reliable stream arrived, if further parts are expected."""
+        self.partial_bytes = 0
+        """The size of the frame that is being reassembled."""
+        self._highest = 0
+        self._received = 0
+        """A bitmap in which bit `n` is set if the datagram `_highest - n` has been recorded."""
+        self._next_position = 0
+        self._early: dict[int, Sequence[Message]] = {}
+        """The stream segments that wait for an earlier segment, by position."""
+        self._has_more = False
+        self._chunks: list[bytes] = []
+
+    def record(self, number: int) -> None:
+        """Include the datagram `number` in the following acks."""
+        self.unacked += 1
+        ahead = number - self._highest
+        if ahead > 0:
+            self._received = (self._received << min(ahead, MAX_ACK_SPAN) | 1) & _ACK_MASK
+            self._highest = number
+        elif -ahead < MAX_ACK_SPAN:
+            self._received |= 1 << -ahead
+
+    def take_ack(self) -> SegmentAck:
+        """Return an ack for the most recent datagrams."""
+        self.unacked = 0
+        span = self._received.bit_length()
+        missing = self._received ^ ((1 << span) - 1)
+        return SegmentAck(
+            self._highest, span, missing.to_bytes(-(-missing.bit_length() // 8), "little")
+        )
+
+    def reorder(
+        self, segment: Segment, messages: Sequence[Message], now: int
+    ) -> list[Sequence[Message]]:
+        """Store a segment of the reliable stream, and return the segments that are now in order."""
+        early, first = self._early, segment.position - segment.lag
+        if first > self._next_position:
+            # The sender has abandoned the earlier segments.
+            early = self._early = {at: held for at, held in early.items() if at >= first}
+            self._next_position = first
+            self.discard_partial_frame()
+        if segment.position >= self._next_position:
+            early[segment.position] = messages
+        ready = []
+        while self._next_position in early:
+            ready.append(self._reassemble(early.pop(self._next_position)))
+            self._next_position += 1
+        if ready:
+            self._has_more = bool(segment.has_more) and len(ready) == 1
+        self.stream_active_at = now if self._has_more or early or self._chunks else None
+        return ready
+
+    def _reassemble(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Return `messages`, unless they are a chunk.
+
+        The last chunk of a frame yields a single `Chunk` with the whole frame.
+        """
+        chunk = messages[0] if messages else None
+        if not isinstance(chunk, Chunk):
+            self.discard_partial_frame()
+            return messages
+        # The sender may have cancelled the previous frame.
+        if chunk.chunk_index != len(self._chunks):
+            self.discard_partial_frame()
+        if chunk.chunk_index == len(self._chunks):
+            self._chunks.append(chunk.data)
+            self.partial_bytes += len(chunk.data)
+        if not 0 < chunk.total <= len(self._chunks):
+            return ()
+        frame = b"".join(self._chunks)
+        self.discard_partial_frame()
+        return [Chunk(0, 0, 1, frame)]
+
+    def discard_partial_frame(self) -> None:
+        self._chunks, self.partial_bytes = [], 0

@@ -1,0 +1,118 @@
+"""Tests of whole peers on slow, long and busy links."""
+
+from random import Random
+
+import pytest
+
+from coterie.gossip import Timing, Transmit
+from coterie.gossip.wire.messages import Ack, Probe, SegmentAck
+from coterie.sim import Simulation
+from coterie.sim.environment.wiretap import build_datagram
+from tests.gossip.conversation import VirtualNetwork, hashes, where
+
+
+def fill(peer, entries, size=1000):
+    random = Random(1)
+    peer.map("m").update({str(key): random.randbytes(size) for key in range(entries)})
+
+
+def sent_messages(net, peer):
+    """Return the types of the messages that `peer` is about to send."""
+    datagrams = [effect.datagram for effect in peer.effects() if isinstance(effect, Transmit)]
+    return [type(each) for datagram in datagrams for each in net.wiretap.open(datagram).messages]
+
+
+def test_probe_is_answered_before_earlier_data_is_merged_or_acknowledged():
+    net = VirtualNetwork()
+    writer, reader = net.cluster(2)
+    fill(writer, 8, 500)
+    writer.wake(net.now)
+    datagrams = [effect.datagram for effect in writer.effects() if isinstance(effect, Transmit)]
+    datagrams.append(build_datagram(writer, "n1", Probe(7, "n1", *hashes(writer), 0)))
+    for datagram in datagrams:
+        reader.receive(datagram, writer.address, net.now, defers=True)
+    answered = sent_messages(net, reader)
+    assert (Ack in answered, SegmentAck in answered, len(reader.map("m"))) == (True, False, 0)
+    reader.process_backlog(net.now, lambda: False)
+    assert 0 < len(reader.map("m")) < 8
+    reader.process_backlog(net.now)
+    assert (SegmentAck in sent_messages(net, reader), len(reader.map("m"))) == (True, 8)
+
+
+def test_occasional_write_costs_no_ack():
+    net = VirtualNetwork()
+    writer, _ = net.cluster(2)
+    net.capturing = True
+    for number in range(10):
+        writer.map("m")["key"] = number
+        net.run(0.1)
+    assert net.agreed()
+    assert SegmentAck not in [type(message) for _, message in net.captured_messages()]
+
+
+@pytest.mark.parametrize("rtt", [0.6, 2.0])
+@pytest.mark.parametrize("profile", [Timing.lan, Timing.local, Timing.wan])
+def test_new_member_catches_up_over_a_long_link_with_any_profile(profile, rtt):
+    net = VirtualNetwork(timing=profile(), delay=rtt / 2)
+    seed = net.peer("n0")
+    fill(seed, 300)
+    net.run(30)
+    new = net.peer("n1", join=[seed.address])
+    net.until(lambda: new.readiness.ready and net.agreed(), 30 * rtt)
+    assert seed.statistics().bytes_sent < 1.5 * 300_000
+    net.run(30)
+    measured_at = net.now / 1e9
+    net.run(120)
+    assert [event for event in net.member_events("MemberSuspected") if event[0] > measured_at] == []
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_new_member_fetches_from_the_nearest_member(is_logged):
+    net = VirtualNetwork(timing=Timing.wan())
+    remote = {where("n0"), where("n1")}
+    net.delay_between = lambda a, b: 0.05 if (a in remote) != (b in remote) else 0.0005
+    peers = net.cluster(4)
+    if is_logged:
+        # The members keep their logs for an absent member.
+        net.kill("n1")
+    fill(peers[0], 300)
+    net.until(net.agreed, 30)
+    net.run(60)
+    assert bool(peers[2].store.log) == is_logged
+    before = sum(peer.statistics().bytes_sent for peer in peers[:2])
+    new = net.peer("n4", join=[where("n0")])
+    net.until(lambda: new.readiness.ready and net.agreed(), 60)
+    assert sum(peer.statistics().bytes_sent for peer in peers[:2]) - before < 20_000
+
+
+def thin_link(bandwidth, queue):
+    """Return a cluster of two members that are 60 ms apart."""
+    sim = Simulation(nodes=2, seed=1)
+    for a, b in (("n0", "n1"), ("n1", "n0")):
+        sim.link(a, b, delay=0.03, bandwidth=bandwidth, queue=queue)
+    sim.run(10)
+    return sim
+
+
+@pytest.mark.parametrize("queue", [6_000, 250_000])
+def test_transfer_fills_a_thin_link_without_suspicions(queue):
+    sim = thin_link(125_000, queue)
+    fill(sim["n0"], 500)
+    start = sim.now
+    sim.run_until(lambda sim: len(sim["n1"].map("m")) == 500, timeout=30)
+    statistics = sim["n0"]._peer().statistics()
+    assert sim.now - start < 1.6 * 500_000 / 125_000
+    assert statistics.bytes_sent < 1.3 * 500_000
+    assert (statistics.suspicions, sim["n1"]._peer().statistics().suspicions) == (0, 0)
+    assert statistics.links["n1"].rtt < 0.2
+
+
+def test_busy_writer_sends_no_more_than_the_link_carries():
+    sim = thin_link(125_000, 25_000)
+    random = Random(1)
+    for _ in range(500):
+        sim["n0"].map("m").update({str(key): random.randbytes(900) for key in range(10)})
+        sim.run(0.01)
+    assert sim["n0"]._peer().statistics().bytes_sent < 1.1 * 5 * 125_000
+    sim.run(2)
+    assert sim["n0"].digest() == sim["n1"].digest()
