@@ -84,6 +84,7 @@ INVARIANT_DESCRIPTIONS: Mapping[str, str] = {
     "accurate": "in a run without faults, no running member is suspected or declared failed",
     "complete": "every member detects a crashed member in bounded time",
     "live": "once its faults are healed, a majority converges in bounded time",
+    "throughput": "a bulk write converges in a time that is bounded by the capacity of the links",
     "told": "each membership event is delivered once, and matches the local member table",
     "listed": "a failed or departed member stays listed until the reap timeout",
     "met": "members that start together wait for all their seeds before becoming ready",

@@ -260,6 +260,8 @@ class PendingLeave(NamedTuple):
     """The deadline of the leave, on the process's own clock."""
     last_step: int
     """The time of the process's last step, on the same clock."""
+    grace: int
+    """The extension of the deadline if a fault occurs during the leave."""
 
 
 class UndetectedCrash(NamedTuple):
@@ -288,13 +290,10 @@ class DeparturesChecker:
         self._crash = None
         wait = peer._timing.leave_timeout
         # Without faults, the other members quickly receive all data and acknowledge the leave.
-        limit = (
-            min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
-            if calm
-            else wait + MAX_LEAVE_OVERRUN_NS
-        )
-        limit += MIN_SHARD_HANDOFF_NS * peer.shards.is_used
-        self._leaving[host.index] = PendingLeave(host.boots, clock + limit, clock)
+        with_faults = wait + MAX_LEAVE_OVERRUN_NS
+        limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS) if calm else with_faults
+        deadline = clock + limit + MIN_SHARD_HANDOFF_NS * peer.shards.is_used
+        self._leaving[host.index] = PendingLeave(host.boots, deadline, clock, with_faults - limit)
 
     def on_crash(self, host: Host, now: int, delay: int) -> None:
         """Set the deadline for detecting the imminent crash of `host`.
@@ -320,8 +319,10 @@ class DeparturesChecker:
         self._crash = UndetectedCrash(me.name, me.epoch, now, deadline, witnesses)
 
     def on_fault(self) -> None:
-        """Cancel the deadline for detecting a crash, because another fault has occurred."""
+        """Cancel the deadline for detecting a crash, and give leaves their full timeout."""
         self._crash = None
+        for index, leave in self._leaving.items():
+            self._leaving[index] = leave._replace(deadline=leave.deadline + leave.grace, grace=0)
 
     def on_step(self, host: Host, peer: Peer, now: int, clock: int) -> None:
         """Check the deadlines for leaving and for detecting a crash."""
@@ -334,7 +335,7 @@ class DeparturesChecker:
             paused_for = (
                 clock - leaving.last_step if clock - leaving.last_step > MAX_LEAVE_OVERRUN_NS else 0
             )
-            leaving = PendingLeave(leaving.boot, leaving.deadline + paused_for, clock)
+            leaving = leaving._replace(deadline=leaving.deadline + paused_for, last_step=clock)
             self._leaving[host.index] = leaving
             self._report.checked("departs")
             if clock > leaving.deadline:

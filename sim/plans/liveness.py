@@ -16,6 +16,7 @@ from dataclasses import asdict
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.announced_data import HOLDER_TIMEOUT_NS
+from coterie.gossip.coordination import services
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -121,8 +122,14 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     is_idle = not any(peer.shards.placement.under_replicated() for peer in peers)
     # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
     is_idle &= keys == [peer._channel.sessions.public for peer in peers]
+    # A plan can also shorten the interval at which members renew their service records.
+    if period * SECOND >= services.RENEW_INTERVAL_NS:
+        is_idle &= not any(peer.services._local_records for peer in peers)
     sim._driver.checkers.report.checks["quiet"] += is_idle
-    if is_idle and sent > MAX_IDLE_DATAGRAMS_PER_INTERVAL * len(peers) * (1 + period / interval):
+    limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + period / interval)
+    # In each reconnect round, an absent node may get a join request at its address and a beacon.
+    limit += 2 * (len(sim.nodes) - len(peers)) * (1 + period * SECOND / timing.reconnect_interval)
+    if is_idle and sent > limit * len(peers):
         detail = f"{sent} datagrams of {len(peers)} members in {period:g} s"
         sim.broke(invariant_of("quiet"), core[0], detail)
 
@@ -164,6 +171,7 @@ def heal_core(sim: Simulation) -> list[str]:
         # n0 has the only address that is configured on every node.
         core.add("n0")
         repair_node(sim, "n0")
+    core -= conflicting_nodes(sim, core)
     no_faults = asdict(Faults())
     for a in sorted(core):
         for b in sorted(core - {a}):
@@ -171,6 +179,20 @@ def heal_core(sim: Simulation) -> list[str]:
     if len(core) < len(names):
         sim.partition(core)
     return [name for name in names if name in core]
+
+
+def conflicting_nodes(sim: Simulation, core: Collection[str]) -> set[str]:
+    """Return one node of each pair in `core` whose name conflict only an operator can resolve.
+
+    A node without a configured name keeps the name on its disk, which may be the copied disk of a
+    node that has this name configured.
+    """
+    return {
+        host.name if host.member == "n0" else host.member
+        for host in sim._driver.hosts
+        if host.hostname and host.name in core and host.member in core
+        if host.member != host.name and not sim._hosts[host.member].hostname
+    }
 
 
 def repair_node(sim: Simulation, name: str) -> None:

@@ -55,6 +55,11 @@ BACKGROUND_FAULTS: dict[str, Callable[[Random], dict[str, float]]] = {
     "firewalls": lambda random: {"silent": random.choice([1.0, draw_probability(random)])},
     "replays": lambda random: {"replay": draw_probability(random, 0.01, 0.5)},
     "distance": lambda random: {"delay": draw_probability(random, 0.05, 0.4)},
+    "wide area": lambda random: {
+        "delay": draw_probability(random, 0.02, 1.0),
+        "bandwidth": round(log_uniform(random, 10_000, 10_000_000)),
+        "queue": round(log_uniform(random, 2_400, 250_000)),
+    },
 }
 """For each background fault class, a function that generates `Faults` fields."""
 
@@ -329,7 +334,14 @@ DATA_LOSING_CLASSES = frozenset({"wipe", "rollback", "clone", "rot", "bad disk"}
 KEYED = frozenset({"further secret", "expulsion"})
 """The classes that change secrets."""
 
-RARE_CLASSES = ("replays", *sorted(KEYED), "distance", "rejecting firewall", "damaged memory")
+RARE_CLASSES = (
+    "replays",
+    *sorted(KEYED),
+    "distance",
+    "rejecting firewall",
+    "damaged memory",
+    "wide area",
+)
 """Rare classes, selected from separate streams so that the plans of other seeds are unchanged."""
 
 KEY_CHANGING_CLASSES = DATA_LOSING_CLASSES | {"moved volumes"}
