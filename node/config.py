@@ -27,15 +27,24 @@ from coterie.gossip.member import MAX_NAME_BYTES, MAX_TAGS, MAX_TAGS_BYTES, is_n
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.sharding.placement import MAX_COPIES
 from coterie.gossip.wire.user_messages import MAX_TOPIC_BYTES, is_topic
-from coterie.node.config_loading import check_setting_name, normalize_secret, read_layers
+from coterie.node.config_loading import (
+    check_setting_name,
+    normalize_secret,
+    parse_disk_keys,
+    read_layers,
+)
+from coterie.node.config_warnings import empty_variable_warnings, path_warnings, secret_warnings
 from coterie.node.durations import NS, duration_seconds
 from coterie.node.errors import ConfigError
 from coterie.node.json_values import printable
+from coterie.node.log_events import LogMessage
+from coterie.node.log_prefix import log
 from coterie.node.network import addresses
 from coterie.node.network.udp import is_ip_address, is_link_local, is_loopback
 from coterie.node.service_definitions import validate_service_settings
+from coterie.node.settings import PATH_SETTINGS, Settings
 from coterie.node.settings import HostName as HostName  # noqa: PLC0414
-from coterie.node.settings import Settings
+from coterie.node.user_files import expand_home
 
 SECONDS_PER_DAY = 86400
 
@@ -75,6 +84,8 @@ class Config(Settings):
         for name, (expected, is_valid) in CONSTRAINTS.items():
             if not is_valid(value := getattr(self, name)):
                 raise ConfigError(name, f"must be {expected}, got {value!r}")
+        for name in PATH_SETTINGS:
+            object.__setattr__(self, name, _expand_path(getattr(self, name)))
         if self.advertise is not None:
             addresses.parse_advertise(self.advertise)
         services, checks = validate_service_settings(self.services, self.checks)
@@ -174,9 +185,9 @@ class Config(Settings):
 
     @property
     def disk_secrets(self) -> tuple[bytes, ...]:
-        """The keys in ``disk_key``, without blank lines and `#` comments. The first encrypts."""
-        lines = () if self.disk_key is None else normalize_secret(self.disk_key).splitlines()
-        return tuple(line for line in map(bytes.strip, lines) if line and line[:1] != b"#")
+        """The secrets in ``disk_key`` that can decrypt the data. The first also encrypts."""
+        keys, annotated_lines = parse_disk_keys(self.disk_key)
+        return keys + annotated_lines
 
     @classmethod
     def local(cls, application: str, **settings: Any) -> Config:
@@ -235,6 +246,8 @@ class Config(Settings):
             settings |= layer
         for key in settings:
             check_setting_name(key, "the flags")
+        for message in empty_variable_warnings(environ, settings):
+            log.warning("%s", message.text, extra=message.extra)
         return cls(**settings) if settings.get("application") is None else cls.local(**settings)
 
 
@@ -271,13 +284,10 @@ CONSTRAINTS: Mapping[str, tuple[str, Callable[[Any], object]]] = {
         lambda value: type(value) is int and 1 <= value <= MAX_COPIES,
     ),
     "shard_weight": (
-        f"a number from 0 to {MAX_WEIGHT}",
+        f"a number from 0 to {MAX_WEIGHT}, without quotes",
         lambda value: type(value) in (int, float) and 0 <= value <= MAX_WEIGHT,
     ),
-    **dict.fromkeys(
-        ("data_dir", "http_tokens", "http_cert", "http_key", "http_client_ca", "audit"),
-        ("a path", lambda path: isinstance(path, str | Path | None)),
-    ),
+    **dict.fromkeys(PATH_SETTINGS, ("a path", lambda path: isinstance(path, str | Path | None))),
 }
 """For each setting that needs no conversion, a description of its valid values and a predicate."""
 
@@ -326,6 +336,23 @@ def checked_tags(tags: object) -> dict[str, str]:
         limit = f"{MAX_TAGS} tags or {MAX_TAGS_BYTES} bytes in total"
         raise ConfigError("tags", f"cannot have more than {limit}")
     return dict(tags)
+
+
+def misreading_warnings(config: Config) -> list[LogMessage]:
+    """Return a warning for each path or secret in `config` that may not mean what it looks like."""
+    return [
+        *path_warnings(config),
+        *secret_warnings("secret", [config.secret_bytes]),
+        *secret_warnings("disk_key", parse_disk_keys(config.disk_key).keys),
+    ]
+
+
+def _expand_path(path: str | Path | None) -> str | Path | None:
+    """Expand a leading ``~`` in `path`, and keep its type."""
+    if path is None or isinstance(path, RelativePath) or not str(path).startswith("~"):
+        return path
+    expanded = expand_home(str(path))
+    return Path(expanded) if isinstance(path, Path) else expanded
 
 
 def _anchor_path(field: str, path: str | Path | None) -> str | Path | None:
@@ -401,7 +428,7 @@ def _checked_size(field: str, size: object) -> int | None:
         return None
     if type(size) is not int or not 0 < size <= maximum:
         what = f"must be a size from 1 to {maximum} bytes, got {size!r}"
-        raise ConfigError(field, what, remedy="use a value such as 500000 or 512 KiB")
+        raise ConfigError(field, what, remedy="use a whole number, such as 500000 or 512 KiB")
     return size
 
 
@@ -455,5 +482,5 @@ def _split_http(text: object) -> tuple[Address | None, Path | None]:
     if len(unix) > 1 or len(tcp) > 1 or "unix:" in unix:
         what = f"must be host:port, unix:PATH, or both separated by a comma, got {text!r}"
         raise ConfigError("http", what)
-    path = Path(unix[0].removeprefix("unix:")) if unix else None
+    path = Path(expand_home(unix[0].removeprefix("unix:"))) if unix else None
     return tcp[0] if tcp else None, path

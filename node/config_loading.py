@@ -13,14 +13,20 @@ import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from coterie.node.config_warnings import misplaced_setting_warnings
 from coterie.node.errors import ConfigError, TransientConfigError, UnknownSettingError
+from coterie.node.key_derivation import KEY_PATTERN, as_key
 from coterie.node.log_events import LogMessage, log_event
 from coterie.node.log_prefix import log
 from coterie.node.settings import OPTIONS, SECRET_FILES, Option, Syntax
+from coterie.node.user_files import expand_home
 
 MAX_SECRET_FILE_BYTES = 65536
+
+DISK_KEY_LINE_PATTERN = re.compile(rb"""(["']?)(%b)\1\s*(#.*)?""" % KEY_PATTERN)
+"""Matches a key from `coterie keygen`, optionally in quotes and followed by a comment."""
 
 ENVIRONMENT = {
     f"COTERIE_{key.upper()}": key
@@ -56,7 +62,7 @@ def read_layers(
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the name and the settings of each source, in order of increasing precedence."""
     if path is not None:
-        yield str(path), _resolve_secret_files(_read_file(Path(path)))
+        yield str(path), _resolve_secret_files(_read_file(Path(expand_home(str(path)))))
     yield "environment", _resolve_secret_files(_read_environment(environ))
     yield "options", _resolve_secret_files({key: v for key, v in flags.items() if v is not None})
 
@@ -90,17 +96,19 @@ def _closest_match(word: str, candidates: Iterable[str], cutoff: float = 0.6) ->
 
 
 def _read_file(path: Path) -> dict[str, Any]:
-    settings = _parse_toml(path)
+    text, settings = _parse_toml(path)
+    for message in misplaced_setting_warnings(path, text, settings):
+        log.warning("%s", message.text, extra=message.extra)
     if not settings:
         log.warning("%s has no settings", path, extra=log_event("settings.empty", "path"))
     for key in settings:
         if key not in SECRET_FILES:
             check_setting_name(key, repr(str(path)))
     if isinstance(secret := settings.get("secret_file"), str) and secret:
-        settings["secret_file"] = _locate_secret_file(path, Path(secret))
+        settings["secret_file"] = _locate_secret_file(path, secret)
     for key in RELATIVE_TO_CONFIG_FILE:
         if isinstance(file := settings.get(key), str):
-            settings[key] = str(path.parent / file)
+            settings[key] = str(path.parent / _expand_in(path.parent, file))
     # These settings are comma-separated strings, but the file may use a list, as for `join`.
     for key in ("bind", "http"):
         value = settings.get(key)
@@ -109,7 +117,13 @@ def _read_file(path: Path) -> dict[str, Any]:
     return settings
 
 
-def _parse_toml(path: Path) -> dict[str, Any]:
+def _expand_in(directory: Path, path: str) -> Path:
+    """Expand a leading ``~`` in `path`, which is relative to `directory`."""
+    return Path(expand_home(path, directory))
+
+
+def _parse_toml(path: Path) -> tuple[str, dict[str, Any]]:
+    """Return the text of the TOML file `path`, and its parsed contents."""
     # Imported lazily, because most applications configure their node in Python.
     import tomllib
 
@@ -120,7 +134,7 @@ def _parse_toml(path: Path) -> dict[str, Any]:
         text = content.decode(json.detect_encoding(content))
         if content and not text:
             raise ConfigError("config", invalid, why="the file is empty")
-        return tomllib.loads(text)
+        return text, tomllib.loads(text)
     except OSError as error:
         why = error.strerror or str(error)
         raise ConfigError("config", f"cannot read {str(path)!r}", why=why) from None
@@ -144,13 +158,14 @@ def _describe_non_ascii(text: str, message: str) -> str:
     return "" if char.isascii() else f": {unicodedata.name(char, repr(char)).lower()}"
 
 
-def _locate_secret_file(config_file: Path, path: Path) -> Path:
-    """Resolve a relative secret `path` against the directory of `config_file`.
+def _locate_secret_file(config_file: Path, name: str) -> Path:
+    """Resolve the relative secret file `name` against the directory of `config_file`.
 
     Earlier releases resolved it against the working directory, so a file that exists there still
     takes precedence.
     """
-    next_to_config = config_file.parent / path
+    path = Path(name)
+    next_to_config = config_file.parent / _expand_in(config_file.parent, name)
     if path.is_absolute() or not path.exists():
         return next_to_config
     if next_to_config.exists() and not next_to_config.samefile(path):
@@ -228,12 +243,11 @@ def read_secret(path: object, field: str = "secret_file") -> bytes:
     error_type = TransientConfigError if field == "disk_key_file" else ConfigError
     if not isinstance(path, str | Path):
         raise ConfigError(field, f"must be a path, got {path!r}")
+    path = expand_home(str(path))
     try:
         with Path(path).open("rb") as file:
             content = file.read(MAX_SECRET_FILE_BYTES + 1)
     except (OSError, ValueError) as error:
-        from coterie.node.key_derivation import as_key
-
         # Do not print the value if the user passed the secret itself instead of a path.
         if as_key(str(path).encode()) is not None:
             remedy = f"run coterie keygen > secret, then pass --{field.replace('_', '-')} secret"
@@ -270,3 +284,28 @@ def normalize_secret(content: str | bytes) -> bytes:
         if (has_bom or text.isascii()) and all(line.isprintable() for line in text.splitlines()):
             content = text.encode()
     return content.strip()
+
+
+class DiskKeys(NamedTuple):
+    """The contents of the ``disk_key`` setting."""
+
+    keys: tuple[bytes, ...]
+    """The keys and passphrases, in order."""
+    annotated_lines: tuple[bytes, ...]
+    """The lines in which a key has quotes or a comment. Earlier releases used such a line as a
+    passphrase, so existing data may be encrypted with it."""
+
+
+def parse_disk_keys(content: str | bytes | None) -> DiskKeys:
+    """Split `content` into keys, one per line, and skip blank lines and comments.
+
+    A passphrase may contain any character, so its line is never shortened.
+    """
+    keys, annotated_lines = [], []
+    for line in map(bytes.strip, normalize_secret(content or b"").splitlines()):
+        if line and not line.startswith(b"#"):
+            match = DISK_KEY_LINE_PATTERN.fullmatch(line)
+            keys.append(match[2] if match else line)
+            if keys[-1] != line:
+                annotated_lines.append(line)
+    return DiskKeys(tuple(keys), tuple(annotated_lines))

@@ -19,6 +19,9 @@ from nacl.pwhash import argon2id
 
 KEY_BYTES = 32
 
+KEY_PATTERN = rb"[A-Za-z0-9+/]{43}="
+"""Matches a key as `coterie keygen` prints it."""
+
 STRETCH_OPERATIONS = 2
 STRETCH_MEMORY_BYTES = 32 * 1024 * 1024
 """The cost of each guess. Every node pays it at startup, so it must suit small hosts too."""

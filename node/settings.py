@@ -429,3 +429,6 @@ SECRET_FILES = {
     f"{name}_file": name for name, each in OPTIONS.items() if each.syntax is Syntax.SECRET
 }
 """Maps each key that names a secret file to the setting that receives the file's contents."""
+
+PATH_SETTINGS = ("data_dir", "http_tokens", "http_cert", "http_key", "http_client_ca", "audit")
+"""The settings whose value is a path."""

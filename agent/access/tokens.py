@@ -20,6 +20,7 @@ from typing import Literal, NamedTuple, get_args
 
 from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
+from coterie.node.user_files import read_text
 
 log = logging.getLogger("coterie")
 
@@ -169,9 +170,9 @@ class TokenFile:
         Errors never quote the line, because a user may have pasted a secret there by mistake.
         """
         try:
-            lines = self._path.read_text("utf-8-sig").splitlines()
-        except (OSError, ValueError) as error:
-            why = getattr(error, "strerror", None) or "not a text file"
+            lines = read_text(self._path).splitlines()
+        except OSError as error:
+            why = error.strerror or str(error)
             what = f"cannot read {str(self._path)!r}"
             yield ConfigError("http_tokens", what, why=why, remedy=GENERATE_HINT)
             return

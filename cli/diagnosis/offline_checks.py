@@ -30,8 +30,8 @@ from coterie.agent.command_handlers import missing_command_warnings
 from coterie.agent.diagnosis.findings import Finding, check_free_space
 from coterie.agent.process.log_format import RecentEvents
 from coterie.gossip import Address
-from coterie.node.config import Config
-from coterie.node.config_loading import misspelled_variable_warnings
+from coterie.node.config import Config, misreading_warnings
+from coterie.node.config_loading import misspelled_variable_warnings, parse_disk_keys
 from coterie.node.errors import ConfigError, StartError
 from coterie.node.key_derivation import as_key
 from coterie.node.network.addresses import HTTP_PORT, SEED_FILE_PREFIX
@@ -153,10 +153,8 @@ def startup_warnings(config: Config) -> list[str]:
         Certificates(config.http_cert, config.http_key, config.http_client_ca)
     if config.http_tokens is not None:
         TokenFile(config.http_tokens)
-    results = [
-        message.text
-        for message in misspelled_variable_warnings() + missing_command_warnings(config)
-    ]
+    messages = misspelled_variable_warnings() + missing_command_warnings(config)
+    results = [message.text for message in messages + misreading_warnings(config)]
     for address in config.join:
         if address.startswith(SEED_FILE_PREFIX):
             try:
@@ -165,7 +163,7 @@ def startup_warnings(config: Config) -> list[str]:
                 results.append(f"join: {address}: {error.strerror or error}")
     if config.secret_bytes and as_key(config.secret_bytes) is None:
         results.append("the secret is a passphrase and could be guessed; try: run `coterie keygen`")
-    if not all(map(as_key, config.disk_secrets)):
+    if not all(map(as_key, parse_disk_keys(config.disk_key).keys)):
         results.append("a disk key is a passphrase and could be guessed; try: run `coterie keygen`")
     return results
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 import logging
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -79,15 +79,28 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
 
 
 def run_agent(args: argparse.Namespace) -> int:
+    from logging.handlers import BufferingHandler
+
     from coterie.agent.daemon import log_to_stderr, run
     from coterie.node.config_loading import misspelled_variable_warnings
 
     # The agent calls this again to reload its settings on SIGHUP.
     load = partial(_load_config, args.config, _settings_from_flags(args))
-    config = load()
+    # The log format is a setting, so hold back the warnings about the settings until it is known.
+    log, early = logging.getLogger("coterie"), BufferingHandler(sys.maxsize)
+    log.addHandler(early)
+    try:
+        config = load()
+    except ConfigError:
+        _print_problems(record.getMessage() for record in early.buffer)
+        raise
+    finally:
+        log.removeHandler(early)
     log_to_stderr(config.log_format)
+    for record in early.buffer:
+        log.handle(record)
     for message in misspelled_variable_warnings():
-        logging.getLogger("coterie").warning("%s", message.text, extra=message.extra)
+        log.warning("%s", message.text, extra=message.extra)
     run(config, load)
     return 0
 
@@ -129,17 +142,27 @@ def run_check(args: argparse.Namespace) -> int:
         unwritable_path_warnings,
     )
 
-    with capture_warnings() as logged:
-        config = _config_from_args(args)
-        problems = startup_warnings(config)
-        check_directory(config)
-        problems += unwritable_path_warnings(config)
+    logged: list[str] = []
+    try:
+        with capture_warnings() as logged:
+            config = _config_from_args(args)
+            problems = startup_warnings(config)
+            check_directory(config)
+            problems += unwritable_path_warnings(config)
+    except ConfigError:
+        # A warning may name the cause of the error.
+        _print_problems(logged)
+        raise
     problems += logged
-    for problem in problems:
-        print(f"coterie: {problem}", file=sys.stderr)
+    _print_problems(problems)
     if not problems:
         print("the settings are valid")
     return 1 if problems else 0
+
+
+def _print_problems(problems: Iterable[str]) -> None:
+    for problem in problems:
+        print(f"coterie: {problem}", file=sys.stderr)
 
 
 def _config_from_args(args: argparse.Namespace) -> Config:

@@ -12,6 +12,7 @@ from coterie.agent.client import DEFAULT_AGENT, Client
 from coterie.cli.output import COLOR_MODES, is_terminal, print_json, print_table, printable
 from coterie.node.durations import duration_seconds
 from coterie.node.errors import NodeError
+from coterie.node.user_files import expand_home, read_text
 
 # The real type is private to argparse.
 Subparsers = Any
@@ -136,6 +137,9 @@ def client(args: argparse.Namespace, timeout: float | None = None) -> Client:
     """
     agent = args.agent or os.environ.get("COTERIE_AGENT") or DEFAULT_AGENT
     files = {name: getattr(args, f"{name}_file") for name in ("ca", "cert", "key")}
+    files = {name: path and expand_home(path) for name, path in files.items()}
+    if agent.startswith("unix:"):
+        agent = f"unix:{expand_home(agent.removeprefix('unix:'))}"
     if "://" not in agent and not agent.startswith("unix:"):
         agent = f"{'https' if any(files.values()) else 'http'}://{agent}"
     timeout = args.timeout if timeout is None else timeout
@@ -152,11 +156,11 @@ def read_token(path: str | None) -> str | None:
     if path is None:
         return os.environ.get("COTERIE_TOKEN", "").strip() or None
     try:
-        with open(path, encoding="utf-8-sig") as file:
-            text = file.read().strip()
-    except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", None) or "not a text file"
-        raise UsageError(f"cannot read {path!r}", why=why) from None
+        lines = read_text(expand_home(path)).splitlines()
+    except OSError as error:
+        raise UsageError(f"cannot read {path!r}", why=error.strerror or str(error)) from None
+    # A token never contains "#".
+    text = " ".join(line.partition("#")[0] for line in lines).strip()
     if len(text.split()) != 1:
         remedy = "use a file that contains only the token printed by `coterie token new`"
         raise UsageError(f"{path!r} must contain exactly one token", remedy=remedy)

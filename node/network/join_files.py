@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 
@@ -116,7 +117,7 @@ def read_seed_file(file: str) -> list[Endpoint]:
     except UnicodeDecodeError:
         raise OSError("it is not UTF-8") from None
     endpoints = []
-    for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
+    for number, line in enumerate(re.split("\r\n?|\n", text.removeprefix("\ufeff")), 1):
         if address := line.partition("#")[0].strip():
             try:
                 endpoint = split_join(address)

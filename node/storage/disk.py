@@ -523,6 +523,11 @@ def find_unencrypted(directories: Iterable[Path], secrets: Sequence[bytes]) -> l
     return found
 
 
+def is_encrypted_with(directory: Path, secrets: Sequence[bytes]) -> bool:
+    """Return whether the database in `directory` is encrypted with one of `secrets`."""
+    return any(DiskKey(secret).id == _read_header(directory)[1] for secret in secrets)
+
+
 def _read_header(directory: Path) -> tuple[int, int]:
     """Read the migration flag and the key ID from the database header, without using SQLite.
 

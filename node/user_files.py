@@ -1,0 +1,40 @@
+"""Interprets the paths and the text files that users write by hand.
+
+Every CLI command imports this module, so it depends only on the standard library.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+
+def expand_home(path: str, base: str | Path = ".") -> str:
+    """Replace a leading ``~`` or ``~user`` in `path` with the home directory.
+
+    Earlier releases took ``~`` literally and may have created a directory of that name in `base`.
+    If there is one, `path` is returned unchanged, unless only the expanded path exists.
+    """
+    expanded = os.path.expanduser(path)
+    if expanded == path or not os.path.isdir(Path(base, Path(path).parts[0])):
+        return expanded
+    is_only_in_home = os.path.exists(expanded) and not os.path.exists(Path(base, path))
+    return expanded if is_only_in_home else path
+
+
+def read_text(path: str | Path) -> str:
+    """Read a file in UTF-8, or in the UTF-16 that Windows PowerShell writes.
+
+    Raises:
+        OSError: The file cannot be read, or is not text.
+    """
+    try:
+        content = Path(path).read_bytes()
+        text = content.decode(json.detect_encoding(content))
+    except ValueError:
+        text = "\0"
+    if "\0" in text:
+        raise OSError("not a text file, or a mix of UTF-8 and UTF-16")
+    # Concatenated files have a byte-order mark at the start of each part.
+    return text.replace("\ufeff", "")

@@ -1,0 +1,175 @@
+"""Tests for settings that could be misread: each works as meant, or gets a warning."""
+
+from pathlib import Path
+
+import pytest
+
+from coterie.agent.access.tokens import TokenFile
+from coterie.cli.command import main
+from coterie.cli.subcommands.common import UsageError, read_token
+from coterie.node import BlockingNode, Config
+from coterie.node.config import misreading_warnings, resolve_data_dir
+from coterie.node.key_derivation import new_secret
+from coterie.node.network.join_files import read_seed_file
+from coterie.node.settings import PATH_SETTINGS
+from coterie.node.storage.disk import is_encrypted_with
+from tests.node.waiting import until
+
+KEY = new_secret()
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    for name in ("home", "work"):
+        (tmp_path / name).mkdir()
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path / "work")
+    return tmp_path / "home"
+
+
+def warnings_of(**settings):
+    return " ".join(message.text for message in misreading_warnings(Config(**settings)))
+
+
+def check(text, capsys):
+    Path("agent.toml").write_text(text)
+    return main(["config", "check", "--config", "agent.toml"]), capsys.readouterr().err
+
+
+@pytest.mark.parametrize("setting", PATH_SETTINGS)
+def test_tilde_is_the_home_directory_in_every_source(home, setting):
+    other = {} if setting == "http_cert" else {"http_cert": "cert"}
+    (home / "agent.toml").write_text(f'{setting} = "~/x"')
+    for config in (
+        Config(**other, **{setting: "~/x"}),
+        Config(**other, **{setting: Path("~/x")}),
+        Config.load("~/agent.toml", {}, **other),
+        Config.load(None, {f"COTERIE_{setting.upper()}": "~/x"}, **other),
+    ):
+        assert Path(getattr(config, setting)) == home / "x"
+        assert not misreading_warnings(config)
+
+
+def test_tilde_is_expanded_in_key_files_and_socket_paths(home):
+    (home / "key").write_text(KEY)
+    Path("agent.toml").write_text('secret_file = "~/key"\ndisk_key_file = "~/key"')
+    for config in (
+        Config.load("agent.toml", {}),
+        Config.load(None, {"COTERIE_SECRET_FILE": "~/key"}, disk_key_file="~/key"),
+    ):
+        assert (config.secret_bytes,) == config.disk_secrets == (KEY.encode(),)
+    assert Config(http="unix:~/socket").http_socket == home / "socket"
+
+
+@pytest.mark.parametrize("kind", [str, Path])
+def test_existing_directory_named_tilde_is_used_with_a_warning(home, kind):
+    Path("~/data").mkdir(parents=True)
+    (home / "data").mkdir()
+    assert resolve_data_dir(Config(data_dir=kind("~/data")).data_dir) == Path.cwd() / "~/data"
+    assert "a directory named '~'" in warnings_of(data_dir=kind("~/data"))
+
+
+def test_shell_variable_in_a_path_is_reported():
+    assert "$HOME is not expanded" in warnings_of(data_dir="$HOME/data")
+
+
+def test_empty_data_dir_is_the_working_directory_with_a_warning(home, caplog):
+    with BlockingNode(Config(bind="127.0.0.1:0", data_dir="")):
+        until(lambda: "data_dir is empty" in caplog.text)
+    assert [*Path().iterdir()]
+
+
+@pytest.mark.parametrize("name", ["DISK_KEY", "DISK_KEY_FILE", "DATA_DIR", "SECRET", "HTTP_TOKENS"])
+def test_empty_variable_is_ignored_with_a_warning(name, caplog):
+    assert Config.load(None, {f"COTERIE_{name}": ""}) == Config()
+    assert f"COTERIE_{name} is empty" in caplog.text
+
+
+def test_empty_variable_is_not_reported_if_another_source_has_the_setting(caplog):
+    Config.load(None, {"COTERIE_DISK_KEY_FILE": "", "COTERIE_DISK_KEY": KEY})
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("form", ["{}  # new", "{}#new", "# new\n{}", '"{}"', "key={}"])
+def test_annotated_cluster_secret_is_unchanged_and_reported(form):
+    secret = form.format(KEY)
+    assert Config(secret=secret).secret_bytes == secret.encode()
+    assert warnings_of(secret=secret).startswith("secret includes")
+    assert KEY not in warnings_of(secret=secret)
+
+
+def test_disk_passphrase_keeps_its_hash_sign():
+    assert Config(disk_key="open # sesame").disk_secrets == (b"open # sesame",)
+    assert warnings_of(disk_key="open # sesame").startswith("disk_key includes")
+
+
+@pytest.mark.parametrize("form", ["{}  # since December", '"{}"'])
+def test_directory_encrypted_with_an_annotated_key_is_migrated(form, tmp_path, monkeypatch, caplog):
+    line = form.format(KEY)
+
+    def count(disk_key):
+        config = Config(name="a", bind="127.0.0.1:0", data_dir=tmp_path, disk_key=disk_key)
+        with BlockingNode(config) as node:
+            node.counter("starts").increment()
+            return node.counter("starts").value
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(Config, "disk_secrets", (line.encode(),))
+        count(line)
+    assert is_encrypted_with(tmp_path, [line.encode()])
+    assert (count(line), count(KEY), count(f"{KEY} # edited")) == (2, 3, 4)
+    until(lambda: "re-encrypting it with the key alone" in caplog.text)
+    assert "brute-force" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("table", "line", "code"),
+    [
+        ("[tags]", 'data_dir = "/data"', 1),
+        ("[tags] # shared", f'secret = "{KEY}"', 1),
+        ("[tags]", 'http = "127.0.0.1:80"', 1),
+        ("[tags]", "copies = 3", 2),
+        ("[on_event]", 'secret_file = "true"', 1),
+        ("[services.web]", 'data_dir = "/data"', 2),
+        ("[services.web.meta]", 'cluster = "shop"', 1),
+    ],
+)
+def test_setting_below_a_table_is_reported(home, capsys, table, line, code):
+    status, errors = check(f"{table}\n{line}\n", capsys)
+    assert status == code
+    assert f"{line.split()[0]} on line 2 of agent.toml is below {table.split()[0]}" in errors
+    assert KEY not in errors
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '[tags]\n"cluster" = "eu"',
+        'cluster = "shop"\n[tags]\ncluster = "eu"',
+        'tags = { cluster = "eu" }',
+        '[on_query]\nhealth = "true"',
+        '[services.web]\nname = "shop"\n[services.web.check]\nhttp = "http://127.0.0.1:1"',
+    ],
+)
+def test_intended_table_entry_is_not_reported(home, capsys, text):
+    assert check(text, capsys) == (0, "")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+def test_token_files_are_read_in_any_unicode_encoding(home, encoding):
+    entry = f'ci = {{ scope = "read", sha256 = "{"0" * 64}" }}\r\n'
+    Path("tokens").write_bytes(entry.encode(encoding))
+    TokenFile("tokens")
+    (home / "token").write_bytes("# for CI\r\nabc  # new\r\n".encode(encoding))
+    assert read_token("~/token") == "abc"
+
+
+def test_token_file_with_mixed_encodings_is_explained(home):
+    Path("token").write_bytes(b"# token\n" + "abc\r\n".encode("utf-16-le"))
+    with pytest.raises(UsageError, match="mix of UTF-8 and UTF-16"):
+        read_token("token")
+
+
+def test_join_file_may_have_carriage_returns_as_line_endings(tmp_path):
+    (tmp_path / "seeds").write_bytes(b"# seeds\rweb-1:1\rweb-2:2\r")
+    assert read_seed_file(f"file://{tmp_path}/seeds") == [("web-1", 1), ("web-2", 2)]
