@@ -21,6 +21,7 @@ together.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from datetime import timedelta
 from heapq import heappop, heappush
 from itertools import chain
 from operator import itemgetter
@@ -42,16 +43,18 @@ NO_LIMIT = 2**62
 """A limit higher than any possible number of keys."""
 
 
-def expiry_time(ttl: float, clock: HybridClock) -> int:
+def expiry_time(ttl: float | timedelta, clock: HybridClock) -> int:
     """Return the expiry time for a write that lives `ttl` seconds, rounded up to a
     `EXPIRY_UNIT_NS`.
 
     Raises:
-        TypeError: `ttl` is not a number.
+        TypeError: `ttl` is neither a number nor a `timedelta`.
         ValueError: `ttl` is not positive or exceeds `MAX_TTL_SECONDS`.
     """
-    if type(ttl) not in (int, float):
-        raise TypeError(f"ttl must be a number of seconds, not {type(ttl).__name__}")
+    if isinstance(ttl, timedelta):
+        ttl = ttl.total_seconds()
+    elif type(ttl) not in (int, float):
+        raise TypeError(f"ttl must be a number of seconds or a timedelta, not {type(ttl).__name__}")
     # This form of the comparison also rejects NaN.
     if not 0 < ttl <= MAX_TTL_SECONDS:
         raise ValueError(

@@ -13,6 +13,7 @@ Baquero, "Delta state replicated data types" (2018), section 7.3.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 
 from .errors import CrdtError
 from .expiry import latest_value
@@ -52,7 +53,7 @@ class ORSet(Replicated):
     __slots__ = ()
 
     @mutator()
-    def add(self, element: Value, ttl: float | None = None) -> Delta:
+    def add(self, element: Value, ttl: float | timedelta | None = None) -> Delta:
         """Add `element`, and return the delta.
 
         Args:

@@ -16,6 +16,7 @@ types" (2011), section 3.2; Preguiça et al., "Dotted version vectors" (2012).
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
+from datetime import timedelta
 from heapq import nsmallest
 from operator import length_hint
 
@@ -24,7 +25,7 @@ from .errors import CrdtError
 from .expiry import expiry_time, is_expired, latest_value
 from .fragment import Payload
 from .keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key
-from .mutation_lock import mutator
+from .mutation_lock import REJECT_IF_REENTRANT, mutator
 from .replicated import Delta, Replicated
 from .schema import Kind
 from .values import (
@@ -59,7 +60,7 @@ class LWWRegister(Replicated):
     __slots__ = ()
 
     @mutator()
-    def set(self, value: Value, ttl: float | None = None) -> Delta:
+    def set(self, value: Value, ttl: float | timedelta | None = None) -> Delta:
         """Replace the value, and return the delta.
 
         Args:
@@ -126,6 +127,9 @@ class MVRegister(Replicated):
 
 Key = str | bytes
 
+NO_DEFAULT: Value = object()
+"""Marks an omitted `default` argument, for which None is a valid value."""
+
 
 class LWWMap(Replicated, Mapping[Key, Value]):
     """A last-writer-wins map from `str` or `bytes` to plain values. Iterates in key order.
@@ -144,7 +148,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
     __slots__ = ()
 
     @mutator()
-    def put(self, key: Key, value: Value, ttl: float | None = None) -> Delta:
+    def put(self, key: Key, value: Value, ttl: float | timedelta | None = None) -> Delta:
         """Set one entry, and return the delta.
 
         Args:
@@ -164,7 +168,7 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         return self._write(full_key, payload, kernel.clock.tick(entry[0][0] if entry else 0))
 
     @mutator()
-    def update(self, mapping: Mapping[Key, Value], ttl: float | None = None) -> Delta:
+    def update(self, mapping: Mapping[Key, Value], ttl: float | timedelta | None = None) -> Delta:
         """Set all entries in `mapping`, and return a single delta.
 
         If any entry is invalid, no entry is written.
@@ -202,6 +206,46 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         if entry is None or latest_value(entry, self.clock) is DELETED:
             raise KeyError(key)
         return self._write(full_key, DELETED, self.clock.tick(entry[0][0]))
+
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def pop(self, key: Key, default: Value = NO_DEFAULT) -> Value:
+        """Delete the entry at `key` and return its value, or return `default` if it is missing.
+
+        This is not atomic across replicas: several can pop the same entry.
+
+        Raises:
+            KeyError: The map has no such entry, and `default` is omitted.
+        """
+        encoded = encode_key(key)
+        entry = self._entry(encoded)
+        value = latest_value(entry, self.clock)
+        if value is not DELETED:
+            self._write(self._prefix + encoded, DELETED, self.clock.tick(entry[0][0]))
+            return detached(value)
+        if default is NO_DEFAULT:
+            raise KeyError(key)
+        return default
+
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def setdefault(self, key: Key, default: Value = None) -> Value:
+        """Set the entry at `key` to `default` if it is missing, and return a copy of its value.
+
+        This is not atomic across replicas: several can set the entry, and the latest write wins.
+        """
+        encoded = encode_key(key)
+        entry = self._entry(encoded)
+        value = latest_value(entry, self.clock)
+        if value is DELETED:
+            value = normalise(default)
+            self._write(self._prefix + encoded, value, self.clock.tick(entry[0][0] if entry else 0))
+        return detached(value)
+
+    @mutator()
+    def clear(self) -> Delta:
+        """Delete every entry that this replica has seen, and return a single delta."""
+        keys = [self._prefix + key for key in self._keys()]
+        stamps = self.clock.ticks([self._kernel.entries[key][0][0] for key in keys])
+        return self._change([(key, DELETED, at) for key, at in zip(keys, stamps, strict=True)])
 
     def __setitem__(self, key: Key, value: Value) -> None:
         self.put(key, value)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
+from datetime import timedelta
 from typing import Any, Self, TypeGuard
 
 from .clock import HybridClock
@@ -274,7 +275,7 @@ class Replicated(Schema, ABC):
 
     # Helpers for subclasses.
 
-    def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float) -> Expiring:
+    def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float | timedelta) -> Expiring:
         """Return a payload that expires in `ttl` seconds, for the next write to `full_key`.
 
         Raises `TypeError` or `ValueError` if `ttl` is invalid.

@@ -27,6 +27,7 @@ API_TOPICS = {
     "Replicated types": {
         "crdt": "PNCounter GCounter BoundedCounter ORSet LWWMap ORMap LWWRegister MVRegister EWFlag"
     },
+    "Typed values": {"node": "TypedMap TypedRegister"},
     "Deltas and stores": {
         "crdt": "Replicated Delta Store NamedValues Guarded HybridClock CausalContext Dot"
     },

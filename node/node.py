@@ -10,13 +10,14 @@ import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar, Literal, Never, Self, TypeVar
+from typing import Any, ClassVar, Literal, Never, Self, TypeVar, overload
 
 import trio
 
 from coterie import gossip
-from coterie.crdt import CausalContext, NamedValues, Replicated
+from coterie.crdt import CausalContext, Replicated
 from coterie.crdt.erasure import keys_to_erase, write_barrier
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.mutation_lock import mutator
@@ -48,6 +49,7 @@ from coterie.node.storage import backup
 from coterie.node.storage.erasure import ERASURE_TOPIC, Erasure
 from coterie.node.subscriptions import EventReader, QuorumReader, Watcher
 from coterie.node.tags import Tags
+from coterie.node.typed_values import TypedValues, V
 
 RECOVERY_TIMEOUT_SECONDS = 60.0
 """Maximum duration of each phase of recovering an unused data subdirectory."""
@@ -57,7 +59,7 @@ K = TypeVar("K")
 
 
 @uninterrupted
-class Node(NamedValues):
+class Node(TypedValues):
     """A cluster member for trio applications. Use it as `async with Node(config) as node`.
 
     Reads and writes are synchronous calls on local memory; only calls that wait are async. The node
@@ -323,19 +325,25 @@ class Node(NamedValues):
         """
         return ExactLimiter(lambda: self._runtime, name, rate, per)
 
-    def sharded(self, name: str) -> ShardedMap:
-        """Return the sharded map `name`, for plain data that is too large for a single process.
+    @overload
+    def sharded(self, name: str, *, type: type[V]) -> ShardedMap[V]: ...
+    @overload
+    def sharded(self, name: str, *, type: object = None) -> ShardedMap[Any]: ...
+    def sharded(self, name: str, *, type: Any = None) -> ShardedMap[Any]:  # noqa: A002
+        """Return the sharded map `name`, for data that is too large for a single process.
 
         Every member can read and write it, but each entry is stored on only a few members. The
-        setting `copies` is the replication factor.
+        setting `copies` is the replication factor. `type` is the type of the values, as in `map`.
         """
-        return ShardedMap(lambda: self._runtime, name)
+        return ShardedMap(lambda: self._runtime, name, type)
 
     def shards(self) -> ShardsView:
         """Return this member's view of how the sharded maps are distributed."""
         return self._runtime.active_peer().shards.view()
 
-    def cache(self, group: str, *, size: int | None = None, ttl: float | None = None) -> Cache:
+    def cache(
+        self, group: str, *, size: int | None = None, ttl: float | timedelta | None = None
+    ) -> Cache:
         """Return a process-local LRU cache whose entries any member can invalidate.
 
         Args:
@@ -503,7 +511,7 @@ class Node(NamedValues):
         self._runtime.active_peer().drop(name)
 
     @mutator(if_reentrant=None)
-    def expire(self, name: str, seconds: float | None) -> None:
+    def expire(self, name: str, seconds: float | timedelta | None) -> None:
         """Schedule `name` for deletion in `seconds` seconds, or pass None to cancel the expiry.
 
         Later writes do not extend the deadline.
@@ -511,6 +519,8 @@ class Node(NamedValues):
         Raises:
             KeyError: `name` does not exist.
         """
+        if isinstance(seconds, timedelta):
+            seconds = seconds.total_seconds()
         if seconds is not None and type(seconds) not in (int, float):
             raise TypeError(f"the expiry must be a number of seconds, got {type(seconds).__name__}")
         if seconds is not None and not 0 < seconds <= MAX_TTL_SECONDS:

@@ -60,3 +60,5 @@ from coterie.node.subscriptions import Snapshot as Snapshot
 from coterie.node.subscriptions import ValueChanged as ValueChanged
 from coterie.node.threaded.asyncio_node import AsyncioNode as AsyncioNode
 from coterie.node.threaded.blocking import BlockingNode as BlockingNode
+from coterie.node.typed_values import TypedMap as TypedMap
+from coterie.node.typed_values import TypedRegister as TypedRegister

@@ -10,6 +10,7 @@ import re
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from types import MappingProxyType
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -339,10 +340,15 @@ def _is_unset(name: str, value: object) -> bool:
     return value in (None, "", [])
 
 
+def _as_plain(value: Any) -> Any:
+    """Convert a `timedelta` to a duration string, which can be stored. Return others unchanged."""
+    return f"{value.total_seconds():f}s" if isinstance(value, timedelta) else value
+
+
 def _canonical_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the known check options under their canonical names."""
     return {
-        OPTIONS[normalize_option_name(k)]: v
+        OPTIONS[normalize_option_name(k)]: _as_plain(v)
         for k, v in options.items()
         if normalize_option_name(k) in OPTIONS
     }

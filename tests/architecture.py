@@ -214,6 +214,8 @@ def purity(module: Module) -> Iterator[str]:
         top = source.partition(".")[0]
         if (module.path, source, name) in PURE_EXCEPTIONS or top in PACKAGES:
             continue
+        if (source, name) == ("datetime", "timedelta"):
+            continue
         if top == "random":
             if name != "Random":
                 yield module.at(node, "only `from random import Random`: randomness is passed in")

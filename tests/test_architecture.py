@@ -47,6 +47,7 @@ def violations_in(root: Path, **sources: str) -> list[str]:
         ("node__agent", "from gossip import Peer", "gossip is coterie.gossip"),
         ("crdt__kernel", "import time", "crdt must not import time"),
         ("crdt__clock", "import time", "crdt must not import time"),
+        ("crdt__expiry", "from datetime import date", "crdt must not import datetime"),
         ("crdt__clock", "from time import sleep", "crdt must not import time"),
         ("gossip__clock", "from time import time_ns", "gossip must not import time"),
         ("gossip__peer", "import os.path", "gossip must not import os"),

@@ -18,6 +18,7 @@ from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import wraps
 from hashlib import blake2b
 from itertools import islice
@@ -244,12 +245,14 @@ def _canonical(key: object) -> object:
     )
 
 
-def check_ttl(ttl: float | None) -> float:
+def check_ttl(ttl: float | timedelta | None) -> float:
     """Validate `ttl` and return it in seconds. None stands for the maximum."""
     if ttl is None:
         return MAX_CACHE_TTL_S
-    if type(ttl) not in (int, float):
-        raise TypeError(f"ttl must be a number of seconds, got {type(ttl).__name__}")
+    if isinstance(ttl, timedelta):
+        ttl = ttl.total_seconds()
+    elif type(ttl) not in (int, float):
+        raise TypeError(f"ttl must be a number of seconds or a timedelta, got {type(ttl).__name__}")
     if not 0 < ttl <= MAX_CACHE_TTL_S:
         raise ValueError(
             f"ttl must be more than 0 s and at most {MAX_CACHE_TTL_S:.0f} s, got {ttl}"
@@ -323,7 +326,7 @@ class Cache(Handle):
         caches: dict[str, CachedValues],
         group: str,
         size: int | None = None,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
     ) -> None:
         check_topic(group)
         if size is not None and (type(size) is not int or size < 1):
@@ -371,7 +374,7 @@ class Cache(Handle):
         _missed.set(missed)
 
     @mutator(if_reentrant=lambda *_, **__: True)
-    def put(self, key: Any, value: Any, ttl: float | None = None) -> bool:
+    def put(self, key: Any, value: Any, ttl: float | timedelta | None = None) -> bool:
         """Cache `value` in this process for at most `ttl` seconds.
 
         Returns:
@@ -412,7 +415,7 @@ class Cache(Handle):
 
     @overload
     def memoize(
-        self, /, *, ttl: float | None = None, key: KeyFunction | None = None
+        self, /, *, ttl: float | timedelta | None = None, key: KeyFunction | None = None
     ) -> Callable[[Callable[P, R]], Memoized[P, R]]: ...
 
     def memoize(
@@ -420,7 +423,7 @@ class Cache(Handle):
         function: Callable[..., Any] | None = None,
         /,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         key: KeyFunction | None = None,
     ) -> Any:
         """Cache the results of a sync or async function: `@cache.memoize(ttl=60)`.

@@ -6,8 +6,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar, overload
 
 import trio
 
@@ -28,6 +29,7 @@ from coterie.node.durations import NS, check_timeout
 from coterie.node.errors import CopiesUnreachable
 from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.subscriptions import NO_ITEM
+from coterie.node.typed_values import V, converter_for
 
 T = TypeVar("T")
 
@@ -46,12 +48,33 @@ Key = str | bytes
 Location = tuple[int, bytes]
 
 
-@uninterrupted
-class ShardedMap(Handle):
-    """A sharded map of plain data. As in `node.map`, keys are strings or bytes."""
+class ShardedValues(Generic[V]):
+    """Converts the values of a sharded map that has a type. Other values pass unchanged."""
 
-    def __init__(self, runtime: Callable[[], HandleRuntime], name: str) -> None:
-        super().__init__(runtime)
+    name: str
+
+    def __init__(self, kind: Any) -> None:
+        self._converter = None if kind is None else converter_for(kind)
+
+    def _dump(self, key: Key, value: V) -> Any:
+        return value if self._converter is None else self._converter.dump(value, self.name, key)
+
+    def _load(self, key: Key, data: Any) -> V:
+        return data if self._converter is None else self._converter.load(data, self.name, key)  # type: ignore[no-any-return]
+
+    def _load_all(self, entries: dict[Key, Any]) -> dict[Key, V]:
+        if self._converter is None:
+            return entries
+        return {key: self._load(key, data) for key, data in entries.items()}
+
+
+@uninterrupted
+class ShardedMap(Handle, ShardedValues[V]):
+    """A sharded map. As in `node.map`, keys are strings or bytes, and values can have a type."""
+
+    def __init__(self, runtime: Callable[[], HandleRuntime], name: str, kind: Any = None) -> None:
+        Handle.__init__(self, runtime)
+        ShardedValues.__init__(self, kind)
         if type(name) is not str:
             raise TypeError(f"the name must be a str, got {type(name).__name__}; try: str(name)")
         # Raise `ValueError` for a name that `node.map` would also reject.
@@ -68,7 +91,7 @@ class ShardedMap(Handle):
         full = encode_key(self._name_hash + encoded)
         return shard_of(full), full
 
-    async def put(self, key: Key, value: Any, ttl: float | None = None) -> None:
+    async def put(self, key: Key, value: V, ttl: float | timedelta | None = None) -> None:
         """Set an entry, optionally with a lifetime of `ttl` seconds.
 
         The call returns once `copies` members have the entry, or all live members if there are
@@ -78,12 +101,16 @@ class ShardedMap(Handle):
             CopiesUnreachable: Too few members acknowledged the write in time.
             StoreFull: A member that stores the entry has reached its size limit.
         """
-        await self.write(key, value, ttl, SHARD_TIMEOUT_SECONDS)
+        await self.write(key, self._dump(key, value), ttl, SHARD_TIMEOUT_SECONDS)
 
     async def delete(self, key: Key) -> None:
         """Delete an entry, if it exists."""
         await self.remove(key, SHARD_TIMEOUT_SECONDS)
 
+    @overload
+    async def get(self, key: Key) -> V | None: ...
+    @overload
+    async def get(self, key: Key, default: T) -> V | T: ...
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it does not exist.
 
@@ -92,19 +119,20 @@ class ShardedMap(Handle):
         """
         found = self.here(key)
         if found is NO_ITEM:
-            return (await self.fetch([key], SHARD_TIMEOUT_SECONDS)).get(key, default)
-        await trio.lowlevel.checkpoint()
-        return default if found is DELETED else found
+            found = (await self.fetch([key], SHARD_TIMEOUT_SECONDS)).get(key, DELETED)
+        else:
+            await trio.lowlevel.checkpoint()
+        return default if found is DELETED else self._load(key, found)
 
-    async def get_many(self, keys: Iterable[Key]) -> dict[Key, Any]:
+    async def get_many(self, keys: Iterable[Key]) -> dict[Key, V]:
         """Return the values of `keys`, omitting the keys that do not exist."""
-        return await self.fetch([*keys], SHARD_TIMEOUT_SECONDS)
+        return self._load_all(await self.fetch([*keys], SHARD_TIMEOUT_SECONDS))
 
-    async def items(self) -> AsyncIterator[tuple[Key, Any]]:
+    async def items(self) -> AsyncIterator[tuple[Key, V]]:
         """Iterate over all entries, in no particular order. Concurrent writes may be included."""
         for page in SHARD_PAGES:
             for _, key, value in await self.listed(page, SHARD_TIMEOUT_SECONDS):
-                yield key, value
+                yield key, self._load(key, value)
 
     @reads
     def holders(self, key: Key) -> list[str]:
@@ -128,7 +156,9 @@ class ShardedMap(Handle):
 
     # Variants with an explicit timeout, for the threaded nodes and the agent.
 
-    async def write(self, key: Key, value: Any, ttl: float | None, timeout: float) -> None:
+    async def write(
+        self, key: Key, value: Any, ttl: float | timedelta | None, timeout: float
+    ) -> None:
         """Set an entry like `put`, with a timeout in seconds. For internal use."""
         await self._write(key, normalise(value), ttl, timeout)
 
@@ -136,7 +166,9 @@ class ShardedMap(Handle):
         """Delete an entry like `delete`, with a timeout in seconds. For internal use."""
         await self._write(key, DELETED, None, timeout)
 
-    async def _write(self, key: Key, value: Any, ttl: float | None, timeout: float) -> None:
+    async def _write(
+        self, key: Key, value: Any, ttl: float | timedelta | None, timeout: float
+    ) -> None:
         check_timeout(timeout)
         peer, (shard, full) = self._peer(), self._locate(key)
         if (limits := peer.store.limits) is not None and value is not DELETED:

@@ -7,8 +7,9 @@ import builtins
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
 from functools import partial, wraps
-from typing import Any, Concatenate, Generic, Never, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, Never, ParamSpec, Self, TypeVar, overload
 
 from coterie.crdt.values import DELETED
 from coterie.gossip import MemberEvent, QueryAnswered, QuorumView
@@ -19,7 +20,13 @@ from coterie.node.coordination.leadership import Candidate, Term, lost_error
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
 from coterie.node.coordination.rate_limiters import ExactLimiterBase
-from coterie.node.coordination.sharded import SHARD_PAGES, SHARD_TIMEOUT_SECONDS, Key, ShardedMap
+from coterie.node.coordination.sharded import (
+    SHARD_PAGES,
+    SHARD_TIMEOUT_SECONDS,
+    Key,
+    ShardedMap,
+    ShardedValues,
+)
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
 from coterie.node.errors import NodeClosed, NodeError
@@ -29,6 +36,7 @@ from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock
 from coterie.node.subscriptions import NO_ITEM, Change, Lagged, Reader
 from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, try_broadcast
+from coterie.node.typed_values import V
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -198,9 +206,13 @@ class AsyncioNode(ThreadedNodeBase):
         """
         return AsyncioExactLimiter(self, name, rate, per)
 
-    def sharded(self, name: str) -> AsyncioShardedMap:
+    @overload
+    def sharded(self, name: str, *, type: type[V]) -> AsyncioShardedMap[V]: ...
+    @overload
+    def sharded(self, name: str, *, type: object = None) -> AsyncioShardedMap[Any]: ...
+    def sharded(self, name: str, *, type: Any = None) -> AsyncioShardedMap[Any]:  # noqa: A002
         """Return the sharded map `name`. See `Node.sharded`."""
-        return AsyncioShardedMap(self, name)
+        return AsyncioShardedMap(self, name, type)
 
     # Messaging.
 
@@ -337,42 +349,51 @@ class AsyncioPresence(Presence):
         return AsyncioReader(self._lock, super().watch())
 
 
-class AsyncioShardedMap:
+class AsyncioShardedMap(ShardedValues[V]):
     """A map whose entries are each stored on a few members. See `ShardedMap`."""
 
-    def __init__(self, node: AsyncioNode, name: str) -> None:
+    def __init__(self, node: AsyncioNode, name: str, kind: Any = None) -> None:
+        super().__init__(kind)
         self._owner = node
-        self._map = ShardedMap(lambda: runtime_of(node), name)
+        self._map: ShardedMap = ShardedMap(lambda: runtime_of(node), name)
         self.name = name
 
-    async def put(self, key: Key, value: Any, ttl: float | None = None) -> None:
+    async def put(self, key: Key, value: V, ttl: float | timedelta | None = None) -> None:
         """Set an entry. See `ShardedMap.put`."""
-        await self._owner._wait(partial(self._map.write, key, value, ttl, SHARD_TIMEOUT_SECONDS))
+        await self._owner._wait(
+            partial(self._map.write, key, self._dump(key, value), ttl, SHARD_TIMEOUT_SECONDS)
+        )
 
     async def delete(self, key: Key) -> None:
         """Delete an entry, if it exists."""
         await self._owner._wait(partial(self._map.remove, key, SHARD_TIMEOUT_SECONDS))
 
+    @overload
+    async def get(self, key: Key) -> V | None: ...
+    @overload
+    async def get(self, key: Key, default: T) -> V | T: ...
     async def get(self, key: Key, default: Any = None) -> Any:
         """Return the value of `key`, or `default`. See `ShardedMap.get`."""
         found = self._map.here(key)
         if found is NO_ITEM:
-            found = (await self.get_many([key])).get(key, NO_ITEM)
+            fetch = partial(self._map.fetch, [key], SHARD_TIMEOUT_SECONDS)
+            found = (await self._owner._wait(fetch)).get(key, NO_ITEM)
         else:
             await asyncio.sleep(0)
-        return default if found is NO_ITEM or found is DELETED else found
+        return default if found is NO_ITEM or found is DELETED else self._load(key, found)
 
-    async def get_many(self, keys: Iterable[Key]) -> dict[Key, Any]:
+    async def get_many(self, keys: Iterable[Key]) -> dict[Key, V]:
         """Return the values of `keys`, omitting the keys that do not exist."""
-        return await self._owner._wait(partial(self._map.fetch, [*keys], SHARD_TIMEOUT_SECONDS))
+        fetch = partial(self._map.fetch, [*keys], SHARD_TIMEOUT_SECONDS)
+        return self._load_all(await self._owner._wait(fetch))
 
-    async def items(self) -> AsyncIterator[tuple[Key, Any]]:
+    async def items(self) -> AsyncIterator[tuple[Key, V]]:
         """Iterate over all entries, in no particular order."""
         for page in SHARD_PAGES:
             for _, key, value in await self._owner._wait(
                 partial(self._map.listed, page, SHARD_TIMEOUT_SECONDS)
             ):
-                yield key, value
+                yield key, self._load(key, value)
 
     def holders(self, key: Key) -> list[str]:
         """Return the members that have a complete replica of `key`. See `ShardedMap.holders`."""

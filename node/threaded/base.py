@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
+from datetime import timedelta
 from functools import wraps
 from itertools import islice
 from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 
-from coterie.crdt import CrdtError, NamedValues, Replicated
+from coterie.crdt import CrdtError, Replicated
 from coterie.gossip import Address, QuorumView
 from coterie.gossip.effects import Readiness
 from coterie.node.batches import threaded_batch
@@ -27,6 +28,7 @@ from coterie.node.subscriptions import Reader, Watcher
 from coterie.node.tags import Tags
 from coterie.node.threaded import process
 from coterie.node.threaded.thread import NodeThread, ThreadedRuntime
+from coterie.node.typed_values import TypedValues
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -46,7 +48,7 @@ def locked(
     return call
 
 
-class ThreadedNodeBase(NamedValues):
+class ThreadedNodeBase(TypedValues):
     """A node that runs in its own thread.
 
     It delegates to a `Node`, which is replaced for each run.
@@ -196,7 +198,9 @@ class ThreadedNodeBase(NamedValues):
         """Return an approximate, cluster-wide rate limiter. See `Node.limiter`."""
         return Limiter(lambda: self._runtime, name, rate, per)
 
-    def cache(self, group: str, *, size: int | None = None, ttl: float | None = None) -> Cache:
+    def cache(
+        self, group: str, *, size: int | None = None, ttl: float | timedelta | None = None
+    ) -> Cache:
         """Return a process-local cache whose entries any member can invalidate.
 
         See `Node.cache`.

@@ -9,10 +9,11 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
 from threading import Lock, Thread
-from typing import Any, Concatenate, Generic, Literal, Never, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
 import trio
 
@@ -24,7 +25,13 @@ from coterie.node.coordination.leadership import Candidate, Term
 from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
 from coterie.node.coordination.rate_limiters import ExactLimiterBase
-from coterie.node.coordination.sharded import SHARD_PAGES, SHARD_TIMEOUT_SECONDS, Key, ShardedMap
+from coterie.node.coordination.sharded import (
+    SHARD_PAGES,
+    SHARD_TIMEOUT_SECONDS,
+    Key,
+    ShardedMap,
+    ShardedValues,
+)
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
 from coterie.node.errors import CallTimeout, ForkedError, NodeClosed, NodeError
@@ -37,6 +44,7 @@ from coterie.node.subscriptions import NO_ITEM, Change, Lagged, NoItem, Reader
 from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, try_broadcast
 from coterie.node.threaded.forks import Siblings
 from coterie.node.threaded.process import leave_at_exit
+from coterie.node.typed_values import V
 
 log = logging.getLogger("coterie")
 
@@ -281,9 +289,13 @@ class BlockingNode(ThreadedNodeBase):
         """
         return BlockingExactLimiter(self, name, rate, per)
 
-    def sharded(self, name: str) -> BlockingShardedMap:
+    @overload
+    def sharded(self, name: str, *, type: type[V]) -> BlockingShardedMap[V]: ...
+    @overload
+    def sharded(self, name: str, *, type: object = None) -> BlockingShardedMap[Any]: ...
+    def sharded(self, name: str, *, type: Any = None) -> BlockingShardedMap[Any]:  # noqa: A002
         """Return the sharded map `name`. See `Node.sharded`."""
-        return BlockingShardedMap(self, name)
+        return BlockingShardedMap(self, name, type)
 
     # Messaging.
 
@@ -461,29 +473,38 @@ class BlockingPresence(Presence):
         return BlockingReader(self._lock, super().watch(), timeout)
 
 
-class BlockingShardedMap:
+class BlockingShardedMap(ShardedValues[V]):
     """A map whose entries are each stored on a few members. See `ShardedMap`."""
 
-    def __init__(self, node: BlockingNode, name: str) -> None:
+    def __init__(self, node: BlockingNode, name: str, kind: Any = None) -> None:
+        super().__init__(kind)
         self._owner = node
-        self._map = ShardedMap(lambda: runtime_of(node), name)
+        self._map: ShardedMap = ShardedMap(lambda: runtime_of(node), name)
         self.name = name
 
     def put(
         self,
         key: Key,
-        value: Any,
-        ttl: float | None = None,
+        value: V,
+        ttl: float | timedelta | None = None,
         *,
         timeout: float = SHARD_TIMEOUT_SECONDS,
     ) -> None:
         """Set an entry. See `ShardedMap.put`."""
-        self._owner._wait(partial(self._map.write, key, value, ttl, timeout))
+        self._owner._wait(partial(self._map.write, key, self._dump(key, value), ttl, timeout))
 
     def delete(self, key: Key, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> None:
         """Delete an entry, if it exists."""
         self._owner._wait(partial(self._map.remove, key, timeout))
 
+    @overload
+    def get(
+        self, key: Key, *, timeout: float = ..., ends: dict[Key, float] | None = None
+    ) -> V | None: ...
+    @overload
+    def get(
+        self, key: Key, default: T, *, timeout: float = ..., ends: dict[Key, float] | None = None
+    ) -> V | T: ...
     def get(
         self,
         key: Key,
@@ -500,22 +521,22 @@ class BlockingShardedMap:
         if found is NO_ITEM:
             fetch = partial(self._map.fetch, [key], timeout, ends)
             found = self._owner._wait(fetch).get(key, NO_ITEM)
-        return default if found is NO_ITEM or found is DELETED else found
+        return default if found is NO_ITEM or found is DELETED else self._load(key, found)
 
     def get_many(
         self, keys: Iterable[Key], *, timeout: float = SHARD_TIMEOUT_SECONDS
-    ) -> dict[Key, Any]:
+    ) -> dict[Key, V]:
         """Return the values of `keys`, omitting the keys that do not exist."""
-        return self._owner._wait(partial(self._map.fetch, [*keys], timeout))
+        return self._load_all(self._owner._wait(partial(self._map.fetch, [*keys], timeout)))
 
-    def items(self, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> Iterator[tuple[Key, Any]]:
+    def items(self, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> Iterator[tuple[Key, V]]:
         """Iterate over all entries, in no particular order.
 
         `timeout` applies to each page of entries.
         """
         for page in SHARD_PAGES:
             for _, key, value in self._owner._wait(partial(self._map.listed, page, timeout)):
-                yield key, value
+                yield key, self._load(key, value)
 
     def holders(self, key: Key) -> list[str]:
         """Return the members that have a complete replica of `key`. See `ShardedMap.holders`."""
