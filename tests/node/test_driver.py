@@ -35,10 +35,10 @@ class Spy:
         self.peer.receive = self.receive  # type: ignore[method-assign]
         self.peer.wake = self.wake  # type: ignore[method-assign]
 
-    def receive(self, datagram: bytes, source: Address, now: int) -> None:
+    def receive(self, datagram: bytes, source: Address, now: int, **options: bool) -> None:
         self.calls.append("receive")
         self.times.append(now)
-        self._receive(datagram, source, now)
+        self._receive(datagram, source, now, **options)
 
     def wake(self, now: int) -> None:
         self.calls.append("wake")
@@ -134,7 +134,7 @@ async def test_flood_delays_timers_but_does_not_starve_them() -> None:
     class Flooded:
         peer = RUNNING
 
-        def drain(self) -> bool:
+        def drain(self, **_: bool) -> bool:
             drained.append(clock())
             return False
 
@@ -150,7 +150,7 @@ async def test_stalled_drain_is_repeated() -> None:
     class Interrupted:
         peer = RUNNING
 
-        def drain(self) -> bool:
+        def drain(self, **_: bool) -> bool:
             time.sleep(naps.pop(0))
             return True
 

@@ -266,7 +266,7 @@ async def test_exception_in_the_block_propagates_unwrapped() -> None:
 async def test_background_task_failure_interrupts_the_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def broken(_: Driver) -> None:
+    def broken(_: Driver, **__: bool) -> None:
         raise AssertionError("an invariant does not hold")
 
     with pytest.raises(AssertionError, match="an invariant does not hold"):  # noqa: PT012  # it waits
