@@ -148,7 +148,11 @@ class EntryExpiry:
         )
 
     def _is_own(self, write: Dot) -> bool:
-        return write[0] == self._store.replica and write[1] > self._slept_after
+        """Return whether this process made `write`, and its uptime has been reliable since."""
+        if write[0] != self._store.replica or write[1] <= self._slept_after:
+            return False
+        # `_slept_after` is updated only while the store has entries with a TTL.
+        return not any(step.slept and write[1] < step.event for step in self._clock.changes)
 
     def _lower_bounds(self) -> tuple[int, int]:
         """Return the times up to which the writes of this process, and other writes, have expired.
