@@ -138,6 +138,8 @@ class Replication:
         """The store version at which a member reported different leaves, and the time of the first
         such report.
         """
+        self._has_matched = True
+        """Whether any member has reported the same leaves since the latest such report."""
         self._reported_repairs = 0
         self._warnings = shared.warnings
         self._work = shared.work
@@ -269,9 +271,13 @@ class Replication:
             remote_hash[CONTEXT_HASH_BYTES:],
             local_hash[CONTEXT_HASH_BYTES:],
         ):
+            self._has_matched |= remote_hash == local_hash
             return
         version, since = self._mismatch
-        if version != self._store.version:
+        has_matched, self._has_matched = self._has_matched, False
+        # Writes restart the delay only if some member agrees with this one. Otherwise a damaged
+        # member in a busy cluster would never be repaired.
+        if version != self._store.version and has_matched:
             self._mismatch = self._store.version, now
         elif now - since >= REPAIR_DELAY_NS and (member := self._membership.get(name)) is not None:
             self.range_sync_client.repair(member, now)

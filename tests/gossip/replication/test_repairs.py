@@ -79,3 +79,13 @@ def test_verify_finds_corruption_that_hashes_missed():
     talk.until(lambda: not peers[0].is_comparing, 10)
     assert (peers[0].store.comparer.repaired, peers[0].store.comparer.compared) == (0, 1)
     assert not peers[0].verify("nobody", talk.now)
+
+
+def test_lost_entry_is_repaired_while_the_cluster_keeps_writing():
+    talk = VirtualNetwork()
+    peers = converged_cluster(talk)
+    damage(peers[1], None)
+    for number in range(10):
+        peers[0].map("m")["busy"] = number
+        talk.run(REPAIR_DELAY_NS / SECOND / 4)
+    assert peers[1].map("m")["k0100"] == 1
