@@ -9,7 +9,7 @@ from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
 from coterie.gossip.effects import Trouble
 from coterie.gossip.replication.expiry import EXPIRED_RETENTION_NS, MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.replication.range_sync_client import KEYS_PER_RANGE
-from coterie.sim import Simulation
+from coterie.sim import Simulation, maintenance
 from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, where
 
 
@@ -257,7 +257,7 @@ def test_host_sleep_does_not_expire_a_name_that_this_host_scheduled():
     sim = Simulation(nodes=3, seed=1)
     sim.run(5)
     sim["n1"].set("coupons").add("a")
-    sim["n1"].expire("coupons", 20)
+    maintenance.expire(sim["n1"], "coupons", 20)
     sim.run(1)
     sim["n1"].jump(1200, monotonic=True)
     sim.run(15)
