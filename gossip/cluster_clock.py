@@ -259,11 +259,15 @@ class ClusterClock:
         if majority <= len(clocks):
             self._confirmed_offset = clocks[majority - 1]
 
+    def has_slept_since(self, event: int) -> bool:
+        """Return whether the host was suspended after this replica wrote the dot `event`."""
+        return any(each.slept and event < each.event for each in self.changes)
+
     def correction(self, event: int) -> int:
         """Return the net clock step since this replica wrote the dot with the counter `event`."""
         before = next((each.before for each in self.changes if event < each.event), self._offset)
         offset = self._offset - before
-        if offset < 0 and any(each.slept and event < each.event for each in self.changes):
+        if offset < 0 and self.has_slept_since(event):
             # The uptime itself may have jumped during the suspend.
             return 0
         slept = self._slept and self._followed_offset is None and offset > 0

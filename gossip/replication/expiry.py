@@ -152,7 +152,7 @@ class EntryExpiry:
         if write[0] != self._store.replica or write[1] <= self._slept_after:
             return False
         # `_slept_after` is updated only while the store has entries with a TTL.
-        return not any(step.slept and write[1] < step.event for step in self._clock.changes)
+        return not self._clock.has_slept_since(write[1])
 
     def _lower_bounds(self) -> tuple[int, int]:
         """Return the times up to which the writes of this process, and other writes, have expired.
@@ -186,10 +186,12 @@ class EntryExpiry:
         """Return how far to move the expiry that a write has set, in nanoseconds.
 
         A later expiry is always safe. An earlier one destroys the entry if the new time is wrong,
-        so it waits until a majority confirms that time.
+        so it waits until a majority confirms that time. So does any correction after a host sleep,
+        because the corrected write would count as written under the new, possibly wrong time.
         """
         offset = self._clock.correction(write[1]) if write[0] == self._store.replica else 0
-        if offset < 0 and not self._clock.is_confirmed:
+        is_risky = offset < 0 or (offset > 0 and self._clock.has_slept_since(write[1]))
+        if is_risky and not self._clock.is_confirmed:
             self._needs_confirmation = True
             return 0
         return offset
