@@ -42,20 +42,12 @@ from coterie.node.config import Config, HostName
 from coterie.node.errors import NodeClosed, NodeError, StartError, leaf_exceptions
 from coterie.node.log_events import log_event
 from coterie.node.log_prefix import PREFIX_FILTER
+from coterie.node.member_log import log_member_event
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, Lagged
 
 log = logging.getLogger("coterie")
-
-MEMBER_EVENTS = {
-    "MemberJoined": log_event("member.joined", "member", "address"),
-    "MemberSuspected": log_event("member.suspected", "member", "address"),
-    "MemberRecovered": log_event("member.recovered", "member", "address"),
-    "MemberFailed": log_event("member.failed", "member", "address"),
-    "MemberLeft": log_event("member.left", "member", "address"),
-    "MemberUpdated": log_event("member.updated", "member", "address"),
-}
 
 SERVER_PACKAGES = ("starlette", "httptools", "h2")
 """Packages that the HTTP server needs in addition to the dependencies of `Node`."""
@@ -241,6 +233,7 @@ async def serve(
         handlers_class = TracedCommandHandlers
     # Subscribe before the node starts, so that the first events are logged too.
     events = node.events()
+    internal_api.disable_member_log(node)
     async with node, trio.open_nursery() as nursery:
         if started is not None:
             started.set()
@@ -433,6 +426,4 @@ async def log_events(
             )
         # The node logs name conflicts itself.
         elif not isinstance(event, NameConflict):
-            member = event.member
-            kind = type(event).__name__
-            log.info(f"{kind}: %s at %s", member.name, member.address, extra=MEMBER_EVENTS[kind])
+            log_member_event(event)

@@ -136,6 +136,9 @@ class Readiness:
     Otherwise empty.
     """
 
+    def __bool__(self) -> bool:
+        return self.ready
+
 
 @dataclass(frozen=True, slots=True)
 class Trouble:

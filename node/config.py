@@ -12,7 +12,7 @@ import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import InitVar, dataclass, fields
 from functools import partial
 from inspect import signature
 from pathlib import Path
@@ -28,9 +28,11 @@ from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.sharding.placement import MAX_COPIES
 from coterie.gossip.wire.user_messages import MAX_TOPIC_BYTES, is_topic
 from coterie.node.config_loading import (
+    FileSecret,
     check_setting_name,
     normalize_secret,
     parse_disk_keys,
+    read_file_secret,
     read_layers,
 )
 from coterie.node.config_warnings import empty_variable_warnings, path_warnings, secret_warnings
@@ -42,7 +44,7 @@ from coterie.node.log_prefix import log
 from coterie.node.network import addresses
 from coterie.node.network.udp import is_ip_address, is_link_local, is_loopback
 from coterie.node.service_definitions import validate_service_settings
-from coterie.node.settings import PATH_SETTINGS, Settings
+from coterie.node.settings import PATH_SETTINGS, SECRET_FILES, Settings
 from coterie.node.settings import HostName as HostName  # noqa: PLC0414
 from coterie.node.user_files import expand_home
 
@@ -64,9 +66,15 @@ class RelativePath(str):
 class Config(Settings):
     """The settings of a node. All arguments are keyword-only.
 
+    ``secret_file`` and ``disk_key_file`` name files from which ``secret`` and ``disk_key`` are
+    read. A running node follows changes to ``secret_file``.
+
     Raises:
         ConfigError: A setting is unknown or invalid. The `field` of the error names the setting.
     """
+
+    secret_file: InitVar[str | Path | None] = None
+    disk_key_file: InitVar[str | Path | None] = None
 
     def __new__(cls, *args: Any, **settings: Any) -> Self:
         """Reject positional and unknown arguments with a more helpful error than Python's."""
@@ -74,10 +82,20 @@ class Config(Settings):
             what = f"Config takes only keyword arguments, got {args[0]!r}"
             raise TypeError(f'{what}; try: use Config(name="web-1") or Config.local("myapp")')
         for name in settings:
-            check_setting_name(name, "Config")
+            if name not in SECRET_FILES:
+                check_setting_name(name, "Config")
         return object.__new__(cls)
 
-    def __post_init__(self) -> None:
+    def __post_init__(
+        self, secret_file: str | Path | None, disk_key_file: str | Path | None
+    ) -> None:
+        for name, path in ("secret", secret_file), ("disk_key", disk_key_file):
+            if path is not None:
+                # `dataclasses.replace` also passes the contents of the previous file.
+                if not isinstance(getattr(self, name), FileSecret | None):
+                    what = f"cannot be combined with {name}"
+                    raise ConfigError(f"{name}_file", what, remedy="set only one of the two")
+                object.__setattr__(self, name, read_file_secret(path, f"{name}_file"))
         for name in CASE_INSENSITIVE:
             if isinstance(word := getattr(self, name), str):
                 object.__setattr__(self, name, word.strip().lower())
@@ -106,6 +124,7 @@ class Config(Settings):
             object.__setattr__(self, name, value)
         _check_link_local_seeds(self.join, self.bind_addresses)
         _check_secret(self.secret, self.bind_addresses)
+        _check_ports(self)
         if self.disk_key is not None:
             _check_not_blank("disk_key", self.disk_key)
             if not self.disk_secrets:
@@ -154,6 +173,11 @@ class Config(Settings):
         return () if self.advertise is None else addresses.parse_advertise(self.advertise)
 
     @property
+    def port_range(self) -> range | None:
+        """The ports in ``ports``, or None if it is not set."""
+        return None if self.ports is None else addresses.parse_port_range(self.ports)
+
+    @property
     def http_address(self) -> Address | None:
         """The TCP address of the HTTP server, or None."""
         return None if self.http is None else _split_http(self.http)[0]
@@ -199,7 +223,8 @@ class Config(Settings):
         To span several hosts, set ``join`` and ``secret``. Each node then listens on all addresses
         of its host, or on those in ``bind``. In addition, one node per host accepts join requests
         on each of two well-known ports. The first is 7847, if it is free. The second is derived
-        from the application name, unless all addresses in ``join`` specify the same port.
+        from the application name, unless all addresses in ``join`` specify the same port. To
+        keep all traffic within a range of ports, set ``ports``.
 
         Nothing is allocated until a node starts, so several processes can share one `Config`.
 
@@ -465,8 +490,19 @@ def _check_secret(secret: object, bound: Sequence[Address]) -> None:
             f"required because bind {addresses.format_addresses(bound)} is not loopback",
             why="any process that reaches the port could join and read everything",
             remedy="run coterie keygen > secret, then pass --secret-file secret, or in Python"
-            ' secret=Path("secret").read_bytes()',
+            ' secret_file="secret"',
         )
+
+
+def _check_ports(config: Config) -> None:
+    if config.port_range is None:
+        return
+    if config.application is None:
+        remedy = "use Config.local or --application, or put a single port in bind"
+        raise ConfigError("ports", "requires an application", remedy=remedy)
+    if any(address.port for address in config.bind_addresses):
+        what = f"cannot be combined with the port in bind {config.bind!r}"
+        raise ConfigError("ports", what, remedy="remove the port from bind")
 
 
 def _check_not_blank(field: str, secret: object) -> None:

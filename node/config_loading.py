@@ -81,7 +81,7 @@ def setting_sources(
 def check_setting_name(key: str, source: str) -> None:
     """Raise `UnknownSettingError`, with the closest valid name, if `key` is not a setting."""
     if key not in OPTIONS:
-        match = _closest_match(key, OPTIONS if source == "Config" else [*OPTIONS, *SECRET_FILES])
+        match = _closest_match(key, [*OPTIONS, *SECRET_FILES])
         raise UnknownSettingError(
             key, f"no such setting in {source}", remedy=match and f"use {match}"
         )
@@ -233,8 +233,36 @@ def _resolve_secret_files(settings: dict[str, Any]) -> dict[str, Any]:
             if key in settings:
                 what = f"cannot be combined with {key}"
                 raise ConfigError(file_key, what, remedy="set only one of the two")
-            resolved[key] = read_secret(settings[file_key], file_key)
+            resolved[key] = read_file_secret(settings[file_key], file_key)
     return resolved
+
+
+class FileSecret(bytes):
+    """A secret that remembers its file, so that a running node can notice changes."""
+
+    path: Path | None = None
+    """The absolute path, or None if the file cannot be read again, as with a pipe."""
+    version: object = None
+    """The result of `file_version` just before the file was read."""
+
+
+def file_version(path: Path) -> object:
+    """Return a value that changes with the regular file `path`, or None if it is missing."""
+    with suppress(OSError, ValueError):
+        status = path.stat()
+        if stat.S_ISREG(status.st_mode):
+            return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    return None
+
+
+def read_file_secret(path: object, field: str = "secret_file") -> FileSecret:
+    """Read a secret like `read_secret`, and record where it came from."""
+    file = Path(expand_home(str(path)))
+    version = file_version(file)
+    secret = FileSecret(read_secret(path, field))
+    if version is not None:
+        secret.path, secret.version = file.absolute(), version
+    return secret
 
 
 def read_secret(path: object, field: str = "secret_file") -> bytes:

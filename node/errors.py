@@ -93,7 +93,7 @@ class SyncTimeout(NodeError, TimeoutError):  # noqa: N818  (a public name)
 
 
 class CallTimeout(NodeError, TimeoutError):  # noqa: N818  (a public name)
-    """A call to a `BlockingNode` exceeded its `timeout` and was cancelled."""
+    """`wait_ready`, or a call to a `BlockingNode`, exceeded its `timeout` and was cancelled."""
 
 
 class NodeClosed(NodeError):  # noqa: N818  (a state, as in trio.ClosedResourceError)

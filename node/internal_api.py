@@ -19,6 +19,7 @@ from coterie.node.coordination.handles import runtime_of
 from coterie.node.key_derivation import cluster_key
 from coterie.node.node import Node
 from coterie.node.runtime import AnyReader
+from coterie.node.secret_file import set_configured_key
 from coterie.node.storage.backup import Restored
 from coterie.node.storage.capacity import build_write_limits
 from coterie.node.storage.disk import Disk
@@ -87,20 +88,22 @@ def set_configured_secret(node: Node, secret: bytes) -> str:
         A warning if the cluster would not accept the secret, and otherwise an empty string.
     """
     keys = runtime_of(node).active_peer().keys
-    new = keys.secret = cluster_key(secret, node.config.cluster)
-    if new in keys.ring.secrets:
-        return ""
-    if keys.was_removed(new):
-        return "it was removed from this cluster; try: use a valid secret"
-    return (
-        "this cluster does not know it, so after a restart this node would form a separate"
-        " cluster; first run coterie keys add FILE"
-    )
+    return set_configured_key(keys, cluster_key(secret, node.config.cluster))
+
+
+def watch_secret_file(node: Node, secret: str | bytes) -> None:
+    """Follow the file from which the reloaded `secret` came, instead of the previous file."""
+    runtime_of(node).secret_file.secret = secret
+
+
+def disable_member_log(node: Node) -> None:
+    """Stop the node from logging membership events, because the caller logs them."""
+    runtime_of(node).logs_members = False
 
 
 def well_known_ports(node: Node) -> tuple[int, ...]:
     """Return the well-known ports through which other hosts join this local group, if any."""
-    return runtime_of(node).well_known_ports or ()
+    return tuple(dict.fromkeys(runtime_of(node).well_known_ports or ()))
 
 
 # Members.

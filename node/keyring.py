@@ -111,7 +111,8 @@ class Keys(Handle):
 
         Args:
             id: The id of the secret, as returned by `add` or `list`.
-            force: Remove it even if live members have no other secret or have it in their settings.
+            force: Remove it even if live members have no other secret, or have this secret or an
+                unknown one in their settings.
             timeout: Maximum time to wait for all members to confirm, in seconds.
 
         Raises:
@@ -143,6 +144,10 @@ class Keys(Handle):
             if configured := [name for name, known in settings.items() if known == id]:
                 remedy = "put another secret in their settings, or use --force"
                 raise _error_naming("these members have it in their settings", configured, remedy)
+            known_ids = {secret_id(each).hex() for each in keys.known_secrets}
+            if unknown := [name for name, each in settings.items() if each not in known_ids]:
+                what = "these members have an unknown secret in their settings"
+                raise _error_naming(what, unknown, "correct their settings, or use --force")
         self._runtime().apply(keys.remove, old, clock())
         await self._wait_for_confirmation(keys, timeout, lambda: old not in keys.ring.secrets)
 

@@ -6,6 +6,8 @@ it, runs it on a real socket and shuts it down.
 
 from __future__ import annotations
 
+import logging
+import math
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
@@ -40,8 +42,9 @@ from coterie.node.diagnosis.reachability import (
 from coterie.node.discovery.instances import Instance
 from coterie.node.driver import clock
 from coterie.node.durations import NS, check_timeout
-from coterie.node.errors import NodeError, SyncTimeout
+from coterie.node.errors import CallTimeout, NodeError, SyncTimeout
 from coterie.node.keyring import CONFIRM_TIMEOUT_SECONDS, Keys
+from coterie.node.log_events import log_event
 from coterie.node.messaging import Answerer, Answers, BroadcastReader, Selection
 from coterie.node.node_lock import NodeLock, reads, uninterrupted
 from coterie.node.runtime import FORCE_LEAVE_TOPIC, POLL_SECONDS, Runtime
@@ -50,6 +53,11 @@ from coterie.node.storage.erasure import ERASURE_TOPIC, Erasure
 from coterie.node.subscriptions import EventReader, QuorumReader, Watcher
 from coterie.node.tags import Tags
 from coterie.node.typed_values import TypedValues, V
+
+log = logging.getLogger("coterie")
+
+UNREADY_WARNING_SECONDS = 10.0
+"""Interval between the warnings of `wait_ready`."""
 
 RECOVERY_TIMEOUT_SECONDS = 60.0
 """Maximum duration of each phase of recovering an unused data subdirectory."""
@@ -148,7 +156,9 @@ class Node(TypedValues):
         """
         node = Node(config)
         runtime = node._runtime
-        runtime.is_recovering = True
+        runtime.is_recovering, runtime.logs_members = True, False
+        runtime.port_range = self._runtime.port_range
+        runtime.parent_keyring = self._runtime.started_peer().keys.export()
         async with node:
             with trio.move_on_after(RECOVERY_TIMEOUT_SECONDS):
                 while not node.readiness.ready or runtime.driver.peer.takes_rights:
@@ -569,7 +579,8 @@ class Node(TypedValues):
 
         A node is ready once all other members consider it alive and it has received the data that
         they had at that time. With a data directory, the data must also be on disk. The node must
-        also have seen `min_members` members. A node that has become ready stays ready.
+        also have seen `min_members` members. A node that has become ready stays ready. The truth
+        value of the result is `ready`.
 
         The `reason` of a ready node is empty, unless the node became ready alone, or without data
         that an unreachable member had announced.
@@ -579,6 +590,40 @@ class Node(TypedValues):
         if readiness.ready and not self._runtime.driver.is_saved:
             return Readiness(ready=False, reason="the data is not on the disk yet")
         return readiness
+
+    async def wait_ready(self, *, timeout: float | None = None) -> None:
+        """Wait until this node is ready. See `readiness`.
+
+        The reason for the wait is logged when it changes, and as a warning every ten seconds.
+
+        Args:
+            timeout: Maximum time to wait, in seconds. By default there is no limit.
+
+        Raises:
+            CallTimeout: The timeout expired. The message gives the reason, and the node keeps
+                running.
+            NodeClosed: The node has left the cluster.
+        """
+        if timeout is not None:
+            check_timeout(timeout)
+        runtime, now, logged = self._runtime, trio.current_time(), ""
+        deadline = math.inf if timeout is None else now + timeout
+        warn_at = now + UNREADY_WARNING_SECONDS
+        await trio.lowlevel.checkpoint()
+        runtime.active_peer()
+        while not (readiness := self.readiness).ready:
+            now = trio.current_time()
+            if now >= deadline:
+                raise CallTimeout(f"the node is not ready after {timeout} s", why=readiness.reason)
+            text, reason = "waiting until the node is ready: %s", readiness.reason
+            if now >= warn_at:
+                log.warning(text, reason, extra=log_event("node.waiting", "reason"))
+                warn_at = now + UNREADY_WARNING_SECONDS
+            elif reason != logged:
+                log.info(text, reason, extra=log_event("node.waiting", "reason"))
+            logged = reason
+            await runtime.driver.wait_for_datagrams(min(POLL_SECONDS, deadline - now))
+            runtime.active_peer()
 
     @reads
     def converged(self) -> bool:

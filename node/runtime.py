@@ -52,11 +52,13 @@ from coterie.node.key_derivation import as_key, cluster_key
 from coterie.node.local_group.group import LocalGroup
 from coterie.node.local_group.well_known_port import WellKnownPort, well_known_ports
 from coterie.node.log_events import log_event
+from coterie.node.member_log import MAJOR_EVENTS, log_member_event
 from coterie.node.messaging import Messaging
 from coterie.node.network.addresses import format_addresses
 from coterie.node.network.seeds import ResolvedSeeds, Seeds
-from coterie.node.network.udp import is_loopback
+from coterie.node.network.udp import GOSSIP_PORT, PORT_TAKEN, is_loopback
 from coterie.node.node_lock import NodeLock, ValueClosed, uninterrupted
+from coterie.node.secret_file import SecretFileWatcher, set_configured_key
 from coterie.node.storage import backup
 from coterie.node.storage.backup import Restored
 from coterie.node.storage.capacity import build_write_limits
@@ -144,6 +146,13 @@ class Runtime:
         """The ports through which other hosts join the local group, or None if they cannot."""
         self.is_recovering = False
         """Whether this is a temporary member that recovers an unused data subdirectory."""
+        self.port_range = config.port_range
+        """The UDP ports that the node is confined to, if any."""
+        self.secret_file = SecretFileWatcher(config.secret)
+        self.parent_keyring: bytes | None = None
+        """In a forked child, the keyring that the parent's node had at the time of the fork."""
+        self.logs_members = True
+        """Whether to log joins, failures, recoveries and leaves."""
         self.blocked: set[gossip.Address] = set()
         """Addresses that fault injection has cut off."""
         # Subscriptions are held weakly, so they end when the application drops them.
@@ -245,19 +254,28 @@ class Runtime:
         for message in misreading_warnings(self.config):
             log.warning("%s", message.text, extra=message.extra)
         self.system = system = system_for(self._original_config)
-        self._socket, local_address = system.listen(*self._original_config.bind_addresses)
+        # The secret file may have changed since the settings were created.
+        self.secret_file.refresh()
+        if self.secret_file.secret != self._original_config.secret:
+            self._original_config = replace(self._original_config, secret=self.secret_file.secret)
+            self.config = replace(self.config, secret=self.secret_file.secret)
+        self._socket, local_address = self._listen()
         self.lock.release_port = self._socket.close
         self._group = system.group(self._original_config)
         if self._group is not None:
             self.config = await self._group.enter(local_address)
             if not is_loopback(self.config.bind_address.host):
                 self.well_known_ports = well_known_ports(str(self.config.cluster), self.config.join)
+                if self.port_range is not None:
+                    self.well_known_ports = WellKnownPorts(self.port_range[0], self.port_range[0])
         self._open_disk()
 
         # `bind` may name a network interface, whose addresses can change. Pin the current ones.
         bound = replace(self.config, bind=format_addresses(self.config.bind_addresses))
         self.seeds = Seeds(
-            self.config.join, partial(system.can_reach_other_member, bound, local_address)
+            self.config.join,
+            partial(system.can_reach_other_member, bound, local_address),
+            GOSSIP_PORT if self.port_range is None else self.port_range[0],
         )
         join_addresses = (await self.seeds.look_up()).addresses
         if self._group is not None:
@@ -268,6 +286,12 @@ class Runtime:
         key = await self._derive_cluster_key()
         with gc_paused():
             self.peer = peer = self._create_peer(key, *advertised)
+        if self.parent_keyring is not None:
+            peer.keys.inherit(self.parent_keyring)
+        if self._group is not None:
+            self._group.inherit_keyring(peer)
+            publish = partial(self._group.publish_keyring, peer)
+            peer.keys.on_change = partial(self.lock.call_soon, publish)
         self.driver = Driver(
             peer, system, self._socket, self.disk, self.blocked, self._on_effect, self.lock
         )
@@ -279,6 +303,24 @@ class Runtime:
         if self._group is not None:
             self._group.start_exit_watch(peer, self._on_sibling_killed)
         return peer, join_addresses
+
+    def _listen(self) -> tuple[Socket, gossip.Address]:
+        """Bind the socket, to the lowest free port of the range if there is a range."""
+        addresses, ports = self._original_config.bind_addresses, self.port_range
+        if ports is None:
+            return self.system.listen(*addresses)
+        # The first port is the well-known port.
+        for port in ports[1:]:
+            try:
+                return self.system.listen(*(at._replace(port=port) for at in addresses))
+            except StartError as error:
+                if error.why != PORT_TAKEN:
+                    raise
+        raise StartError(
+            f"no UDP port is free in the range {ports[0]}-{ports[-1]}",
+            why="each process needs a port, and the first port is reserved for join requests",
+            remedy="widen the range in the setting ports",
+        )
 
     def _open_disk(self) -> None:
         if self.config.disk_key is not None and self.config.data_dir is None:
@@ -349,7 +391,7 @@ class Runtime:
                 machine=system.name,
                 shares_directory=self.is_recovering or self._group is not None,
                 key_seed=None if self._group is None else self._group.key_seed,
-                common_ports=self.well_known_ports,
+                common_ports=self.well_known_ports if self.port_range is None else None,
             )
             peer.shards.settings = config.copies, config.shard_weight
             return peer
@@ -445,7 +487,11 @@ class Runtime:
                 self.messaging.nursery = nursery
                 self._serving.set()
                 nursery.start_soon(self.seeds.refresh_forever, self._is_alone, self.join_resolved)
-                nursery.start_soon(self.driver.join_port_rotator.run)
+                # The rotator sends from ephemeral ports.
+                if self.port_range is None:
+                    nursery.start_soon(self.driver.join_port_rotator.run)
+                set_key = partial(set_configured_key, self.driver.peer.keys)
+                nursery.start_soon(self.secret_file.run, self.config.cluster, set_key)
                 nursery.start_soon(self.checks.run)
                 nursery.start_soon(self._purge_caches)
                 if self._group is not None:
@@ -603,6 +649,8 @@ class Runtime:
             self._on_well_known_port_bound,
         )
         node = self.config.bind_address, self.started_peer(), ports
+        if self.port_range is not None:
+            return [WellKnownPort(*node, ports.app_port, on_datagram, on_bound)]
         return [
             WellKnownPort(
                 *node, ports.default_port, partial(on_datagram, elsewhere=True), on_bound
@@ -744,6 +792,8 @@ class Runtime:
             if isinstance(effect, gossip.NameConflict):
                 text, extra = format_name_conflict(effect)
                 log.warning("%s", text, extra=extra)
+            elif self.logs_members and isinstance(effect, MAJOR_EVENTS):
+                log_member_event(effect)
             if self._group is not None:
                 self._group.rescan_processes()
             for reader in self.event_readers:

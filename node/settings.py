@@ -357,6 +357,14 @@ class Settings:
     """The name under which the processes of an application discover each other on this host. Use
     `Config.local`, which also sets the related defaults."""
 
+    ports: str | None = field(
+        default=None,
+        metadata=option("keep the UDP traffic of --application within these ports", "FIRST-LAST"),
+    )
+    """The range of UDP ports for the processes of ``application``, such as ``21000-21015``. The
+    first port replaces both well-known ports, also in ``join``, and each process binds one of the
+    others. None lets each process bind any free port."""
+
     horizon: float = field(default=86400.0, metadata=ENVIRONMENT_AND_FILE_ONLY)
     """How long, in seconds, the delta log retains the changes that an absent member has missed. A
     member that returns later catches up by range sync over all data."""

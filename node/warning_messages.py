@@ -156,6 +156,8 @@ def port_hint(trouble: Trouble, cluster: str | None, ports: WellKnownPorts | Non
     """
     at = trouble.address
     if trouble.kind == "alone" and ports is not None:
+        if ports.default_port == ports.app_port:
+            return "; firewalls must allow UDP at all ports in the setting `ports`"
         return f"; firewalls must allow UDP at ports {ports.default_port} and {ports.app_port}"
     if trouble.kind == "elsewhere" and ports is not None:
         return f"; port {ports.app_port} on that host does not respond, and firewalls must allow it"

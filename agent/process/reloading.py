@@ -97,10 +97,14 @@ class ConfigReloader:
         rotated with `coterie keys`.
         """
         assert self._running is not None
-        both_have_secret = bool(self._config.secret and new.secret)
-        if "secret" not in changed or "cluster" in changed or not both_have_secret:
+        if "cluster" in changed or not (self._config.secret and new.secret):
             return False
-        if problem := internal_api.set_configured_secret(self._running[0], new.secret_bytes):
+        # The node follows its secret file by itself, so its secret may differ from both versions.
+        internal_api.watch_secret_file(self._running[0], new.secret)
+        problem = internal_api.set_configured_secret(self._running[0], new.secret_bytes)
+        if "secret" not in changed:
+            return False
+        if problem:
             log.warning(
                 "the configured secret has changed: %s",
                 problem,

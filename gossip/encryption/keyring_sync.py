@@ -63,11 +63,27 @@ class KeyringSync:
         """The keyring fingerprint each member sent most recently."""
         self.settings: dict[str, bytes] = {}
         """The ID of each member's configured secret, as collected by `request_secret_ids`."""
+        self.on_change: Callable[[], None] | None = None
+        """Called after this member has adopted a new keyring."""
 
     @property
     def ring(self) -> Keyring:
         """The current keyring."""
         return self._channel.ring
+
+    @property
+    def known_secrets(self) -> tuple[bytes, ...]:
+        """The valid secrets and the recently removed secrets."""
+        return *self.ring.secrets, *self._channel.removed
+
+    def export(self) -> bytes:
+        """Return the keyring and the removed secrets, for `inherit`."""
+        return self._channel.saved()
+
+    def inherit(self, exported: bytes) -> None:
+        """Use the keyring of a trusted local process if it is newer. Call before joining."""
+        if self._channel.inherit(exported):
+            self.save()
 
     def was_removed(self, secret: bytes) -> bool:
         """Return whether `secret` is among the recently removed secrets."""
@@ -177,6 +193,8 @@ class KeyringSync:
         own, was_outdated = self.ring, self.is_secret_outdated
         self._channel.change(ring)
         self._persist(self._channel.saved())
+        if self.on_change is not None:
+            self.on_change()
         if ring.closed:
             self._warnings.warn("closed", now)
         elif own.version >= ring.version and {*own.secrets} - {*ring.secrets}:

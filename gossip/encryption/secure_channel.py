@@ -108,6 +108,18 @@ class SecureChannel:
         data: bytes = msgpack.packb(states)
         return data
 
+    def inherit(self, saved: bytes) -> bool:
+        """Switch to the current keyring in `saved` if it is newer, and return whether it was."""
+        for at, ring, removed in _decode_saved(saved):
+            if not at and ring.version > self.ring.version:
+                self.removed = dict(removed)
+                self._use(ring)
+                # The keyring does not list a new member, so a removed secret would not admit it.
+                if self.secret not in ring.secrets:
+                    self.secret = ring.secrets[0]
+                return True
+        return False
+
     def change_secret(self, secret: bytes) -> None:
         """Replace the keyring with a new one that contains only `secret`."""
         self.secret, self.removed = secret, {}

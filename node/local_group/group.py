@@ -21,6 +21,7 @@ from coterie.node.key_derivation import cluster_key
 from coterie.node.local_group.exit_watch import ExitWatcher
 from coterie.node.local_group.runtime_dirs import directory_name
 from coterie.node.local_group.shared_data_dir import SharedDataDir
+from coterie.node.local_group.shared_keyring import SharedKeyring
 from coterie.node.local_group.slots import Secret, Slots
 from coterie.node.local_group.well_known_port import WellKnownPort
 from coterie.node.log_events import log_event
@@ -62,6 +63,7 @@ class LocalGroup:
         self._secret: Secret | None = None
         self._written_address: Address | None = None
         self._has_warned = False
+        self._keyring: SharedKeyring | None = None
         self.key_seed: bytes | None = None
         """The seed of the member's identity key, if the name was derived from the slot."""
         self.joins: list[Address] = []
@@ -74,6 +76,8 @@ class LocalGroup:
         """
         async with self._slots.startup_lock():
             self._secret = self._slots.secret(None)
+            self._keyring = SharedKeyring(self._slots.directories, address)
+            self._keyring.remove()
             if self._data_dir is None:
                 self._slots.take(address, lambda _: True)
             else:
@@ -165,6 +169,7 @@ class LocalGroup:
             async with self._slots.startup_lock():
                 self._secret = self._slots.secret(previous)
                 self._slots.renew(peer.address)
+                self.publish_keyring(peer)
                 self._exit_watcher.create_pipes(peer.store.replica)
                 found = self._slots.other_addresses()
         except StartError as error:
@@ -190,6 +195,18 @@ class LocalGroup:
         self.joins = [address for address in found if address not in members]
         on_seeds(ResolvedSeeds(self.joins, gone))
 
+    def inherit_keyring(self, peer: Peer) -> None:
+        """Give `peer` the newest keyring among the running processes. Call this before joining."""
+        assert self._keyring is not None
+        for keyring in self._keyring.read(self.joins, peer.keys.secret):
+            peer.keys.inherit(keyring)
+        self.publish_keyring(peer)
+
+    def publish_keyring(self, peer: Peer) -> None:
+        """Offer the keyring of `peer` to new processes, if it has ever changed."""
+        if self._keyring is not None and peer.keys.ring.version:
+            self._keyring.publish(peer.keys.export(), peer.keys.known_secrets)
+
     def start_exit_watch(self, peer: Peer, on_exit: Callable[[str], object]) -> None:
         """Set up exit detection. Call this before other members learn about this node.
 
@@ -206,5 +223,7 @@ class LocalGroup:
         """Release the slot and the data subdirectory."""
         if self._data_dir is not None:
             self._data_dir.close()
+        if self._keyring is not None:
+            self._keyring.remove()
         self._exit_watcher.close()
         self._slots.close()

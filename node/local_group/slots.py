@@ -8,6 +8,7 @@ dies, so a new process can always list the live processes, and the group needs n
     secret     the group's secret, in the format of `coterie keygen`
     1, 2, …    the slots
     port-…     locked by the member serving a well-known port; see `well_known_port.py`
+    keyring-…  a process's keyring after a key rotation; see `shared_keyring.py`
     runs-…     a named pipe per process, for exit detection; see `exit_watch.py`
 
 The files are mirrored in several directories (`runtime_dirs.py`). A process reads and writes every

@@ -6,6 +6,8 @@ free. When such a member exits, another takes over its port. Joining members try
 derived port lets several applications share the same hosts, and the default port keeps the group
 reachable for agents and earlier releases, which know only that port.
 
+The setting `ports` replaces both with the first port of its range.
+
 These ports serve only join requests. Members advertise their own ports.
 """
 
@@ -85,6 +87,7 @@ class WellKnownPort:
         self._bound_at = bound
         self._ports = ports
         self._port = port
+        self._is_default_port = port == ports.default_port != ports.app_port
         self._on_datagram = on_datagram
         self._on_open = on_open
         self._peer = peer
@@ -93,9 +96,7 @@ class WellKnownPort:
     async def run(self, slots: Slots) -> None:
         """Acquire the port as soon as it is free, and serve it until cancelled."""
         name = (
-            network_namespace()
-            if self._port == self._ports.default_port
-            else f"{self._port}-{network_namespace()}"
+            network_namespace() if self._is_default_port else f"{self._port}-{network_namespace()}"
         )
         # A file lock has no event to wait on.
         while not _try_lock_port(slots, f"port-{name}"):  # noqa: ASYNC110
@@ -154,9 +155,7 @@ class WellKnownPort:
                 with suppress(StartError):
                     return bind(advertised._replace(port=self._port))
             raise
-        return (
-            allow_takeover(sock) if is_wildcard and self._port == self._ports.default_port else sock
-        )
+        return allow_takeover(sock) if is_wildcard and self._is_default_port else sock
 
     def _is_held_by_member(self) -> bool:
         """Return whether the port belongs to a local member of this cluster, such as an agent."""
@@ -164,7 +163,7 @@ class WellKnownPort:
         return any(at.port == self._port and is_local(at.host) for at in addresses)
 
     def _log_port_taken(self, error: StartError) -> None:
-        if self._port == self._ports.default_port:
+        if self._is_default_port:
             text = (
                 "%s (%s): agents and earlier releases can join this application on this host only"
                 " if their `join` specifies port %d"

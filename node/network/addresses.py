@@ -219,6 +219,16 @@ def split_join(text: object) -> tuple[str, int]:
     return split_address("join", address, GOSSIP_PORT, scoped=True)
 
 
+def parse_port_range(text: object) -> range:
+    """Parse the setting ``ports``, such as ``21000-21015``. Raises `ConfigError`."""
+    pattern = r"\s*([0-9]{1,5})\s*-\s*([0-9]{1,5})\s*"
+    match = re.fullmatch(pattern, text) if isinstance(text, str) else None
+    if match is None or not 0 < int(match[1]) < int(match[2]) <= 65535:
+        what = f"must be a range of at least two ports from 1 to 65535, got {text!r}"
+        raise ConfigError("ports", what, remedy="use a value such as 21000-21015")
+    return range(int(match[1]), int(match[2]) + 1)
+
+
 def _checked_srv(address: str) -> str:
     name = address.removeprefix(SRV_PREFIX)
     if udp.is_ip_address(name) or not re.fullmatch(r"[^\s:/\\@\[\]\"',]+", name):

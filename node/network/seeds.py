@@ -25,7 +25,13 @@ from coterie.node.errors import ConfigError
 from coterie.node.log_events import log_event
 from coterie.node.network.addresses import SEED_FILE_PREFIX, SRV_PREFIX, checked_join, split_join
 from coterie.node.network.join_files import Endpoint, JoinFile, resolve_all
-from coterie.node.network.udp import canonical_ip, is_ip_address, is_link_local, unmap_address
+from coterie.node.network.udp import (
+    GOSSIP_PORT,
+    canonical_ip,
+    is_ip_address,
+    is_link_local,
+    unmap_address,
+)
 
 log = logging.getLogger("coterie")
 
@@ -57,9 +63,18 @@ class ResolvedSeeds(NamedTuple):
 
 
 class Seeds:
-    """The seeds of a node. `is_usable` selects the addresses that can lead to other members."""
+    """The seeds of a node. `is_usable` selects the addresses that can lead to other members.
 
-    def __init__(self, texts: Sequence[str], is_usable: Callable[[Address], bool]) -> None:
+    `default_port` replaces port 7847 in all addresses.
+    """
+
+    def __init__(
+        self,
+        texts: Sequence[str],
+        is_usable: Callable[[Address], bool],
+        default_port: int = GOSSIP_PORT,
+    ) -> None:
+        self._default_port = default_port
         self._is_usable = is_usable
         self._resolver = Resolver()
         endpoints = [split_join(text) for text in texts]
@@ -123,8 +138,19 @@ class Seeds:
         self._known = after
         return ResolvedSeeds(after, [address for address in before if address not in after])
 
-    async def _refresh(self, endpoints: Collection[Endpoint], timeout: float) -> None:
+    async def _resolve_all(
+        self, endpoints: Collection[Endpoint], timeout: float
+    ) -> tuple[dict[Endpoint, list[Address]], dict[Endpoint, str]]:
         found, errors = await resolve_all(endpoints, self._resolver.resolve, timeout)
+        for endpoint, addresses in found.items():
+            found[endpoint] = [
+                at._replace(port=self._default_port) if at.port == GOSSIP_PORT else at
+                for at in addresses
+            ]
+        return found, errors
+
+    async def _refresh(self, endpoints: Collection[Endpoint], timeout: float) -> None:
+        found, errors = await self._resolve_all(endpoints, timeout)
         for endpoint in endpoints:
             if endpoint in found:
                 self._resolved[endpoint] = found[endpoint]
@@ -154,7 +180,7 @@ class Seeds:
         if any(host.startswith(SEED_FILE_PREFIX) for host, _ in endpoints):
             why = "clients could use it to read any file"
             raise ConfigError("join", "a seed file is allowed only in the settings", why=why)
-        found, errors = await resolve_all(endpoints, self._resolver.resolve, JOIN_TIMEOUT_SECONDS)
+        found, errors = await self._resolve_all(endpoints, JOIN_TIMEOUT_SECONDS)
         self._resolver.forget({host for host, _ in errors} - {host for host, _ in self._errors})
         addresses = dict.fromkeys(
             address for endpoint in endpoints for address in found.get(endpoint, ())

@@ -32,6 +32,9 @@ except ModuleNotFoundError:
 GOSSIP_PORT = 7847
 """The default gossip port."""
 
+PORT_TAKEN = "the port is taken"
+"""The `why` of the `StartError` for an address that is in use."""
+
 RECEIVE_BUFFER_BYTES = 1 << 20
 """The requested size of the receive buffer, which absorbs bursts while the process is busy. The
 kernel may grant less.
@@ -190,7 +193,7 @@ def bind(address: Address, *, take_over: bool = False) -> socket.socket:
             sock.close()
             remedy = "use a different --bind"
         if error.errno == errno.EADDRINUSE:
-            why, remedy = "the port is taken", "use a different --bind, or port 0 for any free port"
+            why, remedy = PORT_TAKEN, "use a different --bind, or port 0 for any free port"
         raise StartError(f"cannot listen on udp {address}", why=why, remedy=remedy) from None
     return sock
 

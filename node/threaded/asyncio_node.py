@@ -121,6 +121,7 @@ class AsyncioNode(ThreadedNodeBase):
 
     # Data and membership.
 
+    wait_ready = awaitable(Node.wait_ready)
     sync = awaitable(Node.sync)
     join = awaitable(Node.join)
     reachability = awaitable(Node.reachability)

@@ -194,6 +194,7 @@ class BlockingNode(ThreadedNodeBase):
 
     # Data and membership.
 
+    wait_ready = blocking(Node.wait_ready)
     sync = blocking(Node.sync)
     reachability = blocking(Node.reachability)
     verify = blocking(Node.verify)

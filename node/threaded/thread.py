@@ -65,6 +65,9 @@ class ThreadedRuntime(Runtime):
         """Return the runtime that replaces the parent's runtime in a forked child."""
         runtime = self.successor(config)
         runtime.parent_context = self.parent_context if self.peer is None else self.peer.context()
+        runtime.parent_keyring = (
+            self.parent_keyring if self.peer is None else self.peer.keys.export()
+        )
         return runtime
 
     async def drive(self, until: Callable[[], Awaitable[None]]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,6 +27,11 @@ Run = Callable[..., tuple[int, str, str]]
 def cluster_agents() -> Iterator[list[Agent]]:
     cluster = Cluster("abc")
     first, *others = cluster.agents
+    # Agents follow their secret file, so each needs its own for their settings to differ.
+    for agent in cluster.agents:
+        shared, agent.directory = agent.directory, agent.directory / f"{agent.name}-files"
+        agent.directory.mkdir()
+        shutil.copy(shared / "secret", agent.directory)
     try:
         start(first)
         for agent in others:
@@ -48,6 +54,8 @@ def agents(cluster_agents: list[Agent]) -> list[Agent]:
     previous = keys(first)
     write_new_secret(secret_file)
     first.client.request("POST", "v1", "keys", body=json.dumps({"secret": secret_file.read_text()}))
+    for agent in cluster_agents[1:]:
+        shutil.copy(secret_file, agent.directory)
     for agent in cluster_agents:
         send_sighup(agent)
     until(lambda: keys(first)[-1]["settings"] == ["a", "b", "c"])
@@ -111,7 +119,7 @@ def test_secret_is_rotated_without_downtime(agents: list[Agent], run: Run, tmp_p
 
     # The operator changes the secret file too early by mistake, and the agent logs a hint.
     new = write_new_secret(tmp_path / "new")
-    secret_file.write_text((tmp_path / "new").read_text())
+    shutil.copy(new, b.directory / "secret")
     send_sighup(b)
     until(lambda: "first run coterie keys add FILE" in b.log.read_text())
     assert keys(a) == [{**old, "settings": ["a", "c"]}]
@@ -128,6 +136,7 @@ def test_secret_is_rotated_without_downtime(agents: list[Agent], run: Run, tmp_p
         1,
         "coterie: these members have it in their settings: a, c",
     )
+    shutil.copy(new, c.directory / "secret")
     restart(c, a.gossip)
     until(lambda: keys(a)[1]["settings"] == ["b", "c"])
     assert run("keys", "remove", old["id"], "--force") == (0, "", "")
@@ -137,9 +146,12 @@ def test_secret_is_rotated_without_downtime(agents: list[Agent], run: Run, tmp_p
     hint = "put a valid secret in `secret_file` before the next start"
     until(lambda: hint in a.log.read_text())
     assert hint not in b.log.read_text()
-    secret_file.write_text((tmp_path / "new").read_text())
     for agent in agents:
         assert keys(agent) == [{"id": id_, "members": everyone, "settings": ["b", "c"]}]
+
+    # An agent notices a changed secret file without a signal.
+    shutil.copy(new, secret_file)
+    until(lambda: keys(a)[0]["settings"] == everyone)
     assert all(new not in agent.log.read_text() for agent in agents)
 
 
@@ -147,7 +159,7 @@ def test_member_configured_with_removed_secret_rejoins_using_its_keyring(
     agents: list[Agent], run: Run, tmp_path: Path
 ) -> None:
     a, b, _ = agents
-    secret_file = a.directory / "secret"
+    secret_file = b.directory / "secret"
     previous = secret_file.read_text()
     (old,) = keys(a)
     hint = "put a valid secret in `secret_file` before the next start"
@@ -242,7 +254,7 @@ def test_keyring_change_keeps_propagating_after_timeout(
 def test_expelled_agent_cannot_rejoin(agents: list[Agent], run: Run, tmp_path: Path) -> None:
     # This must be the last test in the module, because an expulsion cannot be undone.
     a, b, c = agents
-    secret_file = a.directory / "secret"
+    secret_file = b.directory / "secret"
     new = write_new_secret(tmp_path / "new")
     expel = "expel", "c", "--secret-file", new
     code, _, stderr = run(*expel)

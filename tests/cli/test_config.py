@@ -55,6 +55,7 @@ SAMPLE_VALUES = {
     **dict.fromkeys(("traces", "fault_injection"), "true"),
     "log_format": "json",
     "profile": "wan",
+    "ports": "21000-21015",
 }
 """A valid value other than the default, for each setting that is not a number."""
 
@@ -65,6 +66,8 @@ def assert_setting_changes(
     """Assert that `config show` reports a non-default value of `name` that comes from `source`."""
     if name in ("http_key", "http_client_ca"):
         flags = [*flags, "--http-cert", "sample"]
+    if name == "ports":
+        flags = [*flags, "--application", "sample"]
     assert main(["config", "show", "-o", "json", *flags]) == 0
     shown = json.loads(capsys.readouterr().out)[name]
     assert shown["from"] == source

@@ -389,7 +389,8 @@ def test_misleading_address_is_rejected_with_the_reason(field, address, cause):
 
 
 def test_signature_lists_all_settings():
-    assert [*signature(Config).parameters] == [field.name for field in fields(Config)]
+    names = [field.name for field in fields(Config)]
+    assert [*signature(Config).parameters] == [*names, "secret_file", "disk_key_file"]
 
 
 def test_join_accepts_host_names_and_short_ipv4_forms():
