@@ -7,6 +7,7 @@ checks in this module to reject such requests.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import lru_cache
 from ipaddress import ip_address
@@ -78,7 +79,12 @@ def _host_and_port(url: str) -> tuple[str | None, int | None]:
 
 @lru_cache(URL_CACHE_SIZE)
 def _is_local_host(authority: str) -> bool:
-    """Return whether `authority` (a host with an optional port) is `localhost` or a loopback IP."""
+    """Return whether `authority` (a host with an optional port) is `localhost` or a loopback IP.
+
+    For a target with several addresses, gRPC clients send all of them, separated by commas.
+    """
+    if len(parts := re.split(",|%2[Cc]", authority)) > 1:
+        return all(map(_is_local_host, parts))
     host, _ = _host_and_port(f"http://{authority}")
     try:
         return host == "localhost" or ip_address(host or "").is_loopback

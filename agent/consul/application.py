@@ -23,7 +23,6 @@ from coterie.agent.consul.agent import LocalAgent
 from coterie.agent.consul.blocking_queries import (
     JSON,
     ChangeTracker,
-    ClientDisconnectedError,
     ResponseCache,
     Result,
     encode_body,
@@ -197,7 +196,7 @@ class Application:
                 self._changes.record("members")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle an ASGI request. No response is sent if the client disconnects while blocked."""
+        """Handle an ASGI request."""
         headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
         body: bytes | Problem = too_large(MAX_REQUEST_BYTES)
         if int(headers.get("content-length", 0)) <= MAX_REQUEST_BYTES:
@@ -213,10 +212,7 @@ class Application:
             )
             # Free these early, because thousands of requests may be blocked below.
             del scope, headers, body, target
-            try:
-                response = await self.handle(request)
-            except ClientDisconnectedError:
-                return
+            response = await self.handle(request)
         length = str(len(response.body))
         response_headers = {
             "Content-Type": response.kind,
@@ -246,8 +242,6 @@ class Application:
         """Return the response to `request`. Errors are plain text, as Consul clients expect."""
         try:
             return await self._dispatch(request)
-        except ClientDisconnectedError:
-            raise
         except RequestError as rejection:
             return _text_response(
                 rejection.status, str(rejection), {**_headers(), **rejection.headers}
@@ -343,7 +337,10 @@ class Application:
             if cached.index != index or trio.current_time() >= deadline:
                 body = _pretty(cached.body, cached.kind, parsed)
                 return Response(cached.status, body, cached.kind, _headers(cached.index))
-            await self._changes.wait(topics, cached.version, deadline, request.wait_disconnected)
+            if not await self._changes.wait(
+                topics, cached.version, deadline, request.wait_disconnected
+            ):
+                deadline = 0.0
             if cached.throttled_until > trio.current_time():
                 await trio.sleep_until(min(cached.throttled_until, deadline))
             # Authorize again: the token may have been revoked, or the name may now resolve to a
@@ -370,7 +367,8 @@ class Application:
                 body = _pretty(encode_body(found), found.kind, parsed)
                 headers = {"X-Consul-ContentHash": content, **_headers()}
                 return Response(found.status, body, found.kind, headers)
-            await self._changes.wait(topics, version, deadline, request.wait_disconnected)
+            if not await self._changes.wait(topics, version, deadline, request.wait_disconnected):
+                deadline = 0.0
             if token is not None:
                 self._authorize(request.headers, endpoint, parsed)
 

@@ -201,10 +201,6 @@ def service_topic(service: str) -> str:
     return f"service/{service.lower()}"
 
 
-class ClientDisconnectedError(Exception):
-    """The client closed its connection during a blocking query."""
-
-
 class ChangeTracker:
     """Tracks the version of each topic and wakes the requests that are blocked on it.
 
@@ -249,25 +245,26 @@ class ChangeTracker:
         version: int,
         deadline: float,
         wait_disconnected: Callable[[], Awaitable[object]],
-    ) -> None:
+    ) -> bool:
         """Block until any of `topics` is newer than `version`, or until `deadline`.
 
-        Raises `ClientDisconnectedError` if `wait_disconnected` returns first.
+        Returns False if `wait_disconnected` returns first. The query must then end with the current
+        result, because a client that has closed only its sending side still expects a response.
         """
         if self.version(topics) > version:
-            return
+            return True
         with trio.CancelScope(deadline=deadline) as scope:
             for topic in topics:
                 self._waiting.setdefault(topic, {})[scope] = None
             try:
                 await wait_disconnected()
-                raise ClientDisconnectedError
             finally:
                 for topic in topics:
                     if (waiting := self._waiting.get(topic)) is not None:
                         waiting.pop(scope, None)
                         if not waiting:
                             del self._waiting[topic]
+        return scope.cancelled_caught
 
     def _schedule_wakeup(self, scopes: dict[trio.CancelScope, None]) -> None:
         if scopes:

@@ -137,10 +137,10 @@ def traced(app: App) -> App:
                         span.set_attribute("url.path", route.path_format)
                     if status >= 500:
                         fail(str(status))
-                elif message["type"] == "http.response.trailers":
-                    status = int(dict(message["headers"])[b"grpc-status"])
-                    if status in GRPC_SERVER_ERRORS:
-                        fail(GRPC_SERVER_ERRORS[status])
+                # The gRPC status is in the trailers, or in the headers if there was no message.
+                grpc_status = int(dict(message.get("headers", ())).get(b"grpc-status", 0))
+                if grpc_status in GRPC_SERVER_ERRORS:
+                    fail(GRPC_SERVER_ERRORS[grpc_status])
                 await send(message)
 
             try:

@@ -29,6 +29,9 @@ from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import TOKEN_KEY, RequiredScope, client_identity
 from coterie.node.node import Node
 
+LEASE_RPCS = ("/coterie.v1.Coordination/Lead", "/coterie.v1.Coordination/Enter")
+"""The RPCs whose client holds a leadership or a presence entry until the call ends."""
+
 
 class Dispatcher:
     """Routes a node's gRPC calls to the service handlers.
@@ -81,7 +84,7 @@ class Dispatcher:
             serialized: bytes = response.SerializeToString()
             return serialized
 
-        return CallResponse(serve, bidirectional=bidirectional)
+        return CallResponse(serve, bidirectional=bidirectional, is_lease=path in LEASE_RPCS)
 
     async def _call_audited(
         self, scope: Scope, action: str, names: Iterator[str], response: Awaitable[Any]

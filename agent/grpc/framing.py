@@ -11,7 +11,7 @@ import logging
 import re
 import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, nullcontext
 from enum import Enum, IntEnum
 from urllib.parse import quote
 
@@ -22,7 +22,9 @@ from starlette.types import Receive, Scope, Send
 
 from coterie.agent.http.requests.bodies import (
     DISCONNECT_CALLBACK_KEY,
+    HEADERS_ONLY_KEY,
     MAX_BODY_BYTES,
+    liveness_timeout,
     read_request_body,
 )
 from coterie.agent.http.requests.problems import Problem
@@ -55,6 +57,11 @@ SECONDS_PER_UNIT = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n":
 GZIP_WBITS = 31
 """The zlib `wbits` value that selects the gzip format."""
 
+RESPONSE_HEADERS = (
+    (b"content-type", b"application/grpc"),
+    (b"grpc-accept-encoding", b"identity,gzip"),
+)
+
 ResponseStream = AsyncGenerator[bytes, None]
 """The serialized messages of a streaming response."""
 
@@ -66,9 +73,10 @@ metadata is sent only after the function returns, so a client that has it is alr
 
 def is_grpc_request(scope: Scope) -> bool:
     """Return whether the request is a gRPC call, which requires HTTP/2 for its trailers."""
+    if "http.response.trailers" not in scope.get("extensions", {}):
+        return False
     kind = Headers(scope=scope).get("content-type", "")
-    has_trailers = "http.response.trailers" in scope.get("extensions", {})
-    return has_trailers and re.fullmatch(r"application/grpc(\+proto)?( *;.*)?", kind) is not None
+    return re.fullmatch(r"application/grpc(\+proto)?( *;.*)?", kind) is not None
 
 
 class Stage(Enum):
@@ -83,11 +91,17 @@ class Stage(Enum):
 class CallResponse(Response):
     """An ASGI response that runs a gRPC call."""
 
-    def __init__(self, serve: Serve, *, bidirectional: bool = False) -> None:
-        """Wrap `serve`. If `bidirectional`, each of several requests gets its own response."""
+    def __init__(
+        self, serve: Serve, *, bidirectional: bool = False, is_lease: bool = False
+    ) -> None:
+        """Wrap `serve`. If `bidirectional`, each of several requests gets its own response.
+
+        `is_lease` means that the client holds a leadership or a presence entry during the call.
+        """
         super().__init__()
         self._serve = serve
         self._bidirectional = bidirectional
+        self._is_lease = is_lease
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the call until it completes, the client disconnects or the deadline passes."""
@@ -110,7 +124,8 @@ class CallResponse(Response):
                     if len(messages) != 1:
                         detail = f"expected exactly one request message, got {len(messages)}"
                         raise GrpcError(Status.INVALID_ARGUMENT, detail)
-                    await self._respond(messages[0], writer)
+                    with liveness_timeout(scope) if self._is_lease else nullcontext():
+                        await self._respond(messages[0], writer)
                 decoder.check_complete()
             if deadline.cancelled_caught:
                 raise GrpcError(Status.DEADLINE_EXCEEDED, "deadline exceeded")
@@ -133,7 +148,10 @@ class CallResponse(Response):
             await writer.send(result, more=self._bidirectional)
             return
         async with aclosing(result) as responses:
-            await writer.begin()
+            # A lease is acquired with its first message. Sending the headers before that would
+            # commit the call, and the client could not retry a failure.
+            if not self._is_lease:
+                await writer.begin()
             async for response in responses:
                 await writer.send(response)
                 await trio.lowlevel.checkpoint()
@@ -192,11 +210,7 @@ class ResponseWriter:
     async def begin(self) -> None:
         """Send the initial metadata unless it has already been sent."""
         if self._stage == Stage.NEW:
-            headers = [
-                (b"content-type", b"application/grpc"),
-                (b"grpc-accept-encoding", b"identity,gzip"),
-            ]
-            start = {"type": "http.response.start", "status": 200, "headers": headers}
+            start = {"type": "http.response.start", "status": 200, "headers": [*RESPONSE_HEADERS]}
             await self._send(start | {"trailers": True})
             self._stage = Stage.HEADERS_SENT
 
@@ -208,8 +222,11 @@ class ResponseWriter:
         self._stage = Stage.HEADERS_SENT if more else Stage.BODY_SENT
 
     async def end(self, status: Status, message: str = "") -> None:
-        """Finish the response by sending the status trailers."""
-        await self.begin()
+        """Finish the response by sending the status.
+
+        If nothing has been sent, the status goes in the only HEADERS frame ("Trailers-Only").
+        Clients do not retry a call for which they have received separate headers.
+        """
         if self._stage == Stage.HEADERS_SENT:
             await self._send({"type": "http.response.body", "body": b"", "more_body": False})
             self._stage = Stage.BODY_SENT
@@ -219,7 +236,11 @@ class ResponseWriter:
                 errors="ignore"
             )
             headers.append((b"grpc-message", quote(text, safe=UNQUOTED).encode()))
-        await self._send({"type": "http.response.trailers", "headers": headers})
+        if self._stage == Stage.NEW:
+            start = {"type": "http.response.start", "status": 200, HEADERS_ONLY_KEY: True}
+            await self._send(start | {"headers": [*RESPONSE_HEADERS, *headers]})
+        else:
+            await self._send({"type": "http.response.trailers", "headers": headers})
         self._stage = Stage.ENDED
 
     async def abort(self, send: Send, *, revoked: bool) -> None:

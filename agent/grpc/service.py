@@ -44,6 +44,20 @@ REQUIRED_SCOPES = {
 }
 """For each RPC, the required token scope and the request field to match against the prefix."""
 
+ALIASES = {
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": (
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+    ),
+}
+"""Older names of RPCs that have the same messages. Python's reflection client needs `v1alpha`."""
+
+
+def unknown_method_response(scope: Scope) -> Response | None:
+    """Return the response to a gRPC call that has no route, or None for any other request."""
+    if not is_grpc_request(scope):
+        return None
+    return GrpcErrorResponse(GrpcError(Status.UNIMPLEMENTED, f"unknown method {scope['path']}"))
+
 
 class GrpcRoutes:
     def __init__(self, node: Node) -> None:
@@ -51,10 +65,11 @@ class GrpcRoutes:
         self._dispatcher: Dispatcher | None = None
 
     def routes(self) -> list[CallRoute]:
-        return [CallRoute(path, self.call, required) for path, required in REQUIRED_SCOPES.items()]
+        scopes = REQUIRED_SCOPES | {alias: REQUIRED_SCOPES[path] for alias, path in ALIASES.items()}
+        return [CallRoute(path, self.call, required) for path, required in scopes.items()]
 
     async def call(self, request: Request) -> Response:
-        path = request.scope["path"]
+        path: str = request.scope["path"]
         if not is_grpc_request(request.scope):
             raise Problem(415, f"{path} requires a gRPC client and HTTP/2")
         if self._dispatcher is None:
@@ -64,6 +79,7 @@ class GrpcRoutes:
                 text = f"{error} on the agent's host; try: pip install 'coterie[agent,grpc]'"
                 return GrpcErrorResponse(GrpcError(Status.UNIMPLEMENTED, text))
             self._dispatcher = Dispatcher(self.node)
+        path = ALIASES.get(path, path)
         return self._dispatcher.response(path, REQUIRED_SCOPES[path], request)
 
 

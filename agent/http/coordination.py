@@ -31,7 +31,7 @@ from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import COUNT, DURATION, array_of, described, fields
 from coterie.agent.http.requests.serializers import MEMBER, member_object
-from coterie.agent.http.requests.streams import EVENT_STREAM, sse_response
+from coterie.agent.http.requests.streams import EVENT_STREAM, lease_response, sse_response
 from coterie.crdt.values import element_to_key
 from coterie.gossip import where
 from coterie.gossip.timers import Timers
@@ -128,7 +128,7 @@ class CoordinationRoutes(Resource):
 
         presences.follow(topic, on_change)
         reader.notice({"kind": "added", "topic": topic, "entry": entry})
-        return sse_response(internal_api.close_on_leave(self.node, reader), on_close)
+        return lease_response(internal_api.close_on_leave(self.node, reader), on_close)
 
     @route("PUT /v1/presence/{topic:text}/{entry:text}", "write", "topic")
     @described(
@@ -250,7 +250,7 @@ class CoordinationRoutes(Resource):
 
         if linger:
             self.candidates.hold(lease_key, candidate, MAX_LEASE_SECONDS)
-        return sse_response(internal_api.close_on_leave(self.node, reader), on_close)
+        return lease_response(internal_api.close_on_leave(self.node, reader), on_close)
 
     @route("PUT /v1/leaders/{name:text}/{candidate:text}", "write", "name")
     @described(

@@ -29,7 +29,7 @@ from starlette.responses import Response
 from coterie import __version__
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import TokenFile
-from coterie.agent.grpc.service import GrpcRoutes
+from coterie.agent.grpc.service import GrpcRoutes, unknown_method_response
 from coterie.agent.http.caches import CacheRoutes
 from coterie.agent.http.coordination import CoordinationRoutes, LimitRoutes
 from coterie.agent.http.dashboard import BrowsingRoutes, DashboardRoutes
@@ -201,8 +201,10 @@ async def serve_http(
             )
             routes = [each for resource in resources for each in resource.routes()]
             routes += [*OpenApiRoutes([*routes]).routes(), *GrpcRoutes(node).routes()]
-            app = with_audit_log(Router(routes), node)
+            router = Router(routes)
             probes = Router(each for each in routes if each.path in HEALTH_LISTENER_PATHS)
+            router.fallback = probes.fallback = unknown_method_response
+            app = with_audit_log(router, node)
             # The Unix socket needs no token, because its file permissions control access.
             for listener, acceptor, middleware, tls in (
                 (listeners.http, server, RequestMiddleware(app, tokens=tokens), certificates),

@@ -28,7 +28,7 @@ from httptools import (
 )
 from starlette.types import ASGIApp, Message, Scope
 
-from coterie.agent.http.requests.bodies import BODY_COMPLETE_KEY
+from coterie.agent.http.requests.bodies import BODY_COMPLETE_KEY, HALF_CLOSED_KEY
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.server.sockets import Stream, connection_scope, read, write_without_yield
 
@@ -68,15 +68,17 @@ class ParsedRequest:
 
     __slots__ = (
         "body", "end_delivered", "expects_continue", "has_head", "head_error", "headers",
-        "is_complete", "keep_alive", "method", "target", "version",
+        "is_complete", "keep_alive", "method", "target", "version", "write_failed",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.method, self.target, self.version = b"", b"", "1.1"
         self.headers: list[tuple[bytes, bytes]] = []
         self.has_head = False
-        self.head_error = ""
-        """Why the request head is invalid. Empty if it is valid."""
+        self.head_error: tuple[int, str] | None = None
+        """The status and the reason with which to reject an invalid request head."""
+        self.write_failed: trio.Event | None = None
+        """Created at the end of the client's input, and set once a write has failed."""
         self.keep_alive = False
         self.expects_continue = False
         """Whether the client is still waiting for ``100 Continue`` (RFC 9110, section 10.1.1)."""
@@ -203,9 +205,13 @@ class Http1:
         request.keep_alive = request.version == "1.1" and parser.should_keep_alive()
         names = [name for name, _ in request.headers]
         if names.count(b"host") != 1 and (request.version == "1.1" or b"host" in names):
-            request.head_error = "exactly one Host header is required"
-        if any(n == b"transfer-encoding" and v.lower() != b"chunked" for n, v in request.headers):
-            request.head_error = "the only supported Transfer-Encoding is chunked"
+            request.head_error = 400, "exactly one Host header is required"
+        if b"transfer-encoding" in names:
+            codings = b",".join(v for n, v in request.headers if n == b"transfer-encoding").lower()
+            if codings != b"chunked":
+                # Unless chunked is last, the length of the body is unknown (RFC 9112, section 6.3).
+                status = 501 if codings.rpartition(b",")[2].strip() == b"chunked" else 400
+                request.head_error = status, "the only supported Transfer-Encoding is chunked"
         if b"expect" in names and request.version == "1.1":
             request.expects_continue = (b"expect", b"100-continue") in [
                 (name, value.lower()) for name, value in request.headers
@@ -287,14 +293,18 @@ class Http1:
             await self._reject(431, f"the request head exceeds {MAX_HEAD_BYTES} bytes")
             return None
         if request.head_error:
-            await self._reject(400, f"invalid HTTP request: {request.head_error}")
+            status, reason = request.head_error
+            await self._reject(status, f"invalid HTTP request: {reason}")
             return None
         return request
 
     async def _reject(self, status: int, detail: str) -> None:
         """Send an error response for a malformed request, and prepare to close the connection."""
+        rejected = ParsedRequest()
+        # Keep the method, because the response to HEAD has no body.
+        rejected.method = self._requests[0].method if self._requests else b""
         self._requests.clear()
-        self._requests.append(ParsedRequest())
+        self._requests.append(rejected)
         self._must_close = True
         await Problem(status, detail).response()({"type": "http"}, self._receive, self._send)
         await self._linger()
@@ -324,8 +334,12 @@ class Http1:
                 request.end_delivered = request.is_complete
                 return {"type": "http.request", "body": body, "more_body": not request.is_complete}
             if self._parse_error is not None and not request.is_complete:
-                # The rest of the body cannot be parsed, so treat the client as disconnected.
-                self._is_disconnected = True
+                # The rest of the body cannot be parsed, but the client can still get an error.
+                self._must_close = True
+                break
+            if request.write_failed is not None:
+                if request.is_complete:
+                    await request.write_failed.wait()
                 break
             if request.expects_continue:
                 request.expects_continue = False
@@ -338,7 +352,11 @@ class Http1:
             )
             self._pipelined_bytes += len(data) if request.is_complete else 0
             self._feed(data)
-            self._is_disconnected = not data
+            if not data:
+                # The client may have closed only its sending side (RFC 9112, section 9.6).
+                request.write_failed = trio.Event()
+                self._must_close |= not request.is_complete
+                return {"type": "http.disconnect", HALF_CLOSED_KEY: True}
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Message) -> None:
@@ -401,6 +419,8 @@ class Http1:
             )
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self._is_disconnected = True
+            if (write_failed := self._requests[0].write_failed) is not None:
+                write_failed.set()
         except trio.Cancelled:
             # The response may be truncated, and the client would mistake the next response for the
             # remainder.

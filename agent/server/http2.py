@@ -12,8 +12,6 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import trio
-from h2.config import H2Configuration
-from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import (
     ConnectionTerminated,
@@ -25,13 +23,16 @@ from h2.events import (
     StreamReset,
     WindowUpdated,
 )
-from h2.exceptions import ProtocolError
-from h2.settings import SettingCodes
-from hyperframe.frame import Frame, GoAwayFrame
+from h2.exceptions import ProtocolError, StreamClosedError
 from starlette.types import ASGIApp, Message
 
-from coterie.agent.http.requests.bodies import BODY_COMPLETE_KEY, DISCONNECT_CALLBACK_KEY
+from coterie.agent.http.requests.bodies import (
+    BODY_COMPLETE_KEY,
+    DISCONNECT_CALLBACK_KEY,
+    HEADERS_ONLY_KEY,
+)
 from coterie.agent.server.http1 import MAX_READ_BYTES, build_scope, http_date
+from coterie.agent.server.http2_protocol import ServerConnection, StreamRejected
 from coterie.agent.server.sockets import Stream, connection_scope, read, write_without_yield
 from coterie.node.log_events import log_event
 
@@ -54,22 +55,11 @@ MAX_SEND_BATCH_BYTES = 2**18
 GOAWAY_TIMEOUT_SECONDS = 0.1
 """Maximum time to flush the final frames, which a stalled client may never read."""
 
+MIN_PING_INTERVAL_SECONDS = 0.002
+MAX_PING_INTERVAL_SECONDS = 0.5
+"""The bounds of the backoff between PING frames after the client has closed its side."""
+
 log = logging.getLogger("coterie.http")
-
-
-class GracefulH2Connection(H2Connection):
-    """An `H2Connection` that finishes in-flight responses after a client's graceful GOAWAY."""
-
-    def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
-        """Ignore a GOAWAY frame that has no error code.
-
-        Such a frame only means that the client will start no new requests, as Node.js does after
-        `close()`. h2 would drop the pending responses. The client closes the connection once it has
-        received them. If the agent closed it instead, data in flight could be lost.
-        """
-        if frame.error_code == ErrorCodes.NO_ERROR:
-            return [], []
-        return super()._receive_goaway_frame(frame)
 
 
 class Http2:
@@ -97,10 +87,10 @@ class Http2:
         self._on_idle = on_idle
         self._on_busy = on_busy
         self._requests: dict[int, Request] = {}
-        config = H2Configuration(
-            client_side=False, header_encoding=None, validate_outbound_headers=False
-        )
-        self.http = GracefulH2Connection(config)
+        self.http = ServerConnection(MAX_STREAMS, STREAM_WINDOW_BYTES)
+        self.is_input_closed = False
+        """Whether the client has closed its side of the connection, and possibly both sides."""
+        self._is_broken = False
         self.window_opened = trio.lowlevel.ParkingLot()
         """Requests wait here while flow control blocks their response."""
         self._unsent: list[bytes] = []
@@ -110,12 +100,6 @@ class Http2:
     async def run(self) -> None:
         """Serve requests until the connection closes."""
         self.http.initiate_connection()
-        self.http.update_settings(
-            {
-                SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
-                SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
-            }
-        )
         self.http.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
         self.queue_output()
         writing = trio.CancelScope(shield=True)
@@ -152,8 +136,10 @@ class Http2:
                 data, self._unsent = b"".join(self._unsent), []
                 # If the write fails, the reader task sees the disconnect too and notifies all
                 # requests.
-                with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                try:
                     await write_without_yield(self._stream, data)
+                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                    self._is_broken = True
                 sent.set()
 
     async def _read(self, nursery: trio.Nursery) -> None:
@@ -170,6 +156,7 @@ class Http2:
                     await self.flush()
                 data = data or await read(self._stream, MAX_READ_BYTES)
                 if not data:
+                    await self._finish_responses()
                     break
                 bytes_read += len(data)
                 events, data = self.http.receive_data(data), b""
@@ -179,6 +166,22 @@ class Http2:
         for request in self._requests.values():
             request.on_disconnect()
         self.window_opened.unpark_all()
+
+    async def _finish_responses(self) -> None:
+        """Wait for the pending responses after the end of input, unless the client is gone.
+
+        Only a write reveals whether the client has closed both sides, so send PING frames.
+        """
+        self.is_input_closed = True
+        self.window_opened.unpark_all()
+        for request in self._requests.values():
+            request.on_input_closed()
+        interval = MIN_PING_INTERVAL_SECONDS
+        while self._requests and not self._is_broken:
+            self.http.ping(bytes(8))
+            self.queue_output()
+            await trio.sleep(interval)
+            interval = min(2 * interval, MAX_PING_INTERVAL_SECONDS)
 
     def _handle_event(self, event: Event, nursery: trio.Nursery) -> None:
         request = self._requests.get(getattr(event, "stream_id", 0))
@@ -192,16 +195,19 @@ class Http2:
                     self._serve_request, request, event.headers, nursery.cancel_scope
                 )
             else:
-                self.http.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
+                # A later frame of the same read may have closed the stream.
+                with suppress(StreamClosedError):
+                    self.http.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)
         elif isinstance(event, WindowUpdated | RemoteSettingsChanged):
             self.window_opened.unpark_all()
         elif request is None:
-            pass
+            if isinstance(event, DataReceived):
+                self.http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
         elif isinstance(event, DataReceived):
             request.on_data(event.data, event.flow_controlled_length)
         elif isinstance(event, StreamEnded):
             request.on_end_stream()
-        elif isinstance(event, StreamReset):
+        elif isinstance(event, StreamReset | StreamRejected):
             request.on_disconnect()
             self.window_opened.unpark_all()
 
@@ -280,6 +286,11 @@ class Request:
         self._is_complete = True
         self._wakeup.set()
 
+    def on_input_closed(self) -> None:
+        """Abort the request if the end of input has truncated its body."""
+        if not self._is_complete:
+            self.on_disconnect()
+
     def on_disconnect(self) -> None:
         """Handle a stream reset or the loss of the connection."""
         self._is_disconnected = True
@@ -336,7 +347,8 @@ class Request:
             self._has_trailers = message.get("trailers", False)
             status = (b":status", b"%d" % message["status"])
             headers = [status, *message.get("headers", ()), (b"date", http_date(int(time.time())))]
-            self._http.send_headers(self.stream_id, headers)
+            self._response_complete = message.get(HEADERS_ONLY_KEY, False)
+            self._http.send_headers(self.stream_id, headers, end_stream=self._response_complete)
         else:
             self._response_complete = True
             self._http.send_headers(self.stream_id, message["headers"], end_stream=True)
@@ -354,6 +366,9 @@ class Request:
                     start += size
                 if more or start < len(data):
                     await self._connection.flush()
+            elif self._connection.is_input_closed:
+                # The client can no longer open the window.
+                self.on_disconnect()
             else:
                 await self._connection.window_opened.park()
             if self._is_disconnected:

@@ -35,6 +35,7 @@ from coterie.node.errors import HTTPS_REQUIRED_MESSAGE
 STREAMED_ROUTES = {
     ("POST", "/v1/restore"),
     ("POST", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"),
+    ("POST", "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"),
 }
 """Routes that read the request body themselves, because the body is large or the client expects a
 response before it has finished sending.

@@ -13,7 +13,9 @@ from typing import Any
 
 import trio
 
+from coterie.agent.http.requests.bodies import LIVENESS_TIMEOUT_KEY
 from coterie.agent.server.auditing import peer_credentials
+from coterie.agent.server.liveness import LivenessTimeout
 
 Stream = trio.SocketStream | trio.SSLStream[trio.SocketStream]
 
@@ -27,6 +29,7 @@ def connection_scope(stream: Stream) -> dict[str, Any]:
         "client": _client_address(transport.socket) if is_inet else None,
         "server": transport.socket.getsockname()[:2] if is_inet else None,
         "state": peer_credentials(transport),
+        LIVENESS_TIMEOUT_KEY: LivenessTimeout(transport.socket) if is_inet else None,
     }
 
 

@@ -11,7 +11,7 @@ import json
 import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
-from contextlib import aclosing
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from itertools import islice
 from types import NoneType
 from typing import Any, Literal, NoReturn, TypeVar
@@ -62,6 +62,8 @@ def to_json(content: Any) -> str:
     return ENCODER.encode(content)
 
 
+EVENT_STREAM = "text/event-stream"
+
 NO_BUFFERING_HEADERS = {"X-Accel-Buffering": "no"}
 """Makes nginx forward each chunk immediately instead of waiting for its buffers to fill."""
 
@@ -70,7 +72,8 @@ class StreamResponse(StreamingResponse):
     """A streaming response that closes its source as soon as the client disconnects.
 
     Starlette's `StreamingResponse` would leave the source to the garbage collector. `on_close` is
-    called when the response has finished, even if sending never started.
+    called when the response has finished, even if sending never started. `is_lease` means that the
+    client holds a leadership or a presence entry for as long as the response lasts.
     """
 
     def __init__(
@@ -78,14 +81,21 @@ class StreamResponse(StreamingResponse):
         source: AsyncGenerator[str, None] | AsyncGenerator[bytes, None],
         media_type: str,
         on_close: Callable[[], None] = lambda: None,
+        *,
+        is_lease: bool = False,
     ) -> None:
         super().__init__(source, headers=NO_BUFFERING_HEADERS, media_type=media_type)
         self.source = source
         self.on_close = on_close
+        self.is_lease = is_lease
 
-    async def __call__(self, _: Scope, receive: Receive, send: Send) -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        is_finite = self.media_type != EVENT_STREAM
         try:
-            await run_until_disconnect(receive, lambda: self.stream_response(send))
+            with liveness_timeout(scope) if self.is_lease else nullcontext():
+                await run_until_disconnect(
+                    receive, lambda: self.stream_response(send), allow_half_close=is_finite
+                )
         finally:
             self.on_close()
 
@@ -95,8 +105,12 @@ class StreamResponse(StreamingResponse):
             await super().stream_response(send)
 
 
-async def run_until_disconnect(receive: Receive, respond: Callable[[], Awaitable[None]]) -> None:
+async def run_until_disconnect(
+    receive: Receive, respond: Callable[[], Awaitable[None]], *, allow_half_close: bool
+) -> None:
     """Run `respond`, and cancel it if the client disconnects.
+
+    With `allow_half_close`, the end of the client's input does not count as a disconnect.
 
     An exception from `respond` propagates as is, without being wrapped in an `ExceptionGroup`.
     """
@@ -104,7 +118,9 @@ async def run_until_disconnect(receive: Receive, respond: Callable[[], Awaitable
     async with trio.open_nursery() as nursery:
 
         async def cancel_on_disconnect() -> None:
-            while (await receive())["type"] != "http.disconnect":
+            while (message := await receive())["type"] != "http.disconnect" or (
+                allow_half_close and HALF_CLOSED_KEY in message
+            ):
                 pass
             nursery.cancel_scope.cancel()
 
@@ -187,6 +203,24 @@ DISCONNECT_CALLBACK_KEY = "coterie.gone"
 """ASGI scope key, present for HTTP/2 only. The value is a function that registers a callback to run
 when the client resets the stream or disconnects.
 """
+
+
+HALF_CLOSED_KEY = "coterie.half_closed"
+"""Key in an ``http.disconnect`` message over HTTP/1.1. The client's input has ended, but the client
+may still be reading. The next `receive` returns once a write has failed.
+"""
+
+HEADERS_ONLY_KEY = "coterie.headers_only"
+"""Key in an ``http.response.start`` message over HTTP/2. If true, the headers end the stream."""
+
+LIVENESS_TIMEOUT_KEY = "coterie.liveness_timeout"
+"""ASGI scope key of the connection's `LivenessTimeout`, which is None for a Unix socket."""
+
+
+def liveness_timeout(scope: Scope) -> AbstractContextManager[None]:
+    """Return a context in which the connection closes soon after the client's host vanishes."""
+    timeout = scope.get(LIVENESS_TIMEOUT_KEY)
+    return nullcontext() if timeout is None else timeout.enabled()
 
 
 async def read_request_body(

@@ -45,6 +45,8 @@ class Router:
     """An ASGI application that dispatches each request to the matching route."""
 
     def __init__(self, routes: Iterable[Route]) -> None:
+        self.fallback: Callable[[Scope], ASGIApp | None] = lambda _: None
+        """May return a response to send instead of a 404, if no route matches the path."""
         self._paths: dict[str, dict[str, PathRoutes]] = defaultdict(dict)
         for route in routes:
             fixed, parameter, _ = route.path.partition("{")
@@ -99,6 +101,8 @@ class Router:
             raise Problem(
                 405, f"{method} {path}: method not allowed, use {methods}", {"Allow": methods}
             )
+        if (response := self.fallback(scope)) is not None:
+            return response
         raise Problem(404, f"{method} {path}: no such path")
 
     def _candidates(self, path: str) -> Iterable[PathRoutes]:

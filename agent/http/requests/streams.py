@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import trio
 from starlette.responses import Response
 
+from coterie.agent.http.requests.bodies import EVENT_STREAM as EVENT_STREAM  # noqa: PLC0414
 from coterie.agent.http.requests.bodies import StreamResponse, jsonable, to_json_key
 from coterie.agent.http.requests.serializers import event_object, instance_object
 from coterie.gossip import MemberEvent, UserEvent, UserEventsLost
@@ -31,8 +32,6 @@ from coterie.node.subscriptions import (
     ThrottledReader,
     ValueChanged,
 )
-
-EVENT_STREAM = "text/event-stream"
 
 KEEP_ALIVE_SECONDS = 10.0
 """Idle time in seconds after which a stream sends a keep-alive comment."""
@@ -64,6 +63,15 @@ def sse_response(reader: Reader[Any], on_close: Callable[[], None] = lambda: Non
     `on_close` is called when the stream has ended.
     """
     return StreamResponse(format_events(ThrottledReader(reader)), EVENT_STREAM, on_close)
+
+
+def lease_response(reader: Reader[Any], release: Callable[[], None]) -> Response:
+    """Stream events like `sse_response`, and call `release` once the client is gone.
+
+    The stream also ends if the client's host stops responding.
+    """
+    events = format_events(ThrottledReader(reader))
+    return StreamResponse(events, EVENT_STREAM, release, is_lease=True)
 
 
 class LargeEvent(NamedTuple):

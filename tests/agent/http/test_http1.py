@@ -48,10 +48,10 @@ INNER = f"PUT /v1/registers/inner HTTP/1.1\r\n{HOST}Content-Length: 1\r\n\r\n1"
         ),
         ([put(f"Content-Length: {len(INNER)}\r\n{UPGRADE}", INNER)], [400], "JSON"),
         ([put(CHUNKED, '3\r\n"x"\r\n0\r\nOrigin: http://evil.example\r\n\r\n')], [200], '"x"}'),
-        ([put(CHUNKED, "zz\r\n")], [], ""),
+        ([put(CHUNKED, "zz\r\n")], [400], "truncated"),
         (
             [put("Transfer-Encoding: gzip, chunked\r\n", "0\r\n\r\n")],
-            [400],
+            [501],
             "only supported Transfer-Encoding is chunked",
         ),
         ([put("Expect: 100-continue\r\nContent-Length: 3\r\n", '"y"') + GET], [200, 200], '"y"}'),
