@@ -537,6 +537,7 @@ class Peer(NamedValues):
 
     def _on_clone_detected(self, original: Claim, now: int) -> None:
         self._identity_changes.reset_identity(original, now)
+        self._forget_epoch(self.name)
 
     def invalidations(self, group: str, changed: Callable[[bytes | None], None]) -> Invalidations:
         """Open the invalidation channel of the cache group `group`.
@@ -1392,6 +1393,8 @@ class _HookDispatcher(PeerHooks):
 
     def on_renamed(self, rival: Address, now: int) -> None:
         self._peer._identity_changes.after_rename("renamed", rival, now)
+        # The new name may have belonged to a failed member.
+        self._peer._forget_epoch(self._peer.name)
 
     def on_leave_complete(self) -> None:
         self._peer.phase = "left"
