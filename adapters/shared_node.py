@@ -122,4 +122,6 @@ def _after_fork() -> None:
     _Shared.lock, _Shared.ready = Lock(), None
 
 
-os.register_at_fork(after_in_child=_after_fork)
+# A cache that uses an agent also works on Windows.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

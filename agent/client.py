@@ -178,6 +178,9 @@ class Client:
         """Return whether the agent has closed the idle connection, for example by restarting."""
         if self._connection.sock is None:
             return False
+        # Windows and eventlet have no `poll`. Elsewhere, `select` fails for descriptors above 1023.
+        if not hasattr(select, "poll"):
+            return bool(select.select([self._connection.sock], [], [], 0)[0])
         poller = select.poll()
         poller.register(self._connection.sock, select.POLLIN)
         return bool(poller.poll(0))
@@ -344,6 +347,8 @@ def _create_connection(
     if not is_secure and (ca or cert or key):
         raise ValueError(f"certificates require an https:// address, got {agent!r}")
     if agent.startswith("unix:"):
+        if not hasattr(socket, "AF_UNIX"):
+            raise ValueError(f"cannot use {agent!r}: this platform has no Unix sockets")
         return UnixConnection(agent.removeprefix("unix:"), timeout)
     parts = urlsplit(agent)
     is_http = parts.scheme in ("http", "https")

@@ -225,7 +225,8 @@ def measure(
     if not work:
         progress(f"no case, configuration or seed matches {only!r}")
     pooled: dict[str, dict[str, list[Samples]]] = {}
-    for result in run_tasks(work, jobs if jobs > 0 else len(os.sched_getaffinity(0))):
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    for result in run_tasks(work, jobs if jobs > 0 else cores or 1):
         progress(f"{result.task}: {result.wall:.1f} s")
         configurations = pooled.setdefault(result.task.case, {})
         configurations.setdefault(result.task.configuration, []).append(result.samples)

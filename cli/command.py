@@ -87,6 +87,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return exit_code(error)
     except ModuleNotFoundError as error:
         return report_missing_module(error)
+    except ImportError as error:
+        if error.name != "coterie.node.unix":
+            raise
+        print_error(str(error))
+        return EXIT_FAILURE
 
 
 def misspelled_variable_warnings() -> Iterator[str]:

@@ -7,7 +7,7 @@ import sys
 
 def main() -> int:
     """Import the command-line interface and run it."""
-    if sys.argv[1:2] == ["agent"]:
+    if sys.argv[1:2] == ["agent"] and hasattr(signal, "pthread_sigmask"):
         # During the imports, SIGINT would end Python with a traceback, and process 1 of a container
         # would never see SIGTERM. Block the signals until `agent/process/signals.py` handles them.
         held = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)

@@ -26,7 +26,6 @@ section therefore only queues its notifications (`call_soon`), and they run afte
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections import deque
@@ -45,6 +44,7 @@ from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, DeferredCall, Mutati
 from coterie.node.errors import ForkedError, NodeClosed, NodeError
 from coterie.node.private_apis import is_owned, protect_weakref_callbacks
 from coterie.node.real_clock import monotonic
+from coterie.node.unix import register_at_fork
 
 NO_KWARGS: Mapping[str, Any] = {}
 
@@ -479,7 +479,7 @@ def reset_in_forked_child(on_fork: Callable[[T], object]) -> WeakSet[T]:
         for each in list(objects):
             on_fork(each)
 
-    os.register_at_fork(after_in_child=after_fork)
+    register_at_fork(after_in_child=after_fork)
     return objects
 
 

@@ -1,6 +1,12 @@
-"""Splits parametrized cases between CI and `make long`."""
+"""Splits parametrized cases between CI and `make long`, and marks tests that need Linux."""
+
+import sys
 
 import pytest
+
+linux_only = pytest.mark.skipif(
+    sys.platform != "linux", reason="needs /proc, /dev/full or all of 127.0.0.0/8"
+)
 
 
 def few(cases, number=1):

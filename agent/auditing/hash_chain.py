@@ -11,7 +11,6 @@ verified together or individually.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
@@ -20,6 +19,8 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from coterie.node.storage.atomic_file import sync_directory, sync_file
 
 RECORD_PATTERN = re.compile(rb'(\{"n":([0-9]{1,18})\b.*),"hash":"([0-9a-f]{64})"\}\n')
 """Matches a record. The groups are the hashed bytes, the sequence number and the hash."""
@@ -206,7 +207,7 @@ class ChainFile:
         try:
             while written < len(data):
                 written += os.write(self._fd, data[written:])
-            os.fsync(self._fd)
+            sync_file(self._fd)
         except OSError:
             self._scan(self._size, after=self.last)
             raise
@@ -242,14 +243,13 @@ class ChainFile:
 
 def _open_locked(path: Path) -> int:
     """Open or create `path` for appending, lock it, and fsync its directory."""
+    # Imported here, because `coterie audit` reads logs on any platform.
+    from coterie.node.unix import fcntl
+
     fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        directory = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(path.parent)
     except BaseException:
         os.close(fd)
         raise

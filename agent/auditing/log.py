@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-import pwd
 import sqlite3
 import time
 from collections.abc import Iterable, Sequence
@@ -25,6 +24,7 @@ from coterie.agent.auditing.inspection import CHECKPOINT_KEY, read_checkpoint, s
 from coterie.agent.auditing.salts import Salts
 from coterie.node.errors import StartError
 from coterie.node.log_events import log_event
+from coterie.node.unix import pwd
 
 log = logging.getLogger("coterie")
 

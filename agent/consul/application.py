@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import re
-import resource
 import socket
 from collections.abc import Awaitable, Mapping
 from functools import cache, lru_cache
@@ -49,6 +48,7 @@ from coterie.node.log_events import log_event
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import Lagged
+from coterie.node.unix import resource
 
 log = logging.getLogger("coterie.consul")
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import resource
 import shlex
 import shutil
 import tempfile
@@ -34,6 +33,7 @@ from coterie.node.discovery.instances import Instance, member_check
 from coterie.node.driver import clock
 from coterie.node.durations import NS
 from coterie.node.node import Node
+from coterie.node.unix import resource
 from coterie.node.warning_messages import format_warning
 
 QUERY_TIMEOUT_SECONDS = 1.0

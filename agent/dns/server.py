@@ -122,10 +122,14 @@ def _reply_pktinfo(ancillary: tuple[int, int, bytes]) -> tuple[int, int, bytes]:
     """Convert a query's packet info into the packet info for its reply.
 
     For IPv4, clear the interface index in the first four bytes. Otherwise the reply would leave
-    through the receiving interface regardless of the routing table.
+    through the receiving interface regardless of the routing table. The next four bytes are the
+    source address. macOS leaves them empty, so use the query's destination address, which follows.
     """
     level, kind, data = ancillary
-    return level, kind, bytes(4) + data[4:] if level == socket.IPPROTO_IP else data
+    if level != socket.IPPROTO_IP:
+        return ancillary
+    source, destination = data[4:8], data[8:]
+    return level, kind, bytes(4) + (source if any(source) else destination) + destination
 
 
 async def _serve_tcp(listener: socket.socket, respond: Callable[[bytes], bytes | None]) -> None:

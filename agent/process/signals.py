@@ -20,6 +20,9 @@ from types import FrameType
 
 import trio
 
+# SIGHUP exists only on Unix.
+import coterie.node.unix  # noqa: F401
+
 SIGNAL_DEBOUNCE_SECONDS = 0.2
 """Two signals within this many seconds count as one. A wrapper script that forwards Ctrl-C delivers
 the same signal twice.

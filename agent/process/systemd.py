@@ -63,7 +63,7 @@ class SystemdNotifier:
         if not self._address:
             return
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                 sock.settimeout(0)
                 sock.sendto(line.encode(), self._address)
         except (OSError, ValueError) as error:

@@ -16,7 +16,6 @@ there (see `RequestMiddleware`). With tokens, it serves any client whose token p
 
 from __future__ import annotations
 
-import resource
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
@@ -53,6 +52,7 @@ from coterie.agent.server.openapi import OpenApiRoutes
 from coterie.gossip import Address
 from coterie.node import internal_api
 from coterie.node.node import Node
+from coterie.node.unix import resource
 
 HEALTH_LISTENER_PATHS = ("/healthz", "/readyz", "/metrics", "/grpc.health.v1.Health/Check")
 """The only paths that the health listener serves."""

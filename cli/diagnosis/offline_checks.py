@@ -15,6 +15,10 @@ from pathlib import Path
 from socket import SOCK_DGRAM
 from urllib.parse import urlsplit
 
+# The platform check comes before psutil, which has Unix-only imports of its own.
+import coterie.node.unix  # noqa: F401
+
+# isort: split
 import psutil  # type: ignore[import-untyped]
 
 from coterie.agent.access.certificates import Certificates

@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import select
 import sys
-import termios
 import time
-import tty
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from rich.console import Console, Group
 from rich.live import Live
@@ -79,14 +78,17 @@ def _frame(before: Members, after: Members, error_message: str) -> Group:
     return Group(head, Text(error_message, "red"), table)
 
 
+@dataclass(frozen=True)
 class _Keyboard:
     """Reads key presses while the display is active."""
+
+    is_readable: bool
 
     def wait_for_quit(self, seconds: float) -> bool:
         """Wait up to `seconds` seconds. Return True as soon as `q` is pressed or stdin closes."""
         deadline = time.monotonic() + seconds
         while (remaining := deadline - time.monotonic()) > 0:
-            if not sys.stdin.isatty():
+            if not self.is_readable:
                 time.sleep(remaining)
             elif select.select([sys.stdin], [], [], remaining)[0]:
                 # Bypass the buffer of `sys.stdin`. An arrow key sends three bytes, and `select`
@@ -100,12 +102,19 @@ class _Keyboard:
 @contextmanager
 def _open_keyboard() -> Iterator[_Keyboard]:
     """Put the terminal in cbreak mode, so that keys are read immediately and are not echoed."""
+    try:
+        import termios
+        import tty
+    except ImportError:
+        # On Windows, only Ctrl-C ends the display.
+        yield _Keyboard(is_readable=False)
+        return
     if not sys.stdin.isatty():
-        yield _Keyboard()
+        yield _Keyboard(is_readable=False)
         return
     before = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
     try:
-        yield _Keyboard()
+        yield _Keyboard(is_readable=True)
     finally:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)

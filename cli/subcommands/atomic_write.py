@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
-import signal
 from pathlib import Path
 
+from coterie.cli import signals
 from coterie.node.errors import NodeError
-from coterie.node.storage.atomic_file import AtomicFile
+from coterie.node.storage.atomic_file import AtomicFile, sync_file
 
 NEW_FILE_MODE = 0o644
 
@@ -18,7 +18,7 @@ a mount point (common in containers), its directory is read-only or belongs to a
 owner cannot be preserved.
 """
 
-TERMINATION_SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
+TERMINATION_SIGNALS = signals.available("SIGTERM", "SIGINT", "SIGHUP")
 
 
 def check_destination(path: Path) -> None:
@@ -69,16 +69,12 @@ def _write_in_place(path: Path, content: bytes) -> None:
     """Overwrite a file that cannot be replaced. If writing fails, restore the old content."""
     previous = path.read_bytes()
     # Block termination signals, so that they cannot leave the file half written.
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, TERMINATION_SIGNALS)
-    file = os.open(path, os.O_RDWR)
-    try:
-        _overwrite(file, content)
-    except OSError:
-        _overwrite(file, previous)
-        raise
-    finally:
-        os.close(file)
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+    with signals.blocked(TERMINATION_SIGNALS), path.open("r+b", buffering=0) as file:
+        try:
+            _overwrite(file.fileno(), content)
+        except OSError:
+            _overwrite(file.fileno(), previous)
+            raise
 
 
 def _overwrite(file: int, content: bytes) -> None:
@@ -87,4 +83,4 @@ def _overwrite(file: int, content: bytes) -> None:
     while remaining:
         remaining = remaining[os.write(file, remaining) :]
     os.ftruncate(file, length)
-    os.fsync(file)
+    sync_file(file)

@@ -27,6 +27,7 @@ from types import FrameType
 from typing import Any
 
 from coterie.agent.client import AgentUnreachableError, Client
+from coterie.cli import signals
 from coterie.cli.subcommands.common import (
     Subparsers,
     UsageError,
@@ -35,7 +36,7 @@ from coterie.cli.subcommands.common import (
     parse_duration,
 )
 from coterie.cli.subcommands.long_running import Retrier, warn
-from coterie.node.commands.process_groups import signal_group, terminate_group
+from coterie.node.commands.process_groups import has_process_groups, signal_group, terminate_group
 from coterie.node.errors import NodeError
 
 HEARTBEAT_TIMEOUT_SECONDS = 25.0
@@ -58,12 +59,12 @@ LEASE_SECONDS = 60.0
 RESIGN_TIMEOUT_SECONDS = 2.0
 """The timeout for releasing leadership after the command has exited."""
 
-TERMINAL_SIGNALS = signal.SIGINT, signal.SIGQUIT, signal.SIGHUP
+TERMINAL_SIGNALS = signals.available("SIGINT", "SIGQUIT", "SIGHUP")
 """Signals that a terminal sends to a whole process group. They are forwarded to the command's
 group, while other signals go only to the command itself.
 """
 
-FORWARDED_SIGNALS = *TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2
+FORWARDED_SIGNALS = *TERMINAL_SIGNALS, *signals.available("SIGTERM", "SIGUSR1", "SIGUSR2")
 
 WATCHDOG_SCRIPT = """
 read group || exit
@@ -264,7 +265,8 @@ class Command:
             self._watchdog.stdin.write(f"{process.pid}\n".encode())
         self._process = process
         # Ignore Ctrl-Z, because a suspended process could not stop the command.
-        signal.signal(signal.SIGTSTP, signal.SIG_IGN)
+        for number in signals.available("SIGTSTP"):
+            signal.signal(number, signal.SIG_IGN)
         for pending in self._pending_signals:
             self._forward_signal(pending, None)
 
@@ -272,7 +274,9 @@ class Command:
         if self._process is None:
             self._pending_signals.append(number)
         elif number in TERMINAL_SIGNALS:
-            signal_group(self._process.pid, number)
+            # Without groups, the command shares the console and gets Ctrl-C directly.
+            if has_process_groups():
+                signal_group(self._process.pid, number)
         else:
             self._process.send_signal(number)
 
@@ -299,6 +303,8 @@ class Command:
 
 def _start_watchdog(kill_after: float) -> subprocess.Popen[bytes] | None:
     """Start a process that stops the command if this process is killed."""
+    if not has_process_groups():
+        return None
     argv = ["sh", "-c", WATCHDOG_SCRIPT, str(ceil(kill_after))]
     # Run without a watchdog if the host has no shell.
     with suppress(OSError):

@@ -11,6 +11,11 @@ from contextlib import suppress
 POLL_INTERVAL_SECONDS = 0.02
 
 
+def has_process_groups() -> bool:
+    """Return whether the platform can signal a process group. Windows cannot."""
+    return hasattr(os, "killpg")
+
+
 def signal_group(group: int, signum: int = 0) -> bool:
     """Send `signum` to a process group, and return whether the group has any processes."""
     if not signum:
@@ -27,7 +32,14 @@ def signal_group(group: int, signum: int = 0) -> bool:
 
 
 def terminate_group(process: subprocess.Popen[bytes], kill_after: float) -> None:
-    """Send SIGTERM to the group of `process`, then SIGKILL after `kill_after` seconds."""
+    """Send SIGTERM to the group of `process`, then SIGKILL after `kill_after` seconds.
+
+    Without process groups, kill only `process`.
+    """
+    if not has_process_groups():
+        process.kill()
+        process.wait()
+        return
     for signum in (signal.SIGTERM, signal.SIGKILL):
         if process.poll() is not None and not signal_group(process.pid):
             return

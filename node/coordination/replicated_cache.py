@@ -10,7 +10,6 @@ overwriting the integer with a new token also discards them.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
@@ -21,6 +20,7 @@ from typing import Any, Final
 from coterie.crdt import LWWMap
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.node.durations import NS
+from coterie.node.unix import register_at_fork
 
 MISSING: Final = object()
 """The sentinel for a missing key."""
@@ -44,7 +44,7 @@ def _after_fork() -> None:
     _Process.lock, _Process.name = RLock(), token_bytes(8)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+register_at_fork(after_in_child=_after_fork)
 
 
 class ReplicatedCache:

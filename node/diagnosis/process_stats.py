@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import sys
 import time
 from contextlib import suppress
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.gossip import Peer
+from coterie.node.unix import resource
 
 PROCESS_STATS_TOPIC = "coterie.vitals"
 """The topic of the query for process statistics. Its payload is padding, and the response is padded

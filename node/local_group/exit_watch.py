@@ -3,7 +3,8 @@
 Each process creates a named pipe in the group's runtime directories and keeps it open for as long
 as it runs, without ever writing to it. The other processes open the pipe for reading, and the OS
 wakes them with EOF when its last writer is gone. This works across containers, needs no polling,
-and never mistakes a paused process for a dead one.
+and never mistakes a paused process for a dead one. Only where the selector does not report EOF on a
+named pipe, as with kqueue on macOS, are the pipes polled.
 
 On a graceful shutdown, a process removes its pipes before closing them, because it has already
 announced that it is leaving. The pipes of a killed process are removed by the next process to
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from selectors import EVENT_READ, DefaultSelector
 from weakref import WeakSet
@@ -22,6 +23,7 @@ from weakref import WeakSet
 import trio
 
 from coterie.node.node_lock import uninterrupted
+from coterie.node.unix import register_at_fork
 
 PIPE_PREFIX = "runs-"
 """A pipe's name is this prefix followed by the replica ID of its process."""
@@ -30,6 +32,9 @@ MAX_WATCHED_PROCESSES = 64
 """Each watched process costs a file descriptor. In a larger group, a process watches only its
 successors in the circular order of pipe names, so every process has the same number of watchers.
 """
+
+POLL_INTERVAL_SECONDS = 0.1
+"""How often to read the pipes if the selector does not report EOF."""
 
 
 @uninterrupted
@@ -46,6 +51,7 @@ class ExitWatcher:
         """
         self._watched: dict[str, int] = {}
         self._selector = DefaultSelector()
+        self._must_poll = False
         self._changed = trio.Event()
         _watchers.add(self)
 
@@ -60,6 +66,7 @@ class ExitWatcher:
                     continue
                 _remove_stale_pipes(directory)
                 path = directory / f"new-{replica}"
+                self._must_poll = not _selector_reports_eof(path)
                 os.mkfifo(path, 0o600)
                 self._held[os.open(path, os.O_RDWR | os.O_NONBLOCK)] = directory / self._name
                 # Rename the pipe only once it is open, so that it is never visible without a
@@ -71,7 +78,10 @@ class ExitWatcher:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._rescan_loop)
             while True:
-                await trio.lowlevel.wait_readable(self._selector.fileno())
+                if self._must_poll:
+                    await trio.sleep(POLL_INTERVAL_SECONDS)
+                else:
+                    await trio.lowlevel.wait_readable(self._selector.fileno())
                 for replica in self._collect_killed():
                     on_exit(replica)
 
@@ -109,11 +119,16 @@ class ExitWatcher:
 
     def _collect_killed(self) -> list[str]:
         """Return the replica IDs of the processes that exited without removing their pipes."""
-        paths: list[Path] = [key.data for key, _ in self._selector.select(0)]
+        if self._must_poll:
+            keys = [key for key in self._selector.get_map().values() if not _has_writer(key.fd)]
+        else:
+            keys = [key for key, _ in self._selector.select(0)]
+        paths: list[Path] = [key.data for key in keys]
         for path in paths:
             self._unwatch(path.name)
         # The set of successors has changed.
-        self.rescan()
+        if paths:
+            self.rescan()
         return [path.name.removeprefix(PIPE_PREFIX) for path in paths if path.exists()]
 
     def _unwatch(self, name: str) -> None:
@@ -154,13 +169,32 @@ def _remove_stale_pipes(directory: Path) -> None:
 def _open_if_alive(path: Path) -> int | None:
     """Open a pipe for reading. Returns None if the pipe has no writer."""
     fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
+    if _has_writer(fd):
+        return fd
+    os.close(fd)
+    return None
+
+
+def _has_writer(fd: int) -> bool:
     try:
         os.read(fd, 1)
     except BlockingIOError:
         # The read would have returned EOF if there were no writer.
-        return fd
-    os.close(fd)
-    return None
+        return True
+    return False
+
+
+def _selector_reports_eof(path: Path) -> bool:
+    """Test with a temporary pipe at `path` whether the selector reports the loss of its writer."""
+    with ExitStack() as stack:
+        os.mkfifo(path, 0o600)
+        stack.callback(path.unlink)
+        selector = stack.enter_context(DefaultSelector())
+        reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        stack.callback(os.close, reader)
+        selector.register(reader, EVENT_READ)
+        os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK))
+        return bool(selector.select(0))
 
 
 _watchers: WeakSet[ExitWatcher] = WeakSet()
@@ -171,4 +205,4 @@ def _after_fork() -> None:
         watcher.close_descriptors()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+register_at_fork(after_in_child=_after_fork)

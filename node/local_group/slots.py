@@ -17,7 +17,6 @@ usable directory, and running processes recreate deleted files.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
@@ -34,6 +33,7 @@ from coterie.node.errors import StartError
 from coterie.node.key_derivation import as_key, new_secret
 from coterie.node.local_group.runtime_dirs import group_directories, login_directory, make_private
 from coterie.node.node_lock import reset_in_forked_child, uninterrupted
+from coterie.node.unix import fcntl
 
 STARTUP_LOCK_TIMEOUT_SECONDS = 1.0
 """How long to wait for the startup lock. It is normally held for about a millisecond, so a timeout

@@ -21,13 +21,7 @@ from typing import Any, NamedTuple
 
 from coterie.gossip import Address
 from coterie.node.errors import StartError
-
-try:
-    import fcntl
-except ModuleNotFoundError:
-    # The platform check is here because every node imports this module, but the HTTP client does
-    # not.
-    raise ImportError("a node runs on Linux and macOS, but not on Windows; try: use WSL") from None
+from coterie.node.unix import fcntl
 
 GOSSIP_PORT = 7847
 """The default gossip port."""
@@ -46,8 +40,8 @@ IPV4_MAPPED_PREFIX = "::ffff:"
 DOCUMENTATION_ADDRESSES = ("2001:db8::1", "192.0.2.1")
 """Reserved addresses that no network uses, so they match only the default route."""
 
-SIOCGIFADDR = 0x8915
-"""The ioctl that returns an interface's IPv4 address; see linux/sockios.h and netdevice(7)."""
+SIOCGIFADDR = 0x8915 if sys.platform == "linux" else 0xC0206921
+"""The ioctl that returns an interface's IPv4 address, on Linux and on macOS."""
 
 IFREQ_BYTES = 40
 """The size of `struct ifreq`: a 16-byte name followed by a `sockaddr_in`."""
@@ -322,7 +316,7 @@ def wait_while_tentative(is_wanted: Callable[[Ipv6Address], bool]) -> None:
 
 
 def interface_addresses(interface: str) -> list[str]:
-    """Return the usable addresses of `interface`, IPv6 first. The list is empty except on Linux.
+    """Return the usable addresses of `interface`, IPv6 first. macOS reports only IPv4.
 
     An IPv6 address is usable once it has passed duplicate address detection. Temporary and
     deprecated addresses come after stable addresses, because they expire.
@@ -334,7 +328,7 @@ def interface_addresses(interface: str) -> list[str]:
     ]
     usable.sort(key=lambda each: each.flags & (IFA_F_TEMPORARY | IFA_F_DEPRECATED))
     found = [each.host for each in usable]
-    if sys.platform == "linux":
+    if sys.platform in ("linux", "darwin"):
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             request = interface.encode().ljust(IFREQ_BYTES, b"\0")
             found.append(socket.inet_ntoa(fcntl.ioctl(probe, SIOCGIFADDR, request)[20:24]))

@@ -4,11 +4,33 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 from contextlib import suppress
 
 from coterie.node.errors import NodeError
 
 ACL_ATTRIBUTE = "system.posix_acl_access"
+
+
+def sync_file(fd: int) -> None:
+    """Flush `fd` to stable storage. On macOS, `fsync` leaves the data in the drive's cache."""
+    os.fsync(fd)
+    if sys.platform == "darwin":
+        import fcntl
+
+        # Some file systems do not support this.
+        with suppress(OSError):
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+
+
+def sync_directory(path: str | os.PathLike[str]) -> None:
+    """Flush the entries of the directory `path`, except on Windows, which cannot open it."""
+    if hasattr(os, "O_DIRECTORY"):
+        directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            sync_file(directory)
+        finally:
+            os.close(directory)
 
 
 class AtomicFile:
@@ -39,6 +61,9 @@ class AtomicFile:
         """Set `mode`, and copy the owner and ACL of the file being replaced, whose status is
         `previous`. Raises `OSError` if the current user is not permitted to.
         """
+        # Windows has neither owners nor modes.
+        if not hasattr(os, "fchown") or not hasattr(os, "fchmod"):
+            return
         fd = self._file.fileno()
         current = os.fstat(fd)
         if previous and (current.st_uid, current.st_gid) != (previous.st_uid, previous.st_gid):
@@ -51,14 +76,10 @@ class AtomicFile:
     def finish(self) -> None:
         """Flush the file to disk and rename it to its final path."""
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         self._file.close()
         os.replace(self._temp_path, self._path)
-        directory = os.open(os.path.dirname(self._path), os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(os.path.dirname(self._path))
 
     def discard(self) -> None:
         """Remove the temporary file. Does nothing after `finish`."""

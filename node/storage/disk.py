@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import logging
 import math
 import os
@@ -53,6 +52,7 @@ from coterie.node.storage.records import (
     file_id_of,
     stored_key_id,
 )
+from coterie.node.unix import fcntl, register_at_fork
 
 log = logging.getLogger("coterie")
 
@@ -479,7 +479,7 @@ def _after_fork() -> None:
         each.release()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork)
+register_at_fork(before=_before_fork, after_in_parent=_after_fork)
 
 
 def lock_file(path: Path) -> IO[bytes]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import tempfile
 from contextlib import suppress
@@ -11,6 +10,7 @@ from weakref import finalize
 
 from coterie.gossip import Address, auto_naming
 from coterie.node.config import Config, HostName, resolve_data_dir
+from coterie.node.unix import fcntl
 
 FORK_NUMBER_LIMIT = 10_000
 """The exclusive upper bound on fork numbers. A process that finds no free number uses its process

@@ -11,7 +11,6 @@ other handlers.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterator
 from contextlib import suppress
 from queue import SimpleQueue
@@ -20,6 +19,7 @@ from traceback import walk_tb
 
 from coterie.node.log_prefix import log
 from coterie.node.node_lock import is_any_lock_held
+from coterie.node.unix import register_at_fork
 
 
 class LogThread(logging.Filter):
@@ -122,4 +122,4 @@ def _report_error(handler: logging.Handler, record: logging.LogRecord) -> None:
 
 log_thread = LogThread()
 log.addFilter(log_thread)
-os.register_at_fork(after_in_child=log_thread._reset)
+register_at_fork(after_in_child=log_thread._reset)

@@ -7,7 +7,6 @@ them. The wait is bounded, so a forgotten node never prevents the process from e
 from __future__ import annotations
 
 import atexit
-import os
 import signal
 import sys
 from functools import wraps
@@ -21,6 +20,7 @@ from coterie.node.network.addresses import is_localhost, split_join
 from coterie.node.private_apis import forget_idle_worker_threads
 from coterie.node.real_clock import monotonic
 from coterie.node.threaded.log_thread import log_thread
+from coterie.node.unix import register_at_fork
 
 EXIT_TIMEOUT_SECONDS = 10.0
 """How long an exiting process waits for its nodes to leave, in addition to their `handover`
@@ -150,7 +150,7 @@ def after_fork() -> None:
 
 
 atexit.register(leave_all)
-os.register_at_fork(after_in_child=after_fork)
+register_at_fork(after_in_child=after_fork)
 
 
 def reject_green_threads() -> None:

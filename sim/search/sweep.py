@@ -123,6 +123,10 @@ def _sigint_blocked() -> Iterator[None]:
     The worker inherits the signal mask. Otherwise, a Ctrl-C before `_init_worker` would print a
     traceback.
     """
+    # Windows has no signal masks.
+    if not hasattr(signal, "pthread_sigmask"):
+        yield
+        return
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield

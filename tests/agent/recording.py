@@ -6,9 +6,12 @@ import os
 import selectors
 import socket
 import subprocess
+import sys
 import threading
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import pytest
 
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import READY_LINE_PATTERN, spawn_agent
@@ -35,6 +38,8 @@ class Relay(threading.Thread):
     """
 
     def __init__(self, names: str) -> None:
+        if sys.platform != "linux":
+            pytest.skip(f"only Linux has {AGENT_HOST} by default")
         super().__init__(name="relay", daemon=True)
         self.recorded: list[Recorded] = []
         self.ports = {name: socket.socket(type=socket.SOCK_DGRAM) for name in names}

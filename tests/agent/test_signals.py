@@ -26,6 +26,7 @@ from coterie.agent.client import AgentProblemError, AgentUnreachableError, Clien
 from coterie.agent.process.listeners import open_listeners
 from coterie.cli.demo.cluster import Agent, Cluster
 from coterie.node import Config, Node
+from tests.marks import linux_only
 from tests.node.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -297,6 +298,7 @@ def test_child_agent_exits_with_parent_unless_released(start: Start, tmp_path: P
     assert free.wait(20) == 0
 
 
+@linux_only
 def test_agent_runs_with_closed_standard_streams(start: Start) -> None:
     agent = start("sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *AGENT)
     files = Path(f"/proc/{agent.pid}/fd")

@@ -21,6 +21,7 @@ from coterie.node.key_derivation import new_secret
 from coterie.node.network import udp
 from coterie.node.storage.disk import Disk
 from tests.cli.running import Output, run, run_failing, run_ok
+from tests.marks import linux_only
 
 
 def test_no_arguments_prints_getting_started_text(capsys: Output) -> None:
@@ -330,6 +331,7 @@ def test_agent_without_its_extra_shows_install_command(
     assert "pip install 'coterie[agent]'" in line
 
 
+@linux_only
 def test_stdout_write_failure_gives_one_line_error(agent: Agent) -> None:
     command_line = [sys.executable, "-P", "-m", "coterie", "members"]
     with Path("/dev/full").open("wb") as full:

@@ -11,6 +11,8 @@ import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import psutil
+
 from tests.node.waiting import until
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
@@ -105,6 +107,9 @@ class Example:
 
 def children(process):
     """Return the process IDs of a server's workers."""
-    found = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text("utf-8").split()
-    commands = {int(pid): Path(f"/proc/{pid}/cmdline").read_text("utf-8") for pid in found}
+    commands = {}
+    for child in psutil.Process(process.pid).children():
+        # A worker may exit during the scan.
+        with suppress(psutil.NoSuchProcess):
+            commands[child.pid] = " ".join(child.cmdline())
     return [pid for pid, command in commands.items() if "resource_tracker" not in command]

@@ -23,6 +23,7 @@ from coterie.agent.dns import responder as dns_responder
 from coterie.agent.dns import zone as dns_zone
 from coterie.node.discovery.registry import Services
 from tests.agent.discovery.listeners import discovery_agent, until
+from tests.marks import linux_only
 
 
 async def resolve(agent, name, kind="A", *, tcp=False, payload=None, host=None):
@@ -362,6 +363,7 @@ async def test_queries_fail_after_node_leaves():
         assert (await agent.http_request("GET", "catalog/services")).status == 500
 
 
+@linux_only
 async def test_response_is_sent_from_queried_address():
     async with discovery_agent(dns="0.0.0.0:0") as agent:
         register(agent, count=1)

@@ -11,6 +11,7 @@ import pytest
 
 from coterie.bench.agents import mebibytes
 from tests.agent.http.requests import assert_problem, http_request
+from tests.marks import linux_only
 from tests.node.waiting import until
 
 HUGE = b"x" * (4 * 1024 * 1024 + 1)
@@ -101,6 +102,7 @@ def count_fds(agent):
 @pytest.mark.parametrize(
     "seconds", [0, pytest.param(600, marks=[pytest.mark.long, pytest.mark.timeout(900)])]
 )
+@linux_only
 def test_misuse_changes_no_data_and_leaks_no_resources(agents, seconds):
     agent, other = agents
     operations = [*operations_with_body(http_request(agent, "GET", "/openapi.json")[2])]

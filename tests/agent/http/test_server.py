@@ -132,10 +132,10 @@ async def test_connection_closed_by_client_leaks_no_descriptor(
             assert silently or b" 200 " in request(connection)
 
     await trio.to_thread.run_sync(lambda: run_client(silently=False))
-    files = len(os.listdir("/proc/self/fd"))
+    files = len(os.listdir("/dev/fd"))
     for index in range(40):
         await trio.to_thread.run_sync(lambda n=index: run_client(silently=n % 2 == 0))
-    await until(lambda: len(os.listdir("/proc/self/fd")) <= files)
+    await until(lambda: len(os.listdir("/dev/fd")) <= files)
 
 
 async def test_unread_body_leaks_no_descriptor(agent: tuple[str, int]) -> None:
@@ -146,10 +146,10 @@ async def test_unread_body_leaks_no_descriptor(agent: tuple[str, int]) -> None:
         connection.close()
 
     await trio.to_thread.run_sync(run_client)
-    files = len(os.listdir("/proc/self/fd"))
+    files = len(os.listdir("/dev/fd"))
     for _ in range(5):
         await trio.to_thread.run_sync(run_client)
-    await until(lambda: len(os.listdir("/proc/self/fd")) <= files)
+    await until(lambda: len(os.listdir("/dev/fd")) <= files)
 
 
 async def test_stalled_client_does_not_block_shutdown() -> None:

@@ -27,6 +27,7 @@ from coterie.sim.search.sweep import (
     run_locally,
     run_on_dask,
 )
+from tests.marks import linux_only
 
 
 def test_row_describes_a_passing_seed() -> None:
@@ -128,6 +129,7 @@ def test_closing_the_generator_stops_the_workers() -> None:
     source.close()
 
 
+@linux_only
 def test_ctrl_c_yields_finished_rows_and_is_blocked_in_workers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
