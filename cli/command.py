@@ -180,6 +180,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         if option[:2] == "--" != option and option.partition("=")[0] not in options_by_flag(root):
             root.reject_unknown([option])
     args = root.parse_args(arguments)
+    # For `agent` and `config`, `--application` is a setting.
+    if getattr(args, "application", "") is None:
+        args.application = args.attached
     # Apply the subcommand's defaults last, so that they do not override global options.
     for name, value in getattr(args, "defaults", {}).items():
         if getattr(args, name) is None:

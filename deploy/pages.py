@@ -59,6 +59,7 @@ API_TOPICS = {
         "adapters.channels": "CoterieChannelLayer MessageTooLarge",
         "adapters.limits": "CoterieStorage ExactStorage",
     },
+    "Operating an embedded node": {"agent": "attach"},
     "Agent client": {"agent.client": "Client AgentUnreachableError AgentProblemError"},
     "Simulation": {
         "sim": "Simulation Handle Faults InvariantViolation SimError SimTimeout",

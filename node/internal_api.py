@@ -23,6 +23,7 @@ from coterie.node.secret_file import set_configured_key
 from coterie.node.storage.backup import Restored
 from coterie.node.storage.capacity import build_write_limits
 from coterie.node.storage.disk import Disk
+from coterie.node.threaded.base import ThreadedNodeBase, call_in_node_thread
 
 
 def peer(node: Node) -> Peer:
@@ -47,6 +48,21 @@ def coalesce_wakeups(node: Node) -> AbstractContextManager[None]:
 async def wait_for_datagrams(node: Node, timeout: float) -> None:
     """Wait until the node has processed incoming datagrams, or for at most `timeout` seconds."""
     await runtime_of(node).driver.wait_for_datagrams(timeout)
+
+
+def call_on_node(node: Node | ThreadedNodeBase, function: Callable[[Node], None]) -> None:
+    """Call `function` in the node's thread, with the `Node` that implements `node`."""
+    if isinstance(node, Node):
+        function(node)
+    else:
+        call_in_node_thread(node, function)
+
+
+def start_task(node: Node, task: Callable[[], Awaitable[None]]) -> None:
+    """Run `task` until the running `node` stops. An exception from `task` stops the node."""
+    nursery = runtime_of(node).messaging.nursery
+    assert nursery is not None, "the node must be running"
+    nursery.start_soon(task)
 
 
 def start_mtu_check(node: Node, names: Sequence[str]) -> None:

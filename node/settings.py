@@ -245,8 +245,8 @@ class Settings:
         ),
     )
     """The address of the agent's HTTP server: ``host:port``, ``unix:PATH`` for a Unix socket, or
-    both separated by a comma. A non-loopback address requires ``http_tokens``. Embedded nodes have
-    no HTTP server."""
+    both separated by a comma. A non-loopback address requires ``http_tokens``. Embedded nodes use
+    `coterie.agent.attach` instead."""
 
     http_cert: str | Path | None = field(
         default=None, metadata=option("serve HTTPS with this certificate (PEM)", "FILE")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
+from threading import get_ident
 from typing import Any
 
 import trio
@@ -175,8 +176,18 @@ class ReaderLogHandler(logging.Handler):
     def __init__(self, reader: EventReader[Any]) -> None:
         super().__init__()
         self.reader = reader
+        self._token, self._thread = trio.lowlevel.current_trio_token(), get_ident()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Forward `record`, unless it comes from another thread: the reader is not thread-safe."""
-        if trio.lowlevel.in_trio_run():
+        """Forward `record`, in the node's thread, because the reader is not thread-safe."""
+        if get_ident() == self._thread:
             self.reader.notice(record)
+        else:
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(self.reader.notice, record)
+        # Any handler disables Python's fallback to stderr, on which an application may rely.
+        fallback = (
+            None if logging.root.handlers or log.handlers[:1] != [self] else logging.lastResort
+        )
+        if fallback is not None and record.levelno >= fallback.level:
+            fallback.handle(record)

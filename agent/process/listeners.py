@@ -106,7 +106,7 @@ def listen_unix(path: Path) -> Iterator[socket.socket]:
         # Use the umask instead of chmod, so that the socket never has wider permissions.
         os.umask(previous_umask | SOCKET_UMASK)
         try:
-            if _is_stale_socket(path):
+            if is_stale_socket(path):
                 path.unlink()
             listener.bind(str(path))
             listener.listen()
@@ -125,12 +125,14 @@ def listen_unix(path: Path) -> Iterator[socket.socket]:
                     path.unlink()
 
 
-def _is_stale_socket(path: Path) -> bool:
+def is_stale_socket(path: Path) -> bool:
     """Return whether `path` is a Unix socket on which no process is listening."""
     try:
         if not stat.S_ISSOCK(path.stat().st_mode):
             return False
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+            # A stopped process with a full backlog would block the call.
+            probe.settimeout(0)
             probe.connect(str(path))
     except ConnectionRefusedError:
         return True

@@ -16,6 +16,7 @@ there (see `RequestMiddleware`). With tokens, it serves any client whose token p
 
 from __future__ import annotations
 
+import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
@@ -47,7 +48,7 @@ from coterie.agent.http.sharded import ShardedRoutes
 from coterie.agent.process.listeners import Listeners
 from coterie.agent.server.auditing import AuditRoutes, with_audit_log
 from coterie.agent.server.connections import IDLE_TIMEOUT_SECONDS, ListenerOptions, Server
-from coterie.agent.server.middleware import RequestMiddleware, reject_plaintext
+from coterie.agent.server.middleware import RequestMiddleware, as_reader, reject_plaintext
 from coterie.agent.server.openapi import OpenApiRoutes
 from coterie.gossip import Address
 from coterie.node import internal_api
@@ -59,7 +60,7 @@ HEALTH_LISTENER_PATHS = ("/healthz", "/readyz", "/metrics", "/grpc.health.v1.Hea
 
 
 class AgentRoutes(Resource):
-    def __init__(self, node: Node, url: str, stop: Callable[[], None]) -> None:
+    def __init__(self, node: Node, url: str, stop: Callable[[], None] | None) -> None:
         super().__init__(node)
         self.url = url
         self.stop = stop
@@ -119,6 +120,8 @@ class AgentRoutes(Resource):
     @described(response=fields(name=str, phase=str))
     async def leave(self, _: Request) -> Response:
         """Leave the cluster. The agent exits after sending the response."""
+        if self.stop is None:
+            raise Problem(403, "an embedded node leaves with its application; stop that instead")
         await self.node.leave()
         response = json_response({"name": self.node.name, "phase": self.node.phase})
         response.background = BackgroundTask(self._stop)
@@ -126,6 +129,7 @@ class AgentRoutes(Resource):
 
     # This is async because Starlette would run a synchronous function in a thread.
     async def _stop(self) -> None:
+        assert self.stop is not None
         self.stop()
 
     @route("PUT /v1/faults", "admin")
@@ -157,6 +161,9 @@ MAX_PROBE_CONNECTIONS = 16
 succeed even when the API is at its connection limit.
 """
 
+Accept = Callable[[str, socket.socket], Awaitable[None]]
+"""Serves a listener until cancelled. The first argument is its role: a field of `Listeners`."""
+
 
 async def serve_http(
     node: Node,
@@ -165,12 +172,16 @@ async def serve_http(
     *,
     certificates: Certificates | None = None,
     tokens: TokenFile | None = None,
-    stop: Callable[[], None],
+    stop: Callable[[], None] | None,
     until: Callable[[], Awaitable[None]],
+    read_only: bool = False,
+    open_listeners: Callable[[Accept], Awaitable[None]] | None = None,
 ) -> None:
     """Serve HTTP on `listeners` until `until()` returns, then shut down gracefully.
 
-    `stop` is called to stop the agent after ``POST /v1/leave``.
+    `stop` is called to stop the agent after ``POST /v1/leave``; None rejects that request.
+    `read_only` limits the clients of the `http` listener to the scope `read`. `open_listeners` runs
+    alongside the server, and passes it listeners that become available later.
     """
     fd_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     server, probe_server = (
@@ -206,21 +217,26 @@ async def serve_http(
             router.fallback = probes.fallback = unknown_method_response
             app = with_audit_log(router, node)
             # The Unix socket needs no token, because its file permissions control access.
-            for listener, acceptor, middleware, tls in (
-                (listeners.http, server, RequestMiddleware(app, tokens=tokens), certificates),
-                (listeners.local, server, RequestMiddleware(app, allow_all=True), None),
-                (
-                    listeners.health,
-                    probe_server,
-                    RequestMiddleware(probes, allow_all=True, accepts_bodies=False),
-                    None,
-                ),
-            ):
+            api = RequestMiddleware(as_reader(app) if read_only else app, tokens=tokens)
+            health = RequestMiddleware(probes, allow_all=True, accepts_bodies=False)
+            roles = {
+                "http": (server, api, certificates),
+                "local": (server, RequestMiddleware(app, allow_all=True), None),
+                "health": (probe_server, health, None),
+            }
+
+            async def accept(role: str, listener: socket.socket) -> None:
+                acceptor, middleware, tls = roles[role]
+                measured = scrapes.with_metrics(middleware)
+                await acceptor.accept(
+                    listener, ListenerOptions(nursery, measured, tls, reject_plaintext)
+                )
+
+            for role, listener in listeners._asdict().items():
                 if listener is not None:
-                    options = ListenerOptions(
-                        nursery, scrapes.with_metrics(middleware), tls, reject_plaintext
-                    )
-                    running.start_soon(acceptor.accept, listener, options)
+                    running.start_soon(accept, role, listener)
+            if open_listeners is not None:
+                running.start_soon(open_listeners, accept)
             running.start_soon(server.close_idle)
             running.start_soon(probe_server.close_idle)
             await until()

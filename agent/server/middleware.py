@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from urllib.parse import quote
 
 import trio
@@ -13,6 +13,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from coterie.agent.access.origin_checks import cookie_name, is_same_origin, origin_rejection
+from coterie.agent.access.tokens import Scope as TokenScope
 from coterie.agent.access.tokens import Token, TokenFile
 from coterie.agent.grpc.framing import (
     RAW_SEND_KEY,
@@ -154,6 +155,27 @@ class RequestMiddleware:
         except Problem as problem:
             return problem
         return None
+
+
+class AnonymousReader(Token):
+    """The permissions of a client of an embedded node that has no tokens."""
+
+    __slots__ = ()
+
+    def denial_reason(self, scope: TokenScope, names: Callable[[], Iterable[object]]) -> str:  # noqa: ARG002
+        remedy = "use coterie --application NAME, or pass http_tokens to attach"
+        return "" if self.allows(scope) else f"this address is read-only; {remedy}"
+
+
+def as_reader(app: ASGIApp) -> ASGIApp:
+    """Wrap `app` so that every request has only the scope `read`."""
+    reader = AnonymousReader(name="", scope="read", prefix="", digest=b"")
+
+    async def restricted(scope: Scope, receive: Receive, send: Send) -> None:
+        scope[TOKEN_KEY] = reader
+        await app(scope, receive, send)
+
+    return restricted
 
 
 async def reject(problem: Problem, scope: Scope, receive: Receive, send: Send) -> None:

@@ -24,6 +24,7 @@ import psutil  # type: ignore[import-untyped]
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import TokenFile
 from coterie.agent.client import (
+    DEFAULT_AGENT,
     AgentProblemError,
     AgentSilentError,
     AgentUnreachableError,
@@ -33,12 +34,14 @@ from coterie.agent.client import (
 from coterie.agent.command_handlers import missing_command_warnings
 from coterie.agent.diagnosis.findings import Finding, check_free_space
 from coterie.agent.process.log_format import RecentEvents
+from coterie.cli.applications import ATTACH_HINT, find_socket, registered_processes
 from coterie.gossip import Address
 from coterie.node.config import Config, misreading_warnings
 from coterie.node.config_loading import misspelled_variable_warnings, parse_disk_keys
 from coterie.node.errors import ConfigError, StartError
 from coterie.node.key_derivation import as_key
-from coterie.node.network.addresses import HTTP_PORT, SEED_FILE_PREFIX
+from coterie.node.local_group.runtime_dirs import directory_name
+from coterie.node.network.addresses import GOSSIP_PORT, HTTP_PORT, SEED_FILE_PREFIX
 from coterie.node.network.join_files import read_seed_file
 from coterie.node.network.udp import is_ip_address, is_local, is_wildcard_address, unmap_address
 from coterie.node.storage.disk import LOCK_FILE, find_unencrypted, is_directory_in_use
@@ -83,7 +86,34 @@ def examine(
     if addresses:
         what = f"agents on this host are listening on {', '.join(addresses[:MAX_ADDRESSES_SHOWN])}"
         yield Finding("agent", what, f"pass --agent {addresses[0]}")
-    yield from _check_settings(file, ports, agent_pids)
+    applications = _find_applications(ports, agent_pids)
+    if file is None and DEFAULT_AGENT in (agent, agent.removeprefix("http://")):
+        yield from map(_describe_application, sorted({*applications.values()}))
+    yield from _check_settings(file, ports, agent_pids, applications)
+
+
+def _find_applications(ports: Ports, agent_pids: Collection[int]) -> dict[int, str]:
+    """Return the application of each process that runs an embedded node, by process ID."""
+    found = {}
+    for name, address in registered_processes():
+        with suppress(ValueError):
+            owner = ports.udp(Address.parse(address))
+            if owner is not None and owner.pid is not None and owner.pid not in agent_pids:
+                found[owner.pid] = name
+    return found
+
+
+def _describe_application(name: str) -> Finding:
+    """Return a finding that explains how to inspect the application in the directory `name`."""
+    # An unusual application name cannot be recovered from its directory.
+    argument = name if directory_name(name) == name else "NAME"
+    what = f"the application {name!r} is running on this host"
+    remedy = f"run `coterie --application {argument} doctor`"
+    try:
+        find_socket(name)
+    except AgentUnreachableError:
+        remedy = f"{ATTACH_HINT}, and then {remedy}"
+    return Finding("agent", what, remedy)
 
 
 def _find_api_addresses(ports: Ports, agent_pids: Collection[int]) -> list[str]:
@@ -110,7 +140,9 @@ def _probe_api(address: str) -> str:
     return address
 
 
-def _check_settings(file: str | None, ports: Ports, agent_pids: Collection[int]) -> list[Finding]:
+def _check_settings(
+    file: str | None, ports: Ports, agent_pids: Collection[int], worker_pids: Collection[int] = ()
+) -> list[Finding]:
     """Return the errors in the configuration, and the warnings that loading it would log."""
     findings: list[Finding] = []
     with capture_warnings() as logged:
@@ -120,7 +152,10 @@ def _check_settings(file: str | None, ports: Ports, agent_pids: Collection[int])
             port_owner = ports.udp(config.bind_address)
             is_running = port_owner is not None and port_owner.pid in agent_pids
             findings += _check_data_dir(config, is_running=is_running)
-            if port_owner is not None and not is_running:
+            # An application holds the default port only until an agent takes it over.
+            is_worker = port_owner is not None and port_owner.pid in worker_pids
+            is_shared = is_worker and config.bind_address.port == GOSSIP_PORT
+            if port_owner is not None and not is_running and not is_shared:
                 port = config.bind_address.port
                 what = f"{port_owner} is using the configured UDP port {port}"
                 remedy = (

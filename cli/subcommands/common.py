@@ -81,6 +81,10 @@ def add_options(
     forms = f"host:port, https://host:port or unix:PATH (default: {agent})"
     text = f"address of the agent: {forms}"
     parser.add_argument("--agent", metavar="ADDRESS", default=default, help=text)
+    text = "use a process of this application on this host instead of an agent"
+    parser.add_argument(
+        "--application", metavar="NAME", dest="attached", default=default, help=text
+    )
     for name, text in (
         ("ca", "CA certificate for verifying an https:// agent (default: the system's CAs)"),
         ("cert", "client certificate, if the agent requires mutual TLS"),
@@ -133,9 +137,16 @@ def client(args: argparse.Namespace, timeout: float | None = None) -> Client:
     """Create a client for the agent given by `--agent`, `COTERIE_AGENT` or the default address.
 
     An address without a scheme uses `https://` if any TLS option is given, and `http://` otherwise.
-    `timeout` overrides `--timeout`.
+    `timeout` overrides `--timeout`. With `--application`, the client connects to one of its
+    processes instead.
     """
     agent = args.agent or os.environ.get("COTERIE_AGENT") or DEFAULT_AGENT
+    if (application := getattr(args, "attached", None)) is not None:
+        from coterie.cli.applications import find_socket
+
+        if args.agent:
+            raise UsageError("--application cannot be combined with --agent")
+        agent = find_socket(application)
     files = {name: getattr(args, f"{name}_file") for name in ("ca", "cert", "key")}
     files = {name: path and expand_home(path) for name, path in files.items()}
     if agent.startswith("unix:"):

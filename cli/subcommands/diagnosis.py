@@ -71,7 +71,7 @@ def _agent_address(args: argparse.Namespace) -> str | None:
     Raises:
         ConfigError: The configuration file is invalid.
     """
-    if args.config is None or args.agent:
+    if args.config is None or args.agent or args.attached:
         address_option: str | None = args.agent
         return address_option
     from coterie.cli.diagnosis.offline_checks import connect_address
@@ -88,7 +88,12 @@ def _agent_address(args: argparse.Namespace) -> str | None:
 
 def _diagnose(args: argparse.Namespace) -> dict[str, Any]:
     """Return the agent's own diagnosis, or run the offline checks if it is unreachable."""
-    with client(args) as agent:
+    try:
+        agent = client(args)
+    except AgentUnreachableError as error:
+        # The application has no socket.
+        return _offline_report([Finding("agent", str(error))])
+    with agent:
         try:
             return {"agent": agent.agent} | agent.get("v1", "doctor")
         except AgentUnreachableError as error:

@@ -57,6 +57,7 @@ produce suggestions; they are not aliases.
 
 GLOBAL_OPTIONS_WITH_VALUE = (
     "--agent",
+    "--application",
     "--ca",
     "--cert",
     "--key",

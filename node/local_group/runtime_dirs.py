@@ -88,3 +88,35 @@ def make_private(directory: Path) -> None:
             raise PermissionError(f"{path} is not a directory owned by this user")
         if status.st_mode & 0o077:
             path.chmod(0o700)
+
+
+def is_private(directory: Path) -> bool:
+    """Return whether `directory` exists as `make_private` creates it, so that it can be trusted."""
+    with suppress(OSError):
+        return all(
+            stat.S_ISDIR(each.st_mode) and each.st_uid == os.geteuid() and not each.st_mode & 0o077
+            for each in (directory.parent.lstat(), directory.lstat())
+        )
+    return False
+
+
+def network_namespace() -> str:
+    """Return the ID of this process's network namespace. An address is valid only within it."""
+    with suppress(OSError):
+        return str(os.stat("/proc/self/ns/net").st_ino)
+    return "0"
+
+
+def new_socket_name() -> str:
+    """Return a unique file name for the API socket of a process."""
+    return f"api-{network_namespace()}-{os.urandom(4).hex()}"
+
+
+def api_sockets(application: str) -> list[Path]:
+    """Return the API sockets of `application`, including stale ones, in a stable order.
+
+    The sockets of processes in the caller's network namespace come first.
+    """
+    directories = filter(is_private, group_directories(application))
+    paths = [path for directory in directories for path in sorted(directory.glob("api-*"))]
+    return sorted(paths, key=lambda path: not path.name.startswith(f"api-{network_namespace()}-"))

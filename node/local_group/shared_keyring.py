@@ -18,7 +18,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
 from coterie.gossip import Address
-from coterie.node.local_group.slots import network_namespace
+from coterie.node.local_group.runtime_dirs import network_namespace
 
 
 class SharedKeyring:

@@ -8,6 +8,7 @@ dies, so a new process can always list the live processes, and the group needs n
     secret     the group's secret, in the format of `coterie keygen`
     1, 2, …    the slots
     port-…     locked by the member serving a well-known port; see `well_known_port.py`
+    api-…      the Unix socket of a process that has called `coterie.agent.attach`
     keyring-…  a process's keyring after a key rotation; see `shared_keyring.py`
     runs-…     a named pipe per process, for exit detection; see `exit_watch.py`
 
@@ -31,7 +32,12 @@ from coterie.gossip import Address
 from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.node.errors import StartError
 from coterie.node.key_derivation import as_key, new_secret
-from coterie.node.local_group.runtime_dirs import group_directories, login_directory, make_private
+from coterie.node.local_group.runtime_dirs import (
+    group_directories,
+    login_directory,
+    make_private,
+    network_namespace,
+)
 from coterie.node.node_lock import reset_in_forked_child, uninterrupted
 from coterie.node.unix import fcntl
 
@@ -347,9 +353,3 @@ def file_fingerprint(file: Path | str | int) -> tuple[int, int, int] | None:
     except OSError:
         return None
     return status.st_dev, status.st_ino, status.st_mtime_ns
-
-
-def network_namespace() -> str:
-    """Return the ID of this process's network namespace. An address is valid only within it."""
-    namespace = file_fingerprint(Path("/proc/self/ns/net"))
-    return str(namespace[1] if namespace else 0)

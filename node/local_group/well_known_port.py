@@ -24,7 +24,8 @@ import trio
 from coterie.gossip import Address, Peer
 from coterie.gossip.members.reconnect import WellKnownPorts
 from coterie.node.errors import StartError
-from coterie.node.local_group.slots import Slots, network_namespace
+from coterie.node.local_group.runtime_dirs import network_namespace
+from coterie.node.local_group.slots import Slots
 from coterie.node.log_events import log_event
 from coterie.node.network.addresses import GOSSIP_PORT, split_join
 from coterie.node.network.udp import (

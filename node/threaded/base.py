@@ -255,6 +255,11 @@ def try_broadcast(node: Node, topic: str, payload: Any) -> bool:
     return sent
 
 
+def call_in_node_thread(node: ThreadedNodeBase, function: Callable[[Node], None]) -> None:
+    """Call `function` in the node's thread, with the underlying `Node`."""
+    node._require_thread().call(function, node._node)
+
+
 def listen(
     node: ThreadedNodeBase, topic: str, on_event: Callable[[Broadcast], None]
 ) -> BroadcastListener:

@@ -1,0 +1,54 @@
+"""Finds the applications with embedded nodes that the current user runs on this host."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from coterie.agent.client import AgentSilentError, AgentUnreachableError, Client
+from coterie.node.local_group.runtime_dirs import (
+    api_sockets,
+    group_directories,
+    is_private,
+    network_namespace,
+)
+
+PROBE_TIMEOUT_SECONDS = 1.0
+
+ATTACH_HINT = "call coterie.agent.attach(node) in the application"
+
+
+def find_socket(application: str) -> str:
+    """Return the `unix:` address of a live process of `application`.
+
+    Raises:
+        AgentUnreachableError: No process of the application has a socket.
+    """
+    busy = []
+    for path in api_sockets(application):
+        try:
+            with Client(f"unix:{path}", timeout=PROBE_TIMEOUT_SECONDS) as process:
+                process.get("healthz")
+            return process.agent
+        except AgentSilentError:
+            busy.append(f"unix:{path}")
+        except AgentUnreachableError:
+            continue
+    if busy:
+        return busy[0]
+    raise AgentUnreachableError(
+        f"cannot reach the application {application!r}",
+        why="none of this user's processes serves its API",
+        remedy=f"{ATTACH_HINT}, and run this command as the application's user",
+    )
+
+
+def registered_processes() -> Iterator[tuple[str, str]]:
+    """Yield the directory name and the gossip address of each process, which may have exited."""
+    for parent in (each.parent for each in group_directories("any")):
+        for slot in sorted(parent.glob("*/[0-9]*")):
+            with suppress(OSError, ValueError):
+                if is_private(slot.parent):
+                    address, namespace = slot.read_text("ascii").split()
+                    if namespace == network_namespace():
+                        yield slot.parent.name, address
