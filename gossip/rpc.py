@@ -21,7 +21,7 @@ from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.transport.chunking import ChunkedFrame
-from coterie.gossip.transport.send_queue import Transfer
+from coterie.gossip.transport.send_queue import BULK_LANE, EXPRESS_LANE, Transfer
 from coterie.gossip.transport.transport import has_transport
 from coterie.gossip.wire.user_messages import (
     RpcPoll,
@@ -41,6 +41,9 @@ LARGE_RESPONSE_TTL_NS = 10 * SECOND
 """Minimum time for which a chunked response stays available, regardless of the request's
 timeout.
 """
+
+MAX_EXPRESS_BYTES = 32 * 1024
+"""Maximum size of a request or response that may overtake large transfers."""
 
 ResponseCallback = Callable[[bytes | None, int], None]
 """Receives the response body, or None after a timeout, and the current time."""
@@ -158,7 +161,8 @@ class Rpc:
             self._transport.send(to, frame)
             return None
         if has_transport(to):
-            return self._transport.transfer(to, [frame])
+            lane = EXPRESS_LANE if len(frame) <= MAX_EXPRESS_BYTES else BULK_LANE
+            return self._transport.transfer(to, [frame], lane=lane)
         return ChunkedFrame(self._outbox.chunks, to, frame)
 
     def _retry(self, number: int, now: int) -> None:

@@ -29,6 +29,9 @@ STREAM_FRAGMENT_DATAGRAMS = 16
 separately, so large fragments save bandwidth and CPU time.
 """
 
+MAX_FRAMES_BEFORE_RESPONSE = 4
+"""Number of other frames from a server that may arrive before a request counts as lost."""
+
 
 def next_window(server: Claim, *, lossless: bool) -> int:
     """Return the window for a request to `server`, given whether its last response was complete."""

@@ -1,20 +1,25 @@
 """The requesting side of a pull: chooses a member that is ahead, and requests what is missing.
 
-One pull runs at a time. `Replication` merges every response, however late it arrives, so this
-module only decides when to send the next request.
+`Replication` merges every response, however late it arrives, so this module only decides when to
+send a request, and to whom. Usually one pull runs at a time, because two sources would send the
+same updates. A second source is used if it has other updates, so that a long transfer from one
+member does not delay the writes of the rest.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.transport.arrival_wait import ArrivalWait
 from coterie.gossip.transport.transport import has_transport
 from coterie.gossip.wire.messages import Delta, DeltaEnd, Pull
 
-from .flow_control import next_window
+from .flow_control import MAX_FRAMES_BEFORE_RESPONSE, next_window
 from .range_sync_client import RangeSyncClient
 from .source_survey import SourceSurvey
 
@@ -22,6 +27,35 @@ MIN_UPDATES_FOR_SURVEY = 64
 """Number of missing updates from which it is worth a round trip to look for the nearest source. The
 first pull of a process always looks.
 """
+
+MAX_CONCURRENT_PULLS = 4
+
+
+@dataclass(slots=True)
+class Candidate:
+    """A member that may have updates which are missing here."""
+
+    context: CausalContext | None
+    """The member's causal context, if it is known."""
+    push_wait: ArrivalWait
+    """Postpones the pull while a large push arrives, which may contain what is missing."""
+
+
+@dataclass(slots=True)
+class OpenPull:
+    """A pull whose response is incomplete."""
+
+    first_session: int
+    """The session of the first request. Responses to all later requests count too."""
+    wait: ArrivalWait
+    context: CausalContext | None = None
+    """The source's causal context, from the latest part of the response."""
+    sent_at: int = 0
+    timeouts: int = 0
+    """Number of consecutive requests without any response."""
+    made_progress: bool = False
+    is_running: bool = True
+    """False after a timeout, when the pull is kept only in case a response arrives late."""
 
 
 class PullClient:
@@ -51,115 +85,156 @@ class PullClient:
         self._next_session = session
         self._on_complete = on_complete
         self._survey = SourceSurvey(shared, store, self._pull_from)
-        self._candidates: dict[str, CausalContext | None] = {}
-        """Members that may have updates missing here, each with its causal context if known."""
-        self._source: str | None = None
-        self._sessions = range(0)
-        """The sessions of the requests since the last complete response."""
-        self._sent_at = 0
-        self._timeouts = 0
-        """Number of consecutive requests without any response."""
-        self._made_progress = False
+        self._candidates: dict[str, Candidate] = {}
+        self._pulls: dict[str, OpenPull] = {}
+        self._has_pulled = False
         self._is_catching_up = True
         """Whether the missing updates are too old to arrive by push, as they are after startup. If
         so, the next pull starts without a delay.
         """
 
     def forget(self, name: str) -> None:
-        """Stop considering a member that is gone or has restarted."""
+        """Stop pulling from a member that is gone or has restarted."""
         self._candidates.pop(name, None)
+        self._pulls.pop(name, None)
 
     def schedule(
         self, name: str, context: CausalContext | None, now: int, *, immediately: bool = False
     ) -> None:
         """Schedule a pull, because the member `name` may have updates that are missing here."""
-        self._candidates[name] = context
+        candidate = self._candidates.get(name)
+        if candidate is None:
+            self._candidates[name] = Candidate(context, ArrivalWait(self._transport, 1))
+        elif context is not None or not self._is_ahead(candidate.context):
+            candidate.context = context
         self._is_catching_up |= immediately
-        if self._source is None and "pull" not in self._timers and not self._survey.is_running:
+        if "choose" not in self._timers:
             delay = 0 if self._is_catching_up else self._timing.pull_delay
-            self._timers.set("pull", now + delay, self._choose_source)
+            self._timers.set("choose", now + delay, self._choose_source)
+
+    def _is_ahead(self, context: CausalContext | None) -> bool:
+        return context is None or not self._store.context.covers(context)
+
+    # Choosing a source.
 
     def _choose_source(self, now: int) -> None:
-        """Pull the updates of the first candidate that is still ahead."""
-        for name, context in [*self._candidates.items()]:
-            member = self._membership.get(name)
-            is_ahead = context is None or not self._store.context.covers(context)
-            if member is None or not member.state.running or not is_ahead:
-                del self._candidates[name]
-                continue
-            # The data that is arriving may contain everything that is missing.
-            senders = (name, self._range_sync.server or name)
-            if any(self._transport.is_arriving(sender, now) for sender in senders):
-                self._timers.set("pull", now + self._timing.pull_delay, self._choose_source)
-                return
-            missing = 0 if context is None else self._survey.count_missing(context)
-            is_large = missing >= MIN_UPDATES_FOR_SURVEY or not self._sessions.stop
-            if not is_large or not self._survey.start(member, missing, now):
-                self._pull_from(name, now)
+        """Pull the updates of the first candidate that is still ahead, and need not wait."""
+        self._timers.stop("choose")
+        if self._survey.is_running:
             return
+        running = {name: pull for name, pull in self._pulls.items() if pull.is_running}
+        server = self._range_sync.server
+        is_syncing = server is not None and self._transport.is_arriving(server, now)
+        for name, candidate in [*self._candidates.items()]:
+            member = self._membership.get(name)
+            if member is None or not member.state.running or not self._is_ahead(candidate.context):
+                del self._candidates[name]
+            elif running and not self._may_join(running, name, candidate.context):
+                continue
+            elif is_syncing or candidate.push_wait.should_wait(name, now):
+                self._timers.set("choose", now + self._timing.pull_delay, self._choose_source)
+            else:
+                self._start(member, candidate.context, now)
+                return
+
+    def _may_join(
+        self, running: dict[str, OpenPull], name: str, context: CausalContext | None
+    ) -> bool:
+        """Return whether to pull from the member `name` in addition to the `running` pulls."""
+        if context is None or name in running or len(running) >= MAX_CONCURRENT_PULLS:
+            return False
+        announced = [pull.context for pull in running.values() if pull.context is not None]
+        if len(announced) < len(running):
+            return False
+        expected = self._store.context.copy()
+        for each in announced:
+            expected.merge(each)
+        if expected.covers(context):
+            return False
+        # Updates that arrive twice cost little if there are few, or if they stay within the site.
+        is_nearer = self._survey.is_near(name) and not any(map(self._survey.is_near, running))
+        duplicates = self._survey.count_missing(context.common(expected))
+        return is_nearer or duplicates < MIN_UPDATES_FOR_SURVEY
+
+    def _start(self, member: Claim, context: CausalContext | None, now: int) -> None:
+        missing = 0 if context is None else self._survey.count_missing(context)
+        is_large = missing >= MIN_UPDATES_FOR_SURVEY or not self._has_pulled
+        if not is_large or not self._survey.start(member, missing, now):
+            self._pull_from(member.name, now)
+
+    # Running a pull.
 
     def _pull_from(self, name: str, now: int, *, lossless: bool = False) -> None:
-        self._candidates.pop(name, None)
         # A member with an unknown context becomes a candidate again if its next hash still differs.
         self._candidates = {
-            other: context for other, context in self._candidates.items() if context is not None
+            other: candidate
+            for other, candidate in self._candidates.items()
+            if other != name and candidate.context is not None
         }
         member = self._membership.get(name)
         if member is None or not member.state.running:
+            self._pulls.pop(name, None)
             self._choose_source(now)
             return
         session = self._next_session()
-        self._sessions = range(self._sessions.start if self._sessions else session, session + 1)
-        self._source, self._sent_at = name, now
-        self._made_progress = self._is_catching_up = False
+        wait = ArrivalWait(self._transport, MAX_FRAMES_BEFORE_RESPONSE)
+        pull = self._pulls.setdefault(name, OpenPull(session, wait))
+        pull.sent_at, pull.made_progress, pull.is_running, pull.wait = now, False, True, wait
+        self._has_pulled, self._is_catching_up = True, False
         window = next_window(member, lossless=lossless)
         self._outbox.send_message(member, Pull(session, window, self._store.summary()))
-        self._timers.set("pull", now + self._rtt.timeout(name, self._timeouts), self._on_timeout)
+        self._set_timeout(name, now + self._rtt.timeout(name, pull.timeouts))
 
-    def _on_timeout(self, now: int) -> None:
+    def _set_timeout(self, name: str, at: int) -> None:
+        self._timers.set(("pull", name), at, partial(self._on_timeout, name))
+
+    def _on_timeout(self, name: str, now: int) -> None:
         """Pull again, unless the response is still arriving.
 
         Without any response, the next candidate gets its turn. The next probe makes the
         unresponsive member a candidate again.
         """
-        name = self._source
-        assert name is not None, "a pull has timed out, but none is running"
-        if self._transport.is_arriving(name, now):
-            self._timers.set("pull", now + self._rtt.timeout(name), self._on_timeout)
-            return
-        self._source = None
-        if self._made_progress:
+        pull = self._pulls.get(name)
+        if pull is None:
+            self._choose_source(now)
+        elif pull.wait.should_wait(name, now):
+            self._set_timeout(name, now + self._rtt.timeout(name))
+        elif pull.made_progress:
             self._pull_from(name, now)
-            return
-        self._timeouts += 1
-        if self._timeouts == 1 and not self._candidates:
-            self._candidates[name] = None
-        self._choose_source(now)
+        else:
+            pull.timeouts, pull.is_running = pull.timeouts + 1, False
+            if pull.timeouts == 1 and not self._candidates:
+                self.schedule(name, None, now)
+            self._choose_source(now)
 
     def on_delta(self, delta: Delta, sender: Claim, context: CausalContext, now: int) -> None:
         """Continue after `delta` has been merged. `context` is the causal context of `sender`."""
+        name, pull = sender.name, self._pulls.get(sender.name)
         if not delta.session:
-            self._survey.on_context(sender.name, context, now)
+            self._survey.on_context(name, context, now)
             return
-        if delta.session not in self._sessions or self._source not in (None, sender.name):
+        if pull is None or delta.session < pull.first_session:
             return
-        if self._survey.is_running:
-            return
-        if delta.session == self._sessions[-1] and self._rtt.smoothed(sender.name) is None:
-            self._rtt.record_exchange(sender.name, now - self._sent_at)
-        self._made_progress, self._timeouts = True, 0
+        if not pull.timeouts and self._rtt.smoothed(name) is None:
+            self._rtt.record_exchange(name, now - pull.sent_at)
         if delta.end == DeltaEnd.PARTIAL:
+            pull.context, pull.made_progress, pull.is_running, pull.timeouts = (
+                context,
+                True,
+                True,
+                0,
+            )
+            pull.wait.reset()
             # The transport retransmits the rest of a stream, so allow time for its backoff.
             timeout = self._rtt.max_timeout if has_transport(sender) else self._rtt.timeout
-            self._source = sender.name
-            self._timers.set("pull", now + timeout(sender.name), self._on_timeout)
+            self._set_timeout(name, now + timeout(name))
             return
-        self._source, self._sessions = None, range(self._sessions.stop, self._sessions.stop)
-        self._timers.stop("pull")
+        del self._pulls[name]
+        self._timers.stop(("pull", name))
         if delta.end == DeltaEnd.NEEDS_RANGE_SYNC:
             self._range_sync.begin(sender, now)
         elif delta.end == DeltaEnd.MORE_AVAILABLE and not has_transport(sender):
-            self._pull_from(sender.name, now, lossless=True)
+            self._pull_from(name, now, lossless=True)
         else:
             if delta.end == DeltaEnd.DONE:
                 self._on_complete(now)

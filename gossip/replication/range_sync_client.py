@@ -35,6 +35,7 @@ from coterie.crdt.range_sync import Range, RangeSyncProgress
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
+from coterie.gossip.transport.arrival_wait import ArrivalWait
 from coterie.gossip.transport.send_queue import Transfer
 from coterie.gossip.transport.transport import has_transport
 from coterie.gossip.wire.envelope import Dropped
@@ -49,7 +50,7 @@ from coterie.gossip.wire.messages import (
     encode,
 )
 
-from .flow_control import next_window
+from .flow_control import MAX_FRAMES_BEFORE_RESPONSE, next_window
 from .fragments import decode_fragment
 from .range_hashes import MAX_HASHED_KEYS_PER_SLICE, RangeHashes
 from .range_sync_server import leaf_hash, unpack_bits
@@ -133,6 +134,7 @@ class RangeSyncClient:
         self._requests: dict[int, list[RequestedRange]] = {}
         """The ranges of each attempt of the current request, by session."""
         self._request_transfer: Transfer | None = None
+        self._arrival = ArrivalWait(self._transport, MAX_FRAMES_BEFORE_RESPONSE)
         self._timeouts = 0
         """Number of timeouts since the latest response."""
         self.server: str | None = None
@@ -250,6 +252,7 @@ class RangeSyncClient:
 
     def _send(self, server: Claim, request: RangeHashRequest | RangeRequest, now: int) -> None:
         frame, self._request_transfer = encode(request), None
+        self._arrival.reset()
         if len(frame) > self._outbox.room and has_transport(server):
             self._request_transfer = self._transport.transfer(server, [frame])
         else:
@@ -266,7 +269,7 @@ class RangeSyncClient:
         server, transfer = self.server, self._request_transfer
         if server is None:
             return
-        if self._transport.is_arriving(server, now) or (transfer and transfer.is_active):
+        if (transfer and transfer.is_active) or self._arrival.should_wait(server, now):
             self._wait(server, now)
             return
         self._timeouts += 1
@@ -377,6 +380,7 @@ class RangeSyncClient:
             return
         span, fragment = self._expand_section(section, ranges)
         self._timeouts = 0
+        self._arrival.reset()
         self._progress = self._progress.with_ranges((span,), fragment.known)
         gap = next(self._progress.gaps(), None)
         if self._buffered_ranges is None:

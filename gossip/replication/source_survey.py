@@ -8,6 +8,7 @@ response within a round trip to the distant member, the distant member remains t
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.member import ALIVE, Claim
@@ -18,7 +19,10 @@ from coterie.gossip.wire.messages import Pull
 MIN_DISTANCE_NS = 5 * MILLISECOND
 """A member with a shorter round-trip time is at the same site, and is used without a survey."""
 
-MAX_SURVEYED_MEMBERS = 16
+MEMBERS_PER_ROUND = 16
+"""Number of members that are asked at once. The next round follows after `2 * MIN_DISTANCE_NS`."""
+
+MAX_SURVEYED_MEMBERS = 256
 
 
 class SourceSurvey:
@@ -44,12 +48,17 @@ class SourceSurvey:
         """Return the number of updates in `context` that are missing here."""
         return sum([high - low + 1 for _, low, high in context.beyond(self._store.context)])
 
+    def is_near(self, name: str) -> bool:
+        """Return whether the member `name` is known to be at the same site."""
+        distance = self._membership.rtt.distance(name)
+        return distance is not None and distance < MIN_DISTANCE_NS
+
     def start(self, source: Claim, missing_updates: int, now: int) -> bool:
         """Look for a member that is nearer than `source`. Return False if there cannot be any."""
+        if self.is_near(source.name):
+            return False
         rtt = self._membership.rtt
         distance = rtt.distance(source.name)
-        if distance is not None and distance < MIN_DISTANCE_NS:
-            return False
         timeout = distance or rtt.timeout(source.name)
         others = [
             other
@@ -63,13 +72,18 @@ class SourceSurvey:
         # Members that are known to be near come first, followed by a sample of the unmeasured.
         self._random.shuffle(others)
         others.sort(key=lambda other: rtt.distance(other.name) or timeout)
-        surveyed = [*others[:MAX_SURVEYED_MEMBERS], *([source] if distance is None else [])]
-        for member in surveyed:
-            self._outbox.send_message(member, Pull(0, 1, self._store.summary()))
+        surveyed = [*([source] if distance is None else []), *others[:MAX_SURVEYED_MEMBERS]]
+        self._ask(surveyed, now)
         self._surveyed = tuple([member.name for member in surveyed])
         self._min_updates = missing_updates // 2 + 1
         self._timers.set("survey", now + timeout, lambda now: self._finish(source.name, now))
         return True
+
+    def _ask(self, members: list[Claim], now: int) -> None:
+        for member in members[:MEMBERS_PER_ROUND]:
+            self._outbox.send_message(member, Pull(0, 1, self._store.summary()))
+        if rest := members[MEMBERS_PER_ROUND:]:
+            self._timers.set("round", now + 2 * MIN_DISTANCE_NS, partial(self._ask, rest))
 
     def on_context(self, name: str, context: CausalContext, now: int) -> None:
         """Choose the member `name` if it was surveyed and its `context` has enough updates."""
@@ -79,4 +93,5 @@ class SourceSurvey:
     def _finish(self, name: str, now: int) -> None:
         self._surveyed = ()
         self._timers.stop("survey")
+        self._timers.stop("round")
         self._on_chosen(name, now)

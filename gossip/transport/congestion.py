@@ -19,7 +19,11 @@ from collections import deque
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
 
-INITIAL_WINDOW_BYTES = 10 * MAX_DATAGRAM
+INITIAL_WINDOW_BYTES = 4 * MAX_DATAGRAM
+"""The first window and the largest burst, as in RFC 3390. The ten datagrams of RFC 9002 would fill
+a thin link for seconds when many members behind it start together.
+"""
+
 MIN_WINDOW_BYTES = 2 * MAX_DATAGRAM
 
 MAX_WINDOW_BYTES = 2 * 1024 * 1024
@@ -31,7 +35,7 @@ TARGET_DELAY_NS = 60 * MILLISECOND
 DELAY_SAMPLES = 4
 """Number of recent RTTs whose minimum counts as the current RTT. This filters out jitter."""
 
-BASE_RTT_RESET_NS = 20 * SECOND
+BASE_RTT_RESET_NS = 10 * SECOND
 """If the delay stays above the target for this long at the minimum window, its cause is a new route
 or other traffic. The current RTT then becomes the base RTT.
 """

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 from coterie.gossip.wire.messages import MAX_ACK_SPAN, Chunk, Message, Segment, SegmentAck
 
+from .send_queue import BULK_LANE, LANES
+
 _ACK_MASK = (1 << MAX_ACK_SPAN) - 1
 
 
@@ -19,7 +21,9 @@ class Receiver:
         self.stream_active_at: int | None = None
         """When the latest part of the reliable stream arrived, if further parts are expected."""
         self.partial_bytes = 0
-        """The size of the frame that is being reassembled."""
+        """The size of the frames that are being reassembled."""
+        self.frames = 0
+        """Number of complete frames in the bulk lane so far."""
         self._highest = 0
         self._received = 0
         """A bitmap in which bit `n` is set if the datagram `_highest - n` has been recorded."""
@@ -27,7 +31,7 @@ class Receiver:
         self._early: dict[int, Sequence[Message]] = {}
         """The stream segments that wait for an earlier segment, by position."""
         self._has_more = False
-        self._chunks: list[bytes] = []
+        self._chunks: list[list[bytes]] = [[] for _ in LANES]
 
     def record(self, number: int) -> None:
         """Include the datagram `number` in the following acks."""
@@ -57,7 +61,7 @@ class Receiver:
             # The sender has abandoned the earlier segments.
             early = self._early = {at: held for at, held in early.items() if at >= first}
             self._next_position = first
-            self.discard_partial_frame()
+            self.discard_partial_frames()
         if segment.position >= self._next_position:
             early[segment.position] = messages
         ready = []
@@ -66,7 +70,7 @@ class Receiver:
             self._next_position += 1
         if ready:
             self._has_more = bool(segment.has_more) and len(ready) == 1
-        self.stream_active_at = now if self._has_more or early or self._chunks else None
+        self.stream_active_at = now if self._has_more or early or self.partial_bytes else None
         return ready
 
     def _reassemble(self, messages: Sequence[Message]) -> Sequence[Message]:
@@ -76,19 +80,28 @@ class Receiver:
         """
         chunk = messages[0] if messages else None
         if not isinstance(chunk, Chunk):
-            self.discard_partial_frame()
+            self.frames += 1
             return messages
-        # The sender may have cancelled the previous frame.
-        if chunk.chunk_index != len(self._chunks):
-            self.discard_partial_frame()
-        if chunk.chunk_index == len(self._chunks):
-            self._chunks.append(chunk.data)
-            self.partial_bytes += len(chunk.data)
-        if not 0 < chunk.total <= len(self._chunks):
+        if chunk.transfer not in LANES:
             return ()
-        frame = b"".join(self._chunks)
-        self.discard_partial_frame()
+        parts = self._chunks[chunk.transfer]
+        # The sender may have cancelled the previous frame.
+        if chunk.chunk_index != len(parts):
+            self._discard(parts)
+        if chunk.chunk_index == len(parts):
+            parts.append(chunk.data)
+            self.partial_bytes += len(chunk.data)
+        if not 0 < chunk.total <= len(parts):
+            return ()
+        frame = b"".join(parts)
+        self._discard(parts)
+        self.frames += chunk.transfer == BULK_LANE
         return [Chunk(0, 0, 1, frame)]
 
-    def discard_partial_frame(self) -> None:
-        self._chunks, self.partial_bytes = [], 0
+    def _discard(self, parts: list[bytes]) -> None:
+        self.partial_bytes -= sum(map(len, parts))
+        parts.clear()
+
+    def discard_partial_frames(self) -> None:
+        for parts in self._chunks:
+            self._discard(parts)

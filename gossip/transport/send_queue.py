@@ -13,7 +13,12 @@ MAX_UNRELIABLE_BYTES = 512 * 1024
 MAX_FRAMES_PER_DATAGRAM = 128
 
 CHUNK_HEADER_BYTES = 12
-"""Maximum overhead of a `Chunk` frame whose transfer number is 0."""
+"""Maximum overhead of a `Chunk` frame in the reliable stream."""
+
+BULK_LANE, EXPRESS_LANE = LANES = 0, 1
+"""The transfers of a lane are sent in order, and the lanes take turns. A small RPC in the express
+lane therefore does not wait for a large value. `Chunk.transfer` names the lane.
+"""
 
 Frames = Sequence[bytes]
 
@@ -32,7 +37,7 @@ def pack_frames(frames: Iterable[bytes], capacity: int) -> Iterator[list[bytes]]
         yield batch
 
 
-def _payloads(frames: Frames, capacity: int) -> Iterator[Frames]:
+def _payloads(frames: Frames, capacity: int, lane: int) -> Iterator[Frames]:
     """Yield the contents of each datagram for `frames`, splitting large frames into chunks."""
     step = capacity - CHUNK_HEADER_BYTES
     for batch in pack_frames(frames, capacity):
@@ -41,7 +46,7 @@ def _payloads(frames: Frames, capacity: int) -> Iterator[Frames]:
             yield batch
         elif (total := -(-len(frame) // step)) <= MAX_CHUNKS:
             for index in range(total):
-                yield [encode(Chunk(0, index, total, frame[index * step : (index + 1) * step]))]
+                yield [encode(Chunk(lane, index, total, frame[index * step : (index + 1) * step]))]
 
 
 class Transfer:
@@ -54,15 +59,20 @@ class Transfer:
     """
 
     def __init__(
-        self, frames: Frames, capacity: int, on_sent: Callable[[int], None] | None = None
+        self,
+        frames: Frames,
+        capacity: int,
+        on_sent: Callable[[int], None] | None = None,
+        lane: int = BULK_LANE,
     ) -> None:
         self.on_sent = on_sent
+        self.lane = lane
         self.unsent_bytes = sum(map(len, frames))
         self.unacked = 0
         """Number of transmitted datagrams that have not been acknowledged."""
         self.is_abandoned = False
         """Whether the transfer was cancelled, or the destination stopped responding."""
-        self._payloads = _payloads(frames, capacity)
+        self._payloads = _payloads(frames, capacity, lane)
         self._next = next(self._payloads, None)
 
     @property
@@ -100,15 +110,16 @@ class SendQueue:
         self.frames: OrderedDict[Hashable, bytes] = OrderedDict()
         """The unreliable frames by key, oldest first."""
         self.frame_bytes = 0
-        self.transfers: deque[Transfer] = deque()
+        self._lanes: list[deque[Transfer]] = [deque() for _ in LANES]
+        self._turn = BULK_LANE
 
     def __bool__(self) -> bool:
-        return bool(self.frames) or self.next_transfer() is not None
+        return bool(self.frames) or self.has_transfers
 
     @property
     def size(self) -> int:
         """The total number of queued bytes."""
-        return self.frame_bytes + sum([transfer.unsent_bytes for transfer in self.transfers])
+        return self.frame_bytes + sum([each.unsent_bytes for lane in self._lanes for each in lane])
 
     def add_frame(self, frame: bytes, key: Hashable) -> None:
         """Queue an unreliable `frame`, which replaces any queued frame with the same `key`."""
@@ -124,16 +135,27 @@ class SendQueue:
             self.frame_bytes -= len(frame)
         return batch
 
-    def next_transfer(self) -> Transfer | None:
-        """Return the oldest transfer that has parts left to transmit."""
-        transfers = self.transfers
-        while transfers and transfers[0].is_sent:
-            transfers.popleft()
-        return transfers[0] if transfers else None
+    def add_transfer(self, transfer: Transfer) -> None:
+        self._lanes[transfer.lane].append(transfer)
+
+    @property
+    def has_transfers(self) -> bool:
+        """Whether any transfer has parts left to transmit."""
+        for lane in self._lanes:
+            while lane and lane[0].is_sent:
+                lane.popleft()
+        return any(self._lanes)
+
+    def take_turn(self) -> Transfer:
+        """Return the transfer that sends the next part. `has_transfers` must be true."""
+        if self._lanes[1 - self._turn]:
+            self._turn = 1 - self._turn
+        return self._lanes[self._turn][0]
 
     def clear(self) -> None:
-        for transfer in self.transfers:
-            transfer.cancel()
-        self.transfers.clear()
+        for lane in self._lanes:
+            for transfer in lane:
+                transfer.cancel()
+            lane.clear()
         self.frames.clear()
         self.frame_bytes = 0

@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 from typing import NamedTuple
 
 from coterie.gossip.rtt import RttEstimator
-from coterie.gossip.timing import MILLISECOND
+from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import MAX_ACK_SPAN, MAX_STREAM_SPAN, Segment, SegmentAck, encode
 
 from .congestion import CongestionController
@@ -36,6 +36,9 @@ MAX_TRANSMISSIONS = 48
 """Number of transmissions of one segment after which all queued data is abandoned. This limit ends
 a transfer over a path that carries only small datagrams.
 """
+
+IDLE_RESTART_NS = 5 * SECOND
+"""After this long without data, the path may have changed, so congestion control starts over."""
 
 MAX_LOST_RECORDS = 512
 """Maximum number of lost datagrams that are remembered, so that a late ack still counts."""
@@ -109,6 +112,8 @@ class Sender:
 
     def flush(self, now: int) -> None:
         """Transmit queued data until the window is full or the pacer requires a pause."""
+        if not self._in_flight and now - self._timer_base > IDLE_RESTART_NS and self.queue:
+            self.congestion = CongestionController()
         congestion = self.congestion
         while self._has_data():
             if self.bytes_in_flight >= congestion.window or congestion.next_send_at > now:
@@ -126,7 +131,7 @@ class Sender:
         if waiting:
             return True
         is_span_full = bool(segments) and self._position - next(iter(segments)) >= MAX_STREAM_SPAN
-        return not is_span_full and self.queue.next_transfer() is not None
+        return not is_span_full and self.queue.has_transfers
 
     def _send_next(self, now: int) -> None:
         """Send one datagram. Unreliable frames and the stream alternate, so neither starves."""
@@ -136,7 +141,7 @@ class Sender:
         elif self._to_retransmit:
             self._send_segment(heappop(self._to_retransmit), now)
         else:
-            transfer = self.queue.transfers[0]
+            transfer = self.queue.take_turn()
             self._position += 1
             self._segments[self._position] = StreamSegment(transfer.take(), transfer)
             self._send_segment(self._position, now)
@@ -155,7 +160,7 @@ class Sender:
     def _send(self, frames: Frames, now: int, position: int = 0) -> None:
         self.number += 1
         if position:
-            has_more = position < self._position or self.queue.next_transfer() is not None
+            has_more = position < self._position or self.queue.has_transfers
             lag = position - next(iter(self._segments))
             header = Segment(self.number, position, lag, int(has_more))
         else:

@@ -35,7 +35,7 @@ from coterie.gossip.wire.messages import Message, Segment, SegmentAck, encode
 from .backlog import Backlog, ReceivedData
 from .chunking import MAX_INCOMING_BYTES, Chunker
 from .receiver import Receiver
-from .send_queue import Frames, Transfer, pack_frames
+from .send_queue import BULK_LANE, Frames, Transfer, pack_frames
 from .sender import DATAGRAM_OVERHEAD_BYTES, Sender
 
 MAX_DATAGRAMS_PER_ACK = 32
@@ -120,14 +120,18 @@ class Transport:
             if len(frame) <= capacity:
                 queue.add_frame(frame, frame if key is None else key)
             elif queue.size < MAX_QUEUED_BYTES:
-                queue.transfers.append(Transfer([frame], capacity))
+                queue.add_transfer(Transfer([frame], capacity))
 
     def transfer(
-        self, to: Claim, frames: Frames, on_sent: Callable[[int], None] | None = None
+        self,
+        to: Claim,
+        frames: Frames,
+        on_sent: Callable[[int], None] | None = None,
+        lane: int = BULK_LANE,
     ) -> Transfer:
         """Send `frames` in order and with retransmission. `has_transport(to)` must be true."""
-        transfer = Transfer(frames, self._capacity(), on_sent)
-        self._sender_for(to).queue.transfers.append(transfer)
+        transfer = Transfer(frames, self._capacity(), on_sent, lane)
+        self._sender_for(to).queue.add_transfer(transfer)
         return transfer
 
     def is_congested(self, name: str) -> bool:
@@ -276,7 +280,7 @@ class Transport:
         if receiver.partial_bytes * len(receivers) <= MAX_INCOMING_BYTES:
             return
         if sum([each.partial_bytes for each in receivers]) > MAX_INCOMING_BYTES:
-            receiver.discard_partial_frame()
+            receiver.discard_partial_frames()
 
     def take_received(self) -> ReceivedData:
         """Remove the oldest data from the backlog, and schedule its ack."""
@@ -301,6 +305,13 @@ class Transport:
         if receiver is None or receiver.stream_active_at is None:
             return False
         return now - receiver.stream_active_at < 2 * self._rtt.max_timeout(name)
+
+    def arriving_frame(self, name: str) -> int | None:
+        """Return a number that identifies the frame which is arriving from `name`, if any."""
+        receiver = self._receivers.get(name)
+        if receiver is not None and receiver.stream_active_at is not None:
+            return receiver.frames
+        return -1 if self._chunker.is_arriving(name) else None
 
     # Membership changes and diagnostics.
 

@@ -486,7 +486,7 @@ class Chunk(NamedTuple):
     """One chunk of a frame that is too large for a datagram."""
 
     transfer: int
-    """0 in the reliable stream. Otherwise see `gossip/transport/chunking.py`."""
+    """In the reliable stream, the lane (0 or 1). Otherwise see `gossip/transport/chunking.py`."""
     chunk_index: int
     total: int
     data: bytes

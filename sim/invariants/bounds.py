@@ -222,7 +222,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         (
             "timers",
             len(timers._live),
-            MAX_FIXED_TIMERS + 5 * members + MAX_TRANSFERS + MAX_OPEN_QUERIES,
+            MAX_FIXED_TIMERS + 6 * members + MAX_TRANSFERS + MAX_OPEN_QUERIES,
         ),
         ("timer heap entries", len(timers._heap), 66 + 4 * len(timers._live)),
         *_transport_sizes(peer, members),
@@ -263,6 +263,7 @@ def _transport_sizes(peer: Peer, members: int) -> list[Size]:
             MAX_BACKLOG_DATAGRAMS + MAX_STREAM_SPAN,
         ),
         ("members with datagrams to merge", len(transport.backlog.senders), members),
+        ("open pulls", len(replication._pull_client._pulls), members),
         ("pull streams", len(replication._pull_server._streams), members),
         ("range sync streams", len(replication.range_sync_server._slices), members),
         (

@@ -12,7 +12,13 @@ from coterie.gossip.rtt import RttEstimator
 from coterie.gossip.timing import MILLISECOND, SECOND, Timing
 from coterie.gossip.transport.congestion import INITIAL_WINDOW_BYTES
 from coterie.gossip.transport.receiver import Receiver
-from coterie.gossip.transport.send_queue import MAX_UNRELIABLE_BYTES, SendQueue, Transfer
+from coterie.gossip.transport.send_queue import (
+    BULK_LANE,
+    EXPRESS_LANE,
+    MAX_UNRELIABLE_BYTES,
+    SendQueue,
+    Transfer,
+)
 from coterie.gossip.transport.sender import MAX_TIMEOUTS, MAX_TRANSMISSIONS, Sender
 from coterie.gossip.wire.messages import Chunk, Delta, SegmentAck, decode_reassembled, encode
 
@@ -40,9 +46,9 @@ class Link:
         )
         self._random, self._events, self._order = Random(seed), [], count()
 
-    def transfer(self, *messages):
-        transfer = Transfer([*map(encode, messages)], CAPACITY)
-        self.sender.queue.transfers.append(transfer)
+    def transfer(self, *messages, lane=BULK_LANE):
+        transfer = Transfer([*map(encode, messages)], CAPACITY, lane=lane)
+        self.sender.queue.add_transfer(transfer)
         return transfer
 
     def run(self, seconds=3600):
@@ -142,6 +148,28 @@ def test_unreliable_frame_does_not_wait_for_a_long_transfer():
     link.sender.queue.add_frame(encode(message(2, 10)), "key")
     link.run(0.04)
     assert link.delivered == [message(2, 10)]
+
+
+def test_express_transfer_overtakes_a_large_frame():
+    link = Link()
+    link.transfer(message(1, 500_000))
+    link.run(0.03)
+    link.transfer(message(2, 5000), lane=EXPRESS_LANE)
+    link.run()
+    assert link.delivered == [message(2, 5000), message(1, 500_000)]
+
+
+def test_longer_route_does_not_slow_down_a_transfer_after_a_pause():
+    link = Link(rtt=0.04)
+    link.transfer(message(1, 100_000))
+    link.run()
+    link.rtt, link.now = 0.3, link.now + 60 * SECOND
+    for _ in range(3):
+        link.sender._rtt.record("b", 300 * MILLISECOND)
+    start = link.now
+    link.transfer(message(2, 300_000))
+    link.run()
+    assert link.now - start < 10 * 300 * MILLISECOND
 
 
 def test_transfer_is_abandoned_in_an_outage_and_the_next_one_arrives():

@@ -25,7 +25,7 @@ def sent_messages(net, peer):
 def test_probe_is_answered_before_earlier_data_is_merged_or_acknowledged():
     net = VirtualNetwork()
     writer, reader = net.cluster(2)
-    fill(writer, 8, 500)
+    fill(writer, 4, 800)
     writer.wake(net.now)
     datagrams = [effect.datagram for effect in writer.effects() if isinstance(effect, Transmit)]
     datagrams.append(build_datagram(writer, "n1", Probe(7, "n1", *hashes(writer), 0)))
@@ -34,9 +34,9 @@ def test_probe_is_answered_before_earlier_data_is_merged_or_acknowledged():
     answered = sent_messages(net, reader)
     assert (Ack in answered, SegmentAck in answered, len(reader.map("m"))) == (True, False, 0)
     reader.process_backlog(net.now, lambda: False)
-    assert 0 < len(reader.map("m")) < 8
+    assert 0 < len(reader.map("m")) < 4
     reader.process_backlog(net.now)
-    assert (SegmentAck in sent_messages(net, reader), len(reader.map("m"))) == (True, 8)
+    assert (SegmentAck in sent_messages(net, reader), len(reader.map("m"))) == (True, 4)
 
 
 def test_occasional_write_costs_no_ack():
@@ -116,3 +116,26 @@ def test_busy_writer_sends_no_more_than_the_link_carries():
     assert sim["n0"]._peer().statistics().bytes_sent < 1.1 * 5 * 125_000
     sim.run(2)
     assert sim["n0"].digest() == sim["n1"].digest()
+
+
+def test_busy_writer_of_large_values_does_not_keep_its_receiver_from_pulling():
+    sim = thin_link(125_000, 25_000)
+    random = Random(1)
+    for tick in range(100):
+        sim["n0"].map("large")[str(tick % 5)] = random.randbytes(50_000)
+        sim["n0"].map("small")[str(tick)] = tick
+        sim.run(0.2)
+    assert all(str(tick) in sim["n1"].map("small") for tick in range(60))
+
+
+def test_transfer_from_a_slow_member_does_not_delay_the_writes_of_a_neighbor():
+    sim = Simulation(nodes=3, seed=1)
+    for name in ("n0", "n1"):
+        for a, b in ((name, "n2"), ("n2", name)):
+            sim.link(a, b, delay=0.03, bandwidth=32_000, queue=16_000)
+    sim.run(10)
+    fill(sim["n2"], 2000)
+    sim.run(5)
+    sim["n0"].map("near").update({str(key): bytes(1000) for key in range(100)})
+    sim.run(1)
+    assert (len(sim["n1"].map("near")), len(sim["n1"].map("m")) < 500) == (100, True)
