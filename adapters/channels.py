@@ -32,7 +32,6 @@ from enum import Enum
 from itertools import islice
 from math import inf
 from secrets import token_hex
-from threading import Lock
 from typing import Any, NamedTuple
 
 import msgpack
@@ -42,6 +41,7 @@ from channels.layers import BaseChannelLayer
 
 from coterie.adapters.long_messages import Reassembler, split_message
 from coterie.adapters.shared_node import shared_node
+from coterie.crdt.locks import RLock
 from coterie.gossip import UserEvent, UserEventsLost
 from coterie.node.threaded.base import broadcast_from_listener, listen, try_broadcast
 
@@ -201,7 +201,7 @@ class Router:
         self._layer = layer
         self._node = node
         self._topic = f"channels {layer.prefix}"
-        self._lock = Lock()
+        self._lock = RLock()
         """Guards changes to the dictionaries below. Never held while calling the node."""
         self._groups: dict[str, dict[str, float]] = {}
         """For each group, its channels and the time at which each was added."""
@@ -519,7 +519,7 @@ class Mailboxes:
 
     def __init__(self, on_expired: Callable[[str], None]) -> None:
         self._on_expired = on_expired
-        self._lock = Lock()
+        self._lock = RLock()
         self._boxes: dict[str, Mailbox] = {}
 
     def put(self, channel: str, queued: QueuedMessage, capacity: float) -> PutResult:

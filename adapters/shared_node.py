@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import time
 from contextlib import suppress
-from threading import Lock
 from typing import TYPE_CHECKING, TypeAlias
 
+from coterie.crdt.locks import RLock
 from coterie.node.errors import NodeClosed, SyncTimeout
 
 # Nodes are imported lazily, because a worker that caches in an agent never needs one.
@@ -38,7 +38,7 @@ class _Shared:
     node: SharedNode | None = None
     ready: SharedNode | None = None
     """The same object as `node`, once the wait for its initial sync is over."""
-    lock = Lock()
+    lock = RLock()
 
 
 def use(node: SharedNode) -> None:
@@ -119,7 +119,7 @@ def _after_fork() -> None:
 
     The child's node must sync again, and the lock may be held by a thread that no longer exists.
     """
-    _Shared.lock, _Shared.ready = Lock(), None
+    _Shared.lock, _Shared.ready = RLock(), None
 
 
 # A cache that uses an agent also works on Windows.

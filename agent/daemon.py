@@ -46,6 +46,7 @@ from coterie.node.member_log import log_member_event
 from coterie.node.network.udp import is_loopback
 from coterie.node.node import Node
 from coterie.node.subscriptions import EventReader, Lagged
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 log = logging.getLogger("coterie")
 
@@ -256,7 +257,7 @@ async def serve(
                     await listeners.wait_for_connection()
                 while not left.is_set():
                     try:
-                        serve_http = await trio.to_thread.run_sync(
+                        serve_http = await run_in_thread_or_inline(
                             import_server, limiter=IMPORT_LIMITER
                         )
                         await serve_http(
@@ -400,7 +401,7 @@ async def log_readiness(node: Node, notifier: SystemdNotifier) -> None:
         await internal_api.wait_for_datagrams(node, READINESS_POLL_SECONDS)
     # If the import fails, the first request retries it and logs the error.
     with suppress(Exception):
-        await trio.to_thread.run_sync(import_server, limiter=IMPORT_LIMITER)
+        await run_in_thread_or_inline(import_server, limiter=IMPORT_LIMITER)
     log.info("%s", readiness_text(node), extra=log_event("agent.ready"))
     notifier.status(readiness_text(node))
 

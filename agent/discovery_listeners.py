@@ -26,6 +26,7 @@ from coterie.node.errors import StartError
 from coterie.node.log_events import log_event
 from coterie.node.network.udp import bind, is_loopback
 from coterie.node.node import Node
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 log = logging.getLogger("coterie")
 
@@ -124,7 +125,7 @@ async def _supervise(what: str, load: Callable[[], Serve], node: Node, ready: tr
     limiter = trio.CapacityLimiter(1)
     while True:
         try:
-            serve = await trio.to_thread.run_sync(load, limiter=limiter)
+            serve = await run_in_thread_or_inline(load, limiter=limiter)
             await serve(node, ready)
         except Exception:
             if node.phase == "left":

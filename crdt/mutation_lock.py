@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import wraps
-from threading import RLock
 from typing import Any, ParamSpec, TypeVar
 
 from .errors import CrdtError
+from .locks import RLock
 
 P = ParamSpec("P")
 T = TypeVar("T")

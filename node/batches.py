@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any
 
 from coterie.crdt import Store
 from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
+from coterie.node.interrupts import interrupt_safe_contextmanager
 from coterie.node.node_lock import NodeLock, SharedNodeLock, uninterrupted
 
 
@@ -56,7 +57,7 @@ def _current_asyncio_task() -> object:
     return None if _running_loop() is None else sys.modules["asyncio"].current_task()
 
 
-@contextmanager
+@interrupt_safe_contextmanager
 def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iterator[None]:
     """Run a batch on a threaded node. The node's thread is blocked until the block ends."""
     aborted = False

@@ -26,7 +26,6 @@ section therefore only queues its notifications (`call_soon`), and they run afte
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -40,8 +39,10 @@ from weakref import WeakSet
 import trio
 
 from coterie.crdt import CrdtError
+from coterie.crdt.locks import RLock, acquire
 from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, DeferredCall, MutationLock
 from coterie.node.errors import ForkedError, NodeClosed, NodeError
+from coterie.node.interrupts import interrupt_safe_contextmanager
 from coterie.node.private_apis import is_owned, protect_weakref_callbacks
 from coterie.node.real_clock import monotonic
 from coterie.node.unix import register_at_fork
@@ -232,7 +233,7 @@ class NodeLock(MutationLock):
     def detach_after_fork(self) -> None:
         """Reject further calls in this forked child, because the node runs in the parent."""
         # The old lock may be held by a thread that does not exist in the child.
-        self.critical_section = threading.RLock()
+        self.critical_section = RLock()
         self.deferred.clear()
         if self.thread is not None:
             self.thread = FORKED_THREAD_ID
@@ -256,11 +257,11 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
 
     def _reset(self) -> None:
         """Create new locks. After a fork, the old locks may be held by threads that are gone."""
-        self.critical_section = threading.RLock()
+        self.critical_section = RLock()
         self.deferred.clear()
-        self.mutex = threading.RLock()
+        self.mutex = RLock()
         """Grants one thread at a time access to the node."""
-        self._gate = threading.RLock()
+        self._gate = RLock()
         """Held by the node's thread while it waits for the mutex, so callers queue behind it."""
         self._waiting_threads: set[int] = set()
         self.node_thread_active = False
@@ -297,7 +298,7 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
             if self.has_pending_changes:
                 self.wake_node()
 
-    @contextmanager
+    @interrupt_safe_contextmanager
     def held(self) -> Iterator[None]:
         """Hold the mutex for the duration of the block."""
         queued = self.node_thread_active and self.wait_for_node_thread()
@@ -434,15 +435,17 @@ class ForkGuard:
         thread, starting = get_ident(), self._node_lock.starting
         # If this thread is already waiting for the start, the caller is a signal handler.
         if thread not in starting:
-            starting.add(thread)
             try:
+                starting.add(thread)
                 self._start()
             finally:
                 starting.discard(thread)
-        self._node_lock.mutex.__enter__()
+        acquire(self._node_lock.mutex)
 
-    def __exit__(self, *_: object) -> None:
-        self._node_lock.mutex.release()
+    @property
+    def __exit__(self) -> Callable[..., None]:  # noqa: PLE0302, PYI036
+        # An interrupt could skip a method that is written in Python.
+        return self._node_lock.mutex.__exit__
 
 
 def nested_call_error(call: str = "this call within another call") -> NodeError:

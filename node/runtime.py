@@ -72,6 +72,7 @@ from coterie.node.warning_messages import (
     format_warning,
     port_hint,
 )
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 log = logging.getLogger("coterie")
 
@@ -357,7 +358,7 @@ class Runtime:
             extra=log_event("secret.weak"),
         )
         limiter = trio.CapacityLimiter(1)
-        return await trio.to_thread.run_sync(cluster_key, secret, cluster, limiter=limiter)
+        return await run_in_thread_or_inline(cluster_key, secret, cluster, limiter=limiter)
 
     def _create_peer(
         self, key: bytes, address: gossip.Address, address_from: AddressFrom

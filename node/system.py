@@ -15,7 +15,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import Random
 from threading import Thread
@@ -226,7 +226,9 @@ class System:
         it.
         """
         if MALLOC_TRIM is not None:
-            Thread(target=MALLOC_TRIM, args=(0,), name="coterie memory", daemon=True).start()
+            # If no thread can be started, the memory is only returned later.
+            with suppress(RuntimeError):
+                Thread(target=MALLOC_TRIM, args=(0,), name="coterie memory", daemon=True).start()
 
     def boot_id(self) -> str:
         """Return the host's boot id, or an empty string if it is unknown.

@@ -67,7 +67,11 @@ PURE_MODULES = frozenset(
 # `HybridClock`'s `now` parameter; the protocol passes its own clock. A standalone value needs a
 # lock, because several threads may change it.
 PURE_EXCEPTIONS = frozenset(
-    {("crdt/clock.py", "time", "time_ns"), ("crdt/mutation_lock.py", "threading", "RLock")}
+    {
+        ("crdt/clock.py", "time", "time_ns"),
+        ("crdt/locks.py", "_thread", "RLock"),
+        ("crdt/locks.py", "sys", "version_info"),
+    }
 )
 # PyNaCl functions that use system randomness. Keys and nonces must come from `entropy`.
 DRAWS_ENTROPY = frozenset(

@@ -25,6 +25,7 @@ from coterie.agent.auditing.salts import Salts
 from coterie.node.errors import StartError
 from coterie.node.log_events import log_event
 from coterie.node.unix import pwd
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 log = logging.getLogger("coterie")
 
@@ -162,7 +163,7 @@ class AuditLog:
             # Only string keys have salts.
             return
         async with self._lock:
-            await trio.to_thread.run_sync(forget, limiter=self._thread_limiter)
+            await run_in_thread_or_inline(forget, limiter=self._thread_limiter)
 
     def _write(self, changes: Sequence[Change]) -> None:
         before, missed = self.last.number, self.missed

@@ -40,6 +40,7 @@ from coterie.node import internal_api
 from coterie.node.errors import BackupError
 from coterie.node.node import Node
 from coterie.node.storage.backup import TRUSTED_RESTORE_HINT
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 COLLECTION_ROUTES = {"set": SetRoutes, "map": MapRoutes, "ormap": OrMapRoutes}
 """Handler classes for collection types. All other types use `TypeRoutes`."""
@@ -148,7 +149,7 @@ class BackupRoutes(Resource):
 
 async def _spool_body(request: Request, file: BinaryIO) -> None:
     """Write the request body to `file`. The timeout applies to each chunk, not to the upload."""
-    in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
+    in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
     try:
         with trio.fail_after(BODY_TIMEOUT_SECONDS) as scope:
             async for chunk in request.stream():

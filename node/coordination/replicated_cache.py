@@ -14,11 +14,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
 from secrets import token_bytes
-from threading import RLock
 from typing import Any, Final
 
 from coterie.crdt import LWWMap
 from coterie.crdt.expiry import MAX_TTL_SECONDS
+from coterie.crdt.locks import RLock
 from coterie.node.durations import NS
 from coterie.node.unix import register_at_fork
 

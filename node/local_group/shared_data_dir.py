@@ -30,6 +30,7 @@ from coterie.node.storage.disk import (
     is_directory_in_use,
     read_records,
 )
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 log = logging.getLogger("coterie")
 
@@ -150,7 +151,7 @@ class SharedDataDir:
         if _database_fingerprint(subdir) == self._seen.get(subdir) or not self._locks.lock(lock):
             return
         try:
-            found = await trio.to_thread.run_sync(_inspect, subdir, self._secrets)
+            found = await run_in_thread_or_inline(_inspect, subdir, self._secrets)
             if found is None:
                 return
             stored_context, needs_handoff = found

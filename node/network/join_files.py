@@ -23,6 +23,7 @@ from coterie.node.network.addresses import (
     SRV_PREFIX,
     split_join,
 )
+from coterie.node.worker_threads import run_in_thread
 
 log = logging.getLogger("coterie")
 
@@ -79,7 +80,7 @@ class JoinFile:
 
     async def look_up(self) -> list[Address]:
         """Return the addresses of all lines, in order. Raises `OSError` if the file is unusable."""
-        endpoints = await trio.to_thread.run_sync(
+        endpoints = await run_in_thread(
             read_seed_file, self._name, abandon_on_cancel=True, limiter=self._limiter
         )
         resolved, errors = await resolve_all(endpoints, self._resolve, RESOLVE_TIMEOUT_SECONDS)

@@ -32,6 +32,7 @@ from coterie.node.network.udp import (
     is_link_local,
     unmap_address,
 )
+from coterie.node.worker_threads import ThreadStartError, run_in_thread
 
 log = logging.getLogger("coterie")
 
@@ -236,7 +237,7 @@ class Resolver:
         # Imported lazily, because dnspython is optional.
         from coterie.node.network.srv_records import query_srv
 
-        targets = await trio.to_thread.run_sync(
+        targets = await run_in_thread(
             query_srv, name, abandon_on_cancel=True, limiter=self._limiter
         )
         found, errors = await resolve_all(targets, self.resolve, math.inf)
@@ -269,8 +270,11 @@ class Resolver:
         # trio supports IDNA 2008 for non-ASCII names, whereas the standard library does not.
         if custom is not None or not host.isascii():
             async with self._limiter:
-                return await getaddrinfo()
-        return await trio.to_thread.run_sync(
+                try:
+                    return await getaddrinfo()
+                except RuntimeError as error:
+                    raise ThreadStartError(error) from error
+        return await run_in_thread(
             partial(socket.getaddrinfo, host, 0, type=socket.SOCK_DGRAM),
             abandon_on_cancel=True,
             limiter=self._limiter,

@@ -39,6 +39,7 @@ from coterie.gossip.peer import Peer
 from coterie.node.errors import BackupError
 from coterie.node.pickle_policy import is_unpickled
 from coterie.node.storage.atomic_file import AtomicFile
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 FORMAT_VERSION = 1
 """The version of the file format. Other versions are rejected, since their chunks may differ."""
@@ -183,7 +184,7 @@ async def stream_backup(peer: Peer, observers: set[Any], key: bytes) -> AsyncGen
 async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]) -> None:
     """Write `blocks` to `path` atomically."""
     # The application's blocking calls may exhaust trio's default limiter.
-    in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
+    in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
     file = AtomicFile(path)
     try:
         async with aclosing(blocks):
@@ -221,7 +222,7 @@ async def restore_backup(
         BackupError: The file is not a valid backup, or skipping values would leave too many gaps.
             Nothing was changed.
     """
-    in_thread = partial(trio.to_thread.run_sync, limiter=trio.CapacityLimiter(1))
+    in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
     is_trusted = await in_thread(verify, file, keys or ()) or keys is None
     left_out, dots = 0, CausalContext()
     try:

@@ -63,6 +63,8 @@ class ThreadedNodeBase(TypedValues):
         self._lock = SharedNodeLock()
         self._use_runtime(ThreadedRuntime(config, self.START, self._lock))
         self._thread: NodeThread | None = None
+        self._starts_on_access = False
+        """Whether `start` has returned in a fork server, although the node may not be running."""
         self.tags = Tags(lambda: self._runtime)
         """This member's tags: a mutable mapping that all other members can see."""
 
@@ -130,27 +132,34 @@ class ThreadedNodeBase(TypedValues):
         if error is None or isinstance(error, NodeError | CrdtError):
             raise self._thread.closed_error()
 
+    def _current_node(self) -> Node:
+        """Return the node, after completing a start that a fork server has deferred."""
+        if self._starts_on_access and self._lock.caller_lock is not self._lock.mutex:
+            with self._lock.caller_lock:
+                pass
+        return self._node
+
     # Methods that do not wait.
 
     @property
     def name(self) -> str:
         """This member's name."""
-        return self._node.name
+        return self._current_node().name
 
     @property
     def phase(self) -> str:
         """The lifecycle phase: "new", "running", "leaving" or "left"."""
-        return self._node.phase
+        return self._current_node().phase
 
     @property
     def id(self) -> str:
         """This member's id, in hexadecimal."""
-        return self._node.id
+        return self._current_node().id
 
     @property
     def address(self) -> Address:
         """The address at which other members reach this member."""
-        return self._node.address
+        return self._current_node().address
 
     @property
     def quorum(self) -> QuorumView:

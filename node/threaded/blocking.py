@@ -8,15 +8,16 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
-from threading import Lock, Thread
+from threading import Thread
 from typing import Any, Concatenate, Generic, Literal, Never, ParamSpec, Self, TypeVar, overload
 
 import trio
 
+from coterie.crdt.locks import RLock
 from coterie.crdt.values import DELETED
 from coterie.gossip import Address, MemberEvent, QueryAnswered, QuorumView
 from coterie.node.config import Config
@@ -41,6 +42,7 @@ from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.real_clock import monotonic
 from coterie.node.subscriptions import NO_ITEM, Change, Lagged, NoItem, Reader
+from coterie.node.threaded import fork_server
 from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, try_broadcast
 from coterie.node.threaded.forks import Siblings
 from coterie.node.threaded.process import leave_at_exit
@@ -108,22 +110,50 @@ class BlockingNode(ThreadedNodeBase):
         self._siblings = Siblings() if after_fork == "rejoin" else None
         self._parent: Address | None = None
         """The address of the node through which a forked child joins."""
+        self._after_fork = after_fork
+        self._is_in_fork_server = False
+        """Whether the node was started in a fork server, on behalf of the server's workers."""
 
     # Lifecycle.
 
     def start(self) -> Self:
         """Start the node, and return it once it is running.
 
+        In the fork server of `multiprocessing`, the node starts in each worker instead.
+
         Raises:
             StartError: A port or a directory cannot be used.
         """
+        if not self._is_in_fork_server and fork_server.is_fork_server():
+            self._defer_to_workers()
+        else:
+            self._start_now()
+        return self
+
+    def _start_now(self) -> None:
         thread = self._start_thread()
         try:
             thread.started.result()
         except BaseException:
             thread.stop()
             raise
-        return self
+
+    def _defer_to_workers(self) -> None:
+        """Prepare to start in each worker. If the import uses the node, run it until it ends."""
+        from multiprocessing.util import register_after_fork
+
+        self._is_in_fork_server = self._starts_on_access = True
+        self._parent = fork_server.main_process_address(self.config)
+        self._siblings = self._siblings or Siblings()
+        self._prepare_to_rejoin(self._siblings)
+        fork_server.before_each_worker(self._leave_before_fork)
+        # A starting worker discards the exit handlers that were registered until then.
+        register_after_fork(self, leave_at_exit)
+
+    def _leave_before_fork(self) -> None:
+        if self._is_in_fork_server and self._thread is not None:
+            self._thread.stop()
+            self._thread.exited.result()
 
     def in_forked_child(self) -> None:
         """Forget the parent's thread, and prepare to rejoin.
@@ -131,27 +161,37 @@ class BlockingNode(ThreadedNodeBase):
         The fork handler calls this in the child.
         """
         thread, self._thread = self._thread, None
-        if self._siblings is None or (thread is not None and thread.exited.done()):
+        is_worker, self._is_in_fork_server = self._is_in_fork_server, False
+        has_stopped = thread is not None and thread.exited.done()
+        rejoins = is_worker or (self._after_fork == "rejoin" and not has_stopped)
+        if self._siblings is None or not rejoins:
+            self._starts_on_access = False
             return
         # The phase is "new" if the parent was itself a child that had not rejoined yet. The address
         # of the earlier ancestor is then kept.
-        if self._node.phase != "new":
+        if self._node.phase != "new" and not is_worker:
             self._parent = self._node.address
-        self.config = self._siblings.config(self.config, self._parent)
+        self._prepare_to_rejoin(self._siblings)
+        # If no thread can be started, the node starts on the first call.
+        with suppress(RuntimeError):
+            Thread(target=self._rejoin_soon, daemon=True).start()
+
+    def _prepare_to_rejoin(self, siblings: Siblings) -> None:
+        """Make the first call start the node as a separate member."""
+        self.config = siblings.config(self.config, self._parent)
         self._use_runtime(
             self._runtime.successor_in_child(self.config)
             # Switch runtimes now, because a call binds to the node before it takes the lock.
         )
-        self._lock.start_on_first_call(partial(self._rejoin, Lock()))
+        self._lock.start_on_first_call(partial(self._rejoin, RLock()))
         # Register now, so that a grandchild that is forked before this process has rejoined is
         # handled too.
         leave_at_exit(self)
-        Thread(target=self._rejoin_soon, daemon=True).start()
 
-    def _rejoin(self, starting: Lock) -> None:
+    def _rejoin(self, starting: AbstractContextManager[object]) -> None:
         with starting:
             if self._thread is None:
-                self.start()
+                self._start_now()
             elif self._thread.exited.done():
                 raise self._thread.closed_error()
 
@@ -174,6 +214,9 @@ class BlockingNode(ThreadedNodeBase):
         return self.start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self._is_in_fork_server:
+            # The module has closed the node, so the workers do not get one.
+            self._is_in_fork_server, self._siblings = False, None
         if self._thread is not None:
             if self._lock.held_by_caller and not self._thread.exited.done():
                 raise nested_call_error()

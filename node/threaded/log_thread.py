@@ -41,9 +41,16 @@ class LogThread(logging.Filter):
     def register_current_thread(self) -> None:
         """Divert all future records of the calling thread."""
         self._thread_state.is_registered = True
+
+    def start(self) -> None:
+        """Start the log thread unless it is running. Raises `RuntimeError` if that fails."""
         if self._thread is None:
-            self._thread = Thread(target=self._run, name="coterie log", daemon=True)
-            self._thread.start()
+            self._thread = thread = Thread(target=self._run, name="coterie log", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError:
+                self._thread = None
+                raise
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Emit or queue `record`, and return False so that `logging` does not emit it again."""

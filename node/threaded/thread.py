@@ -16,7 +16,8 @@ from coterie.crdt import CausalContext
 from coterie.node.config import Config
 from coterie.node.driver import WRITE_COALESCE_SECONDS
 from coterie.node.durations import NS
-from coterie.node.errors import NodeClosed, NodeError
+from coterie.node.errors import NodeClosed, NodeError, StartError
+from coterie.node.interrupts import InterruptSafeFuture
 from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.real_clock import RealClock, monotonic
@@ -104,9 +105,9 @@ class NodeThread:
     def __init__(self, node: Node, runtime: ThreadedRuntime, owner: object) -> None:
         self._node = node
         self._runtime = runtime
-        self.started: Future[None] = Future()
+        self.started: Future[None] = InterruptSafeFuture()
         """Completes when the node is running, or fails with the startup error."""
-        self.exited: Future[None] = Future()
+        self.exited: Future[None] = InterruptSafeFuture()
         """Completes when the thread has exited."""
         self.failure: BaseException | None = None
         """The error that stopped the node, if any."""
@@ -116,7 +117,14 @@ class NodeThread:
         self._pending_calls: dict[Future[Any], None] = {}
         name = f"coterie {node.name}"
         self._thread = Thread(target=self._run, args=(owner,), name=name, daemon=True)
-        self._thread.start()
+        try:
+            log_thread.start()
+            self._thread.start()
+        except RuntimeError as error:
+            remedy = "raise the limit on processes or memory"
+            raise StartError(
+                "cannot start the node's thread", why=str(error), remedy=remedy
+            ) from None
 
     def _run(self, owner: object) -> None:  # noqa: ARG002  # only kept alive
         log_thread.register_current_thread()
@@ -180,7 +188,7 @@ class NodeThread:
         # Waiting would deadlock, because the node's thread is waiting for the caller's lock.
         if self._runtime.lock.held_by_caller:
             raise nested_call_error("a call within a call")
-        future: Future[T] = Future()
+        future: Future[T] = InterruptSafeFuture()
 
         def run() -> None:
             try:
@@ -195,7 +203,7 @@ class NodeThread:
         """Run the async `function` in the node's thread. Cancelling the future cancels the call."""
         if self._runtime.lock.held_by_caller:
             raise nested_call_error()
-        future: Future[T] = Future()
+        future: Future[T] = InterruptSafeFuture()
         # The copied context lets an OpenTelemetry trace continue in the node's thread.
         scope, context = trio.CancelScope(), copy_context()
 

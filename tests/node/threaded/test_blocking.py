@@ -382,17 +382,23 @@ def test_finalizer_can_write(a):
 def test_keyboard_interrupt_leaves_writes_atomic(a, b):
     """In a plain script, Ctrl-C can raise `KeyboardInterrupt` between any two bytecodes."""
     done, interrupts = 0, 0
-    # An interrupt inside a garbage collection callback of a pytest plugin would be lost.
-    gc.disable()
-    before = signal.signal(signal.SIGALRM, signal.default_int_handler)
-    try:
-        signal.setitimer(signal.ITIMER_REAL, 0.0007, 0.0007)
+
+    # On Python 3.13, an interrupt at the end of a `while` body escapes a `try` in the same frame.
+    def write():
+        nonlocal done, interrupts
         while interrupts < 300:
             try:
                 a.counter("visits").increment()
                 done += 1
             except KeyboardInterrupt:
                 interrupts += 1
+
+    # An interrupt inside a garbage collection callback of a pytest plugin would be lost.
+    gc.disable()
+    before = signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, 0.0007, 0.0007)
+        write()
     except KeyboardInterrupt:
         interrupts += 1
     finally:

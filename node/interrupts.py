@@ -1,0 +1,104 @@
+"""Replacements for standard library helpers that Ctrl-C can leave holding a lock.
+
+A signal handler can raise on entry to any Python function, including an `__exit__` method, and
+after any call to a C function.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial, wraps
+from queue import Empty, SimpleQueue
+from typing import Any, ParamSpec, TypeVar
+
+from coterie.crdt.locks import InterruptSafeRLock
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _FutureLock(InterruptSafeRLock):  # type: ignore[misc]  # Final only in the stubs.
+    """Stands in for the `threading.Condition` of a future on which no thread waits."""
+
+    def notify_all(self) -> None:
+        pass
+
+
+class InterruptSafeFuture(Future[T]):
+    """A future that an interrupted caller never leaves locked.
+
+    `Future` uses a `threading.Condition`, whose methods are written in Python. If it stayed locked,
+    the node's thread would block forever when it completes the future.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._condition = _FutureLock()  # type: ignore[assignment]
+
+    def result(self, timeout: float | None = None) -> T:
+        self._wait(timeout)
+        return super().result()
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        self._wait(timeout)
+        return super().exception()
+
+    def _wait(self, timeout: float | None) -> None:
+        if not self.done():
+            wakeups = SimpleQueue[object]()
+            self.add_done_callback(wakeups.put)
+            with suppress(Empty):
+                wakeups.get(timeout=None if timeout is None else max(0.0, timeout))
+            if not self.done():
+                raise TimeoutError
+
+
+class _ExitMethod:
+    """Provides an `__exit__` method that closes the generator even if the method never runs.
+
+    Only the `with` statement refers to the object that `__get__` returns, and Python frees that
+    object as an exception leaves the statement. The weak reference's callback is made of C
+    functions, so no signal handler can run before the generator resumes.
+    """
+
+    def __get__(self, block: _Block[Any] | None, owner: type[_Block[Any]]) -> Callable[..., Any]:
+        if block is None:
+            return owner.exit
+        method = partial(block.exit)
+        close_generator = partial(next, iter(block.generator.close, None))
+        block.exit_references.append(weakref.ref(method, close_generator))
+        return method
+
+
+class _Block(AbstractContextManager[T]):
+    def __init__(self, generator: Any) -> None:
+        self.generator = generator
+        self.manager: AbstractContextManager[T] = contextmanager(lambda: generator)()
+        self.exit_references: list[object] = []
+
+    def __enter__(self) -> T:
+        return self.manager.__enter__()
+
+    def exit(self, *exception: Any) -> bool | None:
+        return self.manager.__exit__(*exception)
+
+    __exit__ = _ExitMethod()
+
+
+def interrupt_safe_contextmanager(
+    function: Callable[P, Iterator[T]],
+) -> Callable[P, AbstractContextManager[T]]:
+    """Decorate a generator function like `contextlib.contextmanager`, for one that holds a lock.
+
+    With `contextmanager`, an interrupt in `__enter__` or `__exit__` leaves the generator suspended
+    for as long as the traceback exists, which in a notebook can be forever.
+    """
+
+    @wraps(function)
+    def create(*args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
+        return _Block(function(*args, **kwargs))
+
+    return create

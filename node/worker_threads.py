@@ -1,0 +1,47 @@
+"""Runs blocking work in a worker thread, in a process that may be unable to start one.
+
+`Thread.start` raises `RuntimeError` at a limit on processes or memory, and during interpreter
+shutdown. trio's idle workers exit after ten seconds, so this can affect any call.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import trio
+
+T = TypeVar("T")
+
+
+class ThreadStartError(OSError):
+    """No thread could be started, so the work has not run. A retry may succeed."""
+
+    def __init__(self, cause: RuntimeError) -> None:
+        super().__init__(errno.EAGAIN, str(cause))
+
+
+async def run_in_thread(function: Callable[..., T], *args: Any, **options: Any) -> T:
+    """Call `trio.to_thread.run_sync`, and raise `ThreadStartError` if no thread can be started."""
+    has_started = False
+
+    def run() -> T:
+        nonlocal has_started
+        has_started = True
+        return function(*args)
+
+    try:
+        return await trio.to_thread.run_sync(run, **options)
+    except RuntimeError as error:
+        if has_started:
+            raise
+        raise ThreadStartError(error) from error
+
+
+async def run_in_thread_or_inline(function: Callable[..., T], *args: Any, **options: Any) -> T:
+    """Call `function` in a worker thread, or else block the event loop. It must not take long."""
+    try:
+        return await run_in_thread(function, *args, **options)
+    except ThreadStartError:
+        return function(*args)
