@@ -17,6 +17,7 @@ from coterie.node.config_loading import FileSecret, file_version, read_file_secr
 from coterie.node.errors import ConfigError
 from coterie.node.key_derivation import as_key, cluster_key
 from coterie.node.log_events import log_event
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 log = logging.getLogger("coterie")
 
@@ -66,7 +67,7 @@ class SecretFileWatcher:
             if as_key(secret) is None:
                 # Stretch the passphrase in a thread if possible. `cluster_key` caches the result.
                 with suppress(RuntimeError):
-                    await trio.to_thread.run_sync(cluster_key, secret, cluster)
+                    await run_in_thread_or_inline(cluster_key, secret, cluster)
             text = "the configured secret has changed: %s"
             if problem := on_change(cluster_key(secret, cluster)):
                 log.warning(text, problem, extra=log_event("secret.set", "reason"))
