@@ -53,7 +53,8 @@ def _running_loop() -> Any:
         return None
 
 
-def _current_asyncio_task() -> object:
+def current_asyncio_task() -> object:
+    """Return the running asyncio task, or None, without importing asyncio."""
     return None if _running_loop() is None else sys.modules["asyncio"].current_task()
 
 
@@ -74,7 +75,7 @@ def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iter
         loop = _running_loop()
         abort_handle = None if loop is None or store.in_batch else loop.call_soon(abort)
         try:
-            batch = store.batch(_current_asyncio_task)
+            batch = store.batch(current_asyncio_task)
             with Batch(lock, batch):
                 yield
         finally:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import methodcaller
+from typing import Any
 from weakref import WeakSet, WeakValueDictionary
 
 import trio
@@ -37,3 +38,8 @@ def forget_idle_worker_threads() -> None:
     The idle worker threads exist only in the parent, so a job given to them would never run.
     """
     THREAD_CACHE._idle_workers.clear()
+
+
+def run_asyncio_handle(handle: Any) -> None:
+    """Run an `asyncio.Handle` as an event loop does, including the report of any exception."""
+    handle._run()

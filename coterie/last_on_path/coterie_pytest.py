@@ -26,7 +26,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Awaitable, Callable, Generator
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import pytest
 
@@ -45,11 +45,12 @@ class SimulatedClusters:
 
     def __call__(
         self,
-        scenario: Callable[[SimulatedCluster], Awaitable[Any]],
+        scenario: Callable[[SimulatedCluster[Any]], Awaitable[Any]],
         nodes: int = 3,
         *,
         limit: float | None = None,
         keep: bool = False,
+        backend: Literal["trio", "asyncio"] = "trio",
         **cluster: Any,
     ) -> Outcome[Any]:
         """Run `scenario(cluster)` in virtual time on a converged cluster.
@@ -59,6 +60,7 @@ class SimulatedClusters:
             nodes: The number of nodes.
             limit: Passed to `coterie.sim.app.run`.
             keep: Passed to `coterie.sim.app.run`.
+            backend: The library that `scenario` and `program` use: "trio" or "asyncio".
             **cluster: Further arguments of `SimulatedCluster`, such as `faults` or `program`.
         """
         _check_name()
@@ -71,7 +73,7 @@ class SimulatedClusters:
                 return await scenario(there)
 
         limit = DEFAULT_RUN_LIMIT_SECONDS if limit is None else limit
-        return run(main, seed=self.seed, limit=limit, keep=keep)
+        return run(main, seed=self.seed, limit=limit, keep=keep, backend=backend)
 
 
 @pytest.fixture

@@ -30,6 +30,7 @@ from coterie.crdt.mutation_lock import mutator
 from coterie.gossip import Peer
 from coterie.gossip.coordination.invalidations import MAX_CACHE_TTL_S, Invalidations
 from coterie.gossip.internal_maps import NONE, Writes
+from coterie.node.batches import current_asyncio_task
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.coordination.presence import check_topic
 from coterie.node.errors import NodeClosed
@@ -655,7 +656,8 @@ async def result_of(flight: Future[Any]) -> Any:
     """Wait for a future that another thread completes, under either trio or asyncio."""
     if flight.done():
         return flight.result()
-    if not trio.lowlevel.in_trio_run():
+    # In the simulator, asyncio tasks run inside trio.
+    if not trio.lowlevel.in_trio_run() or current_asyncio_task() is not None:
         # Importing asyncio is slow, and an application that gets here has already imported it.
         import asyncio
 

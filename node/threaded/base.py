@@ -60,13 +60,16 @@ class ThreadedNodeBase(TypedValues):
     def __init__(self, config: Config) -> None:
         process.reject_green_threads()
         self.config = checked_config(config, type(self).__name__)
-        self._lock = SharedNodeLock()
-        self._use_runtime(ThreadedRuntime(config, self.START, self._lock))
+        self._use_runtime(self._create_runtime(config))
+        self._lock: SharedNodeLock = self._runtime.lock
         self._thread: NodeThread | None = None
         self._starts_on_access = False
         """Whether `start` has returned in a fork server, although the node may not be running."""
         self.tags = Tags(lambda: self._runtime)
         """This member's tags: a mutable mapping that all other members can see."""
+
+    def _create_runtime(self, config: Config) -> ThreadedRuntime:
+        return ThreadedRuntime(config, self.START, SharedNodeLock())
 
     def _use_runtime(self, runtime: ThreadedRuntime) -> None:
         self._runtime, self._node = runtime, node_for(runtime)

@@ -1,4 +1,4 @@
-"""Runs real `Node` objects and your own trio code on a simulated network, in virtual time.
+"""Runs real nodes and your own trio or asyncio code on a simulated network, in virtual time.
 
 `sim.Simulation` drives bare state machines and is much faster. This package runs complete nodes on
 trio, including their tasks, cancellation and cleanup, alongside your code. Only the clock, the
@@ -18,6 +18,8 @@ network, the disks and randomness are simulated, and all derive from the seed.
             assert "milk" in cluster["n2"].set("cart")
 
     print(run(main, seed=7).trace_hash)
+
+With `backend="asyncio"`, `main` is asyncio code, which runs on the loop in `event_loop.py`.
 
 Equal hashes mean that two runs were identical, down to each task step. A seed produces the same run
 in any process and under any `PYTHONHASHSEED`, provided that the program avoids these sources of

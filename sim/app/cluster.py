@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
-from typing import Any, Self
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Self
 
 import trio
 
 from coterie.gossip import MemberEvent
-from coterie.node import Config, Node
+from coterie.node import Config, Node, NodeClosed
 from coterie.node.config import HostName
 from coterie.node.system import install_system_factory
 from coterie.sim.app.network import Wire, reject_unsupported_faults
@@ -23,7 +25,20 @@ from coterie.sim.environment.trace import Kind
 from coterie.sim.errors import SimError
 from coterie.sim.simulation import POLL_INTERVAL_NS, Cluster, find_divergent_node, timeout_error
 
-Program = Callable[[Node], Awaitable[object]]
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    from coterie.sim.app.asyncio_node import SimulatedAsyncioNode
+
+    N = TypeVar("N", default=Node)
+else:
+    from typing import TypeVar
+
+    N = TypeVar("N")
+
+T = TypeVar("T")
+
+Program = Callable[[N], Awaitable[object]]
 
 
 def alive(node: Node) -> list[str]:
@@ -31,11 +46,14 @@ def alive(node: Node) -> list[str]:
     return [member.name for member in node.members() if member.state == "alive"]
 
 
-class SimulatedCluster(Cluster):
+class SimulatedCluster(Cluster, Generic[N]):
     """A cluster of nodes named n0, n1, … that start in order at one instant and join through n0.
 
     Use it inside `sim.app.run`, as `async with SimulatedCluster(nodes=3) as cluster`. When the
     block exits, all nodes stop immediately without leaving gracefully.
+
+    With the asyncio backend, the nodes have the interface of `AsyncioNode`. Annotate such a cluster
+    as `SimulatedCluster[AsyncioNode]`.
     """
 
     def __init__(
@@ -44,7 +62,7 @@ class SimulatedCluster(Cluster):
         seed: int | None = None,
         faults: Faults | None = None,
         *,
-        program: Program | None = None,
+        program: Program[N] | None = None,
         **settings: Any,
     ) -> None:
         """Configure the cluster. The nodes start when the context is entered.
@@ -60,6 +78,7 @@ class SimulatedCluster(Cluster):
         self._run = current_run()
         super().__init__(nodes, self._run.seed if seed is None else seed, faults)
         self._program = program
+        self._asyncio_nodes: dict[str, SimulatedAsyncioNode] = {}
         self._settings = settings
         addresses = [address_of(index) for index in range(nodes)]
         self._wire = Wire(addresses, self.seed, self.faults, self._run.trace)
@@ -73,15 +92,46 @@ class SimulatedCluster(Cluster):
         """Every membership event at every node so far: (virtual seconds, node, event)."""
 
     async def __aenter__(self) -> Self:
+        if (loop := self._run.loop) is None:
+            await self._open()
+        else:
+            self._close_requested, self._closed = trio.Event(), trio.Event()
+            await self._in_trio(partial(loop.nursery.start, self._keep_open))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._run.loop is None:
+            await self._close()
+            return
+        self._close_requested.set()
+        # The wait is cut short if the run is failing.
+        with suppress(NodeClosed):
+            await self._in_trio(self._closed.wait)
+
+    async def _in_trio(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Await the trio `function` under either backend."""
+        loop = self._run.loop
+        return await (function() if loop is None else loop.call_trio(function, loop.nursery))
+
+    async def _keep_open(self, task_status: trio.TaskStatus[None]) -> None:
+        """Own the cluster's nursery on behalf of asyncio code."""
+        try:
+            await self._open()
+            task_status.started()
+            await self._close_requested.wait()
+        finally:
+            await self._close()
+            self._closed.set()
+
+    async def _open(self) -> None:
         install_system_factory(self._machine)
         self._context = trio.open_nursery()
         self._nursery = await self._context.__aenter__()
         self._nursery.start_soon(self._wire.run)
         for host in self._hosts.values():
             await self._start(host, [] if host.index == 0 else ["n0"])
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def _close(self) -> None:
         # An exception of the caller propagates by itself; the nursery raises its own only.
         with trio.CancelScope(shield=True):
             for host in self._hosts.values():
@@ -99,7 +149,7 @@ class SimulatedCluster(Cluster):
         """The names of all nodes, including stopped nodes."""
         return tuple(self._hosts)
 
-    def __getitem__(self, name: str) -> Node:
+    def __getitem__(self, name: str) -> N:
         """Return the node called `name`.
 
         Raises:
@@ -108,7 +158,8 @@ class SimulatedCluster(Cluster):
         """
         if name not in self._hosts:
             raise KeyError(name)
-        return self._running(name)[1]
+        node: Any = self._running(name)[1]
+        return self._asyncio_nodes.get(name, node)  # type: ignore[no-any-return]
 
     def crash(self, name: str) -> None:
         """Kill a node immediately, losing any changes that have not reached the disk.
@@ -125,9 +176,9 @@ class SimulatedCluster(Cluster):
         host, _ = self._running(name)
         host.record(Kind.LEAVE)
         host.asked_to_leave.set()
-        await host.ended.wait()
+        await self._in_trio(host.ended.wait)
 
-    async def restart(self, name: str, *, lose_disk: bool = False) -> Node:
+    async def restart(self, name: str, *, lose_disk: bool = False) -> N:
         """Restart a node that crashed or left, with an empty disk if `lose_disk` is true.
 
         Raises:
@@ -136,11 +187,12 @@ class SimulatedCluster(Cluster):
         host = self._host(name)
         if host.node is not None:
             raise SimError(f"{name} is running; it must crash or leave before it can restart")
-        await host.ended.wait()
+        await self._in_trio(host.ended.wait)
         if lose_disk:
             host.files.clear()
         others = rejoin_targets(host.index, len(self._hosts))
-        return await self._start(host, [f"n{other}" for other in others])
+        await self._in_trio(partial(self._start, host, [f"n{other}" for other in others]))
+        return self[name]
 
     def skew(self, name: str, seconds: float) -> None:
         """Offset a host's wall clock from true time by `seconds` (negative for behind).
@@ -173,6 +225,9 @@ class SimulatedCluster(Cluster):
         Raises:
             SimTimeout: The predicate was still false after `timeout` virtual seconds.
         """
+        return await self._in_trio(partial(self._poll, predicate, timeout))
+
+    async def _poll(self, predicate: Callable[[], object], timeout: float) -> float:
         start = now()
         limit = start + nanoseconds(timeout, "timeout")
         while not predicate():
@@ -210,7 +265,7 @@ class SimulatedCluster(Cluster):
 
     # Processes.
 
-    async def _start(self, host: AppHost, join: list[str]) -> Node:
+    async def _start(self, host: AppHost, join: list[str]) -> None:
         host.ended = trio.Event()
         host.asked_to_leave = trio.Event()
         settings = {
@@ -221,19 +276,19 @@ class SimulatedCluster(Cluster):
             "data_dir": host.name,
         }
         await self._nursery.start(self._run_node, host, Config(**(settings | self._settings)))
-        return self._running(host.name)[1]
 
     async def _run_node(
         self, host: AppHost, config: Config, task_status: trio.TaskStatus[None]
     ) -> None:
         """Run a node and its program on `host` until the node leaves or crashes."""
         try:
-            async with Node(config) as node:
+            context, run_program = self._create_node(host, config)
+            async with context as node:
                 host.node = node
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._record_events, host, node)
                     if self._program is not None:
-                        nursery.start_soon(self._program, node)
+                        nursery.start_soon(run_program, self._program)
                     task_status.started()
                     await host.asked_to_leave.wait()
                     host.node = None
@@ -245,6 +300,18 @@ class SimulatedCluster(Cluster):
             if host.machine is not None:
                 host.machine.over = True
             host.ended.set()
+
+    def _create_node(
+        self, host: AppHost, config: Config
+    ) -> tuple[AbstractAsyncContextManager[Node], Callable[[Program[Any]], Awaitable[object]]]:
+        """Return a node for the run's backend, and a function that runs a program on it."""
+        if self._run.loop is None:
+            node = Node(config)
+            return node, lambda program: program(node)
+        from coterie.sim.app.asyncio_node import SimulatedAsyncioNode
+
+        facade = self._asyncio_nodes[host.name] = SimulatedAsyncioNode(config, self._run.loop)
+        return facade._hosted(), facade._run_program
 
     async def _record_events(self, host: AppHost, node: Node) -> None:
         """Record the membership events of a node."""
@@ -259,6 +326,8 @@ class SimulatedCluster(Cluster):
         host.node = None
         assert host.machine is not None
         host.machine.crash()
+        if host.name in self._asyncio_nodes:
+            self._asyncio_nodes[host.name]._cancel_program()
 
     def _machine(self, config: Config) -> SimulatedMachine:
         """Boot the host for `config`, found by node name or, for an unnamed node, by address."""

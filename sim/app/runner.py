@@ -8,18 +8,23 @@ import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from hashlib import blake2b
-from typing import Any, Generic, NoReturn, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, TypeVarTuple
 
 import trio
 import trio._core._run as scheduler
 from trio.testing import MockClock
 
 from coterie.gossip import Address
+from coterie.node.errors import leaf_exceptions
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.random_streams import derive_bytes
 from coterie.sim.environment.trace import Record, Trace
 from coterie.sim.errors import SimError, SimTimeout
+
+if TYPE_CHECKING:
+    from coterie.sim.app.event_loop import VirtualLoop
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -29,6 +34,12 @@ TRIO_RNG_NAME = "_r"
 
 DEFAULT_RUN_LIMIT_SECONDS = 3600.0
 """Default limit on virtual time. Without a limit, a deadlocked program would run forever."""
+
+WRONG_BACKEND_SYMPTOMS = {
+    "trio": ("no running event loop", "no current event loop", "unrecognized yield message"),
+    "asyncio": ("Task got bad yield",),
+}
+"""For each backend, parts of the errors that code for the other backend causes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +64,8 @@ class Run(trio.abc.Instrument):
         self.trace = Trace(keep=keep)
         self.hosts: dict[str, Address] = {}
         """The address of each simulated host, for name resolution."""
+        self.loop: VirtualLoop | None = None
+        """The event loop of the application, if the backend is asyncio."""
         self._steps = blake2b(digest_size=16, person=b"coterie.steps")
         self._spawned = 0
         self._numbers: dict[trio.lowlevel.Task, int] = {}
@@ -101,6 +114,7 @@ def run(
     seed: int = 0,
     limit: float = DEFAULT_RUN_LIMIT_SECONDS,
     keep: bool = False,
+    backend: Literal["trio", "asyncio"] = "trio",
 ) -> Outcome[T]:
     """Run `main(*arguments)` like `trio.run`, but in virtual time and with seeded randomness.
 
@@ -112,16 +126,21 @@ def run(
         seed: The seed from which all randomness derives.
         limit: The maximum duration, in virtual seconds.
         keep: Whether to include the event log in the outcome.
+        backend: The library that `main` and the cluster's `program` use. With "asyncio", the
+            cluster's nodes have the interface of `AsyncioNode`.
 
     Returns:
         The return value of `main`, with the trace hash and the elapsed virtual time.
 
     Raises:
         SimTimeout: `main` did not finish within `limit`.
-        SimError: `seed` is not an integer, or trio is already running.
+        SimError: An argument is invalid, trio is already running, or the code does not match
+            `backend`.
     """
     if type(seed) is not int:
         raise SimError(f"seed must be an integer, got {seed!r}")
+    if backend not in WRONG_BACKEND_SYMPTOMS:
+        raise SimError(f'backend must be "trio" or "asyncio", got {backend!r}')
     if trio.lowlevel.in_trio_run():
         raise SimError(
             "cannot start a simulated run inside trio; call it from a synchronous function"
@@ -129,9 +148,15 @@ def run(
     state = Run(seed, keep=keep)
     clock = MockClock(autojump_threshold=0)
     try:
-        with deterministic(seed):
+        with deterministic(seed), _explain_wrong_backend(backend):
             value = trio.run(
-                _run_main, state, limit, main, arguments, clock=clock, instruments=[state]
+                _run_main,
+                state,
+                limit,
+                partial(main, *arguments),
+                backend,
+                clock=clock,
+                instruments=[state],
             )
     except BaseException as error:
         error.add_note(f"simulated: seed {seed}, {clock.current_time():.3f} virtual seconds")
@@ -140,15 +165,32 @@ def run(
     return Outcome(value, state.trace_hash, clock.current_time(), log)
 
 
-async def _run_main(
-    state: Run, limit: float, main: Callable[[*Ts], Awaitable[T]], arguments: tuple[*Ts]
-) -> T:
+async def _run_main(state: Run, limit: float, main: Callable[[], Awaitable[T]], backend: str) -> T:
     _current.set(state)
     trio.socket.set_custom_socket_factory(NoSockets())
     trio.socket.set_custom_hostname_resolver(SimulatedResolver(state))
     with trio.move_on_after(limit):
-        return await main(*arguments)
+        if backend == "trio":
+            return await main()
+        from coterie.sim.app.event_loop import VirtualLoop
+
+        state.loop = VirtualLoop()
+        return await state.loop.run(main)
     raise SimTimeout(f"the program has not ended after {limit:g} virtual seconds")
+
+
+@contextmanager
+def _explain_wrong_backend(backend: str) -> Iterator[None]:
+    """Replace an error that code for the other backend has caused with a `SimError`."""
+    try:
+        yield
+    except Exception as error:
+        symptoms, other = WRONG_BACKEND_SYMPTOMS[backend], {"trio": "asyncio"}.get(backend, "trio")
+        for each in leaf_exceptions(error):
+            if type(each) in (RuntimeError, TypeError) and any(s in str(each) for s in symptoms):
+                what = f"{other} code cannot run under the {backend} backend"
+                raise SimError(f'{what}; try: pass backend="{other}"') from error
+        raise
 
 
 @contextmanager

@@ -1,0 +1,95 @@
+"""An `AsyncioNode` without a thread: its node runs on the trio side of the simulated run."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any, Self, TypeVar
+
+import trio
+
+from coterie.node import AsyncioNode, Config, Node, NodeClosed
+from coterie.node.node_lock import SharedNodeLock, nested_call_error
+from coterie.node.runtime import Runtime
+from coterie.node.threaded.thread import ThreadedRuntime
+from coterie.sim.app.event_loop import Process, VirtualLoop
+
+T = TypeVar("T")
+
+
+class InlineLock(SharedNodeLock):
+    """The lock of a node that shares a thread with its callers."""
+
+    shared = False
+
+    def check(self) -> None:
+        """Admit every caller, because the node's own tasks do not hold the mutex."""
+
+
+class InlineRuntime(ThreadedRuntime):
+    """A runtime that uses the virtual clock, and has no other threads to coalesce writes from."""
+
+    now = Runtime.now
+    drive = Runtime.drive
+
+
+class InlineThread:
+    """Stands in for the node's thread."""
+
+    def call(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call `function` directly."""
+        return function(*args, **kwargs)
+
+
+class SimulatedAsyncioNode(AsyncioNode):
+    """The node that a simulated cluster gives to asyncio code.
+
+    The cluster starts it, so `start` has no effect, and `close` makes it leave. An application that
+    runs `async with node` in its lifespan therefore needs no change.
+    """
+
+    def __init__(self, config: Config, loop: VirtualLoop) -> None:
+        super().__init__(config)
+        self._loop = self._virtual_loop = loop
+        self._process = Process(loop)
+
+    def _create_runtime(self, config: Config) -> ThreadedRuntime:
+        return InlineRuntime(config, self.START, InlineLock())
+
+    async def start(self) -> Self:
+        """Return the node, which is already running. Raise `NodeClosed` if it has stopped."""
+        self._runtime.active_peer()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        with suppress(NodeClosed):
+            await self.leave()
+
+    def _require_thread(self) -> Any:
+        return InlineThread()
+
+    async def _wait(self, call: Callable[[], Awaitable[T]]) -> T:
+        if self._lock.held_by_caller:
+            raise nested_call_error()
+        return await self._virtual_loop.call_trio(call, self._calls)
+
+    # The cluster calls the remaining methods from trio.
+
+    @asynccontextmanager
+    async def _hosted(self) -> AsyncIterator[Node]:
+        """Run the underlying node, and stop the asyncio tasks of its process before it leaves."""
+        self._process.enter()
+        async with self._node as node, trio.open_nursery() as self._calls:
+            try:
+                yield node
+            finally:
+                await self._process.stop()
+            self._calls.cancel_scope.cancel()
+
+    async def _run_program(self, program: Callable[[Any], Awaitable[object]]) -> None:
+        task = await self._process.run(partial(program, self))
+        self._process.raise_failure(task)
+
+    def _cancel_program(self) -> None:
+        self._process.cancel()
