@@ -157,7 +157,7 @@ def test_documented_subcommands_and_flags_exist(capsys):
         for line in re.findall(r"\$ (coterie .*)", text):
             # The words after "--" belong to another command.
             words = re.split(" # | -- ", line)[0].split()
-            if words[1] == "--agent":
+            if words[1] in ("--agent", "--application"):
                 del words[1:3]
             name = " ".join(words[1:3] if words[1] in ("sim", "token", "checks") else words[1:2])
             named.update((name, flag) for flag in ["", *re.findall(r"--[a-z-]+", " ".join(words))])

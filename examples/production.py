@@ -1,0 +1,67 @@
+"""A FastAPI service for several hosts, which docs/how-to/production.md explains.
+
+pip install "coterie[agent,typed]" fastapi uvicorn
+export SHOP_HOSTS=10.0.0.1,10.0.0.2,10.0.0.3 SHOP_SECRET_FILE=secret SHOP_DATA_DIR=data
+uvicorn --app-dir examples --factory production:main --host 0.0.0.0 --workers 2
+
+"""
+
+import logging
+import os
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from fastapi import FastAPI
+from pydantic import BaseModel
+
+from coterie import AsyncioNode, Config
+from coterie.agent import attach
+
+
+class Flag(BaseModel, extra="allow"):
+    """A feature flag."""
+
+    enabled: bool
+
+
+def create_app(node: AsyncioNode) -> FastAPI:
+    """Build the application. Tests pass a simulated node."""
+    app = FastAPI()
+
+    @app.put("/flags/{name}")
+    async def put_flag(name: str, flag: Flag) -> None:
+        node.map("flags", type=Flag)[name] = flag
+        await node.sync(acks=1, timeout=5)
+
+    @app.get("/flags/{name}")
+    async def get_flag(name: str) -> Flag:
+        return node.map("flags", type=Flag).get(name, Flag(enabled=False))
+
+    return app
+
+
+def main() -> FastAPI:
+    """Build the application of one worker, whose node runs while the worker serves requests."""
+    logging.basicConfig(level=logging.INFO)
+    config = Config.local(
+        "shop",
+        join=os.environ["SHOP_HOSTS"].split(","),
+        ports="21000-21015",
+        secret_file=os.environ["SHOP_SECRET_FILE"],
+        data_dir=os.environ["SHOP_DATA_DIR"],
+        tags={"zone": socket.gethostname()},
+        handover=10,
+    )
+    node = AsyncioNode(config)
+
+    @asynccontextmanager
+    async def lifespan(_: FastAPI) -> AsyncIterator[None]:
+        async with node:
+            attach(node, health="0.0.0.0:7849")
+            await node.wait_ready(timeout=300)
+            yield
+
+    app = create_app(node)
+    app.router.lifespan_context = lifespan
+    return app

@@ -1,0 +1,51 @@
+"""The service of the guide "Embedded nodes in production"."""
+
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+from uuid import uuid4
+
+import httpx
+import pytest
+
+from tests.node.test_udp import UNSHARE, networks
+from tests.node.workers import clean_up
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = ROOT / "examples" / "production.py"
+
+
+def test_guide_shows_the_example():
+    code = EXAMPLE.read_text("utf-8").partition('"""\n\n')[2]
+    assert f"```python\n{code}```" in (ROOT / "docs/how-to/production.md").read_text("utf-8")
+
+
+def test_service_runs_in_the_simulator(simulated_cluster):
+    create_app = runpy.run_path(str(EXAMPLE))["create_app"]
+
+    async def scenario(cluster):
+        transports = [httpx.ASGITransport(create_app(cluster[name])) for name in ("n0", "n1")]
+        writer, reader = (httpx.AsyncClient(transport=each) for each in transports)
+        await writer.put("http://shop/flags/search", json={"enabled": True})
+        await cluster.converged(timeout=30)
+        assert (await reader.get("http://shop/flags/search")).json() == {"enabled": True}
+
+    simulated_cluster(scenario, backend="asyncio")
+
+
+@networks
+@pytest.mark.slow
+@pytest.mark.timeout(200)
+def test_service_is_operated_on_three_hosts(tmp_path):
+    application = f"test-{uuid4().hex}"
+    source = EXAMPLE.read_text("utf-8").replace('"shop"', repr(application))
+    (tmp_path / "production.py").write_text(source, "utf-8")
+    program = [sys.executable, "-m", "tests.examples.three_hosts", tmp_path, application]
+    try:
+        command = ["timeout", "180", *UNSHARE, *program]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    finally:
+        clean_up(application)
+    logs = "".join(path.read_text() for path in sorted(tmp_path.glob("*/log")))
+    assert done.returncode == 0, logs + done.stderr
