@@ -42,6 +42,8 @@ class SentEvent(NamedTuple):
     """The processes required to deliver the event: the targets in the origin's member table."""
     only: Collection[str]
     """The names of the targets. Empty if the event is for all members."""
+    names: tuple[str, ...]
+    """The member name of each host at the time."""
 
 
 @dataclass(slots=True)
@@ -112,7 +114,9 @@ class BroadcastsChecker:
         if is_filtered or number > MIN_DIRECT_QUERY_NUMBER:
             receivers = ()
         origin = host.index, host.boots
-        self._sent.setdefault(origin, {})[number] = SentEvent(now, topic, payload, receivers, only)
+        self._sent.setdefault(origin, {})[number] = SentEvent(
+            now, topic, payload, receivers, only, tuple([each.member for each in self._hosts])
+        )
 
     def on_events_lost(self, host: Host, effect: UserEventsLost) -> None:
         """Record a notification about lost events."""
@@ -151,7 +155,7 @@ class BroadcastsChecker:
         skipped = [
             each
             for each in range(deliveries.last + 1, number)
-            if each in events and process in events[each].receivers
+            if each in events and self._is_owed(events[each], origin, process)
         ]
         # Losses may have been reported before the first delivery.
         if deliveries.last == 0:
@@ -161,6 +165,15 @@ class BroadcastsChecker:
             self._report("no-gap", host.name, now, detail)
         deliveries.last, deliveries.lost = max(deliveries.last, number), 0
         deliveries.numbers[number] = None
+
+    def _is_owed(self, sent: SentEvent, origin: Process, receiver: Process) -> bool:
+        """Return whether `receiver` must deliver the event `sent`, or report its loss."""
+        if receiver not in sent.receivers:
+            return False
+        if any(sent.names[index] != self._hosts[index].member for index, _ in (origin, receiver)):
+            self._report.exempt("the origin or the receiver was renamed after the event")
+            return False
+        return True
 
     def undelivered(self) -> Iterator[tuple[Host, str, int, SentEvent]]:
         """Yield the events that have been neither delivered nor reported as lost.
@@ -180,7 +193,7 @@ class BroadcastsChecker:
                 missing = [
                     (host, source.name, number, sent)
                     for number, sent in events.items()
-                    if process in sent.receivers and number not in deliveries.numbers
+                    if number not in deliveries.numbers and self._is_owed(sent, origin, process)
                 ]
                 # A loss notification has only a count, but the oldest events are lost first.
                 yield from missing[self._reported_losses.get((*process, source.member), 0) :]

@@ -114,9 +114,7 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     period = QUIET_PROBE_INTERVALS * max(timing.probe_interval, timing.gossip_interval) / SECOND
     keys = [peer._channel.sessions.public for peer in peers]
     sim.run(period + max_in_flight_seconds(sim._driver.network.faults))
-    before = sum(peer.statistics().datagrams_sent for peer in peers)
-    sim.run(period)
-    sent = sum(peer.statistics().datagrams_sent for peer in peers) - before
+    sent = count_datagrams(sim, peers, period)
     interval = min(timing.probe_interval, timing.reconnect_interval) / SECOND
     # Members keep polling for shard replicas that are waiting for an unreachable member.
     is_idle = not any(peer.shards.placement.under_replicated() for peer in peers)
@@ -129,9 +127,20 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + period / interval)
     # In each reconnect round, an absent node may get a join request at its address and a beacon.
     limit += 2 * (len(sim.nodes) - len(peers)) * (1 + period * SECOND / timing.reconnect_interval)
+    if is_idle and sent > limit * len(peers) and sim._driver._nat_addresses:
+        # Join addresses behind a NAT are verified again with backoff, in bursts that may fall into
+        # one period.
+        sent = count_datagrams(sim, peers, period)
     if is_idle and sent > limit * len(peers):
         detail = f"{sent} datagrams of {len(peers)} members in {period:g} s"
         sim.broke(invariant_of("quiet"), core[0], detail)
+
+
+def count_datagrams(sim: Simulation, peers: Sequence[Peer], seconds: float) -> int:
+    """Run for `seconds`, and return the number of datagrams that `peers` sent meanwhile."""
+    before = sum(peer.statistics().datagrams_sent for peer in peers)
+    sim.run(seconds)
+    return sum(peer.statistics().datagrams_sent for peer in peers) - before
 
 
 def max_in_flight_seconds(faults: Faults) -> float:
