@@ -249,7 +249,9 @@ class DataChecker:
                     self._report("gone", host.name, now, detail)
             elif dot in replica.context and dot not in dots_of(before):
                 detail = f"{self.describe_dot(dot)} reappeared after it was removed here"
-                if not self._is_exempt(key, now):
+                has_ttl = type(write[3]) in EXPIRING_TYPES
+                may_return = has_ttl and self._exemptions.may_revive_expired_entries()
+                if not may_return and not self._is_exempt(key, now):
                     self._report("gone", host.name, now, detail)
         ahead = replica.store.ahead(key)
         known = union(context, ahead) if ahead else context

@@ -47,6 +47,8 @@ class Boot:
     exited: int | None = None
     has_left: bool = False
     lost_power: bool = False
+    is_cut_off: bool = False
+    """Whether the process is permanently partitioned from the members that are checked."""
     was_forced_out: bool = False
     has_faulty_disk: bool = False
     has_paused_write: bool = False
@@ -229,6 +231,11 @@ class Exemptions:
     def most_clocks_were_wrong(self, since: int) -> bool:
         """Return whether a member relied on a majority of wrong clocks at or after `since`."""
         return self._grant("most clocks were wrong", since <= self._most_clocks_wrong_until)
+
+    def may_revive_expired_entries(self) -> bool:
+        """Return whether so many clocks have been wrong that an expired entry may return."""
+        is_half = 2 * len(self.wrong_clocks) >= len(self._hosts)
+        return self._grant("half of the clocks were wrong", is_half)
 
     # Data.
 

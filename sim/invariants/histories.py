@@ -179,7 +179,9 @@ class History:
 
 def _is_live_until(write: Operation, until: float) -> bool:
     """Return whether a write is certain not to expire before `until`."""
-    # A writer corrects an early expiry when it learns the cluster time, unless it exits first.
-    if write.assigned_expiry is not None and write.origin.boot.exited is not None:
+    # A writer corrects an early expiry when it learns the cluster time, unless it exits or is cut
+    # off first.
+    boot = write.origin.boot
+    if write.assigned_expiry is not None and (boot.exited is not None or boot.is_cut_off):
         return write.assigned_expiry > until
     return write.expiry is None or write.expiry > until

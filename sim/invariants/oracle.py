@@ -216,6 +216,8 @@ class Oracle:
 
     def check_converged(self, core: Sequence[Host], now: int) -> None:
         """Check the final state of members that have converged."""
+        for boot in self._exemptions.boots.values():
+            boot.is_cut_off = boot.host not in core
         wrong = sum(abs(host.clocks.error) > SECOND // 2 for host in core)
         acknowledged = [c for c in self._calls if self._exemptions.is_acknowledged(c.origin, core)]
         for host in core:

@@ -23,7 +23,7 @@ QUICK = {
     "omits_acceptors_that_left": 143,
     "claims_without_all_acceptors": 143,
     "confirms_a_claim_before_saving_it": 143,
-    "confirms_competing_claims": 417,
+    "confirms_competing_claims": 60,
     "waits_for_no_absent_directory": 39,
     "any_leave_counts_as_a_handoff": 199,
     "expires_by_its_own_clock": 63,
