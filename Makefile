@@ -1,7 +1,7 @@
 # `make demo` and `make test` work on a fresh clone. `make help` lists the other targets.
 
 # Use the first interpreter that is new enough. Override it with `make PYTHON=/path/to/python …`.
-PYTHON ?= $(shell for python in python3.11 python3 python3.12 python3.13; do \
+PYTHON ?= $(shell for python in python3.11 python3 python3.12 python3.13 python3.14; do \
 	$$python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null \
 	&& { echo $$python; break; }; done)
 VENV := .venv
@@ -15,7 +15,7 @@ TESTS = $(BIN)/python -m pytest -n auto --dist loadfile
 # If this variable were set, every test process would compile the same files again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow test-all long soak lint types check docs sim seeds sweep sim-coverage bench mutants fuzz release lock clean $(VENV)
+.PHONY: help demo test test-slow test-all test-matrix long soak lint types check docs sim seeds sweep sim-coverage bench mutants fuzz release lock clean $(VENV)
 
 help:                ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile | expand -t 22
@@ -31,6 +31,9 @@ test-slow: $(VENV)   ## run the rest of test-all: real processes, frameworks, cl
 
 test-all: $(VENV)    ## run the fast and the slow tier
 	@$(TESTS) -m "not long"
+
+test-matrix: $(VENV) ## run the fast tier on every supported Python, and with the lowest dependencies
+	@$(BIN)/python tests/matrix.py
 
 long: $(VENV)        ## run the tests that take too long for CI
 	@$(TESTS) -m long --timeout 1200

@@ -15,9 +15,10 @@ else:
         """Import `attach` on first use."""
         if name != "attach":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from coterie import _import_lazily
+
         try:
-            from coterie.agent.embedded import attach
+            return _import_lazily("coterie.agent.embedded").attach
         except ModuleNotFoundError as error:
             text = f"attach requires {error.name}; try: pip install 'coterie[agent]'"
             raise ModuleNotFoundError(text, name=error.name) from None
-        return attach

@@ -20,9 +20,25 @@ __version__ = "0.4.0.dev0"
 if os.path.exists(os.path.join(__path__[0], "CHECKOUT")):
     __path__.insert(0, os.path.dirname(os.path.realpath(__path__[0])))
 
+
+def _import_lazily(name: str) -> "ModuleType":
+    """Import the module `name` on behalf of a package's `__getattr__`.
+
+    Python would mistake an `AttributeError` for a missing name, and hide the error.
+    """
+    from importlib import import_module
+
+    try:
+        return import_module(name)
+    except AttributeError as error:
+        raise ImportError(f"cannot import {name}: {error}", name=name) from error
+
+
 # Type checkers recognize this name, and importing `typing` would dominate the import time.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from types import ModuleType
+
     from coterie.node import AsyncioNode, BlockingNode, Config, Node
 else:
 
@@ -36,10 +52,8 @@ else:
         }
         if name not in (*places, "crdt", "gossip", "node", "agent", "cli", "sim", "adapters"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from importlib import import_module
-
         try:
-            module = import_module(f"coterie.{places.get(name, name)}")
+            module = _import_lazily(f"coterie.{places.get(name, name)}")
             return getattr(module, name) if name in places else module
         except ModuleNotFoundError as error:
             if not (error.name or "").startswith("coterie."):

@@ -14,17 +14,17 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import a submodule, or a name from `public.py`, on first use."""
-        from importlib import import_module
+        from coterie import _import_lazily
 
         if name.startswith("_") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         module = f"{__name__}.{name}"
         try:
-            return import_module(module)
+            return _import_lazily(module)
         except ModuleNotFoundError as error:
             if error.name != module:
                 raise
-        public = import_module("coterie.node.public")
+        public = _import_lazily("coterie.node.public")
         names = {name: value for name, value in vars(public).items() if not name.startswith("_")}
         names["__all__"] = sorted(names)
         if name not in names:

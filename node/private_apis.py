@@ -13,6 +13,8 @@ from weakref import WeakSet, WeakValueDictionary
 import trio
 from trio._core._thread_cache import THREAD_CACHE
 
+from coterie.crdt.locks import RLock
+
 is_owned: Callable[[object], bool] = methodcaller("_is_owned")
 """Return whether the calling thread holds the given `threading.RLock`.
 
@@ -30,6 +32,18 @@ def protect_weakref_callbacks() -> None:
     """
     for collection in (WeakSet[object](), WeakValueDictionary[object, object]()):
         trio.lowlevel.enable_ki_protection(collection._remove)  # type: ignore[union-attr]
+
+
+async def protect_entry_queue(token: trio.lowlevel.TrioToken) -> None:
+    """Give `token.run_sync_soon` a lock that an interrupt cannot leave held; see `crdt/locks.py`.
+
+    Otherwise the trio loop could never shut down. Call this before another thread has the token.
+    """
+    # trio checks the type of the lock when the queue's task starts, so wait until it has.
+    is_running = trio.Event()
+    token.run_sync_soon(is_running.set)
+    await is_running.wait()
+    token._reentry_queue.lock = RLock()
 
 
 def forget_idle_worker_threads() -> None:

@@ -40,8 +40,9 @@ The package has these layers, from the bottom up:
 * `app/`: complete nodes and application code under trio, on the same simulated network.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
+
+from coterie import _import_lazily
 
 if TYPE_CHECKING:
     from coterie.sim.environment.network import Faults
@@ -66,4 +67,4 @@ def __getattr__(name: str) -> Any:
     """
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"coterie.sim.{LAZY_MODULES.get(name, 'errors')}"), name)
+    return getattr(_import_lazily(f"coterie.sim.{LAZY_MODULES.get(name, 'errors')}"), name)

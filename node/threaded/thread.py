@@ -20,6 +20,7 @@ from coterie.node.errors import NodeClosed, NodeError, StartError
 from coterie.node.interrupts import InterruptSafeFuture
 from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock, nested_call_error
+from coterie.node.private_apis import protect_entry_queue
 from coterie.node.real_clock import RealClock, monotonic
 from coterie.node.runtime import RecoverDirectory, Runtime
 from coterie.node.threaded.log_thread import log_thread
@@ -139,7 +140,9 @@ class NodeThread:
             self._on_exit()
 
     async def _main(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
+        token = trio.lowlevel.current_trio_token()
+        await protect_entry_queue(token)
+        self._token = token
         self._scope, self._stop = trio.CancelScope(), trio.Event()
         with self._scope:
             if self._stopping:

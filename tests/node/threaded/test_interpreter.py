@@ -86,6 +86,7 @@ def test_interrupt_leaves_no_lock_of_a_node_held(node, action):
     def check():
         lock = node._lock
         assert not any(map(is_owned, (lock.mutex, lock.critical_section, lock._gate)))
+        assert not is_owned(lock._token._reentry_queue.lock)
 
     node.counter("c").increment()
     interrupt(lambda: action(node), check)
