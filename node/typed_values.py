@@ -7,6 +7,7 @@ application code. The store holds only plain data. pydantic is imported when a t
 from __future__ import annotations
 
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from copy import deepcopy
 from datetime import timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Generic, overload
@@ -31,6 +32,30 @@ MAX_CACHED_CONVERTERS = 1024
 
 MISSING: Any = object()
 
+JSON_MODE_SCHEMAS = (
+    "union",
+    "function-before",
+    "function-after",
+    "function-wrap",
+    "function-plain",
+)
+"""The kinds of pydantic schema for which Python mode, although faster, is not safe. It reads the
+JSON form of a `Decimal` in `float | Decimal` as a float, and lets validators modify their input.
+"""
+
+
+def _needs_json_mode(schema: object) -> bool:
+    """Return whether the pydantic core `schema` contains any of `JSON_MODE_SCHEMAS`."""
+    pending, seen = [schema], set()
+    while pending:
+        part = pending.pop()
+        if isinstance(part, dict | list | tuple) and id(part) not in seen:
+            seen.add(id(part))
+            if isinstance(part, dict) and part.get("type") in JSON_MODE_SCHEMAS:
+                return True
+            pending.extend(part.values() if isinstance(part, dict) else part)
+    return False
+
 
 class Converter:
     """Converts between the values of one type and plain data."""
@@ -48,6 +73,7 @@ class Converter:
         self._type_name = kind.__name__ if isinstance(kind, type) else repr(kind)
         self._serializer, self._validator = adapter.serializer, adapter.validator
         self._to_json: Callable[[Any], bytes] = to_json
+        self._prefers_json = _needs_json_mode(adapter.core_schema)
 
     def dump(self, value: Any, name: str, key: Key | None = None) -> Any:
         """Return `value` as plain data, to be written to `key` of the value `name`.
@@ -60,7 +86,7 @@ class Converter:
             # Serialization checks neither constraints nor required keys, so it can produce data
             # that no member could read.
             self._validate(data)
-        except ValueError as error:
+        except Exception as error:
             raise self._mismatch("cannot write", name, key, error) from error
         return data
 
@@ -72,11 +98,18 @@ class Converter:
         """
         try:
             return self._validate(data)
-        except ValueError as error:
+        except Exception as error:
+            # pydantic lets a validator's `KeyError` through, which would look like a missing entry.
             raise self._mismatch("cannot read", name, key, error) from error
 
     def _validate(self, data: Any) -> Any:
         # Fields are serialized under their names, even if they have aliases.
+        if self._prefers_json:
+            try:
+                return self._validator.validate_json(self._to_json(data), by_name=True)
+            except ValueError:
+                # An untyped member may have stored data that JSON cannot represent, such as bytes.
+                return self._validator.validate_python(deepcopy(data), by_name=True)
         try:
             return self._validator.validate_python(data, by_name=True)
         except ValueError:
@@ -85,7 +118,8 @@ class Converter:
 
     def _mismatch(self, action: str, name: str, key: Key | None, error: Exception) -> ValueError:
         where = f"the register {name!r}" if key is None else f"key {key!r} of the map {name!r}"
-        return ValueError(f"{action} {where}: the value does not fit {self._type_name}: {error}")
+        why = str(error) if isinstance(error, ValueError) else repr(error)
+        return ValueError(f"{action} {where}: the value does not fit {self._type_name}: {why}")
 
 
 _cached_converter = lru_cache(MAX_CACHED_CONVERTERS)(Converter)

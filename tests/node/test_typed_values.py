@@ -4,14 +4,14 @@ import asyncio
 import subprocess
 import sys
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, Field, TypeAdapter
+from pydantic import BaseModel, Field, TypeAdapter, model_validator
 from typing_extensions import TypedDict
 
 from coterie import AsyncioNode, BlockingNode, Node
@@ -36,6 +36,20 @@ class Strict(BaseModel, strict=True):
 
 class Aliased(BaseModel):
     user_id: int = Field(alias="userId")
+
+
+class Price(BaseModel, extra="allow"):
+    net_amount: float | Decimal = Field(alias="netAmount")
+
+
+class Timed(BaseModel):
+    at: datetime
+
+    @model_validator(mode="before")
+    @classmethod
+    def parse_in_place(cls, data):
+        data["at"] = datetime.fromisoformat(data["at"])
+        return data
 
 
 @dataclass
@@ -74,6 +88,11 @@ def node(shared_node):
         (Decimal, Decimal("0.10")),
         (dict[int, set[UUID]], {1: {UUID(int=7)}}),
         (Flag | None, None),
+        (Price, Price(netAmount=Decimal("1.10"))),
+        (Price, Price(netAmount=float("inf"))),
+        (date | datetime, NOON.replace(hour=0)),
+        (Strict | Flag, Strict(at=NOON, pair=(1, Color.RED))),
+        (Timed, Timed(at="2030-01-01T12:00:00Z")),
         (Annotated[int, ["unhashable"]], 3),
     ],
 )
@@ -125,6 +144,17 @@ def test_stored_value_that_does_not_fit_names_the_map_and_the_key(node, stored):
     assert "k" in flags
     del flags["k"]
     assert not flags
+
+
+def test_key_error_in_a_validator_is_not_taken_for_a_missing_entry(node):
+    node.map("m")["k"] = {}
+    with pytest.raises(ValueError, match=r"cannot read key 'k' of the map 'm'.*KeyError\('at'\)"):
+        node.map("m", type=Timed).get("k")
+
+
+def test_union_reads_bytes_that_an_untyped_member_stored(node):
+    node.map("m")["k"] = b"\xff"
+    assert node.map("m", type=int | bytes)["k"] == b"\xff"
 
 
 def test_typed_map_converts_in_every_method(node):
