@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from threading import get_ident
 from typing import Any, Self, TypeVar
 
 import trio
@@ -14,6 +15,7 @@ from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.runtime import Runtime
 from coterie.node.threaded.thread import ThreadedRuntime
 from coterie.sim.app.event_loop import Process, VirtualLoop
+from coterie.sim.errors import SimError
 
 T = TypeVar("T")
 
@@ -23,8 +25,17 @@ class InlineLock(SharedNodeLock):
 
     shared = False
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._run_thread = get_ident()
+
     def check(self) -> None:
-        """Admit every caller, because the node's own tasks do not hold the mutex."""
+        """Admit every caller in the run's thread. The node's own tasks do not hold the mutex."""
+        if get_ident() != self._run_thread:
+            raise SimError(
+                "cannot call a simulated node from another thread; try: use httpx.ASGITransport"
+                " instead of TestClient, and asyncio.to_thread instead of a thread"
+            )
 
 
 class InlineRuntime(ThreadedRuntime):

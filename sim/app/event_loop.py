@@ -29,6 +29,7 @@ import trio
 
 from coterie.node.errors import NodeClosed, leaf_exceptions, unwrap_single_exception
 from coterie.node.private_apis import run_asyncio_handle
+from coterie.node.threaded.base import ThreadedNodeBase
 from coterie.sim.errors import SimError
 
 T = TypeVar("T")
@@ -62,6 +63,13 @@ def _reject_subprocess(*_: object, **__: object) -> NoReturn:
 
 def _reject_signal(*_: object, **__: object) -> NoReturn:
     raise SimError("a simulated run has no signals; try: stop a node with cluster.leave(name)")
+
+
+def _reject_real_node(*_: object, **__: object) -> NoReturn:
+    raise SimError(
+        "a simulated run cannot start a real node; try: pass cluster[name] to the application"
+        " instead of creating a node"
+    )
 
 
 class NumberedTask(asyncio.Task[Any]):
@@ -347,7 +355,7 @@ def is_in_virtual_loop() -> bool:
 
 @contextmanager
 def _isolation() -> Iterator[None]:
-    """Redirect the ways around the event loop: blocking sockets, subprocesses and anyio's threads.
+    """Redirect the ways around the event loop: sockets, subprocesses, nodes and anyio's threads.
 
     Callers outside the simulated run, such as other threads, are not affected.
     """
@@ -366,6 +374,7 @@ def _isolation() -> Iterator[None]:
         redirect(socket.socket, "__init__", _reject_socket)
         redirect(socket, "getaddrinfo", _reject_socket)
         redirect(subprocess.Popen, "__init__", _reject_subprocess)
+        redirect(ThreadedNodeBase, "_start_thread", _reject_real_node)
         if find_spec("anyio") is not None:
             backend = import_module("anyio._backends._asyncio").AsyncIOBackend
             redirect(backend, "run_sync_in_worker_thread", _run_anyio_thread_inline)

@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ import pytest
 import trio
 from fastapi import BackgroundTasks, Depends, FastAPI
 
-from coterie import AsyncioNode
+from coterie import AsyncioNode, BlockingNode, Config
 from coterie.node import LeadershipLost, NodeClosed, SyncTimeout
 from coterie.sim import Faults, SimError, SimTimeout
 from coterie.sim.app import SimulatedCluster, run
@@ -232,12 +233,26 @@ def test_thread_pool_functions_run_inline():
         (lambda: asyncio.to_thread(socket.socket), "no real sockets"),
         (lambda: asyncio.create_subprocess_exec("true"), "cannot start subprocesses"),
         (lambda: asyncio.to_thread(subprocess.run, ["true"]), "cannot start subprocesses"),
+        (lambda: AsyncioNode(Config(bind="127.0.0.1:0")).start(), "cannot start a real node"),
+        (lambda: BlockingNode(Config(bind="127.0.0.1:0")).start(), "cannot start a real node"),
         (partial(trio.sleep, 1), 'pass backend="trio"'),
     ],
 )
 def test_unsupported_operation_is_rejected(action, message):
     with pytest.raises(SimError, match=message):
         run(action, backend="asyncio")
+
+
+def test_write_from_a_real_thread_is_rejected(simulate):
+    """Starlette's `TestClient` runs the application in such a thread."""
+
+    async def scenario(cluster):
+        visits = cluster["n0"].counter("visits")
+        with ThreadPoolExecutor() as pool, pytest.raises(SimError, match="instead of TestClient"):
+            pool.submit(visits.increment).result()
+        assert visits.value == 0
+
+    simulate(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("seconds", [0, 1])
