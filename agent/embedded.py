@@ -82,6 +82,7 @@ def attach(
     if config.application is None and http is None and health is None:
         remedy = 'pass http="127.0.0.1:7848", or use Config.local'
         raise ConfigError("http", "is required for a node without an application", remedy=remedy)
+    _check_distinct(config.http_address, config.health_address)
     tokens = None if config.http_tokens is None else TokenFile(config.http_tokens)
     internal_api.call_on_node(node, partial(_start, config, tokens))
     if not isinstance(node, Node):
@@ -94,6 +95,15 @@ def attach(
             "HTTP tokens and data are sent unencrypted; try: bind loopback, behind a TLS proxy",
             extra=log_event("http.unencrypted"),
         )
+
+
+def _check_distinct(http: Address | None, health: Address | None) -> None:
+    """Raise `ConfigError` if the addresses overlap, because one could never be bound."""
+    if http is None or health is None or http.port == 0 or http.port != health.port:
+        return
+    if http.host == health.host or {http.host, health.host} & {"0.0.0.0", "::"}:  # noqa: S104
+        problem = f"must use a different port than http, got {health.port} for both"
+        raise ConfigError("health", problem, remedy="change one of the ports")
 
 
 def _record_event(record: logging.LogRecord) -> bool:

@@ -212,6 +212,9 @@ def test_asyncio_node_serves_while_its_event_loop_is_blocked(application):
 def test_invalid_use_is_rejected(node, tmp_path):
     with pytest.raises(ConfigError, match="http_tokens is required"):
         attach(node, http="0.0.0.0:0")
+    for health in "127.0.0.1:7849", "0.0.0.0:7849":
+        with pytest.raises(ConfigError, match="health: must use a different port than http"):
+            attach(node, http="127.0.0.1:7849", health=health)
     with pytest.raises(StartError, match="cannot serve unix:"):
         attach(node, http=f"unix:{tmp_path}/absent/api")
     attach(node)
