@@ -17,7 +17,6 @@ from h2.errors import ErrorCodes
 from h2.events import Event, RequestReceived, TrailersReceived
 from h2.exceptions import InvalidBodyLengthError, ProtocolError
 from h2.settings import SettingCodes, Settings
-from hpack import HPACKError
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, RstStreamFrame
 
 from coterie.agent.server.http1 import MAX_HEAD_BYTES
@@ -97,7 +96,8 @@ class ServerConnection(H2Connection):
         except ProtocolError as error:
             # Subclasses report closed streams, which h2 handles, and connection errors.
             is_malformed = type(error) is ProtocolError and frame.stream_id in self.streams
-            if not is_malformed or isinstance(error.__cause__, HPACKError):
+            # Any other cause is an HPACK error, which corrupts the state of the whole connection.
+            if not is_malformed or not isinstance(error.__cause__, KeyError | ValueError | None):
                 raise
             return self._reject(frame.stream_id, ErrorCodes.PROTOCOL_ERROR)
         for event in events:
