@@ -74,8 +74,15 @@ def test_dependencies_and_extras_cover_every_import(wheel):
         name for name in used if not promised & {maker.lower() for maker in makers.get(name, [])}
     }
     own = {"coterie", "coterie_pytest"}
-    # These come with h2, or are present wherever the pytest plugin is loaded.
-    assert missing - own == {"hyperframe", "pytest"}
+    # h2, pydantic and trio require the first three. pytest is present wherever its plugin is
+    # loaded, and typing_extensions is imported only for type checkers.
+    assert missing - own == {
+        "hyperframe",
+        "pydantic_core",
+        "sniffio",
+        "pytest",
+        "typing_extensions",
+    }
 
 
 def test_sdist_contains_the_files_of_a_clone(tmp_path):
