@@ -155,7 +155,7 @@ class Messaging:
         if isinstance(event, MemberJoined):
             known = self._membership.get(name)
             if known is not None:
-                self.broadcasts.on_joined(name, known.epoch)
+                self.broadcasts.on_joined(known)
         elif isinstance(event, MemberRecovered):
             self.broadcasts.on_recovered(name)
         elif isinstance(event, MemberFailed | MemberLeft):

@@ -99,6 +99,11 @@ class TooManyEvents(Exception):  # noqa: N818  (signals backpressure, not an err
     """
 
 
+def _process_of(member: Claim) -> bytes | int:
+    """Return a value that identifies the process of `member`: its replica ID, if it has one."""
+    return member.extensions[:REPLICA_BYTES] or member.epoch
+
+
 class Broadcasts:
     """Broadcasts local events, and orders and delivers remote events.
 
@@ -130,9 +135,9 @@ class Broadcasts:
         self._in_flight: deque[tuple[int, int, int]] = deque()
         """The creation time, sequence number and size of each local event in flight."""
         self._in_flight_bytes = 0
-        self._stream_starts: dict[str, tuple[int, int]] = {}
-        """For each member, its epoch and the last local sequence number when the epoch was first
-        seen.
+        self._stream_starts: dict[str, tuple[bytes | int, int]] = {}
+        """For each member, its process and the last local sequence number when the process was
+        first seen.
         """
         self._streams: OrderedDict[str, EventStream] = OrderedDict()
         self._retained_bytes = 0
@@ -210,7 +215,7 @@ class Broadcasts:
         """
         if self._own.epoch != epoch:
             self._stream_starts = {
-                name: (member_epoch, 0) for name, (member_epoch, _) in self._stream_starts.items()
+                name: (process, 0) for name, (process, _) in self._stream_starts.items()
             }
             self._resend_from(1, now)
 
@@ -225,7 +230,7 @@ class Broadcasts:
             unsent = decode_numbered(own.retained[first])
             first -= unsent.part_index if isinstance(unsent, EventPart) else 0
         self._stream_starts = {
-            name: (epoch, first - 1) for name, (epoch, _) in self._stream_starts.items()
+            name: (process, first - 1) for name, (process, _) in self._stream_starts.items()
         }
         self._resend_from(first, now)
 
@@ -470,8 +475,8 @@ class Broadcasts:
             return
         frames: list[bytes] = []
         if stream is self._own:
-            epoch, base = self._stream_starts.get(requester.name, (requester.epoch, stream.highest))
-            first_owed = (base if epoch == requester.epoch else stream.highest) + 1
+            process, base = self._stream_starts.get(requester.name, (None, 0))
+            first_owed = (base if process == _process_of(requester) else stream.highest) + 1
             first_retained = next(iter(stream.retained), stream.highest + 1)
             if not nack.numbers or nack.numbers[0] < first_retained:
                 frames.append(
@@ -496,13 +501,14 @@ class Broadcasts:
 
     # Membership changes.
 
-    def on_joined(self, name: str, epoch: int) -> None:
+    def on_joined(self, member: Claim) -> None:
         """Record where the local stream starts for a new member, which must get all later
         events.
         """
-        # A member that rejoins in the same epoch keeps its starting point.
-        if self._stream_starts.get(name, (None, 0))[0] != epoch:
-            self._stream_starts[name] = (epoch, self._own.highest)
+        # A process that rejoins keeps its starting point, even if it has raised its epoch.
+        process = _process_of(member)
+        if self._stream_starts.get(member.name, (None, 0))[0] != process:
+            self._stream_starts[member.name] = (process, self._own.highest)
         if len(self._stream_starts) > 2 * len(self._membership) + 16:
             known = self._membership.get
             self._stream_starts = {

@@ -268,6 +268,18 @@ def test_process_that_raises_its_epoch_does_not_repeat_its_events() -> None:
     assert [effect.payload for effect in net.effects("n0", UserEvent)] == [1, 2]
 
 
+def test_process_that_raises_its_epoch_is_still_owed_earlier_events() -> None:
+    net, peer, friend = peer_with_friend()
+    for epoch in (WALL + 1, WALL + 2):
+        friend.epoch = epoch
+        same_process = claim(friend.name, address=friend.address, epoch=epoch, more=b"r" * 9)
+        friend.sends(peer, Claims((same_process,)))
+        net.broadcast(peer, "t")
+    friend.sends(peer, EventNack("n0", peer._membership.me.epoch, ()))
+    net.run(0.01)
+    assert [start.owed for start in friend.take_received(StreamStart)] == [1]
+
+
 # Joins and partitions.
 
 
