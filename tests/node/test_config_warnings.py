@@ -1,5 +1,6 @@
 """Tests for settings that could be misread: each works as meant, or gets a warning."""
 
+from base64 import b64encode
 from pathlib import Path
 
 import pytest
@@ -9,13 +10,12 @@ from coterie.cli.command import main
 from coterie.cli.subcommands.common import UsageError, read_token
 from coterie.node import BlockingNode, Config
 from coterie.node.config import misreading_warnings, resolve_data_dir
-from coterie.node.key_derivation import new_secret
 from coterie.node.network.join_files import read_seed_file
 from coterie.node.settings import PATH_SETTINGS
 from coterie.node.storage.disk import is_encrypted_with
 from tests.node.waiting import until
 
-KEY = new_secret()
+KEY = b64encode(bytes(range(32))).decode()
 
 
 @pytest.fixture
