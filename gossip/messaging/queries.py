@@ -29,6 +29,7 @@ from coterie.gossip import rpc
 from coterie.gossip.effects import QueryAnswered, QueryAsked, QueryDone, QueryId, UserEffect
 from coterie.gossip.member import Claim, public_key
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rtt import MIN_TIMEOUT_NS
 from coterie.gossip.timing import MILLISECOND
 from coterie.gossip.wire.query_filter import Where
 from coterie.gossip.wire.user_messages import (
@@ -317,7 +318,11 @@ class Queries:
             relay_count = max(unacked.relays, min(unacked.attempts, 1))
             for relay in self._random.sample(others, min(relay_count, len(others))):
                 self._outbox.transport.send(relay, unacked.frame)
-        unacked.due = now + self._membership.rtt.timeout(query_id.asker, unacked.attempts)
+        # A broken link gets no new measurements, so leave time for a relay whatever the estimate.
+        limit = max(MIN_TIMEOUT_NS, (unacked.deadline - now) // 4)
+        unacked.due = now + min(
+            self._membership.rtt.timeout(query_id.asker, unacked.attempts), limit
+        )
         unacked.attempts += 1
 
     def _schedule_retransmit(self) -> None:
