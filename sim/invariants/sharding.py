@@ -268,7 +268,9 @@ class ShardingChecker:
         acked = [w for w in self._writes[key] if w.acked_at is not None and not w.is_lost]
         return max(acked, key=lambda write: write.started_at, default=None)
 
-    def _count_replicas(self, key: str, write: Write, *, or_later: bool = True) -> int:
+    def _count_replicas(
+        self, key: str, write: Write, *, or_later: bool = True, on_disks: bool = True
+    ) -> int:
         """Return the number of members that have `write`.
 
         With `or_later`, a member also counts if it has a write that may have won against `write`.
@@ -285,7 +287,7 @@ class ShardingChecker:
             elif or_later:
                 number = _write_number(replica.shard.lookup(encoded_key)[1])
                 count += not self._is_older(key, number, write)
-        if count:
+        if count or not on_disks:
             return count
         head = shard.to_bytes(2, "big")
         for host in hosts:
@@ -347,9 +349,18 @@ class ShardingChecker:
             peers
             and is_known
             and not any(peer.shards.placement.under_replicated() for peer in peers)
+            and not any(map(self._is_only_on_disks, self._writes))
         ):
             self._failed.clear()
             self._limit_copies(len(peers))
+
+    def _is_only_on_disks(self, key: str) -> bool:
+        """Return whether only stopped members have the latest acknowledged write of `key`.
+
+        The running members cannot know about the writes of a member that they never met.
+        """
+        last = self._latest_acked(key)
+        return last is not None and not self._count_replicas(key, last, on_disks=False)
 
     def _limit_copies(self, members: int) -> None:
         """Expect one replica per member in a cluster that is below the replication factor."""

@@ -47,10 +47,13 @@ def test_socket_buffers_datagrams_during_a_pause() -> None:
 def test_socket_buffer_is_bounded() -> None:
     sim = converged_cluster(nodes=3)
     sim["n1"].pause()
+    [host] = [host for host in sim._driver.hosts if host.name == "n1"]
+    sender = sim["n0"]._peer()
     for number in range(2 * DEFAULT_INBOX_CAPACITY):
+        # Data alone would not fill the buffer, because it is under congestion control.
+        sender._outbox.send(sender._membership.get("n1"))
         sim["n0"].set("s").add(number)
         sim.run(0.01)
-    [host] = [host for host in sim._driver.hosts if host.name == "n1"]
     assert len(host.inbox) == DEFAULT_INBOX_CAPACITY
     sim["n1"].resume()
     sim.run_until(lambda s: s.converged(), timeout=60.0)
