@@ -127,10 +127,9 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + period / interval)
     # In each reconnect round, an absent node may get a join request at its address and a beacon.
     limit += 2 * (len(sim.nodes) - len(peers)) * (1 + period * SECOND / timing.reconnect_interval)
-    has_bursts = sim._driver._nat_addresses or any(peer.shards.is_used for peer in peers)
-    if is_idle and sent > limit * len(peers) and has_bursts:
-        # Two kinds of bursts may fall into one period: join addresses behind a NAT are verified
-        # again with backoff, and shards move when an absent member is reaped.
+    if is_idle and sent > limit * len(peers):
+        # Two kinds of bursts may fall into one period: join addresses that differ from the
+        # advertised ones are verified with backoff, and shards move when a member is reaped.
         sent = count_datagrams(sim, peers, period)
     if is_idle and sent > limit * len(peers):
         detail = f"{sent} datagrams of {len(peers)} members in {period:g} s"
