@@ -79,6 +79,8 @@ class Placement:
         self.table = b""
         """A hash of the live participants. Members with equal hashes agree on all holders."""
         self._candidates: Candidates = candidates([])
+        self._known: set[str] = set()
+        """The members with a status that this process has known at some time."""
         self._orders: dict[int, list[str]] = {}
         self._assignments: dict[str, int] = {}
 
@@ -91,6 +93,7 @@ class Placement:
             self._listed.add(name)
         else:
             self._listed.discard(name)
+            self._known.discard(str(name))
         self._is_stale = True
         self._work.add("shards")
 
@@ -123,6 +126,7 @@ class Placement:
             if status is not None and status.epoch == claims[name].epoch
         }
         self.running = {name: claims[name] for name in self.statuses}
+        self._known.update(self.statuses)
         self.copies = max((status.copies for status in self.statuses.values()), default=1)
         eligible = [
             name
@@ -227,13 +231,17 @@ class Placement:
         return 0 if status is None else status.complete_shards
 
     def collect_garbage(self) -> None:
-        """Delete the status of members that are unlisted or have left, unless they left replicas on
-        disk.
+        """Delete the status of departed and reaped members, unless they left replicas on disk.
+
+        A member that this process has never known may have failed before this process joined, so
+        its status is left to the members that know it.
         """
         expected, membership = {*self._missing()}, self._membership
         for name in [*map(str, self._map)] if self._maps.may_write else ():
             claim = membership.get(name)
-            if name == membership.me.name or name in expected:
+            if claim is not None or name in expected or name in membership.restored_claims:
+                self._known.add(name)
+            if name == membership.me.name or name in expected or name not in self._known:
                 continue
             if (claim is None or claim.state is State.LEFT) and not self._left_on_disk(name):
                 self._map.delete(name)

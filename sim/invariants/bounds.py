@@ -180,6 +180,11 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
             len(peer.shards.placement._listed),
             len(peer.store.entries) + updates,
         ),
+        (
+            "known members that had shards",
+            len(peer.shards.placement._known),
+            len(peer.store.entries) + updates,
+        ),
         ("range sync responses", len(peer._replication.range_sync_server._transfer_ids), members),
         ("members with shards", len(peer.shards.placement.statuses), members),
         ("running members with shards", len(peer.shards.placement.running), members),
