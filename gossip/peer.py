@@ -445,6 +445,7 @@ class Peer(NamedValues):
             on_rtt_sample=self._coordinates.on_rtt_sample,
             send_to_other_address=self._address_discovery.send_to_other_address,
             extra_frames=self._clock_request_frames,
+            has_progressed=self._transport.has_progressed,
         )
 
     def _init_join_and_leave(self, min_members: int, *, spare_names: bool) -> None:

@@ -58,7 +58,7 @@ class Statistics:
     """Dropped datagrams and messages, by reason."""
     probes: Mapping[str, int] = field(default_factory=dict)
     """Completed probes by outcome: `answered`, `indirect` (only through a relay), `unanswered`, or
-    `void` (this process ran too late to trust the timeout).
+    `void` (this process ran late, or a transfer with the target was advancing).
     """
     suspicions: int = 0
     """Suspicions of other members that have started."""

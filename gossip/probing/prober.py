@@ -124,6 +124,7 @@ class Prober:
         on_rtt_sample: Callable[[str, float], None],
         send_to_other_address: Callable[[Claim], None],
         extra_frames: Callable[[str], Sequence[bytes]] = lambda _: (),
+        has_progressed: Callable[[str, int], bool] = lambda *_: False,
     ) -> None:
         """Create the prober.
 
@@ -134,7 +135,9 @@ class Prober:
             send_to_other_address: Called after an important probe, to send a copy to the target's
                 other address.
             extra_frames: Returns additional frames to send with a probe of the named member.
+            has_progressed: Returns whether a transfer with a member has advanced since a time.
         """
+        self._has_progressed = has_progressed
         self._extra_frames = extra_frames
         self._membership = shared.membership
         self._timing = shared.timing
@@ -290,7 +293,9 @@ class Prober:
         self.outcomes[outcome] += 1
         del self._pending[pending.sequence]
         self._timers.stop(("pending", pending.sequence))
-        if outcome in ("indirect", "unanswered"):
+        if outcome in ("indirect", "unanswered") or (
+            outcome == "void" and not self._health.lagging_at
+        ):
             self._late[pending.sequence] = pending
             if len(self._late) > MAX_LATE_PROBES:
                 self._late.popitem(last=False)
@@ -409,6 +414,8 @@ class Prober:
     def _conclude_probe(self, pending: PendingProbe, now: int) -> None:
         """Accuse the target of an unacknowledged probe, unless the local timer fired late."""
         late = self._health.late(pending.due, now, pending.due - pending.sent)
+        # On a thin link, the probe or its ack may be queued behind data that is still flowing.
+        late = late or self._has_progressed(pending.target.name, pending.sent)
         self._end_probe(pending, "void" if late else "unanswered")
         if late:
             return

@@ -89,6 +89,8 @@ class Sender:
         """The number of the latest datagram."""
         self.timeouts = 0
         """Number of timeouts since the latest ack."""
+        self.acked_at = 0
+        """The time of the latest ack."""
         self.bytes_in_flight = 0
         self._capacity = capacity
         self._rtt = rtt
@@ -196,7 +198,7 @@ class Sender:
             self._lost.popitem(last=False)
         if not acked and not late:
             return
-        self.timeouts, self._timer_base = 0, now
+        self.timeouts, self._timer_base, self.acked_at = 0, now, now
         newest = acked.get(ack.highest) or late.get(ack.highest)
         if newest is not None:
             self._latest_rtt = now - newest.sent_at

@@ -144,6 +144,13 @@ class Transport:
         sender = self._senders.get(name)
         return sender is not None and sender.timeouts > 1
 
+    def has_progressed(self, name: str, since: int) -> bool:
+        """Return whether a transfer to or from the member `name` has advanced after `since`."""
+        sender, receiver = self._senders.get(name), self._receivers.get(name)
+        if sender is not None and sender.acked_at > since and sender.bytes_in_flight:
+            return True
+        return receiver is not None and (receiver.stream_active_at or 0) > since
+
     def has_unsent_frames(self) -> bool:
         """Return whether unreliable frames are queued for any member that is responding."""
         return any(

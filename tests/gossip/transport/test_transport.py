@@ -139,3 +139,10 @@ def test_transfer_from_a_slow_member_does_not_delay_the_writes_of_a_neighbor():
     sim["n0"].map("near").update({str(key): bytes(1000) for key in range(100)})
     sim.run(1)
     assert (len(sim["n1"].map("near")), len(sim["n1"].map("m")) < 500) == (100, True)
+
+
+def test_transfer_over_a_link_of_64_kbit_causes_no_suspicion():
+    sim = thin_link(8_000, 16_000)
+    fill(sim["n0"], 200)
+    sim.run_until(lambda sim: len(sim["n1"].map("m")) == 200, timeout=40)
+    assert [node._peer().statistics().suspicions for node in sim.nodes] == [0, 0]
