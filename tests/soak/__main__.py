@@ -72,10 +72,12 @@ class Soak:
                 with self.load.resting():
                     self.agree()
                     rounds += 1
-                    now = self.settled(before, self.load.done["writes"] - writes)
+                    # Increments are logged like map writes.
+                    updates = self.load.done["writes"] + self.load.done["increments"]
+                    now = self.settled(before, updates - writes)
                     # The first round is the warm-up.
                     if rounds == 1:
-                        before, writes = now, self.load.done["writes"]
+                        before, writes = now, updates
                     print(f"round {rounds}: {dict(self.load.done)}", *now, sep="\n  ", flush=True)
             self.judge()
         return self.findings
