@@ -88,6 +88,11 @@ name challenge, which goes to the address of the previous process instead of the
 MAX_TESTS = 4
 """Maximum number of observers that test the advertised address at the same time."""
 
+TEST_INTERVAL_NS = 10 * SECOND
+"""Minimum time between two tests for the same report of the same observer. Behind a NAT, every join
+request causes a report, and the tests could otherwise fill a thin link.
+"""
+
 ADDRESS_RETRANSMITS = 3
 """How many times a corrected address is resent to the peer that reported it. The two members cannot
 communicate until the peer has the new address.
@@ -141,6 +146,8 @@ class AddressDiscovery:
         self._reported: tuple[str, Address] | None = None
         self._is_untested_guess = address_from is AddressFrom.GUESS
         """Whether the local address is the initial guess, and no probe has arrived at it."""
+        self._recent_reports: dict[str, Address] = {}
+        """The address for which each observer has caused a test within `TEST_INTERVAL_NS`."""
         self._tests: dict[str, AddressTest] = {}
         """The tests in progress, by observer."""
         self._has_failed_trial = False
@@ -314,11 +321,19 @@ class AddressDiscovery:
             self._count_vote(observed, observer, source, now)
         elif observer.name in self._tests:
             self._tests[observer.name].observed = observed
+        elif self._recent_reports.get(observer.name) == observed:
+            return
         elif len(self._tests) < MAX_TESTS and observer.name not in self._voters(observed, now):
+            self._recent_reports[observer.name] = observed
+            expire = partial(self._expire_report, observer.name)
+            self._timers.set(("report", observer.name), now + TEST_INTERVAL_NS, expire)
             reply_to = Recipient(source, observer.name)
             test = AddressTest(observed, reply_to, MIN_REQUEST_ID + self._random.getrandbits(60))
             self._tests[observer.name] = test
             self._request_probes(test, now)
+
+    def _expire_report(self, observer: str, _: int) -> None:
+        del self._recent_reports[observer]
 
     def _request_probes(self, test: AddressTest, now: int) -> None:
         """Ask the observer to probe this member's advertised address, as a relay would.

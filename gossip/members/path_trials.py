@@ -24,6 +24,9 @@ MAX_ATTEMPTS = 8
 MIN_CONTROL_RESPONSES = 6
 """Number of control responses after which a path without a test response counts as broken."""
 
+MAX_BACKOFF_NS = 2 * SECOND
+"""Maximum time between the attempts of a trial that gets no response at all."""
+
 MIN_REQUEST_ID = 2**61
 """The request IDs of trials are far above the IDs of regular join requests and probes."""
 
@@ -109,4 +112,8 @@ class PathTrials:
                 self._send_attempt(trial)
                 trial.attempts += 1
                 trial.deadline = now + LATE_RESPONSE_TIMEOUT_NS
-            self._timers.set(("trial", name), now + trial.interval, partial(self._advance, trial))
+            interval = trial.interval
+            # Without any response the link may be congested, and the requests are large.
+            if not trial.control_responses and trial.attempts > 2:
+                interval = max(interval, min(interval << trial.attempts - 2, MAX_BACKOFF_NS))
+            self._timers.set(("trial", name), now + interval, partial(self._advance, trial))

@@ -322,6 +322,7 @@ def _contact_sizes(peer: Peer, members: int) -> list[Size]:
         ("hosts with decryption failures", len(peer._inbox.unopened._sources), MAX_FAILURE_SOURCES),
         ("paths to other addresses", len(discovery.paths), MAX_MEMBERS),
         ("tests of the local address", len(discovery._tests), MAX_TESTS),
+        ("recent address reports", len(discovery._recent_reports), members),
         ("votes for the local address", len(discovery._votes), members),
         ("source addresses of members", len(fallbacks.sources), members),
         ("members awaiting a path trial", len(fallbacks.unresponsive), members),
