@@ -33,6 +33,9 @@ the probes cause.
 
 MAX_BACKOFF_STEPS = 16
 
+MAX_SAMPLE_NS = 5 * SECOND
+"""Limit of an RTT sample. After a long pause, a burst of late acks would inflate every timeout."""
+
 LATENCY_SAMPLES = 3
 """Number of recent probes whose minimum RTT counts as the latency of the link."""
 
@@ -86,7 +89,7 @@ class RttEstimator:
         """Record that the member `name` responded to data or a request after `rtt` nanoseconds."""
         # The member may have been paused, so limit the weight of a single sample.
         self._exchanges[name] = _smoothed(
-            self._exchanges.get(name), min(rtt, self.max_timeout(name))
+            self._exchanges.get(name), min(rtt, self.max_timeout(name), MAX_SAMPLE_NS)
         )
 
     def seconds(self, name: str) -> float | None:

@@ -123,3 +123,10 @@ def test_probe_timeout_exceeds_its_limit_only_while_every_recent_ack_is_late():
         assert estimator.probe_timeout("a") == expected * MILLISECOND
     estimator.record("a", MILLISECOND)
     assert estimator.probe_timeout("a") == 100 * MILLISECOND
+
+
+def test_burst_of_acks_after_a_long_pause_keeps_the_timeout_bounded():
+    estimator = RttEstimator(Timing.lan())
+    for _ in range(30):
+        estimator.record_exchange("a", 600 * SECOND)
+        assert estimator.timeout("a") < 20 * SECOND
