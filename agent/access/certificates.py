@@ -116,6 +116,9 @@ class Certificates:
             _read_file("http_key", key)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        # OpenSSL 3 aborts the session if the client half-closes without a close_notify alert, which
+        # would truncate the response. HTTP's own framing reveals a truncated request.
+        context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
         context.set_alpn_protocols(ALPN_PROTOCOLS)
         try:
             context.load_cert_chain(cert, key, password=lambda: _reject_passphrase(setting, key))

@@ -18,6 +18,7 @@ import trio
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.access.tokens import generate_token
 from coterie.agent.client import AgentUnreachableError, Client
+from coterie.agent.http.requests import bodies
 from coterie.cli.diagnosis import offline_checks
 from coterie.cli.diagnosis.offline_checks import Ports
 from coterie.node import ConfigError
@@ -92,6 +93,31 @@ async def test_alpn_prefers_http2(issuer, offered, negotiated):
                 return connection.selected_alpn_protocol()
 
         assert await trio.to_thread.run_sync(check) == negotiated
+
+
+async def test_half_close_without_an_alert_gets_the_whole_response(issuer, monkeypatch):
+    monkeypatch.setattr(bodies, "SLICE_SECONDS", 0)
+    monkeypatch.setattr(bodies, "ITEMS_PER_TIME_CHECK", 1)
+    server = make_cert(issuer, "server")
+    async with served(http_cert=server.cert, http_key=server.key) as address:
+        host, port = address.split(":")
+        context = ssl.create_default_context(cafile=issuer.cert)
+
+        def check():
+            with Client(f"https://{address}", ca=issuer.cert) as client:
+                for key in range(100):
+                    client.request("PUT", "v1", "maps", "m", str(key), body="1")
+            with (
+                socket.create_connection((host, int(port)), 10) as plain,
+                context.wrap_socket(plain, server_hostname=host) as connection,
+            ):
+                connection.sendall(b"GET /v1/maps/m HTTP/1.0\r\n\r\n")
+                # The method of `SSLSocket` would also stop decrypting.
+                socket.socket.shutdown(connection, socket.SHUT_WR)
+                output = b"".join(iter(connection.recv, b""))
+            assert len(json.loads(output.partition(b"\r\n\r\n")[2])["value"]) == 100
+
+        await trio.to_thread.run_sync(check)
 
 
 def served_common_name(address, ca):
