@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
@@ -113,6 +114,10 @@ class BlockingNode(ThreadedNodeBase):
         self._after_fork = after_fork
         self._is_in_fork_server = False
         """Whether the node was started in a fork server, on behalf of the server's workers."""
+        self._worker_tags: dict[str, str] | None = None
+        """In a fork server, the tags that the node had at the end of the import."""
+        self._worker_handlers: dict[str, Answerer | None] = {}
+        """In a fork server, the query handlers that were set during the import."""
 
     # Lifecycle.
 
@@ -152,6 +157,8 @@ class BlockingNode(ThreadedNodeBase):
 
     def _leave_before_fork(self) -> None:
         if self._is_in_fork_server and self._thread is not None:
+            if self._is_thread_alive:
+                self._worker_tags = dict(self.tags)
             self._thread.stop()
             self._thread.exited.result()
 
@@ -179,10 +186,17 @@ class BlockingNode(ThreadedNodeBase):
     def _prepare_to_rejoin(self, siblings: Siblings) -> None:
         """Make the first call start the node as a separate member."""
         self.config = siblings.config(self.config, self._parent)
+        # A fork server's worker does not repeat the import, so it takes over the import's setup.
+        tags, handlers = self._worker_tags, self._worker_handlers
+        self._worker_tags, self._worker_handlers = None, {}
+        if tags is not None:
+            self.config = replace(self.config, tags=tags)
         self._use_runtime(
             self._runtime.successor_in_child(self.config)
             # Switch runtimes now, because a call binds to the node before it takes the lock.
         )
+        for topic, handler in handlers.items():
+            self._runtime.messaging.answer(topic, handler and in_worker_thread(handler))
         self._lock.start_on_first_call(partial(self._rejoin, RLock()))
         # Register now, so that a grandchild that is forked before this process has rejoined is
         # handled too.
@@ -376,6 +390,8 @@ class BlockingNode(ThreadedNodeBase):
         """
         handler = in_worker_thread(function) if callable(function) else function
         self._require_thread().call(self._node.answer, topic, handler)
+        if self._is_in_fork_server:
+            self._worker_handlers[topic] = function
 
     def _wait(self, call: Callable[[], Awaitable[T]], timeout: float | None = None) -> T:
         """Run the async function `call` in the node's thread, and return its result."""

@@ -209,16 +209,15 @@ until(lambda: {*states()} == {"alive", "left"} and states().count("alive") == 1)
 """
 
 
-@pytest.mark.parametrize("use", ["", "done = node.counter('done'); node.address"])
-@pytest.mark.parametrize("is_local", [True, False])
-def test_forkserver_workers_are_members_and_the_server_is_not(application, tmp_path, use, is_local):
+def run_with_fork_server(program, use, application, tmp_path):
+    """Run `program` with a module that executes `use`, and return the program's output."""
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.bind(("127.0.0.1", 0))
         fixed = f"Config(name='a', bind='127.0.0.1:{probe.getsockname()[1]}')"
-    config = f"Config.local({application!r})" if is_local else fixed
+    config = f"Config.local({application!r})" if application else fixed
     (tmp_path / "shop.py").write_text(MODULE.format(config=config, use=use))
     done = subprocess.run(
-        [sys.executable, "-P", "-c", PROGRAM],
+        [sys.executable, "-P", "-c", program],
         env=os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])},
         capture_output=True,
         text=True,
@@ -227,5 +226,40 @@ def test_forkserver_workers_are_members_and_the_server_is_not(application, tmp_p
     )
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize("use", ["", "done = node.counter('done'); node.address"])
+@pytest.mark.parametrize("is_local", [True, False])
+def test_forkserver_workers_are_members_and_the_server_is_not(application, tmp_path, use, is_local):
+    output = run_with_fork_server(PROGRAM, use, application if is_local else None, tmp_path)
     if not use:
-        assert json.loads(done.stdout) == ["alive"] * 3
+        assert json.loads(output) == ["alive"] * 3
+
+
+SETUP = """
+import os
+node.tags["role"] = "worker"
+node.answer("pid", lambda question: os.getpid())
+"""
+
+SETUP_PROGRAM = """
+import multiprocessing, shop
+from tests.node.waiting import until
+
+multiprocessing.set_forkserver_preload(["shop"])
+with multiprocessing.get_context("forkserver").Pool(2) as pool:
+    pool.map(shop.work, range(4))
+    def alive():
+        return [each for each in shop.node.members() if each.state == "alive"]
+    until(lambda: len(alive()) == 3)
+    assert [each.tags.get("role") for each in alive()] == ["worker"] * 3, alive()
+    assert len({each.payload for each in shop.node.query("pid", timeout=20)}) == 3
+    pool.close()
+    pool.join()
+"""
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_forkserver_workers_inherit_tags_and_query_handlers(application, tmp_path, is_local):
+    run_with_fork_server(SETUP_PROGRAM, SETUP, application if is_local else None, tmp_path)
