@@ -35,6 +35,7 @@ from coterie.node.durations import NS
 from coterie.node.node import Node
 from coterie.node.unix import resource
 from coterie.node.warning_messages import format_warning
+from coterie.node.worker_threads import run_in_thread_or_inline
 
 QUERY_TIMEOUT_SECONDS = 1.0
 """How long members have to respond, in addition to the longest round-trip time."""
@@ -88,7 +89,12 @@ RECENT_WINDOW_SECONDS = 660.0
 UNREADABLE_PEER_EVENTS = ("secret.differs", "version.differs")
 """Log events that identify a host with which this node cannot exchange datagrams."""
 
-IGNORED_EVENTS = ("certificate.expiring", "certificate.expired", "network.small_mtu")
+IGNORED_EVENTS = (
+    "certificate.expiring",
+    "certificate.expired",
+    "network.small_mtu",
+    "secret.outdated",
+)
 """Log events that are not reported, because a dedicated check covers their cause."""
 
 
@@ -108,6 +114,7 @@ async def examine(node: Node, certificates: Certificates | None = None) -> dict[
     doctor.measure_dropped_datagrams()
     doctor.measured["common_ports"] = [*internal_api.well_known_ports(node)]
     doctor.check_membership()
+    doctor.check_secret()
     doctor.check_file_limit()
     if certificates is not None:
         doctor.check_certificate(certificates.expiry())
@@ -150,6 +157,13 @@ class Doctor:
         if quorum.state == "minority" and 2 * quorum.present <= quorum.expected:
             what = f"this agent sees {quorum.present} of {quorum.expected} expected members"
             self._report("members", what, "run `coterie info` to list the missing members")
+
+    def check_secret(self) -> None:
+        """Check that the configured secret, which the next start uses, was not removed."""
+        if internal_api.peer(self._node).keys.is_secret_outdated:
+            what = "the secret in this member's settings was removed from the cluster"
+            remedy = "put a valid secret in `secret_file` before the next start"
+            self._report("secret.outdated", what, remedy)
 
     async def check_reachability(self) -> None:
         """Check that this member and the other members can reach each other's advertised
@@ -259,7 +273,7 @@ class Doctor:
         directory = resolve_data_dir(self._node.config.data_dir)
         limiter = trio.CapacityLimiter(1)
         try:
-            fsync_seconds = await trio.to_thread.run_sync(measure_fsync, directory, limiter=limiter)
+            fsync_seconds = await run_in_thread_or_inline(measure_fsync, directory, limiter=limiter)
             free = shutil.disk_usage(directory).free
             self.findings += check_free_space(directory, free)
         except OSError as error:

@@ -23,6 +23,7 @@ from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import PEER_UID_KEY, Resource, client_identity, route
 from coterie.agent.http.requests.schemas import COUNT, array_of, described, fields
 from coterie.node.node import Node
+from coterie.node.worker_threads import ThreadStartError, run_in_thread
 
 if TYPE_CHECKING:
     from coterie.agent.auditing.log import AuditLog
@@ -201,7 +202,9 @@ class AuditRoutes(Resource):
             latest_records, [audit.path], query.get("name"), query.get("key"), max_records
         )
         try:
-            records = await trio.to_thread.run_sync(find, limiter=self._thread)
+            records = await run_in_thread(find, limiter=self._thread)
+        except ThreadStartError as error:
+            raise Problem(503, f"cannot search the audit log: {error.strerror}") from None
         except LookupError as error:
             raise Problem(404, str(error.args[0])) from None
         except FileNotFoundError:

@@ -19,6 +19,7 @@ from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.node import Node
 from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
 from coterie.node.driver import clock
+from coterie.node.key_derivation import new_secret
 from coterie.node.log_events import log_event
 from coterie.node.system import System, install_system_factory
 from coterie.node.warning_messages import format_warning
@@ -261,3 +262,30 @@ async def test_secret_mismatch_warnings_for_one_host_are_merged(monkeypatch):
     async with Node(config("one")) as one:
         (finding,) = await findings_of(one, "secret.differs")
         assert finding.partition(" s ago: ")[2] == messages[1]
+
+
+async def test_removed_secret_is_reported_until_the_file_is_updated(tmp_path):
+    file, old, new = tmp_path / "secret", new_secret(), new_secret()
+    file.write_text(old)
+    async with Node(config("one", secret=None, secret_file=file)) as one:
+        assert not await findings_of(one, "secret.outdated")
+        (first,) = await one.keys.list()
+        await one.keys.add(new)
+        await one.keys.remove(first.id, force=True)
+        # The finding must not depend on the warning, which is reported for only ten minutes.
+        assert not doctor.RECENT_EVENTS.since(0, logging.WARNING)
+        assert await findings_of(one, "secret.outdated") == [
+            "the secret in this member's settings was removed from the cluster"
+        ]
+        file.write_text(new)
+        await until(lambda: not one._runtime.started_peer().keys.is_secret_outdated)
+        assert not await findings_of(one, "secret.outdated")
+
+
+async def test_disk_is_checked_if_no_thread_can_start(tmp_path, monkeypatch):
+    async def fail(*args, **options):
+        raise RuntimeError("can't start new thread")
+
+    async with Node(config("one", data_dir=tmp_path)) as one:
+        monkeypatch.setattr(trio.to_thread, "run_sync", fail)
+        assert "disk_sync" in (await examine(one))["measured"]
