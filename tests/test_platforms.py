@@ -116,6 +116,14 @@ def test_doctor_reports_an_unreachable_agent_without_unix(python):
     assert done.stdout.startswith("agent: ")
 
 
+@pytest.mark.parametrize("command", ["members", "doctor"])
+def test_application_option_is_rejected_without_unix(python, command):
+    done = python("-m", "coterie", "--application", "shop", command)
+    assert done.returncode == 2
+    (line,) = done.stderr.splitlines()
+    assert "this platform has no Unix sockets" in line
+
+
 CLIENT = """
 import sys
 from coterie.agent.client import Client

@@ -34,10 +34,10 @@ def signal_group(group: int, signum: int = 0) -> bool:
 def terminate_group(process: subprocess.Popen[bytes], kill_after: float) -> None:
     """Send SIGTERM to the group of `process`, then SIGKILL after `kill_after` seconds.
 
-    Without process groups, kill only `process`.
+    Without process groups, terminate only `process`. On Windows, that kills it immediately.
     """
     if not has_process_groups():
-        process.kill()
+        process.terminate()
         process.wait()
         return
     for signum in (signal.SIGTERM, signal.SIGKILL):
