@@ -123,11 +123,17 @@ class Session:
 
 
 def _shared_secret(private: bytes, other: bytes) -> bytes:
+    """Return the X25519 secret, or for a low-order key `other`, one that no other member can know.
+
+    A low-order key yields all zeros, which anyone could use. With the substitute, the session
+    accepts no datagram and its output is unreadable, so callers need no special case.
+    """
     try:
         return crypto_scalarmult(private, other)
-    # A low-order public key gives a predictable secret, which harms only the key's owner.
     except SodiumError:
-        return bytes(KEY_BYTES)
+        return blake2b(
+            other, key=private, digest_size=KEY_BYTES, person=b"coterie unusable"
+        ).digest()
 
 
 def _direction(shared: bytes, sender: bytes, receiver: bytes) -> tuple[bytes, bytes]:

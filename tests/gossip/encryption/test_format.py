@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.gossip.encryption import sessions
 from coterie.gossip.encryption.sessions import INTRODUCTION_OVERHEAD, REPLAY_WINDOW, SessionTable
 from coterie.gossip.wire.envelope import (
     HEAD_BYTES,
@@ -165,3 +166,13 @@ def test_closed_session_requires_an_introduction_and_still_rejects_replays(estab
 def test_low_order_public_key_does_not_raise():
     alice = session_table(1)
     assert alice.seal(alice.session_for(bytes(32)), b"plain", KEY)
+
+
+@pytest.mark.parametrize("point", [bytes(32), (1).to_bytes(32, "little")])
+def test_session_with_a_low_order_public_key_is_unusable(point, monkeypatch):
+    alice, sender = session_table(1), session_table(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(sessions, "crypto_scalarmult", lambda *_: bytes(32))
+        predictable = sessions.Session(b"", point, alice.public)
+    assert drop_reason(alice, sender.seal(predictable, b"plain", KEY)) == "unpaired"
+    assert alice.session_for(point).key != predictable.their_key
