@@ -106,7 +106,8 @@ class Plan:
         known = {each.name for each in fields(cls)} | {"version"}
         check_table(data, "a plan", known)
         version = data.get("version", VERSION)
-        if type(version) is not int or version != VERSION:
+        # JSON has a single number type, and some tools write 1 as 1.0.
+        if type(version) not in (int, float) or version != VERSION:
             raise PlanError(f"unsupported plan version {version!r}; expected version {VERSION}")
         values = {key: value for key, value in data.items() if key != "version"}
         faults = values.get("faults", {})

@@ -58,9 +58,16 @@ def test_numeric_argument_is_treated_as_a_seed() -> None:
     assert load_seed_or_file("-3") == SavedPlan(draw(-3))
 
 
+def test_plan_version_may_be_written_as_a_float(tmp_path: Path) -> None:
+    path = tmp_path / "plan.json"
+    path.write_text('{"version": 1.0, "nodes": 3}')
+    assert load(path).plan.nodes == 3
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        ('{"version": 1.5}', "version 1.5"),
         ("[]", "a plan must be a table"),
         ("{", "invalid JSON"),
         ("\xff", "invalid JSON"),
