@@ -141,7 +141,8 @@ class Config(Settings):
                     name,
                     f"{getattr(self, name)!r} is not loopback, so http_tokens is required",
                     why="any process that reaches the port could read and change everything",
-                    remedy="run coterie token new >> tokens, then pass --http-tokens tokens",
+                    remedy="run coterie token new >> tokens, then pass --http-tokens tokens, or in"
+                    ' Python http_tokens="tokens"',
                 )
 
     def __reduce__(self) -> tuple[Any, ...]:

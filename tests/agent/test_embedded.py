@@ -210,7 +210,7 @@ def test_asyncio_node_serves_while_its_event_loop_is_blocked(application):
 
 
 def test_invalid_use_is_rejected(node, tmp_path):
-    with pytest.raises(ConfigError, match="http_tokens is required"):
+    with pytest.raises(ConfigError, match=r'http_tokens is required.*http_tokens="tokens"'):
         attach(node, http="0.0.0.0:0")
     for health in "127.0.0.1:7849", "0.0.0.0:7849":
         with pytest.raises(ConfigError, match="health: must use a different port than http"):
