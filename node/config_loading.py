@@ -21,7 +21,7 @@ from coterie.node.key_derivation import KEY_PATTERN, as_key
 from coterie.node.log_events import LogMessage, log_event
 from coterie.node.log_prefix import log
 from coterie.node.settings import OPTIONS, SECRET_FILES, Option, Syntax
-from coterie.node.user_files import expand_home
+from coterie.node.user_files import expand_home, secret_as_utf8
 
 MAX_SECRET_FILE_BYTES = 65536
 
@@ -320,8 +320,13 @@ class DiskKeys(NamedTuple):
     keys: tuple[bytes, ...]
     """The keys and passphrases, in order."""
     annotated_lines: tuple[bytes, ...]
-    """The lines in which a key has quotes or a comment. Earlier releases used such a line as a
-    passphrase, so existing data may be encrypted with it."""
+    """The lines in which a key has quotes, a comment or another encoding. Earlier releases used
+    such a line as a passphrase, so existing data may be encrypted with it."""
+
+
+def _key_lines(content: bytes) -> list[bytes]:
+    lines = map(bytes.strip, content.splitlines())
+    return [line for line in lines if line and not line.startswith(b"#")]
 
 
 def parse_disk_keys(content: str | bytes | None) -> DiskKeys:
@@ -329,11 +334,12 @@ def parse_disk_keys(content: str | bytes | None) -> DiskKeys:
 
     A passphrase may contain any character, so its line is never shortened.
     """
-    keys, annotated_lines = [], []
-    for line in map(bytes.strip, normalize_secret(content or b"").splitlines()):
-        if line and not line.startswith(b"#"):
-            match = DISK_KEY_LINE_PATTERN.fullmatch(line)
-            keys.append(match[2] if match else line)
-            if keys[-1] != line:
-                annotated_lines.append(line)
-    return DiskKeys(tuple(keys), tuple(annotated_lines))
+    lines = _key_lines(normalize_secret(content or b""))
+    # `normalize_secret` leaves text with a tab in its original encoding, as if it were binary.
+    raw = content.encode(errors="surrogateescape") if isinstance(content, str) else content or b""
+    decoded = _key_lines(secret_as_utf8(raw))
+    keys = [
+        match[2] if (match := DISK_KEY_LINE_PATTERN.fullmatch(line)) else line
+        for line in (decoded if any(map(DISK_KEY_LINE_PATTERN.fullmatch, decoded)) else lines)
+    ]
+    return DiskKeys(tuple(keys), tuple(line for line in lines if line not in keys))

@@ -15,6 +15,7 @@ from coterie.node import service_definitions
 from coterie.node.key_derivation import KEY_PATTERN, as_key
 from coterie.node.log_events import LogMessage, log_event
 from coterie.node.settings import OPTIONS, PATH_SETTINGS, SECRET_FILES, Settings
+from coterie.node.user_files import secret_as_utf8
 
 SHELL_VARIABLE_PATTERN = re.compile(r"\$\{?[A-Za-z_]\w*\}?")
 
@@ -107,11 +108,20 @@ def path_warnings(config: Settings) -> Iterator[LogMessage]:
 
 
 def _literal_path_warnings(setting: str, path: str) -> Iterator[LogMessage]:
-    """Yield a warning if `path`, after home directory expansion, still contains shell syntax."""
+    """Yield a warning if `path`, after home directory expansion, still contains shell syntax.
+
+    Environment files, such as those of Docker, pass quotes and comments on as part of the value.
+    """
     if variable := SHELL_VARIABLE_PATTERN.search(path):
         why = f"{variable[0]} is not expanded"
     elif name := next((part for part in PurePath(path).parts if part.startswith("~")), None):
         why = f"this is a directory named {name!r}, not a home directory"
+    elif re.search(r"\s#", path):
+        why = "# does not start a comment here"
+    elif re.search(r"""(^|/)(["']).*\2$""", path):
+        why = "the quotes are part of the name"
+    elif path != path.strip():
+        why = "the surrounding whitespace is part of the name"
     else:
         return
     message = f"{setting}: {path} is taken literally ({why}); try: use an absolute path"
@@ -120,7 +130,7 @@ def _literal_path_warnings(setting: str, path: str) -> Iterator[LogMessage]:
 
 def secret_warnings(setting: str, secrets: Collection[bytes]) -> Iterator[LogMessage]:
     """Yield a warning if one of `secrets` appears to include a comment or quotes."""
-    for secret in secrets:
+    for secret in map(secret_as_utf8, secrets):
         if as_key(secret) is not None or not _is_text(secret):
             continue
         if COMMENT_PATTERN.search(secret):

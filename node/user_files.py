@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import suppress
 from pathlib import Path
 
 
@@ -38,3 +39,15 @@ def read_text(path: str | Path) -> str:
         raise OSError("not a text file, or a mix of UTF-8 and UTF-16")
     # Concatenated files have a byte-order mark at the start of each part.
     return text.replace("\ufeff", "")
+
+
+def secret_as_utf8(content: bytes) -> bytes:
+    """Convert `content` to UTF-8 without a byte-order mark. Return binary data unchanged."""
+    # Stripping whitespace from UTF-16 may have removed half of the final line break.
+    encoding = json.detect_encoding(content)
+    size = len(content) - len(content) % 2 if encoding.startswith("utf-16") else len(content)
+    with suppress(UnicodeDecodeError):
+        text = content[:size].decode(encoding)
+        if "".join(text.split()).isprintable():
+            return text.encode()
+    return content

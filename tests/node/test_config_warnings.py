@@ -98,6 +98,28 @@ def test_annotated_cluster_secret_is_unchanged_and_reported(form):
     assert KEY not in warnings_of(secret=secret)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("form", ["{}\t# new\r\n", "#\tnew\r\n{}\r\n", "{}\t# new"])
+def test_comment_with_a_tab_is_recognized_in_any_encoding(tmp_path, form, encoding):
+    file = tmp_path / "key"
+    file.write_bytes(form.format(KEY).encode(encoding))
+    secrets = Config(disk_key_file=file).disk_secrets
+    assert secrets[0] == KEY.encode()
+    # Release 0.3.0 encrypted with the first line that did not start with "#".
+    lines = map(bytes.strip, file.read_bytes().strip().splitlines())
+    assert next(line for line in lines if not line.startswith(b"#")) in secrets
+    assert Config(secret_file=file).secret_bytes == file.read_bytes().strip()
+    assert warnings_of(secret_file=file).startswith("secret includes what looks like a comment")
+
+
+@pytest.mark.parametrize(
+    ("path", "cause"), [("/data # disk 2", "comment"), ('"/data"', "quotes"), (" ", "whitespace")]
+)
+def test_path_with_environment_file_syntax_is_reported(path, cause):
+    assert Config(data_dir=path).data_dir == path
+    assert cause in warnings_of(data_dir=path)
+
+
 def test_disk_passphrase_keeps_its_hash_sign():
     assert Config(disk_key="open # sesame").disk_secrets == (b"open # sesame",)
     assert warnings_of(disk_key="open # sesame").startswith("disk_key includes")
