@@ -228,6 +228,7 @@ def test_flask_limiter_limits_a_view():
     assert visitor.get("/").status_code == 200
 
 
+@pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction':DeprecationWarning:slowapi")
 async def test_slowapi_limits_a_route():
     app = FastAPI()
     app.state.limiter = limiter = Limiter(lambda: "ann", storage_uri=STORAGE)

@@ -85,6 +85,7 @@ def test_slowapi_recipe_enforces_rate_limit(serve):
         try:
             Visitor(port).get()
         except HTTPError as error:
+            error.close()
             return error.code
         return 200
 

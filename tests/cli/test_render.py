@@ -5,7 +5,6 @@ import signal
 import socket
 import subprocess
 import sys
-import urllib.request
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -20,6 +19,7 @@ from tests.agent.http.served import served
 from tests.cli.running import run, run_failing, run_ok
 from tests.node.waiting import until
 from tests.programs import need
+from tests.urls import urlopen
 
 NGINX = """
 daemon off;
@@ -96,7 +96,7 @@ def responding_backends(port):
     ports = set()
     for _ in range(4):
         url = f"http://127.0.0.1:{port}"
-        with suppress(OSError), urllib.request.urlopen(url, timeout=5) as response:
+        with suppress(OSError), urlopen(url, timeout=5) as response:
             ports.add(int(response.read()))
     return ports
 

@@ -7,12 +7,12 @@ import subprocess
 from pathlib import Path
 from urllib.error import URLError
 from urllib.parse import urlencode
-from urllib.request import urlopen
 
 import pytest
 
 from coterie.cli.demo.cluster import Cluster
 from tests.node.waiting import until
+from tests.urls import urlopen
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 PROMETHEUS, PROMTOOL = shutil.which("prometheus"), shutil.which("promtool")

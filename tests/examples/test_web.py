@@ -9,7 +9,6 @@ import sys
 import time
 from contextlib import ExitStack, contextmanager
 from urllib.error import URLError
-from urllib.request import urlopen
 
 import pytest
 from websockets.sync.client import connect
@@ -18,6 +17,7 @@ from wsproto.events import Request, TextMessage
 
 from tests.examples.example import WAIT_TIMEOUT_SECONDS, children
 from tests.node.waiting import until
+from tests.urls import urlopen
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.error import URLError
-from urllib.request import Request, urlopen
+from urllib.request import Request
 
 import consul
 import pytest
@@ -28,6 +28,7 @@ import trio
 from coterie.agent.consul.application import Application
 from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, until
 from tests.programs import need
+from tests.urls import urlopen
 
 PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "consul.md"
 NAMES = "abc"

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import inspect
 import os
 import weakref
 from collections import Counter
@@ -427,7 +428,7 @@ def test_concurrent_tasks_share_a_computation(kind):
         async with AsyncioNode(config("a")) as a:
             started, proceed = asyncio.Event(), asyncio.Event()
             load = prepare(a, started, proceed)
-            assert asyncio.iscoroutinefunction(load)
+            assert inspect.iscoroutinefunction(load)
             first = asyncio.create_task(load("a"))
             await started.wait()
             others = [asyncio.create_task(load("a")) for _ in range(5)]

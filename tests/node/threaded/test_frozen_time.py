@@ -34,14 +34,15 @@ def frozen(monkeypatch):
 
 @pytest.mark.usefixtures("frozen")
 def test_blocking_node_times_out_with_frozen_clocks():
-    with BlockingNode(config("a")) as node:
+    with BlockingNode(config("a", expected=["a", "b", "c"])) as node:
         node.counter("visits").increment()
         with pytest.raises(SyncTimeout):
             node.sync(acks=2, timeout=0.05)
         for wait in (
             lambda: node.events().get(timeout=0.05),
             lambda: next(node.broadcasts(timeout=0.05)),
-            lambda: node.leadership("mail", majority=False, timeout=0).__enter__(),
+            # The election cannot be won, because the majority is absent.
+            lambda: node.leadership("mail", majority=True, timeout=0.05).__enter__(),
         ):
             with pytest.raises(TimeoutError):
                 wait()

@@ -30,6 +30,8 @@ class RemoteHandler(logging.Handler):
 @pytest.fixture
 def handlers():
     """Install two handlers, of which the first fails."""
+    # The nodes of earlier tests may have left records in the queue.
+    log_thread.flush(20)
     both = RemoteHandler(ConnectionError("the log server is away")), RemoteHandler()
     for handler in both:
         log.addHandler(handler)
