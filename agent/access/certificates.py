@@ -28,6 +28,10 @@ log = logging.getLogger("coterie")
 EXPIRY_WARNING_SECONDS = 14 * 86400
 """How long before a certificate expires the agent logs a warning."""
 
+IGNORE_UNEXPECTED_EOF = getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
+"""Without this option, OpenSSL 3 aborts the response to a client that half-closes without a
+close_notify alert. HTTP's own framing reveals a truncated request."""
+
 ALPN_PROTOCOLS = ["h2", "http/1.1"]
 """Protocols offered through ALPN, in order of preference. HTTP/2 comes first because proxies
 written in Go offer both, and then send gRPC over whichever protocol was negotiated.
@@ -97,7 +101,10 @@ class Certificates:
 
     def wrap_stream(self, stream: trio.SocketStream) -> trio.SSLStream[trio.SocketStream]:
         """Wrap an accepted connection in TLS, without performing the handshake yet."""
-        return trio.SSLStream(stream, self.context(), server_side=True, https_compatible=True)
+        # trio's lenient mode never sends close_notify, so use it only if OpenSSL is not lenient.
+        return trio.SSLStream(
+            stream, self.context(), server_side=True, https_compatible=not IGNORE_UNEXPECTED_EOF
+        )
 
     def expiry(self) -> float:
         """Return the expiry time of the current certificate as a Unix timestamp."""
@@ -116,9 +123,7 @@ class Certificates:
             _read_file("http_key", key)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        # OpenSSL 3 aborts the session if the client half-closes without a close_notify alert, which
-        # would truncate the response. HTTP's own framing reveals a truncated request.
-        context.options |= getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
+        context.options |= IGNORE_UNEXPECTED_EOF
         context.set_alpn_protocols(ALPN_PROTOCOLS)
         try:
             context.load_cert_chain(cert, key, password=lambda: _reject_passphrase(setting, key))
@@ -218,7 +223,10 @@ async def try_handshake(stream: trio.SSLStream[trio.SocketStream]) -> bool:
 async def close(stream: trio.SocketStream | trio.SSLStream[trio.SocketStream]) -> None:
     """Close a connection. With TLS, send `close_notify` so that the client sees a clean close."""
     if isinstance(stream, trio.SSLStream):
-        with trio.CancelScope(deadline=trio.current_time() + CLOSE_TIMEOUT_SECONDS, shield=True):
+        with (
+            trio.move_on_after(CLOSE_TIMEOUT_SECONDS, shield=True),
+            suppress(trio.BrokenResourceError, trio.ClosedResourceError),
+        ):
             await stream.aclose()
     await trio.aclose_forcefully(stream)
 

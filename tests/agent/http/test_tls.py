@@ -109,7 +109,10 @@ async def test_half_close_without_an_alert_gets_the_whole_response(issuer, monke
                     client.request("PUT", "v1", "maps", "m", str(key), body="1")
             with (
                 socket.create_connection((host, int(port)), 10) as plain,
-                context.wrap_socket(plain, server_hostname=host) as connection,
+                # Fail unless the response ends with the agent's close_notify alert.
+                context.wrap_socket(
+                    plain, server_hostname=host, suppress_ragged_eofs=False
+                ) as connection,
             ):
                 connection.sendall(b"GET /v1/maps/m HTTP/1.0\r\n\r\n")
                 # The method of `SSLSocket` would also stop decrypting.
