@@ -152,7 +152,14 @@ class Server:
                 if received or protocol == "h2":
                     # HTTP/2 connections have no idle timeout, but can still be evicted.
                     on_idle_without_timeout = partial(self._mark_idle, scope, math.inf)
-                    await Http2(app, stream, received, on_idle_without_timeout, on_busy).run()
+                    await Http2(
+                        app,
+                        stream,
+                        received,
+                        on_idle_without_timeout,
+                        on_busy,
+                        lambda: self._is_shutting_down,
+                    ).run()
         except Exception:
             log.exception(
                 "closing an HTTP connection after an unexpected error",

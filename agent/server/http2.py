@@ -69,7 +69,7 @@ class Http2:
     could leave a partial frame and corrupt the connection for the rest.
 
     `received` holds any bytes already read from `stream`. `on_idle` and `on_busy` work as in
-    `Http1`.
+    `Http1`. New requests are refused once `is_shutting_down` returns true.
     """
 
     def __init__(
@@ -79,6 +79,7 @@ class Http2:
         received: bytes,
         on_idle: Callable[[], bool],
         on_busy: Callable[[], None],
+        is_shutting_down: Callable[[], bool] = lambda: False,
     ) -> None:
         self._app = app
         self._stream = stream
@@ -86,6 +87,7 @@ class Http2:
         self._received = received
         self._on_idle = on_idle
         self._on_busy = on_busy
+        self._is_shutting_down = is_shutting_down
         self._requests: dict[int, Request] = {}
         self.http = ServerConnection(MAX_STREAMS, STREAM_WINDOW_BYTES)
         self.is_input_closed = False
@@ -187,8 +189,9 @@ class Http2:
         request = self._requests.get(getattr(event, "stream_id", 0))
         if isinstance(event, RequestReceived):
             # Allow some headroom, because handlers of streams that the client has reset may still
-            # be running.
-            if len(self._requests) < 2 * MAX_STREAMS:
+            # be running. During shutdown, a new request could be aborted after its response has
+            # begun, whereas a client can always retry a refused one.
+            if len(self._requests) < 2 * MAX_STREAMS and not self._is_shutting_down():
                 request = self._requests[event.stream_id] = Request(self, event.stream_id)
                 self._on_busy()
                 nursery.start_soon(

@@ -5,6 +5,7 @@ import json
 import socket
 import struct
 import sys
+import threading
 from contextlib import closing
 
 import pytest
@@ -27,7 +28,7 @@ from coterie.agent.access.origin_checks import origin_rejection
 from coterie.agent.client import AgentProblemError, Client
 from coterie.agent.grpc.values import to_message, v1
 from coterie.agent.http.requests import bodies, streams
-from coterie.agent.server import http2, liveness
+from coterie.agent.server import application, connections, http2, liveness
 from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.http.served import served
 from tests.agent.http.test_http1 import HOST, exchange
@@ -194,6 +195,29 @@ async def test_stream_limit_is_in_the_first_settings_and_refuses_only_the_excess
         assert limit.new_value == 120
         for stream in accepted:
             channel.wait(stream, ResponseReceived)
+
+    await run_client(check)
+
+
+async def test_shutdown_refuses_new_streams_and_finishes_open_ones(monkeypatch):
+    monkeypatch.setattr(application, "SHUTDOWN_GRACE_SECONDS", 60)
+    has_shut_down, shutdown = threading.Event(), connections.Server.shutdown
+    monkeypatch.setattr(
+        connections.Server, "shutdown", lambda server: (shutdown(server), has_shut_down.set())
+    )
+
+    def check(channel, client, _):
+        unfinished = channel.http.get_next_available_stream_id()
+        channel.http.send_headers(unfinished, PUT)
+        channel.wait(channel.request(GET))
+        client.request("POST", "v1", "leave")
+        assert has_shut_down.wait(20)
+        (refusal,) = channel.wait(channel.request(GET))
+        assert refusal.error_code == ErrorCodes.REFUSED_STREAM
+        channel.http.send_data(unfinished, b"1", end_stream=True)
+        channel.flush()
+        events = channel.http.receive_data(b"".join(iter(lambda: channel.socket.recv(65536), b"")))
+        assert [each.stream_id for each in events if isinstance(each, StreamEnded)] == [unfinished]
 
     await run_client(check)
 
