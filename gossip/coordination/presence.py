@@ -58,6 +58,8 @@ class Presences:
         self._local_entries: dict[str, PresenceEntry] = {}
         """This member's own entries, by key."""
         self._added = 0
+        self._added_in_batch: dict[tuple[str, bytes], list[str]] = {}
+        """The keys that a batch has added, by topic and entry. They are indexed when it commits."""
         self._entries_by_replica: dict[str, dict[str, PresenceEntry]] = {}
         """All entries, by replica and key."""
         self._running: dict[str, str] = {}
@@ -89,6 +91,8 @@ class Presences:
         except BaseException:
             del self._local_entries[key]
             raise
+        if self._store.in_batch:
+            self._added_in_batch.setdefault(stored[:2], []).append(key)
         return key
 
     def replace(self, key: str, data: Value) -> None:
@@ -105,19 +109,22 @@ class Presences:
         Raises:
             KeyError: No occurrence matches.
         """
-        self.refresh()
-        keys = list(self._topics.get(topic, {}).get(element_to_key(entry), {}))
-        if data is not None:
-            wanted = normalise(data)
-            keys = [
-                key
-                for key in keys
-                if self._entries_by_replica[key.partition("/")[0]][key].data == wanted
-            ]
+        occurrences = self._occurrences(topic, element_to_key(entry))
+        wanted = None if data is None else normalise(data)
+        keys = [key for key, each in occurrences.items() if data is None or each.data == wanted]
         key = next((key for key in keys if key in self._local_entries), next(iter(keys), None))
         if key is None:
             raise KeyError(entry)
         self.withdraw(key)
+
+    def _occurrences(self, topic: str, entry: bytes) -> dict[str, PresenceEntry]:
+        """Return the visible occurrences of `entry` by key, as changed by any open batch."""
+        self.refresh()
+        keys = self._topics.get(topic, {}).get(entry, {})
+        if not self._store.in_batch:
+            return {key: self._entries_by_replica[key.partition("/")[0]][key] for key in keys}
+        candidates = (*keys, *self._added_in_batch.get((topic, entry), ()))
+        return {key: each for key in candidates if (each := _parse(self._map.get(key)))}
 
     def withdraw(self, key: str) -> None:
         """Remove the entry with `key`, if it still exists."""
@@ -138,6 +145,8 @@ class Presences:
     def has(self, topic: str, entry: Value) -> bool:
         self.refresh()
         try:
+            if self._store.in_batch:
+                return bool(self._occurrences(topic, element_to_key(entry)))
             return element_to_key(entry) in self._topics.get(topic, {})
         # A value that cannot be encoded is never an entry.
         except (TypeError, ValueError):
@@ -262,6 +271,7 @@ class Presences:
 
     def run_pending(self, now: int) -> None:
         """Apply pending changes, restore deleted local entries, and schedule garbage collection."""
+        self._added_in_batch.clear()
         self.refresh()
         # The change did not affect this map.
         if not self._is_dirty and not self._keys_to_reconcile:

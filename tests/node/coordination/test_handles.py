@@ -20,6 +20,24 @@ async def until_converged(a, b):
     await until(lambda: a.converged() and b.converged())
 
 
+async def test_presence_removal_in_a_batch_sees_the_earlier_changes_of_the_batch():
+    async with Node(config("a")) as node:
+        lobby = node.presence("lobby")
+        lobby.add("ann")
+        lobby.add("ann")
+        with node.batch():
+            lobby.add("bo", "phone")
+            lobby.add("bo", "laptop")
+            lobby.add("cy")
+            assert "cy" in lobby
+            lobby.remove("bo", "phone")
+            for name in ("cy", "ann", "ann"):
+                lobby.discard(name)
+            assert "ann" not in lobby
+        assert list(lobby) == ["bo"]
+        assert lobby.data("bo") == ["laptop"]
+
+
 async def test_presence_changes_reach_another_member():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
         await until_converged(a, b)
