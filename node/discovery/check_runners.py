@@ -163,6 +163,9 @@ async def request(check: Check, url: SplitResult) -> tuple[int, str, str, str]:
         headers.pop(name, None)
     headers |= {"connection": "close", "content-length": str(len(body))}
     custom = [(name, value) for name, value in custom if name not in headers]
+    # Some servers reject a GET that declares a body, even an empty one (RFC 9110, section 8.6).
+    if not body and check.method in ("GET", "HEAD"):
+        del headers["content-length"]
     target = quote(f"{url.path or '/'}{url.query and '?'}{url.query}", safe=URL_SAFE_CHARACTERS)
     connection = h11.Connection(h11.CLIENT)
     stream = await connect(check, url, tls=url.scheme == "https")

@@ -21,7 +21,7 @@ class EchoHandler(BaseHTTPRequestHandler):
     """Responds with the status code in the request path, and echoes the request in the body."""
 
     def do_POST(self):
-        body = self.rfile.read(int(self.headers["content-length"])).decode()
+        body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         text = f"{self.command} {self.headers['x-key']} {body} ".encode() + b"x" * 10_000
         number = int(self.path.strip("/").split("/")[0])
         self.send_response(number)
@@ -128,7 +128,8 @@ async def test_http_check_encodes_the_url_and_sends_custom_headers():
     first, *lines = requests.split("\r\n")
     assert first == "GET /%C3%BC%20b?a=1%20&b=c%20d HTTP/1.1"
     assert [line for line in lines if line.startswith("x-key")] == ["x-key: 1", "x-key: 2"]
-    assert {"host: app.example.org", "content-length: 0"} <= {*lines}
+    assert "host: app.example.org" in lines
+    assert "content-length" not in requests
 
 
 async def test_tls_check_verifies_the_certificate(tmp_path):
