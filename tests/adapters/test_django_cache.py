@@ -1,6 +1,7 @@
 """The Django cache backend behaves like Django's built-in backends."""
 
 import asyncio
+import pickle
 import time
 import warnings
 from datetime import date
@@ -217,7 +218,8 @@ def test_keys_invalid_for_memcached_warn_but_work(cache):
 
 def test_unpicklable_value_leaves_cache_unchanged(cache):
     cache.set("a", 1)
-    with pytest.raises(Exception, match="pickle"):
+    # The type and the wording of the error depend on the Python version.
+    with pytest.raises((AttributeError, pickle.PicklingError), match=r"local object.*lambda"):
         cache.set("a", lambda: 1)
     assert cache.get("a") == 1
 

@@ -67,7 +67,9 @@ def test_map_is_cleared_by_one_request(agent):
 CART = "/v1/ormaps/carts"
 
 
-def test_ormap_is_read_and_changed_by_path(agent):
+def test_ormap_is_read_and_changed_by_path(diskless):
+    # The reset counter is compacted later, which would change the digest of the shared agent.
+    agent = diskless
     assert request_value(agent, "GET", CART) == {}
     changes = [
         {"path": ["ann", "milk"], "increment": 2},
