@@ -1,7 +1,8 @@
 """Sharded cache storage, for caches that are too large for a single process.
 
-Each value is stored on a few processes. The number of values is unlimited. Increments are not
-atomic, so one of two concurrent increments may be lost.
+Each value is stored on a few processes, and the number of values is unlimited. `add`, `replace`,
+`touch` and `increase` run at the key's first reachable replica, so they are atomic among threads
+and processes while membership is stable.
 """
 
 from __future__ import annotations
@@ -39,56 +40,52 @@ class ShardedValues:
 
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None if it is missing or no replica responds."""
-        return self._get_with_ttl(key)[0]
-
-    def _get_with_ttl(self, key: str) -> tuple[Any, float | None]:
         from coterie.node.errors import CopiesUnreachable
 
-        ends = dict[Any, float]()
         try:
-            return self._map.get(key, ends=ends), ends.get(key)
+            return self._map.get(key)
         except CopiesUnreachable:
-            return None, None
+            return None
+
+    def _apply(
+        self, operation: str, key: str, value: Any, ttl: float | None = None, expected: Any = None
+    ) -> Any:
+        """Apply the atomic operation with the name `operation`, and return its result."""
+        # Clients of an agent import this module too, so the protocol is imported only on use.
+        from coterie.gossip.sharding.operations import Operation
+
+        return self._map._apply(Operation[operation], key, value, _limited(ttl), expected)
 
     def put(self, key: str, value: Any, ttl: float | None) -> None:
         """Store `value` for `ttl` seconds. A `ttl` of 0 or less deletes the key."""
         if ttl is not None and ttl <= 0:
             self._map.delete(key)
         else:
-            self._map.put(key, value, None if ttl is None else min(ttl, TTL_MAX))
+            self._map.put(key, value, _limited(ttl))
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store `value` unless `key` exists, and return whether it was stored."""
-        if self.get(key) is not None:
-            return False
-        self.put(key, value, ttl)
-        return True
+        if ttl is not None and ttl <= 0:
+            return self.get(key) is None
+        return bool(self._apply("ADD", key, value, ttl))
 
     begin = add
     """Creating a counter is the same as adding any other value."""
 
     def replace(self, key: str, expected: Any, value: Any) -> bool:
         """Store `value` if the current value equals `expected`, and return whether it did."""
-        stored, ttl = self._get_with_ttl(key)
-        if stored != expected:
-            return False
-        self.put(key, value, ttl)
-        return True
+        return bool(self._apply("REPLACE", key, value, expected=expected))
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Reset the TTL of `key` to `ttl` seconds, and return whether the key exists."""
-        stored = self.get(key)
-        if stored is not None:
-            self.put(key, stored, ttl)
-        return stored is not None
+        if ttl is not None and ttl <= 0:
+            return self.delete(key)
+        return bool(self._apply("TOUCH", key, None, ttl))
 
     def increase(self, key: str, by: int) -> int | None:
         """Add `by` to an integer and return the sum, or return None if `key` holds no integer."""
-        stored, ttl = self._get_with_ttl(key)
-        if type(stored) is not int:
-            return None
-        self.put(key, stored + by, ttl)
-        return stored + by
+        total: int | None = self._apply("INCREMENT", key, by)
+        return total
 
     def delete(self, key: str) -> bool:
         """Delete `key` and return whether it existed."""
@@ -103,3 +100,7 @@ class ShardedValues:
 
     def pass_on(self) -> None:
         """Do nothing, because every sharded write already waits for enough replicas."""
+
+
+def _limited(ttl: float | None) -> float | None:
+    return None if ttl is None else min(ttl, TTL_MAX)

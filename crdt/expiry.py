@@ -45,7 +45,13 @@ NO_LIMIT = 2**62
 
 def expiry_time(ttl: float | timedelta, clock: HybridClock) -> int:
     """Return the expiry time for a write that lives `ttl` seconds, rounded up to a
-    `EXPIRY_UNIT_NS`.
+    `EXPIRY_UNIT_NS`. Raises the errors of `ttl_nanoseconds`.
+    """
+    return -((ttl_nanoseconds(ttl) + clock.time()) // -EXPIRY_UNIT_NS)
+
+
+def ttl_nanoseconds(ttl: float | timedelta) -> int:
+    """Validate `ttl`, which is in seconds, and convert it to nanoseconds.
 
     Raises:
         TypeError: `ttl` is neither a number nor a `timedelta`.
@@ -60,7 +66,7 @@ def expiry_time(ttl: float | timedelta, clock: HybridClock) -> int:
         raise ValueError(
             f"ttl must be more than 0 and at most {MAX_TTL_SECONDS} seconds, got {ttl}"
         )
-    return -((clock.time() + round(ttl * 10 * EXPIRY_UNIT_NS)) // -EXPIRY_UNIT_NS)
+    return round(ttl * 10 * EXPIRY_UNIT_NS)
 
 
 def is_expired(payload: Payload, clock: HybridClock) -> bool:

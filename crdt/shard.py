@@ -7,23 +7,26 @@ the remaining leaves, so it can reconstruct and merge the full state.
 
 The caller supplies each write's timestamp. A request that arrives twice, by different routes,
 therefore results in the same write.
+
+Unlike in `LWWMap`, the write with the greatest timestamp decides even after it has expired. A shard
+replica can accept a write without having seen the previous value, and that value must not reappear.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgpack
 
 from .clock import HybridClock
 from .codec import decode, encode
-from .context import CausalContext
+from .context import CausalContext, Dot
 from .errors import CrdtError
-from .expiry import latest_value
+from .expiry import EXPIRY_UNIT_NS
 from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, dots
 from .registers import LWWMap
 from .replicated import stamps
-from .values import DELETED, EXPIRING_TYPES
+from .values import DELETED, EXPIRING_TYPES, EXPIRY_BYTES, Expired, pack
 
 CONTEXT_RECORD_KEY = b""
 """The key of the record that holds the causal context. The keys of leaves are never empty."""
@@ -36,68 +39,82 @@ MAX_SHARD_TRANSFER_BYTES = 4 * 1024 * 1024
 class Shard(LWWMap):
     """One replica of a shard. The methods defined here take encoded keys."""
 
-    __slots__ = ()
+    __slots__ = ("tombstones",)
 
     def __init__(self, replica: str, clock: HybridClock) -> None:
         super().__init__(replica, clock=clock)
         # The owner serializes all access, so the shard needs no lock of its own.
         self._lock = None
+        self.tombstones: dict[bytes, None] = {}
+        """The keys whose latest write is a delete."""
 
     def __len__(self) -> int:
         return len(self._kernel.entries)
+
+    @property
+    def seen(self) -> CausalContext:
+        """The causal context. It must not be mutated, and is valid only until the next change."""
+        return self._kernel.context
+
+    def writes(self, key: bytes) -> Entry:
+        """Return the live writes of `key`, starting with the latest."""
+        return self._kernel.entries.get(key, ())
+
+    def latest(self, key: bytes) -> tuple[int, Payload]:
+        """Return the timestamp and payload of the latest write to `key`, even if it has expired.
+
+        An unknown key yields `(0, DELETED)`.
+        """
+        entry = self._kernel.entries.get(key)
+        return (entry[0][0], entry[0][3]) if entry else (0, DELETED)
 
     def lookup(self, key: bytes) -> tuple[int, Payload]:
         """Return the timestamp of the latest write to `key`, and the key's current value.
 
         An unknown key yields `(0, DELETED)`.
         """
-        entry = self._kernel.entries.get(key)
-        return (entry[0][0], latest_value(entry, self.clock)) if entry else (0, DELETED)
-
-    def payload(self, key: bytes) -> Payload:
-        """Return the payload of the latest write to `key`, even if it has expired."""
-        entry = self._kernel.entries.get(key)
-        return entry[0][3] if entry else DELETED
-
-    def leaves(self) -> Iterable[tuple[bytes, Payload]]:
-        """Yield the visible entries, in no particular order."""
-        for key, entry in self._kernel.entries.items():
-            value = latest_value(entry, self.clock)
-            if value is not DELETED:
-                yield key, value
-
-    def write(self, key: bytes, payload: Payload, stamp: int) -> bytes:
-        """Write `payload` to `key`, and return the encoded delta for the other replicas."""
+        stamp, payload = self.latest(key)
         if type(payload) in EXPIRING_TYPES:
-            self._kernel.will_end(key, payload.end)
-        return self._write(key, payload, stamp).to_bytes()
+            return stamp, payload.value if is_visible(payload, self.clock.present()) else DELETED
+        return stamp, payload
 
-    def leaf(self, key: bytes) -> bytes:
-        """Encode the current state of `key` for other replicas to merge."""
-        entry = self._kernel.entries.get(key, ())
-        return encode(self.KIND, Fragment({key: entry}, self._kernel.context))
+    def leaves(self, present: int) -> Iterator[tuple[bytes, Payload]]:
+        """Yield the keys and payloads that are visible at the time `present`, in any order."""
+        for key, entry in self._kernel.entries.items():
+            if is_visible(entry[0][3], present):
+                yield key, entry[0][3]
+
+    def write(self, key: bytes, payload: Payload, stamp: int) -> Entry:
+        """Write `payload` to `key`, and return the writes that it replaces."""
+        kernel = self._kernel
+        if type(payload) in EXPIRING_TYPES:
+            kernel.will_end(key, payload.end)
+        replaced = kernel.entries.get(key, ())
+        kernel.write(key, payload, stamp)
+        self._track_tombstones([key])
+        return replaced
+
+    def leaf(self, key: bytes, replaced: Entry = ()) -> bytes:
+        """Encode the live writes of `key`, and the dots of `replaced`, for other replicas to merge.
+
+        The rest of the causal context is omitted, because it grows with every restart. A replica
+        that has missed an earlier write keeps the predecessor of that write, which loses by its
+        timestamp and is removed by the next repair.
+        """
+        entry = self.writes(key)
+        return encode(self.KIND, Fragment({key: entry}, dots(entry + replaced)))
 
     def all_keys(self) -> Iterable[bytes]:
         """Return all keys, including the keys of deleted and expired entries."""
         return self._kernel.entries.keys()
 
-    def has_seen(self, seen: CausalContext) -> bool:
-        """Return whether this replica has seen all dots in `seen`."""
-        return self._kernel.context.covers(seen)
-
-    def has_seen_dots(self, wanted: Iterable[tuple[str, int]]) -> bool:
-        """Return whether this replica has seen every dot in `wanted`."""
-        context = self._kernel.context
-        return all(dot in context for dot in wanted)
-
-    def is_seen_by(self, seen: CausalContext) -> bool:
-        """Return whether `seen` contains every dot that this replica has seen."""
-        return seen.covers(self._kernel.context)
-
-    def last_dot(self, key: bytes) -> tuple[str, int]:
+    def last_dot(self, key: bytes) -> Dot:
         """Return the dot of the latest write to `key`."""
-        _, replica, counter, _ = self._kernel.entries[key][0]
-        return replica, counter
+        return self._kernel.entries[key][0][1:3]
+
+    def add_marker(self, dot: Dot) -> None:
+        """Add `dot` to the causal context, where it replicates like the dot of a removed write."""
+        self._kernel.join(Fragment({}, CausalContext([(dot[0], dot[1], dot[1])]), complete=True))
 
     # Synchronization.
 
@@ -158,42 +175,78 @@ class Shard(LWWMap):
         self.clock.observe(stamps(fragment))
         kernel.join(Fragment(entries, fragment.known, fragment.key_contexts, complete=True))
         after = kernel.entries
-        return [key for key in {**before, **after} if before.get(key) is not after.get(key)]
+        changed = [key for key in {**before, **after} if before.get(key) is not after.get(key)]
+        self._track_tombstones(changed)
+        return changed
 
     def merge_write(self, data: bytes) -> list[bytes]:
-        """Merge the output of a peer's `write` or `leaf`, and return the keys that it contains."""
+        """Merge the output of a peer's `leaf`, and return the keys that it contains."""
         return self._merge_leaves(_decode_fragment(data))
 
     def _merge_leaves(self, fragment: Fragment) -> list[bytes]:
         self.clock.observe(stamps(fragment))
         self._kernel.join(fragment)
+        self._track_tombstones(fragment.entries)
         return [*fragment.entries]
 
-    def collect_tombstones(self, before: int) -> list[bytes]:
-        """Drop deleted and expired entries last written before `before`, and return their keys.
+    # Garbage collection.
 
-        Every replica must have seen these writes.
+    def _track_tombstones(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            entry = self._kernel.entries.get(key)
+            if entry and entry[0][3] is DELETED:
+                self.tombstones[key] = None
+            elif self.tombstones:
+                self.tombstones.pop(key, None)
+
+    def expiring_keys(self) -> list[bytes]:
+        """Return the keys that may have a write with a TTL, whether or not it has expired."""
+        return [*{**self._kernel.ends.at, **self._kernel.ends.hidden}]
+
+    def expired_keys(self) -> list[bytes]:
+        """Return the keys whose latest write has expired."""
+        ends, expired = self._kernel.ends, list[bytes]()
+        ends.hide()
+        for key in [*ends.hidden]:
+            if type(self.latest(key)[1]) is Expired:
+                expired.append(key)
+            else:
+                # The index adds the key again when its latest write expires.
+                del ends.hidden[key]
+        return expired
+
+    def purge(self, key: bytes) -> bool:
+        """Remove all writes of `key` without leaving a tombstone, and return whether it did.
+
+        The dots stay in the causal context, so other replicas treat these writes as removed. A key
+        is kept while it is known to have earlier writes that have not arrived.
         """
         kernel = self._kernel
-        old = [key for key in kernel.residue() if key in kernel.entries]
-        old = [key for key in old if kernel.entries[key][0][0] < before]
-        if old:
-            kernel.collect(
-                CausalContext(span for key in old for span in dots(kernel.entries[key]).spans())
-            )
-        return [key for key in old if key not in kernel.entries]
+        if not kernel.context.covers(kernel.ahead(key)):
+            return False
+        for table in (kernel.entries, kernel.extra, kernel.ends.at, kernel.ends.hidden):
+            table.pop(key, None)
+        self.tombstones.pop(key, None)
+        return True
 
     # Persistence.
 
     def record(self, key: bytes) -> bytes | None:
         """Encode the disk record for `key`, which may be `CONTEXT_RECORD_KEY`.
 
-        None deletes the record.
+        None deletes the record. The record of a leaf includes the earlier dots of its writers, so a
+        run of writes by one replica does not have to rewrite the record of the context.
         """
         if key == CONTEXT_RECORD_KEY:
             return self.summary() or None
-        entry = self._kernel.entries.get(key)
-        return encode(self.KIND, Fragment({key: entry}, dots(entry))) if entry else None
+        entry, context = self._kernel.entries.get(key), self._kernel.context
+        if not entry:
+            return None
+        known = dots(entry)
+        for _, replica, _, _ in entry:
+            if seen := context.seen(replica):
+                known.add_span(replica, 1, seen)
+        return encode(self.KIND, Fragment({key: entry}, known))
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Restore the records of an earlier process. Raises `CrdtError` if they are malformed."""
@@ -203,6 +256,24 @@ class Shard(LWWMap):
             entries.update(fragment.entries)
             seen.merge(fragment.known)
         self._kernel.join(Fragment(entries, seen, complete=True))
+        self._track_tombstones(entries)
+
+
+def is_visible(payload: Payload, present: int) -> bool:
+    """Return whether `payload` is a value that has not expired at the time `present`."""
+    if type(payload) in EXPIRING_TYPES:
+        return bool(payload.end * EXPIRY_UNIT_NS > present)
+    return payload is not DELETED
+
+
+def encoded_value(payload: Payload) -> bytes:
+    """Return the encoded value in `payload`, without its expiry time."""
+    return bytes(payload.data[EXPIRY_BYTES:]) if type(payload) in EXPIRING_TYPES else pack(payload)
+
+
+def expiry_of(payload: Payload) -> int:
+    """Return the expiry time of `payload` in tenths of a second, or 0 if it has no TTL."""
+    return int(payload.end) if type(payload) in EXPIRING_TYPES else 0
 
 
 def _pack_fragments(*fragments: Fragment) -> bytes:

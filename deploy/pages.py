@@ -80,7 +80,7 @@ INTERNAL_MEMBERS = {
     "Answers": "lock|news|ready|poll_or_call",
     "Guarded": "open",
     "Cache": "invalidate_name|land|take_off",
-    "ShardedMap": "write|remove|fetch|listed|here",
+    "ShardedMap": "write|fetch|listed|here",
 }
 """Methods to hide in one class only. The filters in mkdocs.yml apply to all classes."""
 

@@ -20,7 +20,7 @@ The driver supplies both the wall clock and the uptime.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from .timing import MILLISECOND, SECOND
@@ -84,6 +84,8 @@ class ClockStep(NamedTuple):
     """The offset of cluster time before the step."""
     slept: bool
     """Whether the host may have been suspended."""
+    number: int
+    """Counts the steps of this process, starting at 1."""
 
 
 class ClusterClock:
@@ -127,6 +129,7 @@ class ClusterClock:
         """The last uptime at which all local writes were known to have the correct expiry time."""
         self.changes: tuple[ClockStep, ...] = ()
         """The steps of the last ten minutes, and earlier ones that still need corrections."""
+        self.step_count = 0
         self._slept = False
         """Whether the local clock was trusted when it stepped forward. Either it was wrong before,
         or the uptime missed some time because the host of a virtual machine was suspended.
@@ -181,9 +184,10 @@ class ClusterClock:
             recent = [
                 c for c in self.changes if now - c.at < TRUSTED_AFTER_NS or c.at > self.corrected_at
             ]
+            self.step_count += 1
             self.changes = (
                 *recent[-MAX_CLOCK_STEPS:],
-                ClockStep(now, self._next_event(), before, slept),
+                ClockStep(now, self._next_event(), before, slept, self.step_count),
             )
 
     # Queries for entry expiry.
@@ -263,15 +267,30 @@ class ClusterClock:
         """Return whether the host was suspended after this replica wrote the dot `event`."""
         return any(each.slept and event < each.event for each in self.changes)
 
-    def correction(self, event: int) -> int:
-        """Return the net clock step since this replica wrote the dot with the counter `event`."""
-        before = next((each.before for each in self.changes if event < each.event), self._offset)
-        offset = self._offset - before
-        if offset < 0 and self.has_slept_since(event):
+    def steps_since(self, event: int) -> list[ClockStep]:
+        """Return the steps since this replica wrote the dot with the counter `event`."""
+        return [each for each in self.changes if event < each.event]
+
+    def net_step(self, steps: Sequence[ClockStep]) -> int:
+        """Return how far `steps`, which must be the most recent steps, have moved the time."""
+        offset = self._offset - steps[0].before if steps else 0
+        if offset < 0 and any(each.slept for each in steps):
             # The uptime itself may have jumped during the suspend.
             return 0
         slept = self._slept and self._followed_offset is None and offset > 0
         return 0 if slept or abs(offset) <= MIN_CLOCK_STEP_NS else offset
+
+    def correction(self, steps: Sequence[ClockStep]) -> int | None:
+        """Return how far to move an expiry time that was set before `steps`, in nanoseconds.
+
+        A later expiry is always safe. An earlier expiry destroys the entry if the new time is
+        wrong, so the result is None until a majority confirms that time. The same holds for any
+        correction after a host sleep, because the corrected write would count as written under the
+        new, possibly wrong time.
+        """
+        offset = self.net_step(steps)
+        is_risky = offset < 0 or (offset > 0 and any(each.slept for each in steps))
+        return None if is_risky and not self.is_confirmed else offset
 
     # Exchanging readings with other members.
 

@@ -33,6 +33,9 @@ increments it. Adjacent versions interoperate, because members ignore unknown me
 TRANSPORT_PROTOCOL = 4
 """The first protocol version with the congestion-controlled transport."""
 
+SHARDING_PROTOCOL = 4
+"""The first protocol version that spreads shards across hosts and has atomic sharded operations."""
+
 SESSION_PROTOCOL = 3
 """The first protocol version with pairwise session keys."""
 

@@ -101,9 +101,12 @@ from .replication.push_pull import Replication
 from .replication.restore import BackupRestore
 from .replication.rights_recovery import RightsRecovery
 from .replication.succession import Succession
+from .sharding.announcements import Announcements
 from .sharding.coordinator import ShardCoordinator
 from .sharding.placement import Placement
-from .sharding.rebalancing import ShardReplicas
+from .sharding.rebalancing import Rebalancer
+from .sharding.replicas import ShardReplicas
+from .sharding.requests import ShardRequests
 from .statistics import Histogram, Statistics
 from .timers import Timers
 from .timing import SECOND, Timing
@@ -421,19 +424,20 @@ class Peer(NamedValues):
         self.services = ServiceCatalog(shared, store, maps, keep=self._persistence.keep_failure)
 
     def _init_sharding(self) -> None:
-        shared, store, maps = self._shared, self.store, self._maps
-        placement = Placement(shared, maps, lambda: self._quorum.view.missing)
-        self.shards = ShardReplicas(
-            shared,
-            placement,
-            self._rpc,
-            store.replica,
-            store.clock,
-            save=self._persistence.keep_shard,
-            drops=self._drops,
+        shared, store, persistence = self._shared, self.store, self._persistence
+        announcements = Announcements(
+            shared, self._maps, lambda: self._quorum.view.missing, self.keys.has_expelled
         )
-        self.shards.load(self._persistence.take_shards())
-        self.sharded = ShardCoordinator(shared, self.shards, self._rpc, store, self._after_persist)
+        placement = Placement(shared, announcements)
+        requests = ShardRequests(shared, placement, self._rpc, self._drops)
+        replicas = ShardReplicas(
+            store.replica, store.clock, persistence.keep_shard if persistence.durable else None
+        )
+        replicas.load(persistence.take_shards())
+        self.shards = Rebalancer(shared, placement, replicas, requests, self._clock)
+        self.sharded = ShardCoordinator(
+            shared, self.shards, requests, store, self._clock, self._after_persist
+        )
 
     def _init_failure_detection(self) -> None:
         shared = self._shared
@@ -525,7 +529,7 @@ class Peer(NamedValues):
             name=name,
             hostname=machine if is_name(machine) else name,
             entropy=entropy,
-            is_ready=lambda: self.readiness.ready,
+            is_ready=lambda: self.has_caught_up,
             persistence=self._persistence,
             inbox=self._inbox,
             reconnect=self._reconnect,
@@ -872,7 +876,7 @@ class Peer(NamedValues):
         If the member is still running, it refutes the claim. Otherwise this member takes over its
         bounded-counter rights. A member that is expected but no longer listed stops counting toward
         the quorum. An unknown name is accepted as long as some rights have no owner, and this
-        member then takes those rights.
+        member then takes those rights. Shards stop waiting for `name`, even if it has left already.
 
         Args:
             name: The member to remove.
@@ -899,6 +903,8 @@ class Peer(NamedValues):
             known = known or self._rights.has_orphaned_rights()
             if known:
                 self._rights.take_unlisted()
+        if not told and name != self.name:
+            known |= self.shards.placement.announcements.give_up(name)
         self._run_pending_work(now)
         return known
 
@@ -967,7 +973,7 @@ class Peer(NamedValues):
         includes members that count toward the quorum or still have registered services, and it is
         empty until this member is ready.
         """
-        if not self.readiness.ready:
+        if not self.has_caught_up:
             return ()
         listed = {member.name for member in self.services.lost()}
         absent = [
@@ -1001,11 +1007,19 @@ class Peer(NamedValues):
 
     @property
     def readiness(self) -> Readiness:
-        """Whether this member has joined and caught up. See `gossip/readiness.py`."""
+        """Whether this member has joined, caught up, and finished waiting for shards.
+
+        See `gossip/readiness.py` and `gossip/sharding/readiness.py`.
+        """
         readiness = self._readiness_check.status()
-        if readiness.ready and not self.shards.is_fully_replicated():
+        if readiness.ready and not self.shards.readiness.is_ready:
             return Readiness(ready=False, reason="shards lack copies")
         return readiness
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether this member is ready apart from shards."""
+        return self._shared.readiness.ready
 
     @property
     def quorum(self) -> QuorumView:

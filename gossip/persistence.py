@@ -232,8 +232,7 @@ class Persistence:
 
     def keep_shard(self, key: bytes, record: bytes | None) -> None:
         """Save a shard record, or delete it if `record` is None."""
-        if self._durable:
-            self.pending.append((_SHARD + key, record))
+        self.pending.append((_SHARD + key, record))
 
     def remember(self, member: Claim) -> None:
         """Save the address and the claim of `member`."""

@@ -24,6 +24,7 @@ from coterie.gossip.transport.chunking import ChunkedFrame
 from coterie.gossip.transport.send_queue import BULK_LANE, EXPRESS_LANE, Transfer
 from coterie.gossip.transport.transport import has_transport
 from coterie.gossip.wire.user_messages import (
+    MAX_TIMEOUT_MS,
     RpcPoll,
     RpcRequest,
     RpcResponse,
@@ -129,7 +130,8 @@ class Rpc:
                 to this time.
         """
         self._number += 1
-        frame = encode_user(RpcRequest(self._number, kind, (until - now) // MILLISECOND, body))
+        timeout_ms = max(0, min((until - now) // MILLISECOND, MAX_TIMEOUT_MS))
+        frame = encode_user(RpcRequest(self._number, kind, timeout_ms, body))
         pending = PendingRpc(to.name, to.epoch, frame, until, latest, until - now, then)
         self._pending[self._number] = pending
         self._send(self._number, pending, now)
@@ -142,6 +144,11 @@ class Rpc:
             self._timers.stop(("call", number))
             if pending.transfer is not None:
                 pending.transfer.cancel()
+
+    def is_progressing(self, number: int, now: int) -> bool:
+        """Return whether the request `number` is large and being sent, or data is arriving."""
+        pending = self._pending.get(number)
+        return pending is not None and self._is_progressing(pending, now)
 
     def _send(self, number: int, pending: PendingRpc, now: int) -> None:
         to = self._membership.get(pending.to)

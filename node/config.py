@@ -25,7 +25,7 @@ from coterie.gossip import Address
 from coterie.gossip.coordination.ownership import MAX_WEIGHT
 from coterie.gossip.member import MAX_NAME_BYTES, MAX_TAGS, MAX_TAGS_BYTES, is_name, tags_fit
 from coterie.gossip.members.membership import MAX_MEMBERS
-from coterie.gossip.sharding.placement import MAX_COPIES
+from coterie.gossip.sharding.announcements import MAX_COPIES
 from coterie.gossip.wire.user_messages import MAX_TOPIC_BYTES, is_topic
 from coterie.node.config_loading import (
     FileSecret,

@@ -91,7 +91,7 @@ def change_settings(node: Node, settings: Mapping[str, Any]) -> None:
         )
     node.config = replace(node.config, **settings)
     store.limits = build_write_limits(
-        node.config, store, runtime.disk, lambda: peer(node).shards.size
+        node.config, store, runtime.disk, peer(node).shards.replicas.measure
     )
     if {"services", "checks"} & settings.keys():
         node.services.follow_settings(node.config.services, node.config.checks)

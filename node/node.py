@@ -420,6 +420,8 @@ class Node(TypedValues):
 
         If the member is actually alive, it refutes this. A member that is not in the member table
         can also be named, if it is still expected or if some bounded-counter rights have no owner.
+        Shards stop waiting for the member, even if it has left already. The sharded entries that
+        only this member had are then absent.
 
         Raises:
             ValueError: `name` is not such a member.
@@ -635,8 +637,9 @@ class Node(TypedValues):
 
         Args:
             acks: How many members must have the writes, including this one. "all" means every live
-                member, and also waits for this node to be ready. "majority" means more than half of
-                the members that have not left; failed members count toward the total.
+                member, and also waits for this node to be ready, apart from shards. "majority"
+                means more than half of the members that have not left; failed members count toward
+                the total.
             timeout: Maximum time to wait, in seconds.
 
         Raises:
@@ -682,7 +685,7 @@ class Node(TypedValues):
         # total includes an extra member, which stands for any members that it has not met yet.
         peer = self._runtime.started_peer()
         if acks == "all":
-            return 1 + len(peer.running()) + (not peer.readiness.ready)
+            return 1 + len(peer.running()) + (not peer.has_caught_up)
         if acks == "majority":
             return (1 + peer.count_others()[1] + (not self._runtime.has_joined())) // 2 + 1
         if type(acks) is not int or acks < 1:

@@ -413,7 +413,7 @@ class Runtime:
         self._nursery.start_soon(self._run)
         peer.store.guard, peer.store.refusal = self.lock.check, ValueClosed
         peer.store.limits = build_write_limits(
-            self.config, peer.store, self.disk, lambda: peer.shards.size
+            self.config, peer.store, self.disk, peer.shards.replicas.measure
         )
         peer.on_write, self.lock.on_changes = self.mark_changed, self.driver.wake
         alone = None if self._group is None or self._group.joins else True

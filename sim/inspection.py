@@ -89,10 +89,10 @@ def _data(peer: Peer, host: Host) -> Iterator[tuple[str, bool]]:
     yield "the names", peer.names("s") == {k: v for k, v in names.items() if k.startswith("s")}
     peer.shards.check()
     view = peer.shards.view()
-    yield "the shards", view.held == sum(copy.is_complete for copy in peer.shards.copies.values())
+    yield "the shards", view.held == peer.shards.replicas.complete.bit_count()
     for number, key in map(shard_key_of, ("paprika-0", "paprika-1")):
-        is_served = peer.sharded.get_local(number, key) is not None
-        yield "a shard", not is_served or peer.shards.copies[number].is_complete
+        is_served = peer.sharded.reader.get_local(number, key) is not None
+        yield "a shard", not is_served or peer.shards.replicas.is_complete(number)
     if host.watch_position is not None:
         position, seen = host.watch_position
         changed = store.changed_since(position, MAX_WATCHED_KEYS)

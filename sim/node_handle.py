@@ -20,7 +20,7 @@ from coterie.gossip import (
 from coterie.gossip.coordination.quota_borrowing import Hit
 from coterie.gossip.encryption.keyring import MAX_SECRETS
 from coterie.gossip.member import Recipient, State
-from coterie.gossip.sharding.coordinator import ShardKey, ShardReadResult
+from coterie.gossip.sharding.reads import ShardKey, ShardReadResult
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import encode_claims
 from coterie.gossip.wire.query_filter import where
@@ -364,7 +364,7 @@ class Handle(NamedValues):
         if verb == "list":
             peer.use_shards(
                 lambda sharded, now: sharded.entries_in(
-                    [location[0]], b"", deadline, now, lambda *_: None
+                    {location[0]: b""}, b"", deadline, now, lambda *_: None
                 ),
                 self._clock,
             )

@@ -20,8 +20,8 @@ from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import COUNT, DURATION, described, fields, mapping
 from coterie.agent.http.values import query_ttl
-from coterie.gossip.sharding.placement import SHARDS
-from coterie.node.coordination.sharded import SHARD_PAGES, SHARD_TIMEOUT_SECONDS
+from coterie.gossip.sharding.shard_numbers import SHARDS
+from coterie.node.coordination.sharded import SHARD_TIMEOUT_SECONDS
 from coterie.node.errors import CopiesUnreachable
 
 if TYPE_CHECKING:
@@ -58,10 +58,14 @@ class ShardedRoutes(Resource):
         shard, key = _parse_cursor(query.get("after", ""))
         found = dict[str, Any]()
         with _shard_errors():
-            for page in SHARD_PAGES[shard // len(SHARD_PAGES[0]) :]:
-                for cursor, name, value in await entries.listed(page, SHARD_TIMEOUT_SECONDS):
-                    if cursor <= (shard, key):
-                        continue
+            while shard < SHARDS:
+                cursors = {shard: key} | dict.fromkeys(range(shard + 1, SHARDS), b"")
+                listed = await entries.listed(cursors, SHARD_TIMEOUT_SECONDS)
+                # A single cursor cannot describe a gap, so stop at the first unfinished shard.
+                shard, key = next(iter(cursors.items()), (SHARDS, b""))
+                for cursor, name, value in listed:
+                    if cursor[0] > shard:
+                        break
                     found[to_json_key(name)] = to_json_value(value)
                     if len(found) == limit:
                         return json_response(

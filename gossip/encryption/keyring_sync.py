@@ -217,6 +217,11 @@ class KeyringSync:
         shown = self._channel.has_shown_secret(public_key(claim.extensions))
         return shown and not is_expelled(claim.key, self.ring.expulsions)
 
+    def has_expelled(self, claim: Claim) -> bool:
+        """Return whether the keyring expels the process that `claim` describes."""
+        expulsions = self.ring.expulsions
+        return bool(expulsions) and Expulsion(member_id(claim.key), claim.epoch) in expulsions
+
     # Operator commands.
 
     def save(self) -> None:

@@ -183,18 +183,14 @@ class EntryExpiry:
             self._correct(now)
 
     def correction(self, write: Dot) -> int:
-        """Return how far to move the expiry that a write has set, in nanoseconds.
+        """Return how far to move the expiry that `write` has set, in nanoseconds.
 
-        A later expiry is always safe. An earlier one destroys the entry if the new time is wrong,
-        so it waits until a majority confirms that time. So does any correction after a host sleep,
-        because the corrected write would count as written under the new, possibly wrong time.
+        The result is 0 while the correction waits for a majority to confirm the time.
         """
-        offset = self._clock.correction(write[1]) if write[0] == self._store.replica else 0
-        is_risky = offset < 0 or (offset > 0 and self._clock.has_slept_since(write[1]))
-        if is_risky and not self._clock.is_confirmed:
-            self._needs_confirmation = True
-            return 0
-        return offset
+        is_own = write[0] == self._store.replica
+        offset = self._clock.correction(self._clock.steps_since(write[1])) if is_own else 0
+        self._needs_confirmation |= offset is None
+        return offset or 0
 
     def _correct(self, now: int) -> None:
         """Rewrite the next slice of entries so that they live for their intended TTL.

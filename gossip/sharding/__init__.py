@@ -1,1 +1,12 @@
-"""Sharded maps: each entry is stored on a few members, and any member can read or write it."""
+"""Sharded maps: entries that are stored on only a few members.
+
+* `announcements`: what each member publishes about its replicas, and which members are absent.
+* `placement` and `host_spreading`: which members should store each shard.
+* `replicas`: the replicas on this member, in memory and on disk.
+* `requests`: the RPCs between members.
+* `rebalancing` and `comparison`: catch-up, repair and handoff.
+* `expiry`: expired entries, tombstones and clock corrections.
+* `readiness`: how long a starting member waits for shards.
+* `coordinator`: the interface for the application, which uses `reads` and `writes`.
+* `executor` and `operations`: the execution and replication of a write.
+"""

@@ -1,75 +1,47 @@
 """Shard placement: decides which members store which shards.
 
-The entries of all sharded maps are divided into `SHARDS` shards by a hash of the map name and the
-key. Rendezvous hashing (`coordination/ownership.py`) ranks the members for each shard. The
-top-ranked members are the shard's *holders*: as many as the replication factor, in different zones
-if possible. Each member computes the placement from its own member table, so members may disagree
-temporarily.
+Rendezvous hashing (`coordination/ownership.py`) ranks the members for each shard. The top-ranked
+members are the shard's *holders*: as many as the replication factor, in different zones and on
+different hosts if possible. Each member computes the placement from its own member table, so
+members may disagree temporarily.
 
-Every participating member announces its settings and its complete replicas in a small internal map.
-Members running a release without sharding do not participate.
+Only members that have announced a status participate (`announcements.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable
 from functools import reduce
 from hashlib import blake2b
 from operator import or_
-from typing import NamedTuple
 
-from coterie.crdt.values import Value
-from coterie.gossip.coordination.ownership import Candidates, candidates
-from coterie.gossip.internal_maps import InternalMaps
-from coterie.gossip.member import Claim, State, has_disk, public_key
+from coterie.gossip.coordination.ownership import candidates
+from coterie.gossip.member import SUSPECT, Claim, public_key
 from coterie.gossip.peer_context import PeerContext
 
-SHARDS = 1024
+from . import shard_numbers
+from .announcements import AbsentMember, Announcements, ShardStatus
+from .host_spreading import Site, spread_across_hosts
 
-MAX_COPIES = 7
-
-ZONE_TAG = "zone"
-"""The tag that holds a member's zone."""
-
-
-class ShardStatus(NamedTuple):
-    """The sharding status that a member announces. The field order is part of the wire format."""
-
-    epoch: int
-    copies: int
-    """The member's configured replication factor."""
-    weight: float
-    """The member's relative capacity. A member with weight 0 stores no shards."""
-    is_leaving: bool
-    complete_shards: int
-    """A bitmap of the shards for which the member has a complete replica."""
+ZONE_TAG, HOST_TAG = "zone", "host"
+"""The tags that hold a member's zone and host. The host defaults to the advertised IP address."""
 
 
 class Placement:
-    """This member's view of the participants and the shards assigned to them.
+    """This member's view of the participants and the shards assigned to them."""
 
-    Args:
-        missing: Returns the names of the expected members that are not running.
-    """
-
-    def __init__(
-        self, shared: PeerContext, maps: InternalMaps, missing: Callable[[], tuple[str, ...]]
-    ) -> None:
+    def __init__(self, shared: PeerContext, announcements: Announcements) -> None:
         self._membership = shared.membership
-        self._work = shared.work
-        self._missing = missing
-        self._maps = maps
-        self._map = maps.open("shards", self._on_entry_changed)
-        self._version = -1
-        self._is_stale = True
-        self._listed: set[str | bytes] = set()
-        """The keys of the map. They are tracked here because `len` would sort the entire store."""
+        self.announcements = announcements
+        self._inputs: tuple[int, int] | None = None
         self.changes = 0
         """Incremented whenever the attributes below may have changed."""
         self.statuses: dict[str, ShardStatus] = {}
         """The status of each live participant, including this member once it participates."""
         self.running: dict[str, Claim] = {}
         """The claim of each live participant."""
+        self.sites: dict[str, Site] = {}
+        """The site of each participant that is eligible to hold shards."""
         self.copies = 1
         """The effective replication factor: the maximum configured by any participant."""
         self.was_complete = False
@@ -78,86 +50,79 @@ class Placement:
         """
         self.table = b""
         """A hash of the live participants. Members with equal hashes agree on all holders."""
-        self._candidates: Candidates = candidates([])
-        self._known: set[str] = set()
-        """The members with a status that this process has known at some time."""
-        self._orders: dict[int, list[str]] = {}
+        self.is_recovering = False
+        """Whether the driver is about to run members on unused data directories of this host."""
+        self._spreads_hosts = False
+        self._orders: list[list[str]] = []
         self._assignments: dict[str, int] = {}
+        self._complete_members: dict[int, list[str]] = {}
 
     def forget(self) -> None:
         """Force the next `refresh` to recompute, because a member's tags may have changed."""
-        self._is_stale = True
-
-    def _on_entry_changed(self, name: str | bytes) -> None:
-        if name in self._map:
-            self._listed.add(name)
-        else:
-            self._listed.discard(name)
-            self._known.discard(str(name))
-        self._is_stale = True
-        self._work.add("shards")
-
-    def publish(self, status: ShardStatus) -> None:
-        """Announce this member's sharding status."""
-        # If the store is not writable now, `ShardReplicas.run_pending` notices the stale status and
-        # retries.
-        if self._maps.is_open:
-            complete = status.complete_shards.to_bytes(SHARDS // 8, "big")
-            self._map.keep(self._membership.me.name, [*status[:4], complete])
-            self._is_stale = True
+        self._inputs = None
 
     @property
     def is_used(self) -> bool:
         """Whether any member participates in sharding, or did earlier."""
-        return bool(self._listed)
+        return bool(self.announcements.statuses)
 
-    def refresh(self) -> bool:
-        """Recompute the placement if its inputs have changed, and return whether they had."""
-        membership = self._membership
-        if self._version == membership.version and not self._is_stale:
-            return False
-        self._version, self._is_stale = membership.version, False
+    def refresh(self) -> None:
+        """Recompute the placement if its inputs have changed."""
+        membership, announcements = self._membership, self.announcements
+        if self._inputs == (membership.version, announcements.version):
+            return
+        self._inputs = membership.version, announcements.version
         self.changes += 1
-        claims = {claim.name: claim for claim in (membership.me, *membership.others())}
-        statuses = {name: _parse_status(self._map.get(name)) for name in sorted(claims)}
-        self.statuses = {
-            name: status
-            for name, status in statuses.items()
-            if status is not None and status.epoch == claims[name].epoch
-        }
-        self.running = {name: claims[name] for name in self.statuses}
-        self._known.update(self.statuses)
-        self.copies = max((status.copies for status in self.statuses.values()), default=1)
-        eligible = [
-            name
+        self.running = announcements.running()
+        self.statuses = {name: announcements.statuses[name] for name in self.running}
+        self._complete_members = {}
+        copies = max((status.copies for status in self.statuses.values()), default=1)
+        sites = {
+            name: self.site_of(name)
             for name, status in self.statuses.items()
             if status.weight and not status.is_leaving
-        ]
-        weights = [self.statuses[name].weight for name in eligible]
-        tags = [dict(membership.tags.tags_of(claims[name])) for name in eligible]
-        zones = [each.get(ZONE_TAG, "") for each in tags]
-        fresh = candidates(
-            eligible, weights if len({*weights}) > 1 else (), zones if len({*zones}) > 1 else ()
+        }
+        # A member of 0.3.0 ignores hosts. Some members may not know that it is expected, so all
+        # members follow those that do.
+        spreads_hosts = not any(
+            announcements.inventory_of(name).expects_old_release for name in self.running
         )
-        # Compare everything except `unpack`, which is a new function each time.
-        if fresh[:2] + fresh[3:] != self._candidates[:2] + self._candidates[3:]:
-            self._candidates, self._orders, self._assignments = fresh, {}, {}
-        else:
-            self._assignments = {}
+        if (copies, sites, spreads_hosts) != (self.copies, self.sites, self._spreads_hosts):
+            self.copies, self.sites, self._spreads_hosts = copies, sites, spreads_hosts
+            self._orders, self._assignments = [], {}
         epochs = [f"{name}\0{claim.epoch}" for name, claim in self.running.items()]
         self.table = blake2b("\0".join(epochs).encode(), digest_size=8).digest()
         self.was_complete = self.was_complete or all(
-            name in self.statuses or not public_key(claim.extensions)
-            for name, claim in claims.items()
+            claim.name in self.statuses or not public_key(claim.extensions)
+            for claim in (membership.me, *membership.others())
         )
-        return True
+
+    def site_of(self, name: str) -> Site:
+        """Return the zone, host and weight of the live participant `name`."""
+        claim = self.running[name]
+        tags = dict(self._membership.tags.tags_of(claim))
+        host = tags.get(HOST_TAG) or claim.address.host
+        return Site(tags.get(ZONE_TAG, ""), host, self.statuses[name].weight)
+
+    def _rank(self) -> list[list[str]]:
+        """Compute the preference list of every shard."""
+        zones = [site.zone for site in self.sites.values()]
+        weights = [site.weight for site in self.sites.values()]
+        ranking = candidates(
+            [*self.sites],
+            weights if len({*weights}) > 1 else (),
+            zones if len({*zones}) > 1 else (),
+        )
+        orders = [ranking.ranked(shard) for shard in range(shard_numbers.SHARDS)]
+        hosts = {site.host for site in self.sites.values()}
+        if self._spreads_hosts and 1 < len(hosts) < len(self.sites):
+            spread_across_hosts(orders, self.copies, self.sites)
+        return orders
 
     def order(self, shard: int) -> list[str]:
-        """Return the preference list of `shard`: all eligible members, starting with its
-        holders.
-        """
-        if shard not in self._orders:
-            self._orders[shard] = self._candidates.ranked(shard)
+        """Return the preference list of `shard`: all eligible members, its holders first."""
+        if not self._orders:
+            self._orders = self._rank()
         return self._orders[shard]
 
     def holders(self, shard: int) -> list[str]:
@@ -166,105 +131,91 @@ class Placement:
 
     def held_by(self, name: str) -> int:
         """Return a bitmap of the shards assigned to member `name`."""
-        if not self._assignments:
-            self._assignments = dict.fromkeys(self.statuses, 0)
-            for shard in range(SHARDS):
+        if not self._assignments and self.sites:
+            self._assignments = dict.fromkeys(self.sites, 0)
+            for shard in range(shard_numbers.SHARDS):
                 for holder in self.holders(shard):
                     self._assignments[holder] |= 1 << shard
         return self._assignments.get(name, 0)
 
+    def is_alive(self, name: str) -> bool:
+        """Return whether `name` is a live participant that is not suspected."""
+        claim = self.running.get(name)
+        return claim is not None and claim.state is not SUSPECT
+
+    def alive_first(self, names: Iterable[str]) -> list[str]:
+        """Return `names` in the same order, but with the suspected members at the end."""
+        return sorted(names, key=self.is_alive, reverse=True)
+
+    # Replicas on running members.
+
     def under_replicated(self) -> int:
-        """Return a bitmap of the under-replicated shards: a holder is suspected or has no complete
-        replica.
-        """
-        under_replicated = 0
-        for name in self.statuses:
-            under_replicated |= self.held_by(name) & ~self.reliable_shards(name)
-        return under_replicated
+        """Return a bitmap of the shards with a holder that is suspected or not complete."""
+        return union(self.held_by(name) & ~self.reliable_shards(name) for name in self.statuses)
+
+    def below_replication_factor(self) -> int:
+        """Return a bitmap of the shards that have too few complete replicas on any members."""
+        need = min(self.copies, len(self.sites))
+        # `at_least[n]` is a bitmap of the shards that have at least n complete replicas.
+        at_least = [shard_numbers.all_shards()] + [0] * need
+        for bitmap in map(self.reliable_shards, self.statuses):
+            for count in range(need, 0, -1):
+                at_least[count] |= at_least[count - 1] & bitmap
+        return at_least[0] & ~at_least[need]
 
     def reliable_shards(self, name: str) -> int:
         """Return a bitmap of the complete replicas on member `name`.
 
         The bitmap is empty for a suspected member, which may have failed.
         """
-        return (
-            0 if self.running[name].state is State.SUSPECT else self.statuses[name].complete_shards
-        )
+        return self.statuses[name].complete_shards if self.is_alive(name) else 0
 
-    def complete_replica_members(self, shard: int) -> Iterator[str]:
-        """Yield the members with a complete replica of `shard`, in preference order."""
-        order = self.order(shard)
-        for name in order:
-            if self.statuses[name].complete_shards >> shard & 1:
-                yield name
-        for name, status in self.statuses.items():
-            if status.complete_shards >> shard & 1 and name not in order:
-                yield name
+    def complete_replica_members(self, shard: int) -> list[str]:
+        """Return the members with a complete replica of `shard`, in preference order.
 
-    def missing(self) -> dict[str, ShardStatus]:
-        """Return the former participants that may return with their replicas.
-
-        They are either not running, or have not yet announced their status since restarting.
+        Suspected members come last. The result must not be mutated.
         """
-        expected, found = {*self._missing()}, dict[str, ShardStatus]()
-        for name in map(str, self._map):
-            claim = self._membership.get(name)
-            if name in self.statuses or (claim is not None and claim.state is State.LEFT):
-                continue
-            may_return = name in expected or (claim is not None and has_disk(claim.extensions))
-            status = _parse_status(self._map.get(name)) if may_return else None
-            if status is not None and status.weight:
-                found[name] = status
+        found = self._complete_members.get(shard)
+        if found is None:
+            names = dict.fromkeys((*self.order(shard), *self.statuses))
+            found = self._complete_members[shard] = self.alive_first(
+                name for name in names if self.statuses[name].complete_shards >> shard & 1
+            )
         return found
 
-    def left_behind(self) -> int:
-        """Return a bitmap of the shards with a complete replica on the disk of a departed
-        member.
-        """
-        return reduce(or_, (self._left_on_disk(name) for name in map(str, self._map)), 0)
+    def has_replica(self, name: str, shard: int) -> bool:
+        """Return whether the live participant `name` has, or has loaded, a complete replica."""
+        return name in self.running and bool(
+            self.announcements.inventory_of(name).shards >> shard & 1
+        )
 
-    def _left_on_disk(self, name: str) -> int:
-        claim = self._membership.get(name) or self._membership.restored_claims.get(name)
-        if claim is None or claim.state is not State.LEFT or not has_disk(claim.extensions):
+    # Replicas on absent members.
+
+    def absent(self) -> dict[str, AbsentMember]:
+        """Return the former participants that may return with data, by name."""
+        return self.announcements.absent(self.running)
+
+    def awaited(self) -> dict[str, int]:
+        """Return the absent members that are awaited, each with a bitmap of its shards."""
+        return {name: each.shards for name, each in self.absent().items() if each.is_awaited}
+
+    def unreachable(self) -> int:
+        """Return a bitmap of the shards that only members which have failed or left can provide."""
+        absent = self.absent()
+        if not absent or self.is_recovering:
             return 0
-        status = _parse_status(self._map.get(name))
-        return 0 if status is None else status.complete_shards
-
-    def collect_garbage(self) -> None:
-        """Delete the status of departed and reaped members, unless they left replicas on disk.
-
-        A member that this process has never known may have failed before this process joined, so
-        its status is left to the members that know it.
-        """
-        expected, membership = {*self._missing()}, self._membership
-        for name in [*map(str, self._map)] if self._maps.may_write else ():
-            claim = membership.get(name)
-            if claim is not None or name in expected or name in membership.restored_claims:
-                self._known.add(name)
-            if name == membership.me.name or name in expected or name not in self._known:
-                continue
-            if (claim is None or claim.state is State.LEFT) and not self._left_on_disk(name):
-                self._map.delete(name)
+        # A restarted member counts as absent until it announces its status.
+        restarted = {claim.name for claim in self._membership.others()}.intersection(absent)
+        available = union(
+            self.announcements.inventory_of(name).shards for name in (*self.running, *restarted)
+        )
+        return ~available & union(
+            member.shards
+            for name, member in absent.items()
+            if member.is_awaited or self.announcements.is_unknown(name)
+        )
 
 
-def shard_of(key: bytes) -> int:
-    """Return the shard number of `key`, which includes the prefix that identifies its map."""
-    return int.from_bytes(blake2b(key, digest_size=2).digest(), "big") % SHARDS
-
-
-def bit_positions(bitmap: int) -> list[int]:
-    """Return the positions of the set bits in `bitmap`."""
-    text = bin(bitmap)[:1:-1]
-    return [at for at, bit in enumerate(text) if bit == "1"]
-
-
-def _parse_status(value: Value) -> ShardStatus | None:
-    """Parse an announced status, or return None if it is missing or malformed."""
-    if type(value) is not list or len(value) != 5:
-        return None
-    if [*map(type, value)] not in ([int, int, float, bool, bytes], [int, int, int, bool, bytes]):
-        return None
-    epoch, copies, weight, is_leaving, complete = value
-    if not 0 < copies <= MAX_COPIES or not weight >= 0 or len(complete) != SHARDS // 8:
-        return None
-    return ShardStatus(epoch, copies, weight, is_leaving, int.from_bytes(complete, "big"))
+def union(bitmaps: Iterable[int]) -> int:
+    """Return the union of `bitmaps`."""
+    return reduce(or_, bitmaps, 0)

@@ -7,22 +7,22 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from hashlib import blake2b
+from itertools import islice
 from typing import Any, Generic, TypeVar, overload
 
 import trio
 
 from coterie.crdt.errors import StoreFull
-from coterie.crdt.expiry import expiry_time
+from coterie.crdt.expiry import ttl_nanoseconds
 from coterie.crdt.keys import MAX_KEY_BYTES, decode_key, encode_key
 from coterie.crdt.values import DELETED, detached, normalise, unpack
-from coterie.gossip.sharding.coordinator import (
-    AUTHORITATIVE,
-    ShardCoordinator,
-    ShardReadResult,
-    ShardStoreFull,
-)
-from coterie.gossip.sharding.placement import SHARDS, shard_of
+from coterie.gossip.sharding.coordinator import ShardCoordinator
+from coterie.gossip.sharding.operations import Operation
+from coterie.gossip.sharding.reads import AUTHORITATIVE, ShardListing, ShardReadResult
+from coterie.gossip.sharding.shard_numbers import SHARDS, shard_of
+from coterie.gossip.sharding.writes import ShardStoreFull, Unreachable
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.driver import clock
 from coterie.node.durations import NS, check_timeout
@@ -36,8 +36,11 @@ T = TypeVar("T")
 SHARD_TIMEOUT_SECONDS = 5.0
 """The default time for the replicas to respond, in seconds."""
 
-SHARD_PAGES = [range(first, first + 32) for first in range(0, SHARDS, 32)]
-"""The groups of shards that are read together when a map is listed."""
+MAX_LISTED_SHARDS = 32
+"""The number of shards that are read together when a map is listed."""
+
+MAX_KEYS_PER_READ = 2000
+"""The number of keys that `get_many` reads together."""
 
 HASH_BYTES = 8
 
@@ -46,6 +49,15 @@ MAX_ENCODED_KEY_BYTES = MAX_KEY_BYTES - HASH_BYTES - 1
 
 Key = str | bytes
 Location = tuple[int, bytes]
+"""A shard number and a full key."""
+
+Cursors = dict[int, bytes]
+"""The shards that remain to be listed, each with the last key that was listed."""
+
+
+def all_cursors() -> Cursors:
+    """Return the cursors for listing a whole map."""
+    return dict.fromkeys(range(SHARDS), b"")
 
 
 class ShardedValues(Generic[V]):
@@ -91,47 +103,69 @@ class ShardedMap(Handle, ShardedValues[V]):
         full = encode_key(self._name_hash + encoded)
         return shard_of(full), full
 
-    async def put(self, key: Key, value: V, ttl: float | timedelta | None = None) -> None:
+    async def put(
+        self,
+        key: Key,
+        value: V,
+        ttl: float | timedelta | None = None,
+        *,
+        timeout: float = SHARD_TIMEOUT_SECONDS,
+    ) -> None:
         """Set an entry, optionally with a lifetime of `ttl` seconds.
 
         The call returns once `copies` members have the entry, or all live members if there are
         fewer. Members with a `data_dir` have then saved it to disk.
 
         Raises:
-            CopiesUnreachable: Too few members acknowledged the write in time.
+            CopiesUnreachable: Too few members acknowledged the write within `timeout` seconds. The
+                write may still take effect.
             StoreFull: A member that stores the entry has reached its size limit.
         """
-        await self.write(key, self._dump(key, value), ttl, SHARD_TIMEOUT_SECONDS)
+        await self.write(key, self._dump(key, value), ttl, timeout)
 
-    async def delete(self, key: Key) -> None:
-        """Delete an entry, if it exists."""
-        await self.remove(key, SHARD_TIMEOUT_SECONDS)
+    async def delete(self, key: Key, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> None:
+        """Delete an entry, if it exists. The call waits and fails like `put`."""
+        await self._write(key, DELETED, None, timeout)
 
     @overload
-    async def get(self, key: Key) -> V | None: ...
+    async def get(self, key: Key, *, timeout: float = ...) -> V | None: ...
     @overload
-    async def get(self, key: Key, default: T) -> V | T: ...
-    async def get(self, key: Key, default: Any = None) -> Any:
+    async def get(self, key: Key, default: T, *, timeout: float = ...) -> V | T: ...
+    async def get(
+        self, key: Key, default: Any = None, *, timeout: float = SHARD_TIMEOUT_SECONDS
+    ) -> Any:
         """Return the value of `key`, or `default` if it does not exist.
 
         Raises:
-            CopiesUnreachable: No member with a complete replica responded.
+            CopiesUnreachable: No member with a complete replica responded within `timeout` seconds,
+                or all of them have failed.
         """
         found = self.here(key)
         if found is NO_ITEM:
-            found = (await self.fetch([key], SHARD_TIMEOUT_SECONDS)).get(key, DELETED)
+            found = (await self.fetch([key], timeout)).get(key, DELETED)
         else:
             await trio.lowlevel.checkpoint()
         return default if found is DELETED else self._load(key, found)
 
-    async def get_many(self, keys: Iterable[Key]) -> dict[Key, V]:
-        """Return the values of `keys`, omitting the keys that do not exist."""
-        return self._load_all(await self.fetch([*keys], SHARD_TIMEOUT_SECONDS))
+    async def get_many(
+        self, keys: Iterable[Key], *, timeout: float = SHARD_TIMEOUT_SECONDS
+    ) -> dict[Key, V]:
+        """Return the values of `keys`, omitting the keys that do not exist.
 
-    async def items(self) -> AsyncIterator[tuple[Key, V]]:
-        """Iterate over all entries, in no particular order. Concurrent writes may be included."""
-        for page in SHARD_PAGES:
-            for _, key, value in await self.listed(page, SHARD_TIMEOUT_SECONDS):
+        `timeout` applies to the whole call, which fails like `get`.
+        """
+        return self._load_all(await self.fetch([*keys], timeout))
+
+    async def items(
+        self, *, timeout: float = SHARD_TIMEOUT_SECONDS
+    ) -> AsyncIterator[tuple[Key, V]]:
+        """Iterate over all entries, in no particular order. Concurrent writes may be included.
+
+        `timeout` applies to each page of entries.
+        """
+        cursors = all_cursors()
+        while cursors:
+            for _, key, value in await self.listed(cursors, timeout):
                 yield key, self._load(key, value)
 
     @reads
@@ -151,87 +185,109 @@ class ShardedMap(Handle, ShardedValues[V]):
         Returns the value, `DELETED` if the key does not exist, or `NO_ITEM` if a remote read is
         needed.
         """
-        found = self._peer().sharded.get_local(*self._locate(key))
+        found = self._peer().sharded.reader.get_local(*self._locate(key))
         return NO_ITEM if found is None else detached(found)
 
-    # Variants with an explicit timeout, for the threaded nodes and the agent.
+    # Variants without conversion, for the threaded nodes, the agent and the caches.
 
     async def write(
-        self, key: Key, value: Any, ttl: float | timedelta | None, timeout: float
-    ) -> None:
-        """Set an entry like `put`, with a timeout in seconds. For internal use."""
-        await self._write(key, normalise(value), ttl, timeout)
-
-    async def remove(self, key: Key, timeout: float) -> None:
-        """Delete an entry like `delete`, with a timeout in seconds. For internal use."""
-        await self._write(key, DELETED, None, timeout)
+        self,
+        key: Key,
+        value: Any,
+        ttl: float | timedelta | None,
+        timeout: float,
+        operation: Operation = Operation.PUT,
+        expected: Any = None,
+    ) -> Any:
+        """Set an entry like `put`, or apply `operation` and return its result. For internal use."""
+        return await self._write(key, normalise(value), ttl, timeout, operation, expected)
 
     async def _write(
-        self, key: Key, value: Any, ttl: float | timedelta | None, timeout: float
-    ) -> None:
+        self,
+        key: Key,
+        value: Any,
+        ttl: float | timedelta | None,
+        timeout: float,
+        operation: Operation = Operation.PUT,
+        expected: Any = None,
+    ) -> Any:
         check_timeout(timeout)
         peer, (shard, full) = self._peer(), self._locate(key)
         if (limits := peer.store.limits) is not None and value is not DELETED:
             # Check only the sizes of the key and the value. The replicas check their own capacity.
             replace(limits, full=str).check({}, [(full, value, 0)])
-        end = 0 if ttl is None else expiry_time(ttl, peer.store.clock)
-        error = await self._request(
+        ttl_ns, until = 0 if ttl is None else max(1, ttl_nanoseconds(ttl)), _deadline(timeout)
+        outcome = await self._request(
             lambda sharded, now, on_done: sharded.put(
-                shard, full, value, end, now + round(timeout * NS), now, on_done
+                shard,
+                full,
+                value,
+                ttl_ns,
+                until,
+                now,
+                on_done,
+                operation=operation,
+                expected=expected,
             )
         )
-        if isinstance(error, ShardStoreFull):
-            raise StoreFull(str(error))
-        if error is not None:
-            raise CopiesUnreachable(f"{key!r} was not confirmed by enough members", why=str(error))
+        if isinstance(outcome, ShardStoreFull):
+            raise StoreFull(str(outcome))
+        if isinstance(outcome, Unreachable):
+            raise CopiesUnreachable(
+                f"{key!r} was not confirmed by enough members", why=str(outcome)
+            )
+        return outcome
 
     async def fetch(
         self, keys: Sequence[Key], timeout: float, ends: dict[Key, float] | None = None
     ) -> dict[Key, Any]:
-        """Read `keys` like `get_many`, with a timeout in seconds. For internal use.
+        """Read `keys` like `get_many`. For internal use.
 
         If `ends` is given, it receives the remaining lifetime in seconds of each entry that has a
         TTL.
         """
         check_timeout(timeout)
-        locations = {self._locate(key): key for key in keys}
-        peer = self._peer()
-        found: dict[Location, ShardReadResult] = await self._request(
-            lambda sharded, now, on_done: sharded.get(
-                [*locations], now + round(timeout * NS), now, on_done
+        peer, until, values = self._peer(), _deadline(timeout), dict[Key, Any]()
+        for start in range(0, max(1, len(keys)), MAX_KEYS_PER_READ):
+            locations = {self._locate(key): key for key in keys[start : start + MAX_KEYS_PER_READ]}
+            found: dict[Location, ShardReadResult] = await self._request(
+                partial(_start_read, locations, until)
             )
-        )
-        values = dict[Key, Any]()
-        for location, key in locations.items():
-            result = found.get(location)
-            if result is None or (result.value is None and result.kind < AUTHORITATIVE):
-                raise unreachable(repr(key))
-            if result.value is not None:
-                values[key] = unpack(result.value)
-                if ends is not None and result.end:
-                    ends[key] = max(0.1, result.end / 10 - peer.store.clock.time() / NS)
+            for location, key in locations.items():
+                result = found.get(location)
+                if result is None or (result.value is None and result.kind < AUTHORITATIVE):
+                    raise unreachable(repr(key))
+                if result.value is not None:
+                    values[key] = unpack(result.value)
+                    if ends is not None and result.end:
+                        ends[key] = max(0.1, result.end / 10 - peer.store.clock.time() / NS)
         return values
 
-    async def listed(
-        self, shards: Sequence[int], timeout: float
-    ) -> list[tuple[Location, Key, Any]]:
-        """Return the location, key and value of each entry in `shards`, in order.
+    async def listed(self, cursors: Cursors, timeout: float) -> list[tuple[Location, Key, Any]]:
+        """Read the next page from the first shards in `cursors`, and advance `cursors`.
 
         For internal use.
+
+        Returns:
+            The location, key and value of each entry, in order of location.
         """
         check_timeout(timeout)
-        prefix = encode_key(self._name_hash)
-        found = await self._request(
-            lambda sharded, now, on_done: sharded.entries_in(
-                shards, prefix, now + round(timeout * NS), now, on_done
-            )
+        prefix, until = encode_key(self._name_hash), _deadline(timeout)
+        after = dict(islice(cursors.items(), MAX_LISTED_SHARDS))
+        found: dict[Location, ShardListing] = await self._request(
+            lambda sharded, now, on_done: sharded.entries_in(after, prefix, until, now, on_done)
         )
-        if len(found) < len(shards):
+        if len(found) < len(after):
             raise unreachable(f"a part of {self.name!r}")
+        for (shard, _), listing in found.items():
+            if not listing.has_more:
+                del cursors[shard]
+            elif listing.entries:
+                cursors[shard] = listing.entries[-1][0]
         return [
             ((shard, key), decode_key(key[len(prefix) :]), unpack(value))
-            for (shard, _), listed in sorted(found.items())
-            for key, value in listed.entries
+            for (shard, _), listing in sorted(found.items())
+            for key, value in listing.entries
         ]
 
     async def _request(
@@ -248,6 +304,20 @@ class ShardedMap(Handle, ShardedValues[V]):
         self._runtime().apply(use, lambda sharded, now: send(sharded, now, on_done), clock())
         await completed.wait()
         return outcome[0]
+
+
+def _deadline(timeout: float) -> int:
+    return clock() + round(timeout * NS)
+
+
+def _start_read(
+    locations: Iterable[Location],
+    until: int,
+    sharded: ShardCoordinator,
+    now: int,
+    on_done: Callable[[Any, int], None],
+) -> None:
+    sharded.get(locations, until, now, on_done)
 
 
 def unreachable(what: str) -> CopiesUnreachable:

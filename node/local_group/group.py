@@ -160,7 +160,11 @@ class LocalGroup:
             )
             await hand_off(member)
 
-        await shared_dir.recover_orphans(peer.context, run)
+        def on_scanned() -> None:
+            peer.shards.placement.is_recovering = False
+
+        peer.shards.placement.is_recovering = bool(shared_dir.numbers())
+        await shared_dir.recover_orphans(peer.context, run, on_scanned)
 
     async def _renew(self, peer: Peer, on_seeds: OnSeeds) -> None:
         """Recreate deleted files, and send join requests to processes that are not yet members."""

@@ -119,11 +119,13 @@ class SharedDataDir:
             if is_numbered:
                 self._locks.release(lock)
 
-    async def recover_orphans(self, context: GetContext, run: RunMember) -> None:
+    async def recover_orphans(
+        self, context: GetContext, run: RunMember, on_scanned: Callable[[], None]
+    ) -> None:
         """Recover data from orphaned subdirectories, until cancelled.
 
         `context` returns this node's causal context. `run` runs a member on a subdirectory until
-        another member has its data.
+        another member has its data. `on_scanned` is called after each pass.
         """
         await trio.sleep(FIRST_SCAN_DELAY_SECONDS)
         while True:
@@ -136,6 +138,7 @@ class SharedDataDir:
                 # subdirectories.
                 for number in numbers:
                     nursery.start_soon(self._recover_orphan, number, context, run)
+            on_scanned()
             await trio.sleep(SCAN_INTERVAL_SECONDS)
 
     def numbers(self) -> list[int]:

@@ -21,11 +21,11 @@ from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
 from coterie.node.coordination.rate_limiters import ExactLimiterBase
 from coterie.node.coordination.sharded import (
-    SHARD_PAGES,
     SHARD_TIMEOUT_SECONDS,
     Key,
     ShardedMap,
     ShardedValues,
+    all_cursors,
 )
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
@@ -359,40 +359,54 @@ class AsyncioShardedMap(ShardedValues[V]):
         self._map: ShardedMap = ShardedMap(lambda: runtime_of(node), name)
         self.name = name
 
-    async def put(self, key: Key, value: V, ttl: float | timedelta | None = None) -> None:
+    async def put(
+        self,
+        key: Key,
+        value: V,
+        ttl: float | timedelta | None = None,
+        *,
+        timeout: float = SHARD_TIMEOUT_SECONDS,
+    ) -> None:
         """Set an entry. See `ShardedMap.put`."""
-        await self._owner._wait(
-            partial(self._map.write, key, self._dump(key, value), ttl, SHARD_TIMEOUT_SECONDS)
-        )
+        await self._owner._wait(partial(self._map.write, key, self._dump(key, value), ttl, timeout))
 
-    async def delete(self, key: Key) -> None:
+    async def delete(self, key: Key, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> None:
         """Delete an entry, if it exists."""
-        await self._owner._wait(partial(self._map.remove, key, SHARD_TIMEOUT_SECONDS))
+        await self._owner._wait(partial(self._map.delete, key, timeout=timeout))
 
     @overload
-    async def get(self, key: Key) -> V | None: ...
+    async def get(self, key: Key, *, timeout: float = ...) -> V | None: ...
     @overload
-    async def get(self, key: Key, default: T) -> V | T: ...
-    async def get(self, key: Key, default: Any = None) -> Any:
+    async def get(self, key: Key, default: T, *, timeout: float = ...) -> V | T: ...
+    async def get(
+        self, key: Key, default: Any = None, *, timeout: float = SHARD_TIMEOUT_SECONDS
+    ) -> Any:
         """Return the value of `key`, or `default`. See `ShardedMap.get`."""
         found = self._map.here(key)
         if found is NO_ITEM:
-            fetch = partial(self._map.fetch, [key], SHARD_TIMEOUT_SECONDS)
+            fetch = partial(self._map.fetch, [key], timeout)
             found = (await self._owner._wait(fetch)).get(key, NO_ITEM)
         else:
             await asyncio.sleep(0)
         return default if found is NO_ITEM or found is DELETED else self._load(key, found)
 
-    async def get_many(self, keys: Iterable[Key]) -> dict[Key, V]:
+    async def get_many(
+        self, keys: Iterable[Key], *, timeout: float = SHARD_TIMEOUT_SECONDS
+    ) -> dict[Key, V]:
         """Return the values of `keys`, omitting the keys that do not exist."""
-        fetch = partial(self._map.fetch, [*keys], SHARD_TIMEOUT_SECONDS)
-        return self._load_all(await self._owner._wait(fetch))
+        return self._load_all(await self._owner._wait(partial(self._map.fetch, [*keys], timeout)))
 
-    async def items(self) -> AsyncIterator[tuple[Key, V]]:
-        """Iterate over all entries, in no particular order."""
-        for page in SHARD_PAGES:
+    async def items(
+        self, *, timeout: float = SHARD_TIMEOUT_SECONDS
+    ) -> AsyncIterator[tuple[Key, V]]:
+        """Iterate over all entries, in no particular order.
+
+        `timeout` applies to each page of entries.
+        """
+        cursors = all_cursors()
+        while cursors:
             for _, key, value in await self._owner._wait(
-                partial(self._map.listed, page, SHARD_TIMEOUT_SECONDS)
+                partial(self._map.listed, cursors, timeout)
             ):
                 yield key, self._load(key, value)
 

@@ -21,6 +21,7 @@ import trio
 from coterie.crdt.locks import RLock
 from coterie.crdt.values import DELETED
 from coterie.gossip import Address, MemberEvent, QueryAnswered, QuorumView
+from coterie.gossip.sharding.operations import Operation
 from coterie.node.config import Config
 from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.leadership import Candidate, Term
@@ -28,11 +29,11 @@ from coterie.node.coordination.ownership import OwnerChanged
 from coterie.node.coordination.presence import Arrived, Departed, Presence
 from coterie.node.coordination.rate_limiters import ExactLimiterBase
 from coterie.node.coordination.sharded import (
-    SHARD_PAGES,
     SHARD_TIMEOUT_SECONDS,
     Key,
     ShardedMap,
     ShardedValues,
+    all_cursors,
 )
 from coterie.node.discovery.instances import Instance
 from coterie.node.discovery.registry import Services
@@ -555,7 +556,7 @@ class BlockingShardedMap(ShardedValues[V]):
 
     def delete(self, key: Key, *, timeout: float = SHARD_TIMEOUT_SECONDS) -> None:
         """Delete an entry, if it exists."""
-        self._owner._wait(partial(self._map.remove, key, timeout))
+        self._owner._wait(partial(self._map.delete, key, timeout=timeout))
 
     @overload
     def get(
@@ -594,13 +595,23 @@ class BlockingShardedMap(ShardedValues[V]):
 
         `timeout` applies to each page of entries.
         """
-        for page in SHARD_PAGES:
-            for _, key, value in self._owner._wait(partial(self._map.listed, page, timeout)):
+        cursors = all_cursors()
+        while cursors:
+            for _, key, value in self._owner._wait(partial(self._map.listed, cursors, timeout)):
                 yield key, self._load(key, value)
 
     def holders(self, key: Key) -> list[str]:
         """Return the members that have a complete replica of `key`. See `ShardedMap.holders`."""
         return self._map.holders(key)
+
+    def _apply(
+        self, operation: Operation, key: Key, value: Any, ttl: float | None, expected: Any = None
+    ) -> Any:
+        """Apply an atomic operation for a sharded cache, and return its result."""
+        write = partial(
+            self._map.write, key, value, ttl, SHARD_TIMEOUT_SECONDS, operation, expected
+        )
+        return self._owner._wait(write)
 
 
 class BlockingKeys:

@@ -59,7 +59,8 @@ from coterie.gossip.readiness import MAX_CACHED_CONTEXTS
 from coterie.gossip.replication.baselines import MAX_DEFERRED_MESSAGES
 from coterie.gossip.replication.range_sync_client import MAX_OPEN_REQUESTS
 from coterie.gossip.rpc import MAX_CACHED_RESPONSES
-from coterie.gossip.sharding.placement import SHARDS
+from coterie.gossip.sharding.executor import MAX_REMEMBERED_RESULTS
+from coterie.gossip.sharding.shard_numbers import SHARDS
 from coterie.gossip.transport.backlog import MAX_BACKLOG_DATAGRAMS
 from coterie.gossip.transport.chunking import MAX_OUTGOING_BYTES, MAX_TRANSFERS
 from coterie.gossip.transport.send_queue import MAX_UNRELIABLE_BYTES
@@ -173,24 +174,29 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("evictable outgoing transfers", len(chunks._evictable), MAX_TRANSFERS),
         ("incoming transfers", len(chunks._incoming), MAX_TRANSFERS),
         ("completed transfers", len(chunks._done), MAX_TRANSFERS),
-        ("shards", len(peer.shards.copies), SHARDS),
+        ("shards", len(peer.shards.replicas.copies), SHARDS),
         ("cached shard preference lists", len(peer.shards.placement._orders), SHARDS),
         (
             "members that had shards",
-            len(peer.shards.placement._listed),
+            len(peer.shards.placement.announcements.statuses),
             len(peer.store.entries) + updates,
         ),
         (
             "known members that had shards",
-            len(peer.shards.placement._known),
+            len(peer.shards.placement.announcements._known),
             len(peer.store.entries) + updates,
         ),
         ("range sync responses", len(peer._replication.range_sync_server._transfer_ids), members),
         ("members with shards", len(peer.shards.placement.statuses), members),
         ("running members with shards", len(peer.shards.placement.running), members),
         ("shard assignments", len(peer.shards.placement._assignments), members),
-        ("shards to move", len(peer.shards._moves), SHARDS * members),
-        ("shards with local writes", len(peer.sharded._own_writes), SHARDS),
+        ("shards to move", len(peer.shards._transfers.moves), SHARDS * members),
+        ("shards with local writes", len(peer.sharded.reader.own_writes), SHARDS),
+        (
+            "results of atomic operations",
+            len(peer.sharded._executor._results),
+            MAX_REMEMBERED_RESULTS,
+        ),
         ("acks waiting for the disk", len(peer._unsaved), MAX_CACHED_RESPONSES),
         ("pending save callbacks", len(peer._saving), MAX_CACHED_RESPONSES),
         ("bytes of outgoing transfers", transfer_bytes, MAX_OUTGOING_BYTES),

@@ -16,19 +16,15 @@ from functools import reduce
 from itertools import chain
 from operator import or_
 
-from coterie.crdt import CrdtError
+from coterie.crdt import CrdtError, HybridClock
 from coterie.crdt.keys import encode_key
-from coterie.crdt.shard import CONTEXT_RECORD_KEY, decode_summary
 from coterie.crdt.values import Value, unpack
 from coterie.gossip import Peer
 from coterie.gossip.persistence import Persistence
-from coterie.gossip.sharding.coordinator import (
-    AUTHORITATIVE,
-    HAS_OWN_WRITES,
-    ShardKey,
-    ShardReadResult,
-)
-from coterie.gossip.sharding.placement import SHARDS, bit_positions, shard_of
+from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES, ShardKey, ShardReadResult
+from coterie.gossip.sharding.replicas import ShardReplicas
+from coterie.gossip.sharding.shard_numbers import bit_positions, shard_of
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.host import Host
@@ -106,7 +102,7 @@ class ShardingChecker:
 
     def on_exit(self, host: Host, now: int) -> None:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
-        if self._writes and host.peer is not None and host.peer.shards.copies:
+        if self._writes and host.peer is not None and host.peer.shards.replicas.copies:
             self._forget_repaired_failures(now)
             self._failed.add(host.index)
             self._failed_at = now
@@ -144,7 +140,7 @@ class ShardingChecker:
         latest = max(self._timestamps()[1], *(each.timestamps[1] for each in self._writes[key]))
         write.timestamps = write.timestamps[0], latest
         self._report.checked("confirmed")
-        write.dot = [*peer.sharded._own_writes[shard_key_of(key)[0]]][-1]
+        write.dot = _own_dot(peer, key) or write.dot
         required = min(write.copies, _required_replicas(peer, key))
         write.copies = self._count_replicas(key, write)
         if write.copies + self._failures < required:
@@ -158,9 +154,8 @@ class ShardingChecker:
 
     def expected_writes(self, host: Host, peer: Peer, key: str) -> list[Write]:
         """Return the writes that a read of `key` on `host` must not be older than."""
-        shard, process = shard_key_of(key)[0], (host.index, host.boots)
-        own = peer.sharded._own_writes.get(shard, {})
-        own_writes = [w for w in self._writes.get(key, ()) if w.process == process and w.dot in own]
+        own, process = _own_dot(peer, key), (host.index, host.boots)
+        own_writes = [w for w in self._writes.get(key, ()) if w.process == process and w.dot == own]
         return [
             w for w in self._writes.get(key, ()) if w.is_propagated and not w.is_lost
         ] + own_writes[-1:]
@@ -197,23 +192,26 @@ class ShardingChecker:
         peers = [host.peer for host in hosts if host.peer is not None]
         if not any(peer.shards.is_used or peer.shards.placement.is_used for peer in peers):
             return  # every disk that knew of the sharded map was lost
-        complete_masks = [
-            sum(1 << n for n, replica in peer.shards.copies.items() if replica.is_complete)
-            for peer in peers
-        ]
+        complete_masks = [peer.shards.replicas.complete for peer in peers]
         # A member outside the core may have the only complete replica of a shard. The core keeps
         # waiting for that member, so such shards are skipped.
         known = (
-            (1 << SHARDS) - 1 if len(core) == len(self._hosts) else reduce(or_, complete_masks, 0)
+            shard_numbers.all_shards()
+            if len(core) == len(self._hosts)
+            else reduce(or_, complete_masks, 0)
         )
         for peer, complete in zip(peers, complete_masks, strict=True):
             held = peer.shards.placement.held_by(peer.name) & known
-            present = sum(1 << number for number in peer.shards.copies) & known
+            present = sum(1 << number for number in peer.shards.replicas.copies) & known
             if present != held or complete != held:
                 surplus, missing = (present & ~held).bit_count(), (held & ~complete).bit_count()
                 yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
         for number in bit_positions(known) if peers else ():
-            replicas = [p.shards.copies[number] for p in peers if number in p.shards.copies]
+            replicas = [
+                p.shards.replicas.copies[number]
+                for p in peers
+                if number in p.shards.replicas.copies
+            ]
             required = min(peers[0].shards.placement.copies, len(peers))
             if (
                 len(replicas) != required
@@ -236,10 +234,10 @@ class ShardingChecker:
             shard, encoded_key = shard_key_of(key)
             last = self._latest_acked(key)
             for peer in peers:
-                replica = peer.shards.copies.get(shard)
+                replica = peer.shards.replicas.copies.get(shard)
                 if (
                     replica is None
-                    or not replica.is_complete
+                    or not peer.shards.replicas.is_complete(shard)
                     or last is None
                     or not (is_whole_cluster or last.is_propagated)
                 ):
@@ -279,10 +277,10 @@ class ShardingChecker:
         (shard, encoded_key), count = shard_key_of(key), 0
         hosts = [host for host in self._hosts if host.name not in self.expelled]
         for host in hosts:
-            replica = host.peer.shards.copies.get(shard) if host.peer is not None else None
+            replica = host.peer.shards.replicas.copies.get(shard) if host.peer is not None else None
             if replica is None:
                 continue
-            if replica.shard.has_seen_dots([write.dot]):
+            if write.dot in replica.shard.seen:
                 count += 1
             elif or_later:
                 number = _write_number(replica.shard.lookup(encoded_key)[1])
@@ -293,11 +291,11 @@ class ShardingChecker:
         for host in hosts:
             if host.peer is None and not (host.diskless or host.disk.is_damaged):
                 records = Persistence(host.disk.read(0)).take_shards()
+                replicas = ShardReplicas("checker", HybridClock(lambda: 0), None)
                 # The records on the disk may be corrupt.
                 with suppress(CrdtError):
-                    count += write.dot in decode_summary(
-                        records.get(head + CONTEXT_RECORD_KEY, b"")
-                    )
+                    replicas.load({at: each for at, each in records.items() if at.startswith(head)})
+                    count += write.dot in replicas.copy(shard).shard.seen
         return count
 
     def _is_older(self, key: str, number: int | None, last: Write) -> bool:
@@ -390,6 +388,12 @@ class ShardingChecker:
                 ):
                     return False
         return True
+
+
+def _own_dot(peer: Peer, key: str) -> tuple[str, int] | None:
+    """Return the dot of the latest acknowledged write that `peer` remembers for `key`."""
+    shard, encoded_key = shard_key_of(key)
+    return peer.sharded.reader.own_writes.get(shard, {}).get(encoded_key)
 
 
 def _required_replicas(peer: Peer, key: str) -> int:

@@ -172,7 +172,13 @@ def test_correction_is_the_clock_error_at_the_time_of_each_write():
     clocks.ahead["a"] = 10 * SECOND
     alone()
     events = (1, 3, 4, 7, 8)
-    assert [alone.correction(event) // SECOND for event in events] == [110, 110, 10, 10, 0]
+    assert [alone.net_step(alone.steps_since(event)) // SECOND for event in events] == [
+        110,
+        110,
+        10,
+        10,
+        0,
+    ]
 
 
 def test_forward_step_of_a_trusted_clock_is_treated_as_a_suspend():
@@ -182,7 +188,7 @@ def test_forward_step_of_a_trusted_clock_is_treated_as_a_suspend():
     for ahead, correction in [(3600, 0), (0, 0), (-3600, -3600)]:
         clocks.ahead["a"] = ahead * SECOND
         alone()
-        assert alone.correction(0) == correction * SECOND
+        assert alone.net_step(alone.steps_since(0)) == correction * SECOND
 
 
 def test_remote_reading_reveals_that_a_trusted_clock_was_wrong():
@@ -192,9 +198,12 @@ def test_remote_reading_reveals_that_a_trusted_clock_was_wrong():
     clocks.member("b", 7200)
     clocks.advance(5)
     clocks.ahead["a"] = 3600 * SECOND
-    assert (alone() - START - clocks.now, alone.correction(0)) == (3600 * SECOND, 0)
+    assert (alone() - START - clocks.now, alone.net_step(alone.steps_since(0))) == (
+        3600 * SECOND,
+        0,
+    )
     clocks.exchange()
-    assert alone.correction(0) == 7200 * SECOND
+    assert alone.net_step(alone.steps_since(0)) == 7200 * SECOND
 
 
 def test_delayed_or_replayed_response_is_ignored():
@@ -233,4 +242,4 @@ def test_pause_of_both_local_clocks_needs_no_expiry_correction():
     assert clocks.offsets() == [0, -300]
     clocks.exchange()
     assert clocks.offsets() == [0, 0]
-    assert clocks.members["b"].correction(7) == 0
+    assert clocks.members["b"].net_step(clocks.members["b"].steps_since(7)) == 0

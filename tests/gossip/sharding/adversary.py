@@ -19,12 +19,11 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from random import Random
 
-from coterie.crdt.context import CausalContext
 from coterie.crdt.keys import encode_key
 from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Timing
-from coterie.gossip.sharding.coordinator import AUTHORITATIVE, HAS_OWN_WRITES
-from coterie.gossip.sharding.placement import SHARDS, shard_of
+from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES
+from coterie.gossip.sharding.shard_numbers import SHARDS, shard_of
 from tests.gossip.conversation import SECOND, VirtualNetwork, where
 
 KEYS = [f"key {n}" for n in range(36)]
@@ -131,11 +130,8 @@ class World:
     # The adversary.
 
     def holds(self, peer, operation):
-        copy = peer.shards.copies.get(shard_of(encode_key(operation.key)))
-        replica, counter = operation.dot
-        return copy is not None and copy.shard.has_seen(
-            CausalContext([(replica, counter, counter)])
-        )
+        copy = peer.shards.replicas.copies.get(shard_of(encode_key(operation.key)))
+        return copy is not None and operation.dot in copy.shard.seen
 
     def may_crash(self, peer):
         if len(self.running()) <= self.copies:
@@ -224,7 +220,7 @@ class World:
             self.counters["unconfirmed" if error else "writes"] += 1
             if error is None:
                 operation.ended = now / SECOND
-                operation.dot = [*peer.sharded._own_writes[shard]][-1]
+                operation.dot = peer.sharded.reader.own_writes[shard][key]
                 last = self.acked.get(operation.key)
                 if last is None or operation.began > last.began:
                     self.acked[operation.key] = operation
@@ -240,7 +236,9 @@ class World:
         location = shard_of(encoded_key), encoded_key
         own_writes = [o for o in self.operations if (o.key, o.by) == (key, peer.name) and o.ended]
         own_writes = [
-            o for o in own_writes if o.dot in peer.sharded._own_writes.get(location[0], ())
+            o
+            for o in own_writes
+            if o.dot in peer.sharded.reader.own_writes.get(location[0], {}).values()
         ][-1:]
         known, began = self.required_put(key), self.now
 
@@ -310,9 +308,15 @@ class World:
         running = self.running()
         for number in range(SHARDS):
             holders = sorted(running[0].shards.placement.holders(number))
-            copies = {p.name: p.shards.copies[number] for p in running if number in p.shards.copies}
-            if sorted(copies) != holders or not all(copy.is_complete for copy in copies.values()):
-                there = {name: copy.is_complete for name, copy in copies.items()}
+            copies = {
+                p.name: p.shards.replicas.copies[number]
+                for p in running
+                if number in p.shards.replicas.copies
+            }
+            there = {
+                name: self.talk.peers[name].shards.replicas.is_complete(number) for name in copies
+            }
+            if sorted(copies) != holders or not all(there.values()):
                 self.problems.append(f"shard {number} is at {there}, and should be at {holders}")
                 break
             if len({copy.shard.summary() for copy in copies.values()}) > 1:

@@ -3,74 +3,13 @@
 import msgpack
 
 from coterie.crdt.keys import encode_key
-from coterie.crdt.values import DELETED, unpack
+from coterie.crdt.values import DELETED
 from coterie.gossip import Timing
-from coterie.gossip.sharding.coordinator import AUTHORITATIVE
-from coterie.gossip.sharding.placement import SHARDS, Placement, shard_of
-from coterie.gossip.sharding.rebalancing import SHARD_RPC_KIND, ShardReplicas
-from tests.gossip.conversation import SECOND, VirtualNetwork, where
-
-
-class ShardedCluster:
-    """A cluster with blocking helpers for reading and writing a sharded map."""
-
-    def __init__(self, size, *, disks=False, timing=None):
-        self.talk = VirtualNetwork(timing=timing or Timing.local())
-        for n in range(size):
-            join = [where("n0")] if n else []
-            self.talk.peer(f"n{n}", join=join, recovered={} if disks else None)
-        self.talk.until(self.talk.settled, 30)
-
-    def __getitem__(self, name):
-        return self.talk.peers[name]
-
-    def put(self, name, key, value, timeout=5.0):
-        """Write an entry, and return the error, or None if the write was acknowledged."""
-        outcome = []
-        full = encode_key(key)
-        until = self.talk.now + round(timeout * SECOND)
-        self[name].sharded.put(
-            shard_of(full), full, value, 0, until, self.talk.now,
-            lambda error, _: outcome.append(error),
-        )  # fmt: skip
-        self.settle(name)
-        self.talk.until(lambda: outcome, timeout + 1)
-        return outcome[0]
-
-    def get(self, name, *keys, timeout=5.0):
-        """Return the values of `keys`. Raise `KeyError` if any key is unreachable."""
-        outcome, full = [], [encode_key(key) for key in keys]
-        until = self.talk.now + round(timeout * SECOND)
-        locations = [(shard_of(key), key) for key in full]
-        self[name].sharded.get(
-            locations, until, self.talk.now, lambda found, _: outcome.append(found)
-        )
-        self.settle(name)
-        self.talk.until(lambda: outcome, timeout + 1)
-        found = [outcome[0].get(each) for each in locations]
-        for each in found:
-            if each is None or (each.kind < AUTHORITATIVE and each.value is None):
-                raise KeyError(keys)
-        return [None if each.value is None else unpack(each.value) for each in found]
-
-    def settle(self, name):
-        self[name]._run_pending_work(self.talk.now)
-        self.talk._perform(self[name])
-
-    def is_balanced(self):
-        """Return whether every shard has a complete replica on each holder, and none elsewhere."""
-        running = [peer for peer in self.talk.peers.values() if peer.phase == "running"]
-        for number in range(SHARDS):
-            holders = running[0].shards.placement.holders(number)
-            stored_on = [p.name for p in running if number in p.shards.copies]
-            complete_on = [
-                p.name
-                for p in running
-                if number in p.shards.copies and p.shards.copies[number].is_complete
-            ]
-            if sorted(holders) != sorted(stored_on) or sorted(stored_on) != sorted(complete_on):
-                return False
-        return True
+from coterie.gossip.sharding.placement import Placement
+from coterie.gossip.sharding.requests import SHARD_RPC_KIND, ShardRequests
+from coterie.gossip.sharding.shard_numbers import SHARDS, shard_of
+from tests.gossip.conversation import SECOND, where
+from tests.gossip.sharding.cluster import ShardedCluster, populated_cluster
 
 
 def test_every_member_reads_acknowledged_writes():
@@ -83,15 +22,6 @@ def test_every_member_reads_acknowledged_writes():
     assert cluster.put("n1", "k3", DELETED) is None
     assert cluster.get("n4", "k3", "k4", "absent") == [None, 4, None]
     assert all(peer.readiness.ready for peer in cluster.talk.peers.values())
-
-
-def populated_cluster(size, entries=60):
-    """Create a cluster of `size` members with fully replicated entries."""
-    cluster = ShardedCluster(size)
-    for n in range(entries):
-        assert cluster.put(f"n{n % size}", f"k{n}", n) is None
-    cluster.talk.until(cluster.is_balanced, 30)
-    return cluster
 
 
 def test_entries_stay_readable_while_ten_members_join():
@@ -114,7 +44,7 @@ def test_write_falls_back_to_next_member_when_holder_is_unresponsive():
 
 def test_large_shard_is_transferred_in_chunks(monkeypatch):
     monkeypatch.setattr("coterie.crdt.shard.MAX_SHARD_TRANSFER_BYTES", 0)
-    monkeypatch.setattr("tests.gossip.sharding.test_rebalancing.shard_of", lambda _: 7)
+    monkeypatch.setattr("tests.gossip.sharding.cluster.shard_of", lambda _: 7)
     cluster = populated_cluster(2)
     for n in range(0, 60, 3):
         assert cluster.put("n0", f"k{n}", DELETED if n % 2 else -n) is None
@@ -122,8 +52,7 @@ def test_large_shard_is_transferred_in_chunks(monkeypatch):
     cluster.talk.until(cluster.is_balanced, 120)
     cluster.talk.until(lambda: len(cluster["n2"].shards.placement.statuses) == 3, 10)
     cluster.talk.kill("n0")
-    copies = cluster["n2"].shards.copies
-    cluster.talk.until(lambda: 7 in copies and copies[7].is_complete, 120)
+    cluster.talk.until(lambda: cluster["n2"].shards.replicas.is_complete(7), 120)
     cluster.talk.kill("n1")
     expected = [n if n % 3 else None if n % 2 else -n for n in range(60)]
     assert cluster.get("n2", *[f"k{n}" for n in range(60)]) == expected
@@ -134,9 +63,7 @@ def test_crash_during_catch_up_loses_no_data():
     cluster.talk.kill("n3")
     cluster.talk.until(lambda: not cluster["n0"].shards.placement.under_replicated(), 30)
     cluster.talk.peer("n4", join=[where("n0")])
-    cluster.talk.until(
-        lambda: any(copy.is_complete for copy in cluster["n4"].shards.copies.values()), 30
-    )
+    cluster.talk.until(lambda: cluster["n4"].shards.replicas.complete, 30)
     cluster.talk.kill("n4")
     cluster.talk.until(cluster.is_balanced, 60)
     assert cluster.get("n2", *[f"k{k}" for k in range(60)]) == [*range(60)]
@@ -182,7 +109,9 @@ def test_members_that_each_consider_the_other_the_holder_keep_replicas(monkeypat
     for name in ("n0", "n1"):
         cluster.settle(name)
     cluster.talk.run(1)
-    assert {*cluster["n0"].shards.copies, *cluster["n1"].shards.copies} == {*range(SHARDS)}
+    assert {*cluster["n0"].shards.replicas.copies, *cluster["n1"].shards.replicas.copies} == {
+        *range(SHARDS)
+    }
 
 
 def test_replica_changed_during_round_is_not_dropped(monkeypatch):
@@ -191,11 +120,10 @@ def test_replica_changed_during_round_is_not_dropped(monkeypatch):
     monkeypatch.setattr(Placement, "held_by", lambda *_: 0)
     shards, key = cluster["n0"].shards, encode_key("late")
     shards._begin_round(cluster.talk.now)
-    shards.copies[5].shard.write(key, 1, cluster.talk.now)
-    shards.mark_changed(5, [key])
+    shards.replicas.write(5, key, 1, cluster.talk.now)
     cluster.settle("n0")
     cluster.talk.run(0.1)
-    assert set(shards.copies) == {5}
+    assert set(shards.replicas.copies) == {5}
 
 
 MALFORMED_BODIES = [
@@ -233,8 +161,9 @@ def test_shards_are_reported_under_replicated_from_failure_until_repair():
         cluster.talk.kill(victim)
         cluster.talk.run(2)
         assert cluster["n0"].shards.view().lacking > 0
-        assert not cluster["n0"].shards.is_fully_replicated()
-        cluster.talk.until(cluster["n0"].shards.is_fully_replicated, 20)
+        placement = cluster["n0"].shards.placement
+        assert placement.below_replication_factor()
+        cluster.talk.until(lambda: not placement.below_replication_factor(), 20)  # noqa: B023
         assert cluster["n0"].shards.view().lacking == 0
 
 
@@ -268,19 +197,16 @@ def test_malformed_responses_do_not_stall_member():
 
 
 def test_replicas_blocked_on_missing_member_back_off(monkeypatch):
-    cluster = ShardedCluster(3, disks=True)
+    cluster = ShardedCluster(4, disks=True)
     assert cluster.put("n0", "k", 1) is None
     cluster.talk.until(cluster.is_balanced, 30)
-    for name in ("n0", "n1", "n2"):
+    for name in ("n2", "n3"):
         cluster.talk.kill(name)
-    for name in ("n0", "n1"):
-        disk = dict(cluster.talk.disks[name])
-        cluster.talk.peer(name, join=[where("n0")], recovered=disk)
     cluster.talk.run(40)
     assert cluster["n0"].shards.placement.under_replicated()
-    calls, send_request = [], ShardReplicas.send_request
+    calls, send_request = [], ShardRequests.send
     monkeypatch.setattr(
-        ShardReplicas, "send_request", lambda *call: (calls.append(call), send_request(*call))
+        ShardRequests, "send", lambda *call: (calls.append(call), send_request(*call))
     )
     cluster.talk.run(60)
     assert len(calls) <= 6

@@ -1,0 +1,254 @@
+"""What members publish about their shard replicas, and which of these members are absent.
+
+Every participating member publishes two entries, each in an internal map. Its *status* holds its
+settings and its complete replicas. Its *inventory* holds what it would bring back after an outage.
+The entries are separate because release 0.3.0 accepts only a status with exactly five fields.
+
+A former participant that is not running is *absent* if it may have data. An absent member is
+*awaited* if it is also likely to return, and the shards that only awaited members have are then
+unreachable. An operator ends this wait with `force-leave` or `expel`, which deletes the status. The
+member could still return, so its inventory stays until the horizon, and so do tombstones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import NamedTuple
+
+from coterie.crdt.expiry import MAX_TTL_SECONDS
+from coterie.crdt.values import Value
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.member import LEFT, SHARDING_PROTOCOL, Claim, has_disk
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import SECOND
+
+from . import shard_numbers
+
+MAX_COPIES = 7
+
+
+class ShardStatus(NamedTuple):
+    """The sharding status that a member announces. The field order is part of the wire format."""
+
+    epoch: int
+    copies: int
+    """The member's configured replication factor."""
+    weight: float
+    """The member's relative capacity. A member with weight 0 stores no shards."""
+    is_leaving: bool
+    complete_shards: int
+    """A bitmap of the shards for which the member has a complete replica."""
+
+
+class Inventory(NamedTuple):
+    """The data that a member stores. The field order is part of the wire format."""
+
+    epoch: int
+    has_data: bool
+    """Whether the member has any replica that is not empty."""
+    expects_old_release: bool
+    """Whether the member knows of a running or expected member of release 0.3.0."""
+    shards: int
+    """A bitmap of the member's replicas that are complete, or were complete before its restart."""
+
+
+class AbsentMember(NamedTuple):
+    """A former participant that may return with data."""
+
+    epoch: int
+    shards: int
+    """A bitmap of the shards that the member had."""
+    is_awaited: bool
+
+
+class Announcements:
+    """The statuses and inventories of all current and former participants.
+
+    Args:
+        missing: Returns the names of the expected members that are not running.
+        is_expelled: Returns whether the keyring expels the member with the given claim.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        maps: InternalMaps,
+        missing: Callable[[], Collection[str]],
+        is_expelled: Callable[[Claim], bool],
+    ) -> None:
+        self._membership = shared.membership
+        self._work = shared.work
+        self._horizon_seconds = min(shared.timing.horizon / SECOND, MAX_TTL_SECONDS)
+        self._missing = missing
+        self._is_expelled = is_expelled
+        self._maps = maps
+        self._status_map = maps.open("shards", self._on_entry_changed)
+        self._inventory_map = maps.open("shard inventories", self._on_entry_changed)
+        self.statuses: dict[str, ShardStatus] = {}
+        self.inventories: dict[str, Inventory] = {}
+        self.version = 0
+        """Incremented whenever an entry has changed."""
+        self._known: set[str] = set()
+        """The participants that this process has known as members at some time."""
+
+    def _on_entry_changed(self, name: str | bytes) -> None:
+        if not isinstance(name, str):
+            return
+        self.statuses.pop(name, None)
+        self.inventories.pop(name, None)
+        if status := _parse_status(self._status_map.kept(name)):
+            self.statuses[name] = status
+        if inventory := _parse_inventory(self._inventory_map.kept(name)):
+            self.inventories[name] = inventory
+        if not status and not inventory:
+            self._known.discard(name)
+        self.version += 1
+        self._work.add("shards")
+
+    def publish(self, status: ShardStatus, inventory: Inventory) -> None:
+        """Announce this member's status and inventory, unless they are announced already."""
+        # If the store is not writable now, `Rebalancer.run_pending` tries again.
+        name = self._membership.me.name
+        is_new = self.statuses.get(name) != status
+        if self._maps.is_open and (is_new or self.inventories.get(name) != inventory):
+            # After a `force-leave`, the inventory has a TTL that this write must replace.
+            self._inventory_map.keep(name, _encode(inventory))
+            if is_new:
+                self._status_map.keep(name, _encode(status))
+            self._on_entry_changed(name)
+
+    def running(self) -> dict[str, Claim]:
+        """Return the claims of the members that are running and have announced it, by name."""
+        claims = sorted((self._membership.me, *self._membership.others()), key=lambda c: c.name)
+        running = {
+            claim.name: claim
+            for claim in claims
+            if claim.name in self.statuses and self.statuses[claim.name].epoch == claim.epoch
+        }
+        self._known.update(running)
+        return running
+
+    def inventory_of(self, name: str) -> Inventory:
+        """Return the inventory of the participant `name`, or an estimate if it published none."""
+        status, inventory = self.statuses.get(name), self.inventories.get(name)
+        if inventory is not None and (status is None or status.epoch == inventory.epoch):
+            return inventory
+        assert status is not None, "the member has never participated"
+        # A member of 0.3.0 does not announce the replicas that it has loaded from its disk.
+        is_exact = status.is_leaving or not status.weight
+        shards = status.complete_shards if is_exact else shard_numbers.all_shards()
+        return Inventory(status.epoch, bool(shards), expects_old_release=False, shards=shards)
+
+    def knows_old_release(self) -> bool:
+        """Return whether a member of release 0.3.0 is running or expected."""
+        claims = [*self._membership.others(), *map(self._claim_of, self._missing())]
+        return any(claim is not None and claim.newest < SHARDING_PROTOCOL for claim in claims)
+
+    # Absent members.
+
+    def absent(self, running: Collection[str]) -> dict[str, AbsentMember]:
+        """Return the participants outside `running` that may return with data, by name."""
+        names = sorted((self.statuses.keys() | self.inventories.keys()).difference(running))
+        expected = {*self._missing()} if names else set()
+        described = {name: self._describe_absence(name, expected) for name in names}
+        return {name: member for name, member in described.items() if member is not None}
+
+    def _describe_absence(self, name: str, expected: Collection[str]) -> AbsentMember | None:
+        """Describe the participant `name`, which is not running. Return None if it has no data."""
+        if name == self._membership.me.name:
+            return None
+        claim, status, inventory = (
+            self._claim_of(name),
+            self.statuses.get(name),
+            self.inventory_of(name),
+        )
+        has_data = inventory.has_data or bool(inventory.shards)
+        if claim is not None and claim.state is LEFT and not claim.accuser:
+            if not has_data or not has_disk(claim.extensions):
+                return None
+            is_awaited = not self._is_expelled(claim)
+        elif not has_data and status is not None and not status.weight:
+            return None
+        elif claim is not None and claim.state is LEFT:
+            is_awaited = False
+        else:
+            listed = self._membership.get(name)
+            is_awaited = name in expected or (listed is not None and has_disk(listed.extensions))
+        return AbsentMember(inventory.epoch, inventory.shards, is_awaited and status is not None)
+
+    def _claim_of(self, name: str) -> Claim | None:
+        return self._membership.get(name) or self._membership.restored_claims.get(name)
+
+    def is_unknown(self, name: str) -> bool:
+        """Return whether the participant `name` stopped running before this member joined."""
+        return name in self.statuses and name not in self._known and self._claim_of(name) is None
+
+    def give_up(self, name: str) -> bool:
+        """End the wait for the member `name` throughout the cluster. Return whether it had data."""
+        claim = self._membership.get(name)
+        if name not in self.statuses or (claim is not None and claim.state.running):
+            return False
+        if not self._maps.is_open or self._describe_absence(name, ()) is None:
+            return False
+        self._retire(name)
+        return True
+
+    def _retire(self, name: str) -> None:
+        """Delete the status of `name`, and let its inventory expire at the horizon."""
+        self._inventory_map.keep(name, _encode(self.inventory_of(name)), self._horizon_seconds)
+        if name in self.statuses:
+            self._status_map.delete(name)
+        self._on_entry_changed(name)
+
+    def collect_garbage(self) -> None:
+        """Delete the entries of the members that are not awaited and have left or been reaped.
+
+        A member that this process has never known may have failed before this process joined, so
+        its entries are left to the members that know it.
+        """
+        expected = {*self._missing()}
+        names = sorted(self.statuses.keys() | self.inventories.keys())
+        for name in names if self._maps.may_write else ():
+            claim = self._membership.get(name)
+            if name in expected or self._claim_of(name) is not None:
+                self._known.add(name)
+            is_gone = name not in expected and (claim is None or claim.state is LEFT)
+            if not is_gone or name not in self._known or name == self._membership.me.name:
+                continue
+            member = self._describe_absence(name, expected)
+            if member is None:
+                self._inventory_map.delete(name)
+                self._status_map.delete(name)
+                self._on_entry_changed(name)
+            elif not member.is_awaited and (
+                name in self.statuses or not self._inventory_map.events(name)
+            ):
+                self._retire(name)
+
+
+def _encode(entry: ShardStatus | Inventory) -> Value:
+    """Encode a status or an inventory. The last field of both is a bitmap."""
+    return [*entry[:-1], entry[-1].to_bytes(shard_numbers.bitmap_bytes(), "big")]
+
+
+def _parse_status(value: Value) -> ShardStatus | None:
+    """Parse an announced status, or return None if it is missing or malformed."""
+    match value:
+        case [int(epoch), int(copies), int(weight) | float(weight), bool(leaving), bytes(bitmap)]:
+            if (
+                0 < copies <= MAX_COPIES
+                and weight >= 0
+                and len(bitmap) == shard_numbers.bitmap_bytes()
+            ):
+                return ShardStatus(epoch, copies, weight, leaving, int.from_bytes(bitmap, "big"))
+    return None
+
+
+def _parse_inventory(value: Value) -> Inventory | None:
+    """Parse an announced inventory, or return None if it is missing or malformed."""
+    match value:
+        case [int(epoch), bool(has_data), bool(expects_old_release), bytes(bitmap), *_]:
+            if len(bitmap) == shard_numbers.bitmap_bytes():
+                shards = int.from_bytes(bitmap, "big")
+                return Inventory(epoch, has_data, expects_old_release, shards)
+    return None

@@ -1,0 +1,158 @@
+"""Compares the local shard replicas with those of another member.
+
+The requester sends a hash of each replica's causal context, and the responder returns only the
+contexts that differ. Contexts grow with restarts, so replicas that match exchange none. A member of
+release 0.3.0 sends and expects the contexts themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from coterie.crdt import CausalContext
+from coterie.crdt.fragment import EMPTY_CONTEXT
+from coterie.crdt.shard import decode_summary
+from coterie.gossip.member import Claim
+
+from .placement import Placement, union
+from .replicas import ShardReplicas
+from .requests import RequestType, Respond, ShardRequests
+from .shard_numbers import check_shard_id
+
+# The flags of a report. Their values are part of the wire format.
+COMPLETE = 1
+WAS_COMPLETE = 2
+"""The replica is complete, or was complete before its member restarted."""
+HAS_MORE = 4
+"""The replica has updates that the requester is missing."""
+HAS_ALL = 8
+"""The replica has all updates that the requester had when it sent the request."""
+HANDING_OFF = 16
+AWAITED = 32
+"""The responder is waiting for an absent member that had the shard."""
+UNVERIFIED = 64
+"""The replica became complete while its member was alone, and has not been compared since."""
+
+CONTEXT_HASH_BYTES = 8
+
+
+class ReplicaReport(NamedTuple):
+    """Another member's report about its replica of a shard."""
+
+    flags: int
+    seen: CausalContext
+    """The replica's causal context. A member of 0.3.0 sends it only if `HAS_ALL` is not set."""
+
+
+ReportsCallback = Callable[[dict[int, ReplicaReport], bytes | None, int], None]
+"""Receives a member's reports by shard, its `Placement.table`, and the current time. After a
+timeout there are no reports, and the table is None.
+"""
+
+
+class Comparison:
+    """Requests reports from other members, and serves their requests."""
+
+    def __init__(
+        self, placement: Placement, replicas: ShardReplicas, requests: ShardRequests
+    ) -> None:
+        self._placement = placement
+        self._replicas = replicas
+        self._requests = requests
+        requests.handlers[RequestType.COMPARE_CONTEXTS] = self._on_compare_contexts
+        requests.handlers[RequestType.COMPARE_HASHES] = self._on_compare_hashes
+
+    def request(
+        self,
+        name: str,
+        shard_ids: Sequence[int],
+        contexts: Mapping[int, CausalContext],
+        deadline: int,
+        done: ReportsCallback,
+        now: int,
+    ) -> None:
+        """Ask the member `name` about `shard_ids`. `contexts` has copies of the local contexts."""
+        is_old = self._requests.is_old_release(name)
+
+        def on_response(response: list[Any] | None, now: int) -> None:
+            if response is None:
+                done({}, None, now)
+                return
+            awaits_members, table, states = response
+            reports = {}
+            for shard_id, (remote_flags, summary) in zip(shard_ids, states, strict=True):
+                own = contexts[shard_id]
+                seen = own if summary is None else decode_summary(summary)
+                if is_old:
+                    flags = remote_flags | AWAITED * bool(awaits_members)
+                else:
+                    # Use the current context, so that writes in flight do not count as missing.
+                    replica = self._replicas.copies.get(shard_id)
+                    current = own if replica is None else replica.shard.seen
+                    flags = remote_flags | _relation(seen, own) & HAS_ALL
+                    flags |= _relation(seen, current) & HAS_MORE
+                reports[shard_id] = ReplicaReport(flags, seen)
+            done(reports, table, now)
+
+        if is_old:
+            summaries = [self._replicas.copies[number].shard.summary() for number in shard_ids]
+            request = [RequestType.COMPARE_CONTEXTS, shard_ids, summaries]
+        else:
+            hashes = [_hash(contexts[number]) for number in shard_ids]
+            request = [RequestType.COMPARE_HASHES, shard_ids, hashes]
+        self._requests.send(name, request, deadline, on_response, now)
+
+    def _on_compare_hashes(
+        self, _: Claim, request: list[Any], __: int, respond: Respond, now: int
+    ) -> None:
+        self._placement.refresh()
+        awaited, states = union(self._placement.awaited().values()), []
+        for shard_id, remote_hash in zip(*request, strict=True):
+            flags = self._flags(shard_id) | AWAITED * (awaited >> shard_id & 1)
+            is_same = _hash(self._context(shard_id)) == remote_hash
+            states.append([flags, None if is_same else self._summary(shard_id)])
+        respond([bool(awaited), self._placement.table, states], now)
+
+    def _on_compare_contexts(
+        self, _: Claim, request: list[Any], __: int, respond: Respond, now: int
+    ) -> None:
+        self._placement.refresh()
+        states = []
+        for shard_id, summary in zip(*request, strict=True):
+            flags = self._flags(shard_id)
+            flags |= _relation(self._context(shard_id), decode_summary(summary))
+            states.append([flags, b"" if flags & HAS_ALL else self._summary(shard_id)])
+        respond([bool(self._placement.awaited()), self._placement.table, states], now)
+
+    def _flags(self, shard_id: int) -> int:
+        """Return the flags of the local replica that do not depend on the requester."""
+        replicas = self._replicas
+        replica = replicas.copies.get(check_shard_id(shard_id))
+        if replica is None:
+            return 0
+        if replicas.unverified >> shard_id & 1:
+            return UNVERIFIED
+        return (
+            COMPLETE * replicas.is_complete(shard_id)
+            | WAS_COMPLETE * (replicas.once_complete >> shard_id & 1)
+            | HANDING_OFF * replica.is_handing_off
+        )
+
+    def _context(self, shard_id: int) -> CausalContext:
+        replica = self._replicas.copies.get(shard_id)
+        return EMPTY_CONTEXT if replica is None else replica.shard.seen
+
+    def _summary(self, shard_id: int) -> bytes:
+        replica = self._replicas.copies.get(shard_id)
+        return b"" if replica is None else replica.shard.summary()
+
+
+def _relation(responder: CausalContext, requester: CausalContext) -> int:
+    """Return the flags `HAS_ALL` and `HAS_MORE` for two causal contexts."""
+    return HAS_ALL * responder.covers(requester) | HAS_MORE * (not requester.covers(responder))
+
+
+def _hash(context: CausalContext) -> bytes:
+    """Return a hash of `context`. An empty context yields b"", since many shards are empty."""
+    return context.fingerprint()[:CONTEXT_HASH_BYTES] if context else b""

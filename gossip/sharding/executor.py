@@ -1,0 +1,440 @@
+"""Executes writes on behalf of any member, and replicates them.
+
+The executor applies a write to its own replica, and sends the entry to the holders and to every
+complete replica. If they are slow, it adds further members from the preference list. The write is
+acknowledged once as many members have it as the replication factor requires.
+
+A write is never applied after a write with a later timestamp. It is rejected as `SUPERSEDED`
+instead, and the originator, if still waiting, retries with a later timestamp. The executor's own
+replica may be incomplete, so every confirmation reports the latest timestamp of the key, and the
+executor also waits for a complete replica. An acknowledged write thus wins against the entry that
+existed before, even if a wrong clock gave that entry a timestamp in the future.
+
+An atomic operation (`operations.py`) has an ID. Its result is replicated with the write, so a
+retry returns that result instead of applying the operation again, even at another executor.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+from coterie.crdt import Store
+from coterie.crdt.context import Dot
+from coterie.crdt.expiry import EXPIRY_UNIT_NS
+from coterie.crdt.fragment import Payload
+from coterie.crdt.shard import encoded_value, expiry_of, is_visible
+from coterie.crdt.values import DELETED, Expiring, unpack
+from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
+from coterie.gossip.member import Claim
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import SECOND
+
+from .expiry import ShardExpiry
+from .operations import Operation, apply
+from .placement import Placement
+from .reads import NO_REPLICA, ShardKey, ShardReader, ShardReadResult
+from .replicas import ShardReplicas
+from .requests import MIN_HEDGE_DELAY_NS, RequestType, Respond, ShardRequests
+
+STORED, SUPERSEDED, STORE_FULL = 1, 2, 3
+"""The outcomes of a write."""
+
+MAX_WRITE_AGE_NS = 5 * SECOND
+"""Maximum age of a write's timestamp. An older write may be a delayed copy of a write that has been
+deleted since, so the originator must confirm it with a new timestamp.
+"""
+
+COMPLETE_REPLICA_HEDGES = 8
+"""For how many hedge delays a write waits for the confirmation of a complete replica, if enough
+other members have confirmed it.
+"""
+
+MIN_PARKED_BYTES = 1024
+"""The value of a superseded write is kept from this size, so that the retry need not resend it."""
+
+MAX_PARKED_BYTES = 128 * 1024 * 1024
+
+MAX_REMEMBERED_RESULTS = 2**16
+"""Maximum number of remembered results of atomic operations. The oldest is evicted first."""
+
+OLD_PUT_FIELDS = 6
+"""The number of fields of a `WriteRequest` that release 0.3.0 accepts."""
+
+
+class WriteRequest(NamedTuple):
+    """The arguments of a `RequestType.PUT` request. The field order is part of the wire format."""
+
+    shard: int
+    key: bytes
+    value: bytes | None
+    """The encoded value, b"" to delete the entry, or None to reuse the value of an earlier
+    attempt.
+    """
+    end: int
+    """The expiry time by the originator's clock, in tenths of a second, or 0 for no TTL."""
+    stamp: int
+    need: int
+    """The number of members that must confirm the write."""
+    ttl: int = 0
+    """The TTL in nanoseconds, or 0 if `end` is to be used as it is."""
+    id: str = ""
+    """Identifies the write across retries."""
+    operation: int = Operation.PUT
+    expected: bytes = b""
+    """The encoded value that `Operation.REPLACE` requires."""
+
+
+FIELD_TYPES = int, bytes, bytes | None, int, int, int, int, str, int, bytes
+
+
+class RememberedResult(NamedTuple):
+    """The result of an atomic operation that has been applied."""
+
+    result: Any
+    until: int
+
+
+@dataclass(slots=True, eq=False)
+class ReplicationJob:
+    """A write that this member has executed and is replicating."""
+
+    request: WriteRequest
+    dot: Dot
+    leaf: bytes
+    result: Any
+    until: int
+    respond: Respond | None
+    confirmed: set[str] = field(default_factory=set)
+    asked: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """The epoch of each member that was sent the write, and the number of that request."""
+    hedges: int = 0
+
+
+class WriteExecutor:
+    """Executes and replicates writes, and stores the writes of other executors.
+
+    Args:
+        when_saved: Calls its argument once all changes so far are on disk.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        placement: Placement,
+        replicas: ShardReplicas,
+        requests: ShardRequests,
+        *,
+        reader: ShardReader,
+        expiry: ShardExpiry,
+        store: Store,
+        clock: ClusterClock,
+        when_saved: Callable[[Callable[[int], None], int], None],
+    ) -> None:
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(WriteExecutor)
+        self._placement = placement
+        self._replicas = replicas
+        self._requests = requests
+        self._reader = reader
+        self._expiry = expiry
+        self._store = store
+        self._clock = clock
+        self._when_saved = when_saved
+        self._parked: dict[str, bytes] = {}
+        """The values of superseded writes, by write ID."""
+        self._results: OrderedDict[str, RememberedResult] = OrderedDict()
+        """The results of atomic operations, by write ID."""
+        self._atomic_jobs: dict[bytes, dict[ReplicationJob, None]] = {}
+        """The jobs of atomic operations that some recipient has not confirmed yet, by key."""
+        requests.handlers[RequestType.PUT] = self._on_put
+        requests.handlers[RequestType.REPLICATE] = self._on_replicate
+
+    # Execution.
+
+    def _on_put(self, _: Claim, fields: list[Any], until: int, respond: Respond, now: int) -> None:
+        request = WriteRequest(*fields)
+        if not all(map(isinstance, request, FIELD_TYPES)):
+            raise TypeError("a field of the write has the wrong type")
+        if request.value is None:
+            request = request._replace(value=self._unpark(request.id))
+        self._placement.refresh()
+        if request.value is None:
+            respond([SUPERSEDED, 0], now)
+        elif request.operation == Operation.PUT:
+            self._put(request, until, respond, now)
+        elif self._replicas.is_complete(request.shard) or request.id in self._results:
+            self._apply_atomic(request, until, respond, {}, now)
+        else:
+            # This replica may not have the entry yet, so read it from the other members first.
+            on_read = partial(self._apply_atomic, request, until, respond)
+            self._reader.get([(request.shard, request.key)], until, now, on_read)
+
+    def _put(self, request: WriteRequest, until: int, respond: Respond, now: int) -> None:
+        """Execute a put or a delete idempotently."""
+        present = self._expiry.read_clock(now)
+        shard = self._replicas.copy(request.shard).shard
+        last, current = shard.latest(request.key)
+        if last == request.stamp and request.value == _request_value(current):
+            # This is a retry of a write that has already been applied.
+            self._start_job(request, shard.leaf(request.key), None, until, respond, now)
+        elif request.stamp <= last or request.stamp < present - MAX_WRITE_AGE_NS:
+            self._supersede(request, max(last, present), until, respond, now)
+        else:
+            end, is_fixed = self._expiry_time(request, present)
+            self._write(request, end, None, until, respond, now, is_expiry_fixed=is_fixed)
+
+    def _apply_atomic(
+        self,
+        request: WriteRequest,
+        until: int,
+        respond: Respond,
+        remote: dict[ShardKey, ShardReadResult],
+        now: int,
+    ) -> None:
+        """Execute an atomic operation. `remote` has the entry as other members store it."""
+        if now >= until:
+            return
+        present = self._expiry.read_clock(now)
+        replica = self._replicas.copy(request.shard)
+        shard, key = replica.shard, request.key
+        if request.id in self._results:
+            result = self._results[request.id].result
+            if shard.writes(key):
+                self._start_job(request, shard.leaf(key), result, until, respond, now)
+            else:
+                respond([STORED, "", 0, result], now)
+            return
+        if request.stamp < present - MAX_WRITE_AGE_NS:
+            self._supersede(request, present, until, respond, now)
+            return
+        last, payload = shard.latest(key)
+        current = encoded_value(payload) if is_visible(payload, present) else None
+        end, found = expiry_of(payload), remote.get((request.shard, key), NO_REPLICA)
+        is_local = found.stamp <= last
+        if not is_local:
+            _, last, current, end = found
+        outcome = apply(
+            Operation(request.operation), request.value or b"", request.expected, current
+        )
+        if outcome.value is None:
+            respond([STORED, "", 0, outcome.result], now)
+            return
+        if outcome.keeps_expiry:
+            is_fixed = not is_local or not self._expiry.is_based_on_clock(request.shard, key)
+        else:
+            end, is_fixed = self._expiry_time(request, present)
+        request = request._replace(value=outcome.value, stamp=max(request.stamp, last + 1))
+        self._write(request, end, outcome.result, until, respond, now, is_expiry_fixed=is_fixed)
+
+    def _expiry_time(self, request: WriteRequest, present: int) -> tuple[int, bool]:
+        """Return the expiry time of a write, and whether it is independent of the local clock."""
+        if not request.ttl:
+            return request.end, True
+        end = -((present + request.ttl) // -EXPIRY_UNIT_NS)
+        # If the clocks disagree and the local clock is in doubt, the later expiry is safer.
+        is_behind = (request.end - end) * EXPIRY_UNIT_NS > MIN_CLOCK_STEP_NS
+        return (request.end, True) if is_behind and not self._clock.is_confirmed else (end, False)
+
+    def _write(
+        self,
+        request: WriteRequest,
+        end: int,
+        result: Any,
+        until: int,
+        respond: Respond,
+        now: int,
+        *,
+        is_expiry_fixed: bool,
+    ) -> None:
+        """Write the value of `request` to the local replica, and start replicating it."""
+        key, value, replica = request.key, request.value, self._replicas.copies[request.shard]
+        if reason := self._capacity_error(value or b"", replica.shard.latest(key)[1]):
+            respond([STORE_FULL, reason], now)
+            return
+        payload = DELETED if not value else Expiring.of(end, value) if end else unpack(value)
+        replaced = self._replicas.write(request.shard, key, payload, request.stamp)
+        if end and is_expiry_fixed:
+            replica.fixed_expiries.add(key)
+        if request.operation != Operation.PUT:
+            self._remember(request.id, result, until, now)
+        self._start_job(request, replica.shard.leaf(key, replaced), result, until, respond, now)
+
+    def _capacity_error(self, value: bytes, previous: Payload) -> str:
+        """Return why the store is too full for `value`, or "".
+
+        A write that does not grow the entry is always allowed.
+        """
+        limits = self._store.limits
+        if limits is None or not value or not (reason := limits.full()):
+            return ""
+        is_replacement = is_visible(previous, self._clock())
+        return "" if is_replacement and len(value) <= len(encoded_value(previous)) else reason
+
+    def _supersede(
+        self, request: WriteRequest, stamp: int, until: int, respond: Respond, now: int
+    ) -> None:
+        """Ask the originator to retry with a timestamp later than `stamp`."""
+        size = len(request.value or b"")
+        is_parked = bool(request.id) and size >= MIN_PARKED_BYTES
+        is_parked = is_parked and size + sum(map(len, self._parked.values())) <= MAX_PARKED_BYTES
+        if is_parked:
+            self._parked[request.id] = request.value or b""
+            self._timers.set(request.id, until, partial(self._discard_parked, request.id))
+        respond([SUPERSEDED, stamp, is_parked], now)
+
+    def _discard_parked(self, write_id: str, _: int) -> None:
+        del self._parked[write_id]
+
+    def _unpark(self, write_id: str) -> bytes | None:
+        self._timers.stop(write_id)
+        return self._parked.pop(write_id, None)
+
+    def _remember(self, write_id: str, result: Any, until: int, now: int) -> None:
+        """Remember a result for as long as a copy of its request could be accepted."""
+        results = self._results
+        results[write_id] = RememberedResult(result, until + 2 * MAX_WRITE_AGE_NS)
+        while len(results) > MAX_REMEMBERED_RESULTS or next(iter(results.values())).until < now:
+            results.popitem(last=False)
+
+    # Replication.
+
+    def _start_job(
+        self,
+        request: WriteRequest,
+        leaf: bytes,
+        result: Any,
+        until: int,
+        respond: Respond,
+        now: int,
+    ) -> None:
+        placement, shard, me = self._placement, request.shard, self._membership.me.name
+        dot = self._replicas.copies[shard].shard.last_dot(request.key)
+        job = ReplicationJob(request, dot, leaf, result, until, respond)
+        if request.operation != Operation.PUT:
+            self._atomic_jobs.setdefault(request.key, {})[job] = None
+            self._timers.set((job, "forget"), until, partial(self._forget_job, job))
+        names = dict.fromkeys(
+            (*placement.complete_replica_members(shard), *placement.holders(shard))
+        )
+        names.pop(me, None)
+        shortfall = request.need - 1 - sum(map(placement.is_alive, names))
+        self._replicate(job, [*names, *self._fallbacks(job, shortfall, {*names})], now)
+        self._when_saved(partial(self._count_ack, job, me), now)
+
+    def _fallbacks(self, job: ReplicationJob, count: int, excluded: set[str]) -> list[str]:
+        """Return `count` members that have not been sent the write, on other hosts if possible."""
+        if count <= 0:
+            return []
+        placement, me = self._placement, self._membership.me.name
+        names = [
+            name
+            for name in placement.order(job.request.shard)
+            if name != me
+            and name not in excluded
+            and job.asked.get(name, (0, 0))[0] != placement.running[name].epoch
+        ]
+        hosts = {placement.site_of(n).host for n in (me, *job.confirmed) if n in placement.running}
+        names.sort(key=lambda name: placement.sites[name].host in hosts)
+        return placement.alive_first(names)[:count]
+
+    def _replicate(self, job: ReplicationJob, names: list[str], now: int) -> None:
+        """Send the write to the members `names`, and schedule the next hedge."""
+        delay = max(map(self._requests.hedge_delay, names), default=MIN_HEDGE_DELAY_NS)
+        if now + delay < job.until:
+            self._timers.set(job, now + delay, partial(self._hedge, job))
+        for name in names:
+            request = [RequestType.REPLICATE, job.request.shard, job.leaf]
+            if not self._requests.is_old_release(name):
+                request += self._unconfirmed_results(job.request.key, name, now)
+            on_response = partial(self._on_confirmation, job, name)
+            number = self._requests.send(name, request, job.until, on_response, now)
+            job.asked[name] = self._placement.running[name].epoch, number
+
+    def _unconfirmed_results(self, key: bytes, name: str, now: int) -> list[Any]:
+        """Return the results of the atomic operations on `key` that `name` may not have yet.
+
+        A write includes the effects of earlier operations, so it must carry their IDs too.
+        """
+        jobs = [job for job in self._atomic_jobs.get(key, ()) if name not in job.confirmed]
+        return [[job.request.id, job.result, job.until - now] for job in jobs]
+
+    def _hedge(self, job: ReplicationJob, now: int) -> None:
+        """Send the write to further members, unless a large value is still in transit."""
+        self._placement.refresh()
+        pending = [number for name, (_, number) in job.asked.items() if name not in job.confirmed]
+        is_progressing = any(self._requests.is_progressing(number, now) for number in pending)
+        job.hedges += not is_progressing
+        self._acknowledge_if_confirmed(job, now)
+        if job.respond is not None:
+            shortfall = job.request.need - len({*job.confirmed, self._membership.me.name})
+            names = [] if is_progressing else self._fallbacks(job, shortfall, job.confirmed)
+            self._replicate(job, names, now)
+
+    def _on_confirmation(
+        self, job: ReplicationJob, name: str, response: list[Any] | None, now: int
+    ) -> None:
+        if response is None:
+            return
+        request, latest = job.request, int(response[0]) if response else 0
+        if job.respond is not None and latest > request.stamp and self._is_outranked(job):
+            respond, job.respond = job.respond, None
+            self._timers.stop(job)
+            self._supersede(request, latest, job.until, respond, now)
+        self._count_ack(job, name, now)
+
+    def _is_outranked(self, job: ReplicationJob) -> bool:
+        """Return whether a later timestamp on another replica means that the write has lost.
+
+        If the write is no longer live here, a later write has simply overwritten it.
+        """
+        replica = self._replicas.copies.get(job.request.shard)
+        writes = () if replica is None else replica.shard.writes(job.request.key)
+        is_live = replica is None or any(write[1:3] == job.dot for write in writes)
+        return is_live and job.request.operation == Operation.PUT
+
+    def _count_ack(self, job: ReplicationJob, name: str, now: int) -> None:
+        job.confirmed.add(name)
+        self._acknowledge_if_confirmed(job, now)
+        is_finished = job.respond is None and job.confirmed.issuperset(job.asked)
+        if is_finished and job.request.operation != Operation.PUT:
+            self._forget_job(job, now)
+
+    def _acknowledge_if_confirmed(self, job: ReplicationJob, now: int) -> None:
+        if job.respond is None or len(job.confirmed) < job.request.need:
+            return
+        placement, shard = self._placement, job.request.shard
+        sources = [
+            n for n in job.asked if placement.is_alive(n) and placement.has_replica(n, shard)
+        ]
+        has_complete = self._replicas.is_complete(shard) or not job.confirmed.isdisjoint(sources)
+        if has_complete or not sources or job.hedges >= COMPLETE_REPLICA_HEDGES:
+            respond, job.respond = job.respond, None
+            self._timers.stop(job)
+            respond([STORED, *job.dot, job.result], now)
+
+    def _forget_job(self, job: ReplicationJob, _: int) -> None:
+        self._timers.stop((job, "forget"))
+        jobs = self._atomic_jobs.get(job.request.key, {})
+        jobs.pop(job, None)
+        if not jobs:
+            self._atomic_jobs.pop(job.request.key, None)
+
+    def _on_replicate(
+        self, _: Claim, request: list[Any], __: int, respond: Respond, now: int
+    ) -> None:
+        """Store an entry from another executor, and confirm it once it is on disk."""
+        shard_id, leaf, *results = request
+        keys = self._replicas.merge_write(shard_id, leaf)
+        for write_id, result, remaining in results:
+            self._remember(str(write_id), result, now + max(0, int(remaining)), now)
+        shard = self._replicas.copies[shard_id].shard
+        self._when_saved(partial(respond, [shard.latest(key)[0] for key in keys]), now)
+
+
+def _request_value(payload: Payload) -> bytes:
+    """Return the `WriteRequest.value` that results in `payload`."""
+    return b"" if payload is DELETED else encoded_value(payload)

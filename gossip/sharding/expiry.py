@@ -1,0 +1,303 @@
+"""Frees the expired entries and the tombstones of shards, and corrects wrong expiry times.
+
+The rules for time are those of the store (`replication/expiry.py`): an entry is hidden by cluster
+time, and deleted only once its expiry is confirmed. The member that executes a write computes the
+expiry time, and corrects it if its clock turns out to have been wrong.
+
+Purging an entry leaves only its dots, which remove the writes that this replica has seen. An older
+write that it has not seen would reappear. Therefore:
+
+* An expired entry is purged after a comparison in which no other holder had unseen writes. This
+  does not wait for absent members. If the replica may lack older writes, the entry is replaced by a
+  tombstone instead, which frees its value.
+* A tombstone is purged after a comparison with all participants, and only if no member is absent
+  or the horizon has been reached.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection
+from typing import NamedTuple
+
+from coterie.crdt import CausalContext
+from coterie.crdt.context import Dot
+from coterie.crdt.expiry import EXPIRY_UNIT_NS
+from coterie.crdt.fragment import Entry, Write
+from coterie.crdt.shard import Shard, encoded_value, expiry_of
+from coterie.crdt.values import DELETED, Expiring
+from coterie.gossip.cluster_clock import MAX_CLOCK_STEPS, ClockStep, ClusterClock
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.expiry import (
+    CLOCK_CHECK_INTERVAL_NS,
+    CORRECTION_DELAY_NS,
+    MAX_EXPIRED_KEYS_PER_SLICE,
+    OVERDUE_GRACE_NS,
+)
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+from .announcements import AbsentMember
+from .placement import Placement
+from .replicas import ShardReplicas
+
+TOMBSTONE_RETENTION_NS = 15 * SECOND
+"""Minimum age of a purged write. A delayed request that is older is rejected by the executor."""
+
+SCAN_INTERVAL_NS = OVERDUE_GRACE_NS
+"""Interval between scans for garbage. An entry must be expired in two consecutive scans, which
+gives its writer time to correct a wrong expiry time.
+"""
+
+
+class Garbage(NamedTuple):
+    """The entries of one replica that can be purged after a comparison, each with its writes."""
+
+    expired: dict[bytes, Entry]
+    tombstones: dict[bytes, Entry]
+
+
+class StepBoundary(NamedTuple):
+    """The local writes that were made before a clock step."""
+
+    step: int
+    """The `ClockStep.number` of the step."""
+    counters: dict[str, int]
+    """The latest counter of each local shard replica, by replica ID."""
+
+
+class ShardExpiry:
+    """Finds the garbage in the local replicas, and corrects expiry times after clock steps."""
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        placement: Placement,
+        replicas: ShardReplicas,
+        clock: ClusterClock,
+    ) -> None:
+        self._timing = shared.timing
+        self._timers = shared.timers.scope(ShardExpiry)
+        self._placement = placement
+        self._replicas = replicas
+        self._clock = clock
+        self.garbage: dict[int, Garbage] = {}
+        """The garbage that awaits a comparison, by shard."""
+        self._expired_before: dict[int, set[Dot]] = {}
+        """The writes that the previous scan found expired, by shard."""
+        self._untrusted_writes = self._all_writes()
+        """The writes made before the last start or host sleep, by shard. The clock may have been
+        set since, so they are not purged until the clock is trusted.
+        """
+        self._handled_steps = clock.step_count
+        self._boundaries: deque[StepBoundary] = deque(maxlen=MAX_CLOCK_STEPS + 1)
+        self._needs_confirmation = False
+
+    def _all_writes(self) -> dict[int, CausalContext]:
+        copies = self._replicas.copies
+        return {
+            number: each.shard.seen.copy() for number, each in copies.items() if each.shard.seen
+        }
+
+    def start(self, now: int) -> None:
+        """Start the periodic scan."""
+        self._timers.set("scan", now + SCAN_INTERVAL_NS, self._start_scan)
+
+    # Clock steps.
+
+    def read_clock(self, now: int) -> int:
+        """Return cluster time, and take note of any clock step. Call this before every write."""
+        present = self._clock()
+        if self._clock.step_count != self._handled_steps:
+            self._on_clock_step(now)
+        return present
+
+    def _on_clock_step(self, now: int) -> None:
+        shards = [replica.shard for replica in self._replicas.copies.values()]
+        counters = {each.replica: last for each in shards if (last := each.seen.last(each.replica))}
+        self._boundaries.append(StepBoundary(self._handled_steps + 1, counters))
+        if any(step.slept and step.number > self._handled_steps for step in self._clock.changes):
+            self._untrusted_writes = self._all_writes()
+        self._handled_steps = self._clock.step_count
+        self._replicas.forget_sizes()
+        self.garbage = {}
+        self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
+
+    def steps_since(self, dot: Dot) -> list[ClockStep]:
+        """Return the clock steps since a local replica wrote `dot`."""
+        for step, counters in self._boundaries:
+            if dot[1] <= counters.get(dot[0], 0):
+                return [each for each in self._clock.changes if each.number >= step]
+        return []
+
+    def is_based_on_clock(self, shard_id: int, key: bytes) -> bool:
+        """Return whether this member computed the expiry of `key`, with no clock step since."""
+        replica = self._replicas.copies[shard_id]
+        dot = replica.shard.last_dot(key)
+        is_own = dot[0] == replica.shard.replica and key not in replica.fixed_expiries
+        return is_own and not self.steps_since(dot)
+
+    def correct_writes(self, now: int) -> None:
+        """Start correcting the expiry of the writes that this process made before a clock step."""
+        self.read_clock(now)
+        self._needs_confirmation = False
+        if self._boundaries:
+            self._correct([*self._replicas.copies], now)
+
+    def _correct(self, shard_ids: list[int], now: int) -> None:
+        """Correct the next slice of `shard_ids`."""
+        self._clock()
+        if self._clock.step_count != self._handled_steps:
+            self._on_clock_step(now)
+            return
+        count = 0
+        while shard_ids and count < MAX_EXPIRED_KEYS_PER_SLICE:
+            count += self._correct_shard(shard_ids.pop())
+        if shard_ids:
+            self._timers.set("correct", now + MILLISECOND, lambda at: self._correct(shard_ids, at))
+        elif self._needs_confirmation:
+            self._await_confirmation(now)
+
+    def _await_confirmation(self, now: int) -> None:
+        action = self.correct_writes if self._clock.is_confirmed else self._await_confirmation
+        self._timers.set("confirm", now + CLOCK_CHECK_INTERVAL_NS, action)
+
+    def _correct_shard(self, shard_id: int) -> int:
+        """Rewrite the local writes of a replica with their intended TTL. Return the keys examined.
+
+        A rewritten entry keeps its timestamp, so a later write by another member still wins.
+        """
+        replica = self._replicas.copies.get(shard_id)
+        if replica is None:
+            return 0
+        keys = replica.shard.expiring_keys()
+        for key in keys:
+            for stamp, writer, counter, payload in replica.shard.writes(key)[:1]:
+                end = expiry_of(payload)
+                if not end or writer != replica.shard.replica or key in replica.fixed_expiries:
+                    continue
+                offset = self._clock.correction(self.steps_since((writer, counter)))
+                self._needs_confirmation |= offset is None
+                if offset:
+                    end = max(1, end + offset // EXPIRY_UNIT_NS)
+                    corrected = Expiring.of(end, encoded_value(payload))
+                    self._replicas.write(shard_id, key, corrected, stamp)
+        return len(keys)
+
+    # Finding garbage.
+
+    def _start_scan(self, now: int) -> None:
+        copies = self._replicas.copies
+        self._expired_before = {n: dots for n, dots in self._expired_before.items() if n in copies}
+        self.garbage = {}
+        self._scan([*copies], now)
+
+    def _scan(self, shard_ids: list[int], now: int) -> None:
+        """Scan the next slice of `shard_ids`."""
+        self.read_clock(now)
+        # Purge nothing until the expiry times have been corrected.
+        if "correct" in self._timers:
+            shard_ids = []
+        if self._untrusted_writes and self._clock.is_trusted:
+            self._untrusted_writes = {}
+        self._placement.refresh()
+        absent, count = self._placement.absent(), 0
+        bounds = self._clock.certain(), self._clock.confirmed()
+        tombstone_bound, unreachable = self.tombstone_bound(absent), self._placement.unreachable()
+        while shard_ids and count < 4 * MAX_EXPIRED_KEYS_PER_SLICE:
+            shard_id = shard_ids.pop()
+            replica = self._replicas.copies.get(shard_id)
+            if replica is None or not len(replica.shard):
+                continue
+            shard = replica.shard
+            may_lack_writes = bool(unreachable >> shard_id & 1) or any(
+                loss_marker(name, member) in shard.seen for name, member in absent.items()
+            )
+            expired = self._find_expired(shard_id, bounds, may_lack_writes=may_lack_writes)
+            tombstones = {
+                key: shard.writes(key)
+                for key in shard.tombstones
+                if shard.latest(key)[0] < tombstone_bound
+            }
+            count += len(self._expired_before.get(shard_id, ())) + len(shard.tombstones)
+            if expired or tombstones:
+                self.garbage[shard_id] = Garbage(expired, tombstones)
+        if shard_ids:
+            self._timers.set("scan", now + MILLISECOND, lambda at: self._scan(shard_ids, at))
+        else:
+            self.start(now)
+
+    def tombstone_bound(self, absent: Collection[str]) -> int:
+        """Return the timestamp below which tombstones can be purged while `absent` are away."""
+        retention = TOMBSTONE_RETENTION_NS
+        if absent:
+            count = sum(len(each.shard.tombstones) for each in self._replicas.copies.values())
+            if count < self._timing.horizon_events:
+                retention = max(self._timing.horizon, retention)
+        return self._clock.confirmed() - retention
+
+    def _find_expired(
+        self, shard_id: int, bounds: tuple[int, int], *, may_lack_writes: bool
+    ) -> dict[bytes, Entry]:
+        """Return the expired entries that can be purged, and turn the others into tombstones.
+
+        `bounds` holds the times up to which local writes and other writes have certainly expired.
+        """
+        replica = self._replicas.copies[shard_id]
+        shard, before = replica.shard, self._expired_before.pop(shard_id, set())
+        keys = shard.expired_keys()
+        if not keys:
+            return {}
+        self._expired_before[shard_id] = {shard.last_dot(key) for key in keys}
+        expired = {}
+        for key in keys:
+            entry = shard.writes(key)
+            stamp, bound = entry[0][0], self._expired_until(shard_id, shard, key, entry[0], bounds)
+            if entry[0][1:3] not in before or not _has_expired(entry[0], bound):
+                continue
+            hides_older = not all(
+                _has_expired(write, self._expired_until(shard_id, shard, key, write, bounds))
+                for write in entry[1:]
+            )
+            if may_lack_writes or hides_older or stamp > bound:
+                self._replicas.write(shard_id, key, DELETED, stamp)
+            elif stamp < bound - TOMBSTONE_RETENTION_NS:
+                expired[key] = entry
+        return expired
+
+    def _expired_until(
+        self, shard_id: int, shard: Shard, key: bytes, write: Write, bounds: tuple[int, int]
+    ) -> int:
+        """Return the latest expiry time at which `write` can be trusted to have expired."""
+        dot = write[1:3]
+        if dot in self._untrusted_writes.get(shard_id, ()):
+            return 0
+        is_own = (
+            dot[0] == shard.replica and key not in self._replicas.copies[shard_id].fixed_expiries
+        )
+        if is_own and not any(step.slept for step in self.steps_since(dot)):
+            return bounds[0]
+        return bounds[1]
+
+    # Purging.
+
+    def purge(self, shard_id: int, garbage: Garbage, tombstone_bound: int) -> None:
+        """Purge `garbage` after a comparison in which no other holder had unseen writes.
+
+        Tombstones are purged only if their timestamp is below `tombstone_bound`.
+        """
+        shard = self._replicas.copies[shard_id].shard
+        entries = garbage.expired | {
+            key: entry for key, entry in garbage.tombstones.items() if entry[0][0] < tombstone_bound
+        }
+        self._replicas.purge(
+            shard_id, [key for key in entries if shard.writes(key) == entries[key]]
+        )
+
+
+def loss_marker(name: str, member: AbsentMember) -> Dot:
+    """Return the dot that marks a replica as having been rebuilt without the absent `member`."""
+    return f"lost {name}", max(1, member.epoch)
+
+
+def _has_expired(write: Write, present: int) -> bool:
+    return 0 < expiry_of(write[3]) * EXPIRY_UNIT_NS <= present

@@ -1,0 +1,427 @@
+"""Reads the entries of sharded maps, wherever they are stored.
+
+A read queries the complete replicas, starting with the local replica, until one of them has this
+member's latest write to the key. If none has that write any longer, any complete replica will do. A
+slow replica is hedged with a request to the next, and the first sufficient response wins.
+
+If no complete replica responds, incomplete replicas may still have the entry. An entry that they do
+not have is reported as unreachable rather than absent: at once if all replicas are on members that
+have failed, and otherwise at the caller's deadline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+from coterie.crdt import HybridClock
+from coterie.crdt.context import Dot
+from coterie.crdt.shard import encoded_value, expiry_of, is_visible
+from coterie.crdt.values import Value
+from coterie.gossip.member import Claim
+from coterie.gossip.peer_context import PeerContext
+
+from .placement import Placement
+from .replicas import ShardReplicas
+from .requests import MIN_HEDGE_DELAY_NS, RequestType, Respond, ShardRequests
+
+INCOMPLETE_ABSENT, INCOMPLETE_FOUND, AUTHORITATIVE, HAS_OWN_WRITES = 0, 1, 2, 3
+"""How authoritative a read response is, in increasing order.
+
+The first two come from an incomplete replica, without and with a value. The third comes from a
+complete replica, and the last from a complete replica that also has the reader's own writes.
+"""
+
+MAX_RESPONSE_BYTES = 2**20
+"""A response includes no further entries once it exceeds this size."""
+
+MAX_TRACKED_OWN_WRITES = 20
+"""For how many keys of each shard a member remembers its latest write, for read-your-writes."""
+
+MAX_FALLBACK_MEMBERS = 4
+"""How many members after the holders are searched if no complete replica responds."""
+
+ShardKey = tuple[int, bytes]
+"""A shard number and a key, or a key prefix when listing."""
+
+
+class ShardReadResult(NamedTuple):
+    """A replica's response to the read of a key."""
+
+    kind: int
+    stamp: int
+    value: bytes | None
+    """The encoded value, or None if there is no entry."""
+    end: int = 0
+    """The expiry time in tenths of a second since the Unix epoch, or 0 if the entry has no TTL."""
+
+
+NO_REPLICA = ShardReadResult(INCOMPLETE_ABSENT, 0, None)
+
+
+class ShardListing(NamedTuple):
+    """Consecutive entries of a map in a single shard."""
+
+    entries: list[tuple[bytes, bytes]]
+    """Keys and encoded values, in key order."""
+    has_more: bool
+    """Whether further entries may follow, which did not fit in the response."""
+
+
+@dataclass(slots=True, eq=False)
+class Query:
+    """A request to one member, for some of the keys of a read."""
+
+    name: str
+    epoch: int
+    hedge_at: int
+    number: int = 0
+    is_answered: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class PendingRead:
+    """A read in progress, of either individual keys or all keys with a prefix."""
+
+    request_type: RequestType
+    unresolved: dict[ShardKey, dict[str, Query]]
+    """The unresolved keys, each with its latest query to each member."""
+    until: int
+    done: Callable[[dict[ShardKey, Any], int], None] | None
+    best: dict[ShardKey, Any] = field(default_factory=dict)
+    after: Mapping[int, bytes] = field(default_factory=dict)
+    """For a listing, the key in each shard after which to start."""
+    in_flight: dict[Query, None] = field(default_factory=dict)
+
+
+class ShardReader:
+    """Performs this member's reads, and serves the reads of other members.
+
+    Args:
+        is_ready: Returns whether this member can locate the replicas.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        placement: Placement,
+        replicas: ShardReplicas,
+        requests: ShardRequests,
+        clock: HybridClock,
+        is_ready: Callable[[], bool],
+    ) -> None:
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(ShardReader)
+        self._placement = placement
+        self._replicas = replicas
+        self._requests = requests
+        self._clock = clock
+        self._is_ready = is_ready
+        self.own_writes: dict[int, dict[bytes, Dot]] = {}
+        """The dots of the local application's latest acknowledged writes, by shard and key."""
+        requests.handlers[RequestType.READ] = self._on_read
+        requests.handlers[RequestType.LIST] = self._on_list
+
+    def record_own_write(self, shard: int, key: bytes, dot: Dot) -> None:
+        """Make later reads of `key` look for a replica that has the write `dot`."""
+        own = self.own_writes.setdefault(shard, {})
+        own.pop(key, None)
+        own[key] = dot
+        if len(own) > MAX_TRACKED_OWN_WRITES:
+            del own[next(iter(own))]
+
+    def _own_dots(self, shard: int, key: bytes) -> tuple[Dot, ...]:
+        own = self.own_writes.get(shard)
+        return (own[key],) if own and key in own else ()
+
+    def get_local(self, shard: int, key: bytes) -> Value:
+        """Return the value of `key` in the local replica, or `DELETED` if it has no entry.
+
+        Return None if the replica is missing, incomplete, or behind this member's own writes.
+        """
+        if not self._replicas.is_complete(shard):
+            return None
+        replica = self._replicas.copies[shard].shard
+        for dot in self._own_dots(shard, key):
+            if dot not in replica.seen:
+                return None
+        return replica.lookup(key)[1]
+
+    def get(
+        self,
+        keys: Iterable[ShardKey],
+        until: int,
+        now: int,
+        done: Callable[[dict[ShardKey, ShardReadResult], int], None],
+    ) -> None:
+        """Read the entries identified by `keys`, and pass the results to `done`."""
+        read = PendingRead(RequestType.READ, {location: {} for location in keys}, until, done)
+        self._advance(read, now)
+
+    def list_entries(
+        self,
+        after: Mapping[int, bytes],
+        prefix: bytes,
+        until: int,
+        now: int,
+        done: Callable[[dict[ShardKey, ShardListing], int], None],
+    ) -> None:
+        """List the next entries whose keys start with `prefix`, and pass the results to `done`.
+
+        `after` maps each shard to the key after which its listing starts. Unreachable shards are
+        omitted from the results.
+        """
+        unresolved: dict[ShardKey, dict[str, Query]] = {(shard, prefix): {} for shard in after}
+        self._advance(PendingRead(RequestType.LIST, unresolved, until, done, after=after), now)
+
+    # Choosing the members to query.
+
+    def _advance(self, read: PendingRead, now: int) -> None:
+        """Send the queries that are due, or finish the read."""
+        if read.done is None:
+            return
+        by_name = self._plan_queries(read, now) if self._is_ready() else {}
+        if not read.unresolved or now >= read.until:
+            self._finish(read, now)
+            return
+        self._timers.set(read, min(now + MIN_HEDGE_DELAY_NS, read.until), partial(self._poll, read))
+        for name, locations in by_name.items():
+            hedge_at = now + self._requests.hedge_delay(name)
+            query = Query(name, self._placement.running[name].epoch, hedge_at)
+            for location in locations:
+                read.unresolved[location][name] = query
+            read.in_flight[query] = None
+            request = self._request(read, locations, is_old=self._requests.is_old_release(name))
+            on_response = partial(self._on_response, read, query, locations)
+            query.number = self._requests.send(name, request, read.until, on_response, now)
+
+    def _poll(self, read: PendingRead, now: int) -> None:
+        for query in read.in_flight:
+            if self._requests.is_progressing(query.number, now):
+                query.hedge_at = now + self._requests.hedge_delay(query.name)
+        self._advance(read, now)
+
+    def _finish(self, read: PendingRead, now: int) -> None:
+        done, read.done = read.done, None
+        self._timers.stop(read)
+        for query in read.in_flight:
+            self._requests.cancel(query.number)
+        if done is not None:
+            done(read.best, now)
+
+    def _plan_queries(self, read: PendingRead, now: int) -> dict[str, list[ShardKey]]:
+        """Read the local replicas, resolve what can be resolved, and return the keys to query."""
+        self._read_locally(read)
+        by_name: dict[str, list[ShardKey]] = {}
+        unreachable: int | None = None
+        for location, queries in [*read.unresolved.items()]:
+            pending = [q for q in queries.values() if self._is_pending(q)] if queries else []
+            if pending and any(now < query.hedge_at for query in pending):
+                continue
+            names = self._unasked_members(read, location)
+            if not names and not self._awaits_response(read, location, pending):
+                unreachable = self._placement.unreachable() if unreachable is None else unreachable
+                if _has_result(read.best.get(location)) or unreachable >> location[0] & 1:
+                    del read.unresolved[location]
+                else:
+                    names = self._members_to_retry(location, queries, now)
+            for name in names:
+                by_name.setdefault(name, []).append(location)
+        return by_name
+
+    def _is_current(self, query: Query | None) -> bool:
+        """Return whether `query` went to a process that is still running."""
+        claim = None if query is None else self._placement.running.get(query.name)
+        return query is not None and claim is not None and claim.epoch == query.epoch
+
+    def _is_pending(self, query: Query) -> bool:
+        return not query.is_answered and self._is_current(query)
+
+    def _unasked_members(self, read: PendingRead, location: ShardKey) -> list[str]:
+        """Return the next complete replica to query, or else all members that may have the key."""
+        placement, shard = self._placement, location[0]
+        me, queries = self._membership.me.name, read.unresolved[location]
+        for name in placement.complete_replica_members(shard):
+            if name != me and not self._is_current(queries.get(name)):
+                return [name]
+        if read.request_type == RequestType.LIST:
+            return []
+        names = placement.order(shard)[: placement.copies + MAX_FALLBACK_MEMBERS]
+        names += [
+            name
+            for name, status in placement.statuses.items()
+            if name not in names and (status.is_leaving or placement.has_replica(name, shard))
+        ]
+        return [name for name in names if name != me and not self._is_current(queries.get(name))]
+
+    def _awaits_response(self, read: PendingRead, location: ShardKey, pending: list[Query]) -> bool:
+        """Return whether a late response from a complete replica could improve the result."""
+        placement, has_result = self._placement, _has_result(read.best.get(location))
+        return any(
+            placement.has_replica(query.name, location[0])
+            and (placement.is_alive(query.name) or not has_result)
+            for query in pending
+        )
+
+    def _members_to_retry(
+        self, location: ShardKey, queries: dict[str, Query], now: int
+    ) -> list[str]:
+        """Return the members whose replicas may have become complete since they responded."""
+        return [
+            name
+            for name in self._placement.complete_replica_members(location[0])
+            if name in queries and queries[name].is_answered and now >= queries[name].hedge_at
+        ]
+
+    # Requests and responses.
+
+    def _read_locally(self, read: PendingRead) -> None:
+        present, copies = self._clock.present(), self._replicas.copies
+        locations = [location for location in read.unresolved if location[0] in copies]
+        if read.request_type == RequestType.LIST:
+            after = [read.after[shard] for shard, _ in locations]
+            listings = self._list_page(locations, after, present, self._replicas.is_complete)
+            self._record_listings(read, locations, listings)
+            return
+        for location in locations:
+            shard, key = location
+            is_complete = self._replicas.is_complete(shard)
+            found = self._read_key(shard, key, self._own_dots(shard, key), present, is_complete)
+            _record_result(read, location, found)
+
+    def _request(self, read: PendingRead, locations: list[ShardKey], *, is_old: bool) -> list[Any]:
+        """Build a request. It includes the time, so that the responder's clock hides no entry."""
+        request: list[Any] = [
+            read.request_type,
+            locations,
+            [self._own_dots(*at) for at in locations],
+        ]
+        if not is_old:
+            request.append(self._clock.present())
+            if read.request_type == RequestType.LIST:
+                request.append([read.after[shard] for shard, _ in locations])
+        return request
+
+    def _on_response(
+        self,
+        read: PendingRead,
+        query: Query,
+        locations: list[ShardKey],
+        response: list[Any] | None,
+        now: int,
+    ) -> None:
+        query.is_answered = True
+        read.in_flight.pop(query, None)
+        if response is not None and read.request_type == RequestType.LIST:
+            if self._requests.is_old_release(query.name):
+                response = [None if each is None else [each, False] for each in response]
+            self._record_listings(read, locations, response)
+        elif response:
+            for location, result in zip(locations, response, strict=False):
+                _record_result(read, location, ShardReadResult(*result))
+            # These keys did not fit in the response, so the same member must be queried again.
+            for location in locations[len(response) :]:
+                read.unresolved.get(location, {}).pop(query.name, None)
+        self._advance(read, now)
+
+    def _record_listings(
+        self, read: PendingRead, locations: list[ShardKey], listings: list[Any]
+    ) -> None:
+        for index, location in enumerate(locations):
+            # A response omits the shards that did not fit.
+            listing = listings[index] if index < len(listings) else ([], True)
+            if listing is not None and location in read.unresolved:
+                after = read.after[location[0]]
+                entries = [(key, value) for key, value in listing[0] if key > after]
+                read.best[location] = ShardListing(entries, bool(listing[1]))
+                del read.unresolved[location]
+
+    # Serving reads.
+
+    def _on_read(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
+        locations, own, *rest = request
+        present = rest[0] if rest else self._clock.present()
+        found, size = list[ShardReadResult](), 0
+        for (shard, key), dots in zip(locations, own, strict=True):
+            result = self._read_key(
+                shard, key, dots, present, self._replicas.is_authoritative(shard)
+            )
+            found.append(result)
+            size += len(result.value or b"")
+            if size > MAX_RESPONSE_BYTES:
+                break
+        respond(found, now)
+
+    def _read_key(
+        self, shard: int, key: bytes, own: Iterable[Dot], present: int, is_complete: bool
+    ) -> ShardReadResult:
+        replica = self._replicas.copies.get(shard)
+        if replica is None:
+            return NO_REPLICA
+        stamp, payload = replica.shard.latest(key)
+        data = encoded_value(payload) if is_visible(payload, present) else None
+        kind = HAS_OWN_WRITES
+        if not is_complete:
+            kind = INCOMPLETE_ABSENT if data is None else INCOMPLETE_FOUND
+        elif own and not all(dot in replica.shard.seen for dot in own):
+            kind = AUTHORITATIVE
+        return ShardReadResult(kind, stamp, data, expiry_of(payload))
+
+    def _on_list(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
+        locations, _, *rest = request
+        is_complete = self._replicas.is_authoritative
+        if rest:
+            respond(self._list_page(locations, rest[1], rest[0], is_complete), now)
+            return
+        # A member of 0.3.0 expects whole shards.
+        after, present = [b""] * len(locations), self._clock.present()
+        listings = self._list_page(locations, after, present, is_complete, splits_shards=False)
+        respond([None if each is None else each[0] for each in listings], now)
+
+    def _list_page(
+        self,
+        locations: list[ShardKey],
+        after: list[bytes],
+        present: int,
+        is_complete: Callable[[int], bool],
+        *,
+        splits_shards: bool = True,
+    ) -> list[ShardListing | None]:
+        """List the local replicas up to the size limit. An incomplete replica yields None."""
+        listings, size = list[ShardListing | None](), 0
+        for (shard, prefix), start in zip(locations, after, strict=True):
+            if not is_complete(shard):
+                listings.append(None)
+                continue
+            leaves = self._replicas.copies[shard].shard.leaves(present)
+            wanted = {key: each for key, each in leaves if key > start and key.startswith(prefix)}
+            entries = list[tuple[bytes, bytes]]()
+            for key in sorted(wanted):
+                if size > MAX_RESPONSE_BYTES and (splits_shards or not entries):
+                    break
+                entries.append((key, encoded_value(wanted[key])))
+                size += len(key) + len(entries[-1][1])
+            if wanted and not entries and not splits_shards:
+                break
+            listings.append(ShardListing(entries, len(entries) < len(wanted)))
+        return listings
+
+
+def _record_result(read: PendingRead, location: ShardKey, found: ShardReadResult) -> None:
+    """Combine `found` with the earlier results for `location`."""
+    if location not in read.unresolved:
+        return
+    best = read.best.get(location)
+    if best is not None:
+        latest = found if found.stamp >= best.stamp else best
+        found = latest._replace(kind=max(found.kind, best.kind))
+    read.best[location] = found
+    if found.kind == HAS_OWN_WRITES:
+        del read.unresolved[location]
+
+
+def _has_result(best: ShardReadResult | None) -> bool:
+    """Return whether the responses so far show a value, or prove that there is none."""
+    return best is not None and (best.kind >= AUTHORITATIVE or best.value is not None)

@@ -1,0 +1,269 @@
+"""The shard replicas on this member: their state, their sizes and their records on disk.
+
+The key of a record is the shard number in two bytes, followed by the key of a leaf,
+`CONTEXT_RECORD_KEY` or `COMPLETE_MARKER_KEY`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from coterie.crdt import HybridClock
+from coterie.crdt.clock import MAX_TIMESTAMP
+from coterie.crdt.expiry import EXPIRY_UNIT_NS
+from coterie.crdt.fragment import Entry, Payload
+from coterie.crdt.shard import CONTEXT_RECORD_KEY, Shard, encoded_value, expiry_of
+
+from . import shard_numbers
+from .shard_numbers import bit_positions, check_shard_id
+
+COMPLETE_MARKER_KEY = b"w"
+"""Key of the persisted record that marks a replica as complete. Leaf keys begin with byte 2."""
+
+COMPLETE_MARKER, UNVERIFIED_MARKER = b"1", b"u"
+"""The values of that record."""
+
+
+class ShardSize(NamedTuple):
+    """The visible entries of a replica."""
+
+    entries: int
+    bytes: int
+    valid_until: int
+    """The cluster time at which the first of these entries expires."""
+
+
+@dataclass(slots=True, eq=False)
+class ShardReplica:
+    """This member's replica of a shard."""
+
+    shard: Shard
+    version: int = 0
+    """Incremented whenever the data changes."""
+    size: ShardSize = ShardSize(0, 0, MAX_TIMESTAMP)  # noqa: RUF009  # immutable
+    """The size when the replica was last measured."""
+    unsaved_writer: str | None = None
+    """The writer whose latest dots are on disk only in the records of their leaves. None means that
+    the record of the context is current, and "" that it may lack the dots of any writer.
+    """
+    fixed_expiries: set[bytes] = field(default_factory=set)
+    """The keys for which this member wrote an expiry time that is not based on its own clock."""
+
+    # The remaining fields belong to `Rebalancer`.
+
+    is_handing_off: bool = False
+    """Whether the replica is being handed off, because this member is no longer a holder."""
+    holder_since: int = 0
+    """When this member became a holder."""
+    last_match: tuple[int, bytes] = -1, b""
+    """The version at which all complete replicas matched, and the participant hash at the time."""
+    compare_at: int = 0
+    deferral: tuple[int, bytes] = 0, b""
+    """The time until which catch-up is deferred, and the membership for which that is valid."""
+    is_blocked: bool = False
+    """Whether the replica has everything that running members have, and waits for an absent one."""
+
+
+class ShardReplicas:
+    """The shard replicas stored on this member.
+
+    Args:
+        replica: The replica ID of this process, from which the IDs of shard replicas are derived.
+        save: Persists a record, or deletes it if the value is None. None disables persistence.
+    """
+
+    def __init__(
+        self, replica: str, clock: HybridClock, save: Callable[[bytes, bytes | None], None] | None
+    ) -> None:
+        self._replica = replica
+        self._replicas_created = 0
+        self._clock = clock
+        self._save_record = save
+        self.copies: dict[int, ShardReplica] = {}
+        self.complete = 0
+        """A bitmap of the complete replicas. Only these may report that an entry does not exist."""
+        self.once_complete = 0
+        """A bitmap of the replicas that are complete, or were complete before the restart."""
+        self.unverified = 0
+        """A bitmap of the replicas that became complete only because this member was alone."""
+        self.version = 0
+        """Incremented whenever a replica is created, changed or dropped."""
+        self._unmeasured: set[int] = set()
+        self._bytes = 0
+        self._sizes_valid_until = MAX_TIMESTAMP
+
+    def copy(self, shard_id: int) -> ShardReplica:
+        """Return the local replica of a shard, creating it if necessary."""
+        if check_shard_id(shard_id) not in self.copies:
+            # Use a fresh replica ID, because the new replica may not know the writes of a dropped
+            # predecessor and must not reuse its dots.
+            self._replicas_created += 1
+            shard = Shard(f"{self._replica}{self._replicas_created}", self._clock)
+            self.copies[shard_id] = ShardReplica(shard)
+            self.version += 1
+        return self.copies[shard_id]
+
+    def is_complete(self, shard_id: int) -> bool:
+        """Return whether this member has a complete replica of a shard."""
+        return bool(self.complete >> shard_id & 1)
+
+    def is_authoritative(self, shard_id: int) -> bool:
+        """Return whether other members may rely on the local replica being complete."""
+        return self.is_complete(shard_id) and not self.unverified >> shard_id & 1
+
+    def has_data(self) -> bool:
+        """Return whether any replica has seen a write."""
+        return any(replica.shard.seen for replica in self.copies.values())
+
+    # Changes.
+
+    def write(self, shard_id: int, key: bytes, payload: Payload, stamp: int) -> Entry:
+        """Write `payload` to `key`, and return the writes that it replaces."""
+        replaced = self.copy(shard_id).shard.write(key, payload, stamp)
+        self._on_leaf_changed(shard_id, key)
+        return replaced
+
+    def merge_write(self, shard_id: int, data: bytes) -> list[bytes]:
+        """Merge the output of `Shard.leaf`, and return the keys that it contains."""
+        keys = self.copy(shard_id).shard.merge_write(data)
+        for key in keys:
+            self._on_leaf_changed(shard_id, key)
+        return keys
+
+    def merge_missing(self, shard_id: int, data: bytes) -> None:
+        """Merge the output of `Shard.encode_missing`."""
+        shard = self.copy(shard_id).shard
+        before = shard.seen.copy()
+        keys = shard.merge_missing(data)
+        if keys or shard.seen != before:
+            self.mark_changed(shard_id, keys)
+
+    def purge(self, shard_id: int, keys: Iterable[bytes]) -> None:
+        """Remove deleted or expired entries. Other replicas do the same, so no repair is needed."""
+        replica = self.copies[shard_id]
+        purged = [key for key in keys if replica.shard.purge(key)]
+        if purged:
+            replica.fixed_expiries.difference_update(purged)
+            self._save(shard_id, purged, with_context=True)
+
+    def mark_changed(self, shard_id: int, keys: Iterable[bytes]) -> None:
+        """Record that `keys` and the causal context of a replica have changed, and persist them."""
+        self._count_change(shard_id).fixed_expiries.difference_update(keys)
+        self._save(shard_id, keys, with_context=True)
+
+    def _count_change(self, shard_id: int) -> ShardReplica:
+        replica = self.copies[shard_id]
+        replica.version += 1
+        self.version += 1
+        self._unmeasured.add(shard_id)
+        return replica
+
+    def _on_leaf_changed(self, shard_id: int, key: bytes) -> None:
+        """Persist a single write. Save the context only if needed, as it grows with restarts."""
+        replica = self._count_change(shard_id)
+        replica.fixed_expiries.discard(key)
+        if self._save_record is None:
+            return
+        entry, seen = replica.shard.writes(key), replica.shard.seen
+        writer = entry[0][1] if len(entry) == 1 else ""
+        is_in_leaf = (
+            bool(writer)
+            and replica.unsaved_writer in (None, writer)
+            and seen.seen(writer) == seen.last(writer)
+        )
+        replica.unsaved_writer = writer
+        self._save(shard_id, [key], with_context=not is_in_leaf)
+
+    def _save(self, shard_id: int, keys: Iterable[bytes], *, with_context: bool) -> None:
+        if self._save_record is None:
+            return
+        replica, prefix = self.copies[shard_id], shard_id.to_bytes(2, "big")
+        for key in keys:
+            self._save_record(prefix + key, replica.shard.record(key))
+        if with_context:
+            self._save_record(prefix + CONTEXT_RECORD_KEY, replica.shard.record(CONTEXT_RECORD_KEY))
+            replica.unsaved_writer = None
+
+    def set_complete(self, shard_id: int, *, is_verified: bool = True) -> None:
+        """Mark a replica as complete."""
+        bit = 1 << shard_id
+        self.complete |= bit
+        self.once_complete |= bit
+        self.unverified = self.unverified & ~bit if is_verified else self.unverified | bit
+        self._save_marker(shard_id, COMPLETE_MARKER if is_verified else UNVERIFIED_MARKER)
+
+    def revoke(self, shards: int) -> None:
+        """Mark the replicas in the bitmap `shards` as never having been complete."""
+        for shard_id in bit_positions(shards & self.once_complete):
+            self._save_marker(shard_id, None)
+        self.complete &= ~shards
+        self.once_complete &= ~shards
+        self.unverified &= ~shards
+
+    def _save_marker(self, shard_id: int, marker: bytes | None) -> None:
+        self.version += 1
+        if self._save_record is not None:
+            self._save_record(shard_id.to_bytes(2, "big") + COMPLETE_MARKER_KEY, marker)
+
+    def drop(self, shard_id: int) -> None:
+        """Delete a replica from memory and disk."""
+        self.revoke(1 << shard_id)
+        replica, prefix = self.copies.pop(shard_id), shard_id.to_bytes(2, "big")
+        self.version += 1
+        self._bytes -= replica.size.bytes
+        self._unmeasured.discard(shard_id)
+        if self._save_record is not None:
+            for key in (*replica.shard.all_keys(), CONTEXT_RECORD_KEY):
+                self._save_record(prefix + key, None)
+
+    def load(self, records: dict[bytes, bytes]) -> None:
+        """Restore the replicas persisted by a previous run. They need to catch up first."""
+        found: dict[int, dict[bytes, bytes]] = {}
+        for key, record in records.items():
+            shard_id = int.from_bytes(key[:2], "big") % shard_numbers.SHARDS
+            found.setdefault(shard_id, {})[key[2:]] = record
+        for shard_id, entries in found.items():
+            marker = entries.pop(COMPLETE_MARKER_KEY, None)
+            self.once_complete |= (marker is not None) << shard_id
+            self.unverified |= (marker == UNVERIFIED_MARKER) << shard_id
+            replica = self.copy(shard_id)
+            replica.shard.load(entries)
+            replica.unsaved_writer = ""
+            self._unmeasured.add(shard_id)
+
+    # Sizes.
+
+    def forget_sizes(self) -> None:
+        """Discard the measurements, because a clock step may have made entries visible again."""
+        self._unmeasured.update(self.copies)
+
+    def measure(self) -> int:
+        """Update the `size` of every replica, and return the total in bytes."""
+        if not self.copies:
+            return 0
+        present = self._clock.present()
+        if present >= self._sizes_valid_until:
+            expiries = {number: each.size.valid_until for number, each in self.copies.items()}
+            self._unmeasured.update(number for number in expiries if expiries[number] <= present)
+            self._sizes_valid_until = min(
+                (expiry for expiry in expiries.values() if expiry > present), default=MAX_TIMESTAMP
+            )
+        while self._unmeasured:
+            replica = self.copies[self._unmeasured.pop()]
+            size = _measure(replica.shard, present)
+            self._bytes += size.bytes - replica.size.bytes
+            self._sizes_valid_until = min(self._sizes_valid_until, size.valid_until)
+            replica.size = size
+        return self._bytes
+
+
+def _measure(shard: Shard, present: int) -> ShardSize:
+    count, size, valid_until = 0, 0, MAX_TIMESTAMP
+    for key, payload in shard.leaves(present):
+        count += 1
+        size += len(key) + len(encoded_value(payload))
+        if end := expiry_of(payload):
+            valid_until = min(valid_until, end * EXPIRY_UNIT_NS)
+    return ShardSize(count, size, valid_until)

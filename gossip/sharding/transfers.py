@@ -1,0 +1,144 @@
+"""Transfers the data that a comparison has found missing, one bounded RPC at a time."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from coterie.crdt import CausalContext
+from coterie.crdt.shard import decode_summary
+from coterie.gossip.member import Claim
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import SECOND
+
+from .placement import Placement
+from .replicas import ShardReplicas
+from .requests import RequestType, Respond, ShardRequests
+from .shard_numbers import check_shard_id
+
+SHARD_RPC_TIMEOUT_NS = 2 * SECOND
+"""Minimum time that a comparison or transfer waits for a response."""
+
+MAX_TRANSFER_NS = 3600 * SECOND
+"""Maximum duration of a transfer that keeps making progress."""
+
+MAX_TRANSFER_BYTES = 256 * 1024
+"""Approximate limit on the bytes transferred by a single RPC, a few milliseconds of work."""
+
+MAX_TRANSFER_SHARDS = 64
+
+
+class Move(NamedTuple):
+    """A pending transfer of a shard's missing data to or from member `name`."""
+
+    name: str
+    shard: int
+    seen: CausalContext | None
+    """The member's causal context for a push, or None for a fetch."""
+
+
+class Transfers:
+    """Runs the queued transfers, and serves the transfers of other members.
+
+    Args:
+        on_finished: Called with the current time when the queued transfers have moved data.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        placement: Placement,
+        replicas: ShardReplicas,
+        requests: ShardRequests,
+        on_finished: Callable[[int], None],
+    ) -> None:
+        self._membership = shared.membership
+        self._placement = placement
+        self._replicas = replicas
+        self._requests = requests
+        self._on_finished = on_finished
+        self.moves: deque[Move] = deque()
+        self.is_active = False
+        self.progressed_at = 0
+        """When the latest transfer moved data."""
+        self._started_at = 0
+        requests.handlers[RequestType.FETCH] = self._on_fetch
+        requests.handlers[RequestType.PUSH] = self._on_push
+
+    def rpc_timeout(self) -> int:
+        """Return the timeout for a request that makes no progress."""
+        return max(SHARD_RPC_TIMEOUT_NS, 2 * self._membership.rtt.round_timeout())
+
+    def start(self, now: int) -> None:
+        """Start the transfers in `moves`, grouped by member and direction."""
+        self.moves = deque(sorted(self.moves, key=lambda move: (move.seen is not None, move.name)))
+        self._started_at = now
+        self._send_next(now)
+
+    def _send_next(self, now: int) -> None:
+        copies, moves = self._replicas.copies, self.moves
+        self.is_active = bool(moves)
+        if not moves:
+            return
+        name, is_fetch, batch = moves[0].name, moves[0].seen is None, list[Move]()
+        while moves and len(batch) < MAX_TRANSFER_SHARDS:
+            if moves[0].name != name or (moves[0].seen is None) != is_fetch:
+                break
+            batch.append(moves.popleft())
+        batch = [move for move in batch if move.shard in copies]
+        if is_fetch:
+            summaries = [copies[move.shard].shard.summary() for move in batch]
+            request = [RequestType.FETCH, [move.shard for move in batch], summaries]
+        else:
+            found = self._encode([(move.shard, move.seen or CausalContext()) for move in batch])
+            moves.extendleft(reversed(batch[len(found) :]))
+            request, batch = [RequestType.PUSH, found], []
+        on_response = partial(self._on_response, name, batch)
+        deadline, latest = now + self.rpc_timeout(), now + MAX_TRANSFER_NS
+        self._requests.send(name, request, deadline, on_response, now, latest)
+
+    def _on_response(
+        self, name: str, fetched: list[Move], response: list[Any] | None, now: int
+    ) -> None:
+        """Merge the response to the moves in `fetched`, or to a push, and send the next request."""
+        if response is None:
+            # The next round finds out what is still missing.
+            self.moves = deque(move for move in self.moves if move.name != name)
+        else:
+            version = self._replicas.version
+            self._merge(response if fetched else [])
+            if not fetched or self._replicas.version != version:
+                self.progressed_at = now
+            # Fetch the shards that did not fit in the response.
+            received = {shard_id for shard_id, _ in response} if fetched else set()
+            remaining = [move for move in fetched if move.shard not in received]
+            self.moves.extendleft(reversed(remaining if len(remaining) < len(fetched) else []))
+        self._send_next(now)
+        if not self.is_active and response is not None and self.progressed_at >= self._started_at:
+            self._on_finished(now)
+
+    def _encode(self, wanted: list[tuple[int, CausalContext]]) -> list[Any]:
+        """Encode what the given contexts are missing, up to the size limit of a transfer."""
+        found, size = list[Any](), 0
+        for shard_id, seen in wanted:
+            replica = self._replicas.copies.get(check_shard_id(shard_id))
+            if replica is not None and size <= MAX_TRANSFER_BYTES:
+                found.append([shard_id, replica.shard.encode_missing(seen)])
+                size += len(found[-1][1])
+        return found
+
+    def _merge(self, shards: list[Any]) -> None:
+        held = self._placement.held_by(self._membership.me.name)
+        for shard_id, data in shards:
+            if held >> check_shard_id(shard_id) & 1 or shard_id in self._replicas.copies:
+                self._replicas.merge_missing(shard_id, data)
+
+    def _on_fetch(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
+        shard_ids, summaries = request
+        respond(self._encode([*zip(shard_ids, map(decode_summary, summaries), strict=True)]), now)
+
+    def _on_push(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
+        self._merge(request[0])
+        respond([], now)

@@ -1,0 +1,213 @@
+"""Sends the local application's writes to the members that execute them (`executor.py`).
+
+A write goes to the first member in the shard's preference list. If that member is slow, the write
+also goes to the next member, and the first response wins. The write keeps its timestamp on every
+route, so it takes effect only once. If it is rejected as superseded, this member assigns a later
+timestamp and sends it again. A delayed copy of an abandoned write therefore never overwrites a
+later write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+from coterie.crdt import HybridClock
+from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+from .executor import OLD_PUT_FIELDS, STORED, SUPERSEDED, WriteRequest
+from .operations import Operation
+from .placement import Placement
+from .reads import ShardReader
+from .requests import MIN_HEDGE_DELAY_NS, RequestType, ShardRequests
+
+MIN_FAILOVER_DELAY_NS = 5 * MIN_HEDGE_DELAY_NS
+"""Minimum time to wait for an executor before also trying the next member."""
+
+MIN_ATOMIC_FAILOVER_DELAY_NS = 2 * SECOND
+"""That minimum for an atomic operation, which is atomic only among those with the same executor."""
+
+DELAY_PER_BYTE_NS = MILLISECOND // 2048
+"""Extra time per byte of a large value, sufficient even for a busy member."""
+
+
+class Unreachable(Exception):  # noqa: N818  # passed to a callback, never raised
+    """Too few members confirmed a write."""
+
+
+class ShardStoreFull(Exception):  # noqa: N818  # passed to a callback, never raised
+    """A member rejected a write because its store is full."""
+
+
+WriteCallback = Callable[[Any, int], None]
+"""Receives the outcome of a write and the current time. The outcome is an exception, the result of
+an atomic operation, or None after a put.
+"""
+
+
+class Attempt(NamedTuple):
+    """A request to one executor."""
+
+    epoch: int
+    number: int
+
+
+@dataclass(slots=True, eq=False)
+class PendingWrite:
+    """A write by the local application that has not been acknowledged yet."""
+
+    request: WriteRequest
+    started_at: int
+    until: int
+    done: WriteCallback | None
+    attempts: dict[str, Attempt] = field(default_factory=dict)
+    """The requests in flight, by executor."""
+    failover_at: int = 0
+
+
+class ShardWriter:
+    """Coordinates the local application's writes.
+
+    Args:
+        is_ready: Returns whether this member can locate the replicas.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        placement: Placement,
+        requests: ShardRequests,
+        reader: ShardReader,
+        clock: HybridClock,
+        is_ready: Callable[[], bool],
+    ) -> None:
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(ShardWriter)
+        self._placement = placement
+        self._requests = requests
+        self._reader = reader
+        self._clock = clock
+        self._is_ready = is_ready
+
+    def write(self, request: WriteRequest, until: int, now: int, done: WriteCallback) -> None:
+        """Perform `request` by the deadline `until`. This method sets `stamp` and `need`."""
+        self._advance(PendingWrite(request, now, until, done), now)
+
+    def _timestamp(self) -> int:
+        """Return a new timestamp. It follows cluster time if the local clock is wrong."""
+        stamp, present = self._clock.tick(), self._clock.present()
+        return stamp if abs(stamp - present) <= MIN_CLOCK_STEP_NS else present
+
+    def _advance(self, write: PendingWrite, now: int) -> None:
+        """Send `write` to the next member if that is due, or fail it at its deadline."""
+        placement = self._placement
+        order = placement.order(write.request.shard) if self._is_ready() else []
+        if now >= write.until:
+            reason = "too few members confirmed the write before the timeout"
+            if not any(status.weight for status in placement.statuses.values()):
+                reason = "shard_weight is 0 on all members, so no member can store shards"
+            self._finish(write, Unreachable(reason), now)
+            return
+        poll_at = min(now + MIN_HEDGE_DELAY_NS, write.until)
+        self._timers.set(write, poll_at, partial(self._advance, write))
+        if not order:
+            return
+        need = min(placement.copies, len(order))
+        if need < write.request.need:
+            # Members have failed, so the executors are waiting for too many confirmations.
+            self._cancel_attempts(write)
+        if not write.attempts or self._is_failover_due(write, now):
+            stamp = write.request.stamp or self._timestamp()
+            write.request = write.request._replace(stamp=stamp, need=need)
+            name = self._next_executor(write, order)
+            if name is not None:
+                self._send(write, name, now)
+
+    def _is_failover_due(self, write: PendingWrite, now: int) -> bool:
+        if self._membership.me.name in write.attempts:
+            # The local executor already tries every other member.
+            return False
+        responsive = [
+            attempt
+            for name, attempt in write.attempts.items()
+            if self._placement.is_alive(name) and self._was_sent(write, name)
+        ]
+        if any(self._requests.is_progressing(attempt.number, now) for attempt in responsive):
+            # The executor will need about as long again to replicate the value.
+            write.failover_at = max(write.failover_at, now + 2 * (now - write.started_at))
+        return not responsive or now >= write.failover_at
+
+    def _was_sent(self, write: PendingWrite, name: str) -> bool:
+        """Return whether a request to the running process of the member `name` is in flight."""
+        attempt = write.attempts.get(name)
+        return attempt is not None and attempt.epoch == self._placement.running[name].epoch
+
+    def _next_executor(self, write: PendingWrite, order: list[str]) -> str | None:
+        names = self._placement.alive_first(order)
+        if write.request.operation != Operation.PUT:
+            names = [name for name in names if not self._requests.is_old_release(name)]
+            if not names:
+                return self._membership.me.name
+        return next((name for name in names if not self._was_sent(write, name)), None)
+
+    def _send(self, write: PendingWrite, name: str, now: int, *, omits_value: bool = False) -> None:
+        request, rtt = write.request, self._membership.rtt
+        is_atomic = request.operation != Operation.PUT
+        delay = MIN_ATOMIC_FAILOVER_DELAY_NS if is_atomic else MIN_FAILOVER_DELAY_NS
+        if name != self._membership.me.name:
+            # The executor must in turn wait for the other replicas.
+            delay = max(delay, rtt.timeout(name) + (1 + is_atomic) * rtt.round_timeout())
+        write.failover_at = now + delay + len(request.value or b"") * DELAY_PER_BYTE_NS
+        fields = request._replace(value=None) if omits_value else request
+        count = OLD_PUT_FIELDS if self._requests.is_old_release(name) else len(fields)
+        claim = self._placement.running.get(name, self._membership.me)
+        attempt = write.attempts[name] = Attempt(claim.epoch, 0)
+        on_response = partial(self._on_response, write, name, request.stamp)
+        number = self._requests.send(
+            name, [RequestType.PUT, *fields[:count]], write.until, on_response, now
+        )
+        # A local executor may have responded already.
+        if write.attempts.get(name) is attempt:
+            write.attempts[name] = Attempt(attempt.epoch, number)
+
+    def _on_response(
+        self, write: PendingWrite, name: str, stamp: int, response: list[Any] | None, now: int
+    ) -> None:
+        request = write.request
+        if write.done is None or stamp != request.stamp:
+            return
+        if response is None:
+            # The next poll tries again, or fails the write.
+            write.attempts.pop(name, None)
+        elif response[0] == STORED:
+            _, replica, counter, *result = response
+            if counter:
+                self._reader.record_own_write(
+                    request.shard, request.key, (str(replica), int(counter))
+                )
+            self._finish(write, result[0] if result else None, now)
+        elif response[0] == SUPERSEDED:
+            _, latest, *has_value = response
+            write.request = request._replace(
+                stamp=max(self._timestamp(), stamp + 1, int(latest) + 1)
+            )
+            self._cancel_attempts(write)
+            self._send(write, name, now, omits_value=has_value == [True])
+        else:
+            self._finish(write, ShardStoreFull(str(response[1])), now)
+
+    def _cancel_attempts(self, write: PendingWrite) -> None:
+        for attempt in write.attempts.values():
+            self._requests.cancel(attempt.number)
+        write.attempts = {}
+
+    def _finish(self, write: PendingWrite, outcome: Any, now: int) -> None:
+        done, write.done = write.done, None
+        self._timers.stop(write)
+        self._cancel_attempts(write)
+        if done is not None:
+            done(outcome, now)
