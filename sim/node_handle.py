@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import astuple
+from functools import partial
 from typing import Any, TypeVar
 
 from coterie.crdt import NamedValues, Replicated
-from coterie.crdt.values import DELETED
 from coterie.gossip import (
     Peer,
     QueryAnswered,
@@ -20,7 +20,6 @@ from coterie.gossip import (
 from coterie.gossip.coordination.quota_borrowing import Hit
 from coterie.gossip.encryption.keyring import MAX_SECRETS
 from coterie.gossip.member import Recipient, State
-from coterie.gossip.sharding.reads import ShardKey, ShardReadResult
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import encode_claims
 from coterie.gossip.wire.query_filter import where
@@ -33,9 +32,7 @@ from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
 from coterie.sim.environment.trace import Kind
 from coterie.sim.errors import SimError
 from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
-from coterie.sim.invariants.sharding import shard_key_of
-
-SHARD_REQUEST_TIMEOUT_NS = 5 * SECOND
+from coterie.sim.sharded_client import ShardedClient
 
 T = TypeVar("T", bound=Replicated)
 
@@ -351,44 +348,16 @@ class Handle(NamedValues):
         self._perform(peer)
         return hits[0].admitted is True
 
-    def sharded(self, verb: str, key: str) -> bool:
-        """Perform `verb` ("put", "get", "list" or "delete") on `key` in a sharded map.
+    def sharded(self, verb: str, key: str, ttl: float | None = None) -> bool:
+        """Perform `verb` ("put", "get", "list", "delete" or "increment") on a sharded map.
 
-        Each put writes a unique number. Only the invariant checkers see the results.
+        Each put writes a unique number to `key`, which expires after `ttl` seconds if that is
+        given. Only the invariant checkers see the results.
         """
-        peer, host, queue = self._unpaused_peer(), self._host, self._driver.queue
-        checker = self._driver.checkers.sharding
-        checker.update(self._driver.network, queue.now)
-        deadline, location = self._clock + SHARD_REQUEST_TIMEOUT_NS, shard_key_of(key)
+        peer = self._unpaused_peer()
         self._record_action(f"{verb} {key}")
-        if verb == "list":
-            peer.use_shards(
-                lambda sharded, now: sharded.entries_in(
-                    {location[0]: b""}, b"", deadline, now, lambda *_: None
-                ),
-                self._clock,
-            )
-        elif verb == "get":
-            expected = checker.expected_writes(host, peer, key)
-
-            def on_found(results: dict[ShardKey, ShardReadResult], _: int) -> None:
-                checker.check_read(host, key, expected, results.get(location), queue.now)
-
-            peer.use_shards(
-                lambda sharded, now: sharded.get([location], deadline, now, on_found), self._clock
-            )
-        else:
-            write = checker.on_write_started(host, peer, key, queue.now, deletes=verb == "delete")
-
-            def on_done(error: Exception | None, _: int) -> None:
-                if error is None:
-                    checker.on_write_acked(peer, key, write, queue.now)
-
-            value = DELETED if write.deletes else write.number
-            peer.use_shards(
-                lambda sharded, now: sharded.put(*location, value, 0, deadline, now, on_done),
-                self._clock,
-            )
+        client = ShardedClient(self._driver, self._host, key, round((ttl or 0) * SECOND))
+        peer.use_shards(partial(client.perform, verb), self._clock)
         self._perform(peer)
         return True
 

@@ -54,6 +54,7 @@ from coterie.sim.invariants.member_events import MemberEventsChecker
 from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
 from coterie.sim.invariants.oracle import Cell, Oracle
 from coterie.sim.invariants.replays import ReplaysChecker
+from coterie.sim.invariants.sharded_counters import ShardedCounterChecker
 from coterie.sim.invariants.sharding import ShardingChecker
 from coterie.sim.invariants.state import check_current_state
 from coterie.sim.value_paths import ValuePath
@@ -104,6 +105,7 @@ class Checkers:
         self.limits = LimitsChecker(self.report)
         self.services = ServicesChecker(hosts, self.report)
         self.sharding = ShardingChecker(hosts, self.exemptions, self.report)
+        self.sharded_counters = ShardedCounterChecker(hosts, self.report)
 
     # Callbacks from the driver.
 
@@ -118,6 +120,7 @@ class Checkers:
             self.services.on_directories_moved(host.disk.identity)
         self.data.on_start(host, peer, now)
         self.coordination.on_start(host, peer)
+        self.sharding.on_start(peer)
 
     def on_exit(self, host: Host, now: int) -> None:
         """Record the exit of the process on `host`."""
@@ -130,6 +133,7 @@ class Checkers:
     def on_forced_leave(self, member: str) -> None:
         """Record the forced leave or expulsion of `member` by an operator."""
         self.exemptions.on_forced_leave(member)
+        self.sharding.on_forced_leave()
         self.oracle.on_rights_duplicated()
 
     def on_entry_damaged(self, leaf: bytes, name: str, key: str) -> None:

@@ -132,7 +132,11 @@ INVARIANT_DESCRIPTIONS: Mapping[str, str] = {
     ),
     "found": (
         "a successful read of a sharded map reflects the reader's own writes, and all writes "
-        "that are older than 5 s"
+        "that are older than 5 s, and returns no expired entry"
+    ),
+    "atomic": (
+        "an increment of a sharded entry is applied at most once, and is not lost while membership "
+        "is stable"
     ),
     # Encryption.
     "clean": "members drop no datagrams unless the network corrupts them",

@@ -17,11 +17,14 @@ from itertools import chain
 from operator import or_
 
 from coterie.crdt import CrdtError, HybridClock
+from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.keys import encode_key
-from coterie.crdt.values import Value, unpack
+from coterie.crdt.shard import Shard, encoded_value, expiry_of
+from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Peer
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding.executor import MAX_WRITE_AGE_NS
 from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES, ShardKey, ShardReadResult
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.shard_numbers import bit_positions, shard_of
@@ -55,6 +58,12 @@ class Write:
     process: Process
     started_at: int
     deletes: bool
+    ttl: int
+    """The TTL in nanoseconds, or 0."""
+    follows: frozenset[Write] = frozenset()
+    """The earlier writes that this write must replace whatever the clocks show."""
+    connected_since: int | None = None
+    """The time since which all members had been connected when the write started."""
     timestamps: tuple[int, int] = (0, 0)
     """Bounds on the write's timestamp, which are final once the write is acknowledged."""
     acked_at: int | None = None
@@ -94,11 +103,24 @@ class ShardingChecker:
         """The time since which all members have been connected."""
         self._converged_core: Collection[str] = ()
         """The members of the core, once it has converged."""
+        self._has_forced_leave = False
         self.expelled: set[str] = set()
         self._disruptions = 0
         """The number of address changes and expulsions at the latest check."""
 
     # Callbacks from the driver.
+
+    def on_start(self, peer: Peer) -> None:
+        """Record a process start. Its disk may have a complete replica that lacks newer writes."""
+        self._connected_since, replicas = None, peer.shards.replicas
+        for key, writes in self._writes.items():
+            shard = shard_key_of(key)[0]
+            for write in writes if replicas.once_complete >> shard & 1 else ():
+                write.is_propagated &= write.dot in replicas.copies[shard].shard.seen
+
+    def on_forced_leave(self) -> None:
+        """Record a forced leave, after which the writes that only this member has are absent."""
+        self._connected_since, self._has_forced_leave = None, True
 
     def on_exit(self, host: Host, now: int) -> None:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
@@ -116,26 +138,34 @@ class ShardingChecker:
             self._connected_since = None
         elif self._connected_since is None:
             self._connected_since = now
-        for key in self._writes:
-            for write in self._writes[key]:
-                if write.acked_at is not None and self._connected_since is not None:
-                    write.is_propagated |= (
-                        now - max(write.acked_at, self._connected_since) >= MAX_PROPAGATION_NS
+        for key, writes in self._writes.items() if self._connected_since is not None else ():
+            for write in writes:
+                if write.acked_at is not None and not write.is_propagated and not write.is_lost:
+                    since = max(write.acked_at, self._connected_since or 0)
+                    write.is_propagated = now - since >= MAX_PROPAGATION_NS and bool(
+                        self._count_replicas(key, write, or_later=False, on_disks=False)
                     )
 
-    def on_write_started(
-        self, host: Host, peer: Peer, key: str, now: int, *, deletes: bool
-    ) -> Write:
+    def on_write_started(self, host: Host, key: str, ttl: int, now: int, *, deletes: bool) -> Write:
         """Record the start of a put or a delete, and return its record."""
         self._count += 1
-        write = Write(self._count, (host.index, host.boots), now, deletes)
-        write.copies, write.timestamps = _required_replicas(peer, key), self._timestamps()
-        self._writes.setdefault(key, []).append(write)
+        write = Write(self._count, (host.index, host.boots), now, deletes, ttl)
+        write.copies, write.timestamps = _required_replicas(host.process, key), self._timestamps()
+        writes = self._writes.setdefault(key, [])
+        since = write.connected_since = self._connected_since
+        if since is not None and now - since >= MAX_PROPAGATION_NS and not self._failures:
+            write.follows = frozenset(w for w in writes if w.is_propagated and not w.is_lost)
+        writes.append(write)
         return write
 
-    def on_write_acked(self, peer: Peer, key: str, write: Write, now: int) -> None:
+    def on_write_acked(
+        self, host: Host, key: str, write: Write, network: Network, now: int
+    ) -> None:
         """Check that an acknowledged write has enough replicas."""
-        write.acked_at = now
+        write.acked_at, peer = now, host.process
+        is_connected = self._connected_since == write.connected_since and not self._failures
+        if not is_connected or not self._is_fully_connected(network):
+            write.follows = frozenset()
         # A write that finds a later timestamp on its key is retried with a timestamp above that.
         latest = max(self._timestamps()[1], *(each.timestamps[1] for each in self._writes[key]))
         write.timestamps = write.timestamps[0], latest
@@ -152,16 +182,22 @@ class ShardingChecker:
             min(write.copies, required), self._count_replicas(key, write, or_later=False)
         )
 
-    def expected_writes(self, host: Host, peer: Peer, key: str) -> list[Write]:
+    def expected_writes(self, host: Host, key: str) -> list[Write]:
         """Return the writes that a read of `key` on `host` must not be older than."""
-        own, process = _own_dot(peer, key), (host.index, host.boots)
+        own, process = _own_dot(host.process, key), (host.index, host.boots)
         own_writes = [w for w in self._writes.get(key, ()) if w.process == process and w.dot == own]
         return [
             w for w in self._writes.get(key, ()) if w.is_propagated and not w.is_lost
         ] + own_writes[-1:]
 
     def check_read(
-        self, host: Host, key: str, expected: list[Write], found: ShardReadResult | None, now: int
+        self,
+        host: Host,
+        key: str,
+        expected: list[Write],
+        found: ShardReadResult | None,
+        started_at: int,
+        now: int,
     ) -> None:
         """Check the result of a read against the `expected` writes."""
         if found is None or (found.kind < AUTHORITATIVE and found.value is None):
@@ -171,16 +207,68 @@ class ShardingChecker:
         if host.name in self.expelled:
             self._report.exempt("the reader was expelled")
             return
+        for write in self._writes.get(key, ()):
+            if write.number == number and self._must_have_expired(write, started_at):
+                self._report("found", host.name, now, f"read {write} of {key!r} after its expiry")
         # A write may have been lost while the read was pending.
         for write in [each for each in expected if not each.is_lost]:
             self._report.checked("found")
             is_own = write.process == (host.index, host.boots)
-            if (
-                write.is_propagated or (is_own and found.kind == HAS_OWN_WRITES)
-            ) and self._is_older(key, number, write):
+            is_due = write.is_propagated or (is_own and found.kind == HAS_OWN_WRITES)
+            if is_due and self._is_older(key, number, write) and not self._was_given_up(key, write):
                 self._report(
                     "found", host.name, now, f"read {number} for {key!r}, expected {write}"
                 )
+
+    def _was_given_up(self, key: str, write: Write) -> bool:
+        """Return whether a replica without `write` was rebuilt because nobody awaited its holders.
+
+        Members stop waiting after a forced leave, a rejected datagram, or `Timing.reap_after`.
+        """
+        shard = shard_key_of(key)[0]
+        for peer in (host.peer for host in self._hosts if host.peer is not None):
+            replica = peer.shards.replicas.copies.get(shard)
+            if replica is None or write.dot in replica.shard.seen:
+                continue
+            names = [name for name, _, _ in replica.shard.seen.spans() if name.startswith("lost ")]
+            claims = [peer._membership.get(name.removeprefix("lost ")) for name in names]
+            if claims and (self._has_forced_leave or any(c is None or c.refused for c in claims)):
+                self._report.exempt("the members stopped waiting for a shard")
+                return True
+        return False
+
+    # Expiry.
+
+    def _must_have_expired(self, write: Write, at: int) -> bool:
+        if not write.ttl or write.acked_at is None or self._exemptions.wrong_clocks:
+            return False
+        # A second executor may have received the write later.
+        return at > write.acked_at + write.ttl + MAX_WRITE_AGE_NS + self._exemptions.slack
+
+    def _may_have_expired(self, write: Write, *, is_final: bool) -> bool:
+        """Return whether `write` may be invisible by now.
+
+        A wrong clock may hide an entry temporarily. In the end the entry must be back, unless the
+        executor's clock was wrong and the executor could not correct the expiry time.
+        """
+        exemptions = self._exemptions
+        if not write.ttl:
+            return False
+        if self._hosts[0].clocks.elapsed >= write.started_at + write.ttl - exemptions.slack:
+            return True
+        if not exemptions.wrong_clocks or not is_final:
+            return bool(exemptions.wrong_clocks)
+        if exemptions.most_clocks_were_wrong(0) or exemptions.may_revive_expired_entries():
+            return True
+        has_executor = any(
+            replica.shard.replica == write.dot[0] and not host.clocks.error
+            for host in self._hosts
+            if host.peer is not None
+            for replica in host.peer.shards.replicas.copies.values()
+        )
+        if not has_executor:
+            self._report.exempt("the executor could not correct an expiry time")
+        return not has_executor
 
     # On-demand checks.
 
@@ -242,8 +330,8 @@ class ShardingChecker:
                     or not (is_whole_cluster or last.is_propagated)
                 ):
                     continue
-                number = _write_number(replica.shard.lookup(encoded_key)[1])
-                if self._is_older(key, number, last):
+                number = self._visible_number(replica.shard, encoded_key)
+                if self._is_older(key, number, last, is_final=True):
                     self._report(
                         "confirmed", peer.name, now, f"{key!r} is {number}, expected {last}"
                     )
@@ -283,7 +371,7 @@ class ShardingChecker:
             if write.dot in replica.shard.seen:
                 count += 1
             elif or_later:
-                number = _write_number(replica.shard.lookup(encoded_key)[1])
+                number = self._visible_number(replica.shard, encoded_key)
                 count += not self._is_older(key, number, write)
         if count or not on_disks:
             return count
@@ -298,18 +386,36 @@ class ShardingChecker:
                     count += write.dot in replicas.copy(shard).shard.seen
         return count
 
-    def _is_older(self, key: str, number: int | None, last: Write) -> bool:
+    def _visible_number(self, shard: Shard, encoded_key: bytes) -> int | None:
+        """Return the number of the write that `shard` shows at the true time, or None."""
+        payload, clocks = shard.latest(encoded_key)[1], self._hosts[0].clocks
+        if (
+            payload is DELETED
+            or 0 < expiry_of(payload) * EXPIRY_UNIT_NS <= clocks.wall() - clocks.error
+        ):
+            return None
+        number = unpack(encoded_value(payload))
+        return number if isinstance(number, int) else None
+
+    def _is_older(
+        self, key: str, number: int | None, last: Write, *, is_final: bool = False
+    ) -> bool:
         """Return whether the value `number` was written strictly before `last`.
 
         Concurrent writes are not older, because any of them may win.
         """
         writes = self._writes[key]
-        found = [w for w in writes if (w.deletes if number is None else w.number == number)]
+        found = [w for w in writes if w.number == number]
+        if number is None:
+            found = [w for w in writes if w.deletes or self._may_have_expired(w, is_final=is_final)]
         if not all(
             w is not last and w.acked_at is not None and w.acked_at < last.started_at for w in found
         ):
             return False
-        if any(w.timestamps[1] > last.timestamps[0] + MAX_SKEW_NS for w in found):
+        if any(
+            w.timestamps[1] > last.timestamps[0] + MAX_SKEW_NS and w not in last.follows
+            for w in found
+        ):
             self._report.exempt("wrong clocks decided between two writes")
             return False
         return True
@@ -400,11 +506,6 @@ def _required_replicas(peer: Peer, key: str) -> int:
     """Return the number of replicas that `key` needs, according to `peer`."""
     placement = peer.shards.placement
     return min(placement.copies, len(placement.order(shard_key_of(key)[0])))
-
-
-def _write_number(value: Value) -> int | None:
-    """Return the write number stored in `value`, or None if the entry is deleted or absent."""
-    return value if isinstance(value, int) else None
 
 
 def _is_healthy_link(faults: Faults) -> bool:

@@ -482,9 +482,9 @@ def hit(
 
 
 @action(messaging=True)
-def sharded(sim: Simulation, node: str, verb: str, key: str) -> bool:
-    """Put, get, list or delete an entry of a sharded map."""
-    return _attempt(lambda: sim[node].sharded(verb, key))
+def sharded(sim: Simulation, node: str, verb: str, key: str, seconds: float | None = None) -> bool:
+    """Put, get, list, delete or increment an entry of a sharded map. `seconds` is a put's TTL."""
+    return _attempt(lambda: sim[node].sharded(verb, key, seconds))
 
 
 @action(messaging=True)

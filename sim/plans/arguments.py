@@ -226,7 +226,7 @@ CHECKS: Mapping[str, Check] = {
         "shape": _one_of(SHAPES, "shape"),
         "address": _one_of(("configured", "guessed", "dual", "translated"), "address"),
         "what": _one_of(LIES, "lie"),
-        "verb": _one_of(("put", "get", "list", "delete"), "verb"),
+        "verb": _one_of(("put", "get", "list", "delete", "increment"), "verb"),
     }.items()
     for name in names.split()
 }

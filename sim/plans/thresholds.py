@@ -124,7 +124,12 @@ OTHER_THRESHOLDS: Mapping[str, Threshold] = {
 }
 """The capacities of tables and queues, and rare timers, which fewer plans lower."""
 
-THRESHOLDS = {**REPLICATION_THRESHOLDS, **OTHER_THRESHOLDS}
+SHARD_THRESHOLDS: Mapping[str, Threshold] = {
+    "shards": Threshold("gossip.sharding.shard_numbers.SHARDS", 3, 24),
+}
+"""The thresholds that most plans with sharded maps lower."""
+
+THRESHOLDS = {**REPLICATION_THRESHOLDS, **OTHER_THRESHOLDS, **SHARD_THRESHOLDS}
 """All thresholds by their names in plans."""
 
 

@@ -166,13 +166,15 @@ def draw_service_change(random: Random, nodes: Sequence[str]) -> Operation:
 
 def draw_shard_operation(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a read or a write of a sharded map at a random node."""
-    verb = random.choice(["get"] * 3 + ["put"] * 5 + ["delete"])
+    verb = random.choice(["get"] * 4 + ["put"] * 5 + ["delete", "increment"])
     verb = "list" if verb == "get" and random.random() < 0.1 else verb
-    return "sharded", {
-        "node": random.choice(nodes),
-        "verb": verb,
-        "key": f"paprika-{random.randrange(30)}",
-    }
+    key = (
+        f"tally-{random.randrange(2)}" if verb == "increment" else f"paprika-{random.randrange(20)}"
+    )
+    arguments: dict[str, Any] = {"node": random.choice(nodes), "verb": verb, "key": key}
+    if verb == "put" and random.random() < 0.4:
+        arguments["seconds"] = random.choice([round(log_uniform(random, 0.2, 20.0), 1), 3600.0])
+    return "sharded", arguments
 
 
 def draw_rate_limit_hit(random: Random, nodes: Sequence[str]) -> Operation:

@@ -32,7 +32,6 @@ from coterie.sim.plans.workload import (
     draw_presence_or_election,
     draw_rate_limit_hit,
     draw_service_change,
-    draw_shard_operation,
     draw_write,
 )
 from coterie.sim.search.fault_classes import (
@@ -44,6 +43,7 @@ from coterie.sim.search.fault_classes import (
     FaultContext,
 )
 from coterie.sim.search.operations import operations, rare_operations, settings
+from coterie.sim.search.sharded_workload import migration_delay, shard_thresholds, sharded_maps
 from coterie.sim.search.stories import STORIES
 
 SIZES = {3: 6, 4: 5, 5: 6, 6: 3, 7: 2, 8: 1, 9: 1, 12: 1}
@@ -86,9 +86,6 @@ LARGE_BROADCAST_PROBABILITY = 0.25
 
 MAX_LARGE_BROADCASTS = 4
 """Maximum number of large broadcasts in a plan."""
-
-SHARDED_MAP_PROBABILITY = 0.1
-"""Probability that a plan has sharded maps."""
 
 FORCE_LEAVE_PROBABILITY = 0.3
 """Probability that an operator forces a crashed member to leave."""
@@ -135,7 +132,9 @@ def draw(seed: int) -> Plan:
     steps += limits(stream(seed, "plan", "limits"), names, seconds)
     steps += services(stream(seed, "plan", "registry"), names, seconds)
     steps += sessions(stream(seed, "plan", "sessions"), names, seconds)
-    spread = sharded_maps(stream(seed, "plan", "sharded maps"), names, seconds)
+    spread = sharded_maps(
+        stream(seed, "plan", "sharded maps"), names, seconds, has_faults=bool(enabled)
+    )
     steps += spread
     steps += force_leaves(stream(seed, "plan", "operators"), steps, names, seconds)
     steps += operations(stream(seed, "plan", "operations"), names, seconds)
@@ -146,6 +145,8 @@ def draw(seed: int) -> Plan:
     if (enabled or story) and rare.random() < RARE_OPERATIONS:
         steps += rare_operations(rare, names, seconds, steps + story)
         lowered |= thresholds(rare, OTHER_THRESHOLDS)
+    if spread:
+        lowered |= shard_thresholds(stream(seed, "plan", "shards"))
     return Plan(
         nodes=nodes,
         seconds=seconds,
@@ -353,32 +354,6 @@ def services(random: Random, names: list[str], seconds: float) -> list[Step]:
         return []
     times = step_times(seconds, lambda: random.expovariate(rate))
     return [Step(at, *draw_service_change(random, names)) for at in times]
-
-
-def sharded_maps(random: Random, names: list[str], seconds: float) -> list[Step]:
-    """Generate reads and writes of sharded maps, with zones in half of the cases.
-
-    Few plans have sharded maps, because each member must then sync a thousand shard replicas.
-    """
-    steps: list[Step] = []
-    if random.random() >= SHARDED_MAP_PROBABILITY:
-        return steps
-    zones = random.choice([1, 1, 2, 3])
-    for number, name in enumerate(names if zones > 1 else ()):
-        steps.append(Step(0.5, "set_tags", {"node": name, "tags": {"zone": str(number % zones)}}))
-    rate = log_uniform(random, 2.0, 20.0)
-    for at in step_times(seconds, lambda: random.expovariate(rate)):
-        do, given = draw_shard_operation(random, names)
-        steps.append(Step(at, do, given))
-        if given["verb"] in ("put", "delete") and random.random() < 0.5:  # Read back after a write.
-            soon = round(at + log_uniform(random, 0.01, 1.0), 3)
-            steps.append(Step(soon, do, given | {"verb": "get"}))
-    return steps
-
-
-def migration_delay(random: Random) -> dict[str, float]:
-    """Generate a short shard migration delay. The default is longer than a run."""
-    return {"move_after": round(log_uniform(random, 1.0, 30.0), 1)}
 
 
 def large_broadcasts(random: Random, names: list[str], seconds: float) -> list[Step]:

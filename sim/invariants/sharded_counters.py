@@ -1,0 +1,99 @@
+"""Checks the atomic increments of sharded maps, from their results alone.
+
+Each increment of a counter adds a different power of four. The digits of a result in base four
+therefore show how often each increment has been applied.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.sharding import shard_key_of
+
+MAX_INCREMENTS = 31
+"""The number of increments that fit in one 64-bit counter. Further increments use a new key."""
+
+MAX_UNDISTURBED_NS = SECOND
+"""An increment that takes longer may have been sent to a second executor."""
+
+
+@dataclass(frozen=True, slots=True)
+class Increment:
+    """One increment of a counter."""
+
+    key: str
+    digit: int
+    started_at: int
+    membership: object
+    """The state of the membership at the start, or None if the membership was not stable."""
+    predecessors: tuple[Increment, ...]
+    """The increments of the counter that had been acknowledged at the start."""
+
+    @property
+    def amount(self) -> int:
+        """The number that the increment adds."""
+        return 1 << 2 * self.digit
+
+
+class ShardedCounterChecker:
+    """Checks that increments apply at most once, and are atomic while membership is stable."""
+
+    def __init__(self, hosts: Sequence[Host], report: Report) -> None:
+        self._hosts = hosts
+        self._report = report
+        self._started: Counter[str] = Counter()
+        self._acked: dict[str, list[Increment]] = {}
+        self._slow_at: dict[str, int] = {}
+        self._pending: dict[str, set[int]] = {}
+        """The start times of the unacknowledged increments of each key."""
+
+    def on_started(self, name: str, now: int) -> Increment:
+        """Record the start of an increment of the counter `name`, and return its record."""
+        generation, digit = divmod(self._started[name], MAX_INCREMENTS)
+        self._started[name] += 1
+        key = f"{name}/{generation}"
+        self._pending.setdefault(key, set()).add(now)
+        return Increment(key, digit, now, self._membership(key), (*self._acked.get(key, ()),))
+
+    def on_result(self, host: Host, increment: Increment, total: int, now: int) -> None:
+        """Check the `total` that an increment has returned."""
+        self._report.checked("atomic")
+        key, digits = increment.key, [total >> 2 * digit & 3 for digit in range(MAX_INCREMENTS)]
+        if max(digits) > 1:
+            detail = f"increment {digits.index(max(digits))} of {key!r} was applied more than once"
+            self._report("atomic", host.name, now, detail)
+        if now - min(self._pending[key], default=now) > MAX_UNDISTURBED_NS:
+            self._slow_at[key] = now
+        self._pending[key].discard(increment.started_at)
+        membership = self._membership(key)
+        for earlier in (*increment.predecessors, increment):
+            # A slow increment can take effect up to one timeout after it has finished.
+            is_disturbed = self._slow_at.get(key, -100 * SECOND) > earlier.started_at - 10 * SECOND
+            is_stable = membership is not None and earlier.membership == membership
+            if is_stable and not is_disturbed and not digits[earlier.digit]:
+                detail = f"increment {earlier.digit} of {key!r} was lost under stable membership"
+                self._report("atomic", host.name, now, detail)
+        self._acked.setdefault(key, []).append(increment)
+
+    def _membership(self, key: str) -> object:
+        """Return a value that changes with any change in membership, or None during a change."""
+        peers = [host.peer for host in self._hosts if host.peer is not None]
+        if len(peers) < len(self._hosts):
+            return None
+        shard, views = shard_key_of(key)[0], set()
+        for peer in peers:
+            placement = peer.shards.placement
+            placement.refresh()
+            if sum(map(placement.is_alive, placement.running)) < len(peers):
+                return None
+            views.add((placement.table, *placement.order(shard)))
+        return (
+            [peer.shards.placement.changes for peer in peers] + [*views]
+            if len(views) == 1
+            else None
+        )

@@ -1,0 +1,78 @@
+"""Generates the steps of random plans that use sharded maps."""
+
+from __future__ import annotations
+
+from random import Random
+
+from coterie.sim.plans.distributions import draw_time, log_uniform, log_uniform_int
+from coterie.sim.plans.plan import Step
+from coterie.sim.plans.thresholds import SHARD_THRESHOLDS
+from coterie.sim.plans.workload import draw_shard_operation
+
+SHARDED_MAP_PROBABILITY = 0.42
+"""Probability that a plan has sharded maps."""
+
+ALL_SHARDS_PROBABILITY = 0.03
+"""Probability that such a plan keeps the real number of shards, which makes it much slower."""
+
+OUTAGE_PROBABILITY = 0.25
+"""Probability that such a plan has an additional outage of a host or of the whole cluster."""
+
+MAX_OPERATIONS = 200
+
+
+def sharded_maps(
+    random: Random, names: list[str], seconds: float, *, has_faults: bool
+) -> list[Step]:
+    """Generate the reads and writes of sharded maps, the members' sites, and perhaps an outage."""
+    if random.random() >= SHARDED_MAP_PROBABILITY:
+        return []
+    zones, hosts = random.choice([1, 1, 2, 3]), random.choice([0, 2, 3])
+    steps: list[Step] = []
+    for number, name in enumerate(names):
+        tags = {"zone": str(number % zones)} if zones > 1 else {}
+        tags |= {"host": str(number % hosts)} if hosts else {}
+        if tags:
+            steps.append(Step(0.5, "set_tags", {"node": name, "tags": tags}))
+    for _ in range(log_uniform_int(random, 20, MAX_OPERATIONS)):
+        at, (do, given) = draw_time(random, 0.5, seconds), draw_shard_operation(random, names)
+        steps.append(Step(at, do, given))
+        soon = round(at + log_uniform(random, 0.001, 1.0), 3)
+        if given["verb"] in ("put", "delete") and random.random() < 0.5:
+            steps.append(
+                Step(soon, do, {"node": given["node"], "verb": "get", "key": given["key"]})
+            )
+        elif given["verb"] == "increment":
+            steps.append(Step(soon, do, given | {"node": random.choice(names)}))
+    if has_faults and seconds >= 10 and random.random() < OUTAGE_PROBABILITY:
+        steps += _outage(random, names, seconds, hosts or len(names))
+    return steps
+
+
+def _outage(random: Random, names: list[str], seconds: float, hosts: int) -> list[Step]:
+    """Crash all members or the members of one host, and restart them one at a time."""
+    victims = names if random.random() < 0.5 else names[::hosts]
+    survivors = [name for name in names if name not in victims]
+    begin, power = draw_time(random, 3.0, seconds - 4.0), random.random() < 0.5
+    is_forced, steps = bool(survivors) and random.random() < 0.5, list[Step]()
+    for name in victims:
+        end = draw_time(random, begin + 0.1, seconds)
+        steps.append(Step(begin, "crash", {"node": name, "power": power}))
+        if is_forced:
+            forced = {"node": random.choice(survivors), "who": name}
+            steps.append(Step(round((begin + end) / 2, 3), "force_leave", forced))
+        steps.append(Step(end, "restart", {"node": name}))
+    return steps
+
+
+def shard_thresholds(random: Random) -> dict[str, float]:
+    """Generate a small number of shards, so that the keys of a plan share shards."""
+    if random.random() < ALL_SHARDS_PROBABILITY:
+        return {}
+    _, low, high = SHARD_THRESHOLDS["shards"]
+    return {"shards": log_uniform_int(random, int(low), int(high))}
+
+
+def migration_delay(random: Random) -> dict[str, float]:
+    """Generate a short shard migration delay. The default is longer than a run."""
+    return {"move_after": round(log_uniform(random, 1.0, 30.0), 1)}

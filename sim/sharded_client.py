@@ -1,0 +1,89 @@
+"""The application side of sharded maps in a simulation. Only the checkers see the results."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from coterie.crdt.values import DELETED
+from coterie.gossip.sharding.operations import Operation
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.invariants.sharding import shard_key_of
+
+if TYPE_CHECKING:
+    from coterie.gossip.sharding.coordinator import ShardCoordinator
+    from coterie.gossip.sharding.reads import ShardKey, ShardReadResult
+    from coterie.sim.driver import Driver
+    from coterie.sim.environment.host import Host
+
+SHARD_REQUEST_TIMEOUT_NS = 5 * SECOND
+
+
+class ShardedClient:
+    """Performs one operation on `key` from the process of `host`. `ttl` is in nanoseconds."""
+
+    def __init__(self, driver: Driver, host: Host, key: str, ttl: int) -> None:
+        self._queue = driver.queue
+        self._network = driver.network
+        self._checker = driver.checkers.sharding
+        self._counters = driver.checkers.sharded_counters
+        self._host = host
+        self._key = key
+        self._ttl = ttl
+
+    def perform(self, verb: str, sharded: ShardCoordinator, now: int) -> None:
+        """Start the operation `verb`."""
+        self._checker.update(self._network, self._queue.now)
+        deadline = now + SHARD_REQUEST_TIMEOUT_NS
+        if verb == "list":
+            shard = shard_key_of(self._key)[0]
+            sharded.entries_in({shard: b""}, b"", deadline, now, lambda *_: None)
+        elif verb == "get":
+            self._get(sharded, deadline, now)
+        elif verb == "increment":
+            self._increment(sharded, deadline, now)
+        else:
+            self._write(sharded, deadline, now, deletes=verb == "delete")
+
+    def _get(self, sharded: ShardCoordinator, deadline: int, now: int) -> None:
+        host, key, location = self._host, self._key, shard_key_of(self._key)
+        expected, started_at = self._checker.expected_writes(host, key), self._queue.now
+
+        def on_found(results: dict[ShardKey, ShardReadResult], _: int) -> None:
+            found = results.get(location)
+            self._checker.check_read(host, key, expected, found, started_at, self._queue.now)
+
+        sharded.get([location], deadline, now, on_found)
+
+    def _write(self, sharded: ShardCoordinator, deadline: int, now: int, *, deletes: bool) -> None:
+        host, key, ttl = self._host, self._key, 0 if deletes else self._ttl
+        write = self._checker.on_write_started(host, key, ttl, self._queue.now, deletes=deletes)
+
+        def on_done(error: Exception | None, _: int) -> None:
+            if error is None:
+                self._checker.on_write_acked(host, key, write, self._network, self._queue.now)
+
+        value = DELETED if deletes else write.number
+        sharded.put(*shard_key_of(key), value, ttl, deadline, now, on_done)
+
+    def _increment(self, sharded: ShardCoordinator, deadline: int, now: int) -> None:
+        """Increment a counter, and create it if it does not exist, as a cache client does."""
+        increment = self._counters.on_started(self._key, self._queue.now)
+        location = shard_key_of(increment.key)
+
+        def on_added(result: Any, now: int) -> None:
+            if not isinstance(result, Exception):
+                send(now)
+
+        def on_result(total: Any, now: int) -> None:
+            if total is None:
+                sharded.put(*location, 0, 0, deadline, now, on_added, operation=Operation.ADD)
+            elif not isinstance(total, Exception):
+                self._counters.on_result(self._host, increment, total, self._queue.now)
+
+        def send(now: int) -> None:
+            operation = Operation.INCREMENT
+            sharded.put(
+                *location, increment.amount, 0, deadline, now, on_result, operation=operation
+            )
+
+        send(now)
