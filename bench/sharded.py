@@ -27,10 +27,12 @@ MAP = "bench"
 class Member:
     """A process that runs a node and executes functions on request."""
 
-    def __init__(self, number: int, *join: str) -> None:
+    def __init__(self, number: int, *join: str, **settings: Any) -> None:
         spawn = get_context("spawn")
         self._pipe, theirs = spawn.Pipe()
-        self.process = spawn.Process(target=serve, args=(theirs, number, join), daemon=True)
+        self.process = spawn.Process(
+            target=serve, args=(theirs, number, join, settings), daemon=True
+        )
         self.process.start()
         self.address: str = self._pipe.recv()
 
@@ -54,8 +56,8 @@ class Member:
         return mebibytes(self.process.pid, "Private_")
 
 
-def serve(pipe: Connection, number: int, join: tuple[str, ...]) -> None:
-    config = Config(name=f"p{number}", bind="127.0.0.1:0", join=join, profile="local")
+def serve(pipe: Connection, number: int, join: tuple[str, ...], settings: dict[str, Any]) -> None:
+    config = Config(name=f"p{number}", bind="127.0.0.1:0", join=join, profile="local", **settings)
     with BlockingNode(config) as node:
         pipe.send(str(node.address))
         while True:
@@ -82,11 +84,11 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
             member.end()
         calls = members[0].call(time_calls, number)
         redis = theirs(number) if has_redis() else {}
-        bars = {"here": "≤ 0.1 times", "elsewhere": "≤ 10 times", "put": "≤ 15 times"}
+        bars = {"here": "≤ 0.1 times", "elsewhere": "≤ 10 times", "put": "≤ 12 times"}
         for what, times in calls.items():
             beside = Comparison.of("redis", times, redis[what]) if redis else Comparison("redis")
             yield Measurement.of(
-                "sharded", LABELS[what], times, "µs", [beside], bars.get(what, "≤ 4 times")
+                "sharded", LABELS[what], times, "µs", [beside], bars.get(what, "≤ 6 times")
             )
         # Allow time for log truncation and for anti-entropy between the replicas.
         time.sleep(3)

@@ -467,6 +467,10 @@ class Rebalancer:
         )
         if holders and is_handed_off and replica.version == round_.versions[shard_id]:
             self.replicas.drop(shard_id)
+        elif holders and is_handed_off:
+            # Executors send every write to all complete replicas, so a busy replica would change
+            # during every round.
+            self.replicas.revoke(1 << shard_id)
 
     def _finish_comparison(self, shard_id: int, replica: ShardReplica, round_: Round) -> None:
         """Record whether all holders matched, and purge the replica's garbage if that is safe."""

@@ -1,13 +1,11 @@
-"""Sharded maps under load on real processes without disks, which are killed and then all
-replaced.
-"""
+"""Sharded maps under load on real processes, which are killed and replaced."""
 
 import time
 from contextlib import ExitStack
 
 import pytest
 
-from coterie.bench.sharded import MAP, Member, wait_until_replicated
+from coterie.bench.sharded import MAP, Member, put_some, wait_until_replicated
 
 SIZE = 8
 
@@ -78,3 +76,39 @@ def test_acknowledged_writes_survive_kills_and_replacement(kills):
         for at, writer in enumerate(writers):
             assert written[writer] > 10
             assert members[-1].call(lost, f"p{at}", written[writer]) == []
+
+
+def write_while_ready(node, seconds):
+    """Write entries for `seconds` seconds, and return their number. Fail if `node` is not ready."""
+    entries, end, number = node.sharded(MAP), time.monotonic() + seconds, 0
+    while time.monotonic() < end:
+        assert node.readiness.ready, node.readiness.reason
+        entries.put(f"{node.name} {number}", number, timeout=20)
+        number += 1
+    return number
+
+
+def test_losing_one_of_three_hosts_costs_no_readiness_and_no_entry(tmp_path):
+    with ExitStack() as stack:
+        members = []
+        for number in range(6):
+            join = [members[0].address] if members else []
+            settings = {"tags": {"host": f"h{number // 2}"}, "data_dir": tmp_path / str(number)}
+            members.append(Member(number, *join, **settings))
+            stack.callback(members[-1].process.kill)
+        members[0].call(put_some, 0, 1, 1)
+        for member in members:
+            member.call(wait_until_replicated, 6)
+        survivors, victims = members[:4], members[4:]
+        for member in survivors:
+            member.begin(write_while_ready, 10)
+        # The victims write for a shorter time, so they are killed while the survivors write.
+        for member in victims:
+            member.begin(write_while_ready, 2)
+        written = [member.end() for member in victims]
+        for member in victims:
+            member.process.kill()
+        written = [member.end() for member in survivors] + written
+        for number, count in enumerate(written):
+            assert count > 10
+            assert survivors[-1].call(lost, f"p{number}", count) == []

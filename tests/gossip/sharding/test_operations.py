@@ -1,0 +1,116 @@
+"""Atomic operations and the records of writes, on a virtual network."""
+
+import pytest
+
+from coterie.crdt import HybridClock
+from coterie.crdt.keys import encode_key
+from coterie.crdt.shard import CONTEXT_RECORD_KEY
+from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding.operations import Operation
+from coterie.gossip.sharding.replicas import ShardReplicas
+from tests.gossip.conversation import SECOND, where
+from tests.gossip.sharding.cluster import populated_cluster
+
+KEY = encode_key("k")
+
+
+@pytest.fixture(autouse=True)
+def few_shards(monkeypatch):
+    monkeypatch.setattr(shard_numbers, "SHARDS", 8)
+
+
+def start(cluster, name, operation, value, outcomes, ttl=0, expected=None):
+    """Start an operation on `KEY`, which appends its outcome to `outcomes`."""
+    now = cluster.talk.now
+    cluster[name].sharded.put(
+        shard_numbers.shard_of(KEY), KEY, value, ttl, now + 20 * SECOND, now,
+        lambda outcome, _: outcomes.append(outcome), operation=operation, expected=expected,
+    )  # fmt: skip
+    cluster.settle(name)
+
+
+def apply(cluster, name, operation, value, **options):
+    outcomes = []
+    start(cluster, name, operation, value, outcomes, **options)
+    cluster.talk.until(lambda: outcomes, 21)
+    return outcomes[0]
+
+
+def test_operations_depend_on_the_current_entry():
+    cluster = populated_cluster(3, entries=1)
+    assert apply(cluster, "n0", Operation.INCREMENT, 1) is None
+    assert apply(cluster, "n1", Operation.TOUCH, None, ttl=SECOND) is False
+    assert apply(cluster, "n2", Operation.ADD, 2**63 - 2) is True
+    assert apply(cluster, "n0", Operation.ADD, 0) is False
+    assert apply(cluster, "n1", Operation.INCREMENT, 1) == 2**63 - 1
+    assert apply(cluster, "n1", Operation.INCREMENT, 1) is None
+    assert apply(cluster, "n2", Operation.REPLACE, "text", expected=5) is False
+    assert apply(cluster, "n2", Operation.REPLACE, "text", expected=2**63 - 1) is True
+    assert apply(cluster, "n0", Operation.INCREMENT, 1) is None
+    assert cluster.get("n0", "k") == ["text"]
+
+
+def test_increment_keeps_the_expiry_time_and_touch_replaces_it():
+    cluster = populated_cluster(3, entries=1)
+    apply(cluster, "n0", Operation.ADD, 0, ttl=2 * SECOND)
+    for number in range(1, 31):
+        assert apply(cluster, "n1", Operation.INCREMENT, 1) == number
+    cluster.talk.run(2.2)
+    assert cluster.get("n2", "k") == [None]
+    assert apply(cluster, "n0", Operation.ADD, 7, ttl=2 * SECOND) is True
+    assert apply(cluster, "n1", Operation.TOUCH, None, ttl=10 * SECOND) is True
+    cluster.talk.run(9)
+    assert cluster.get("n2", "k") == [7]
+
+
+def test_concurrent_increments_stay_atomic_while_the_shard_moves():
+    cluster = populated_cluster(3, entries=1)
+    apply(cluster, "n0", Operation.ADD, 0)
+    for number in range(3, 12):
+        cluster.talk.peer(f"n{number}", join=[where("n0")])
+    peers = cluster.talk.peers.values()
+    cluster.talk.until(lambda: all(len(p.shards.placement.running) == 12 for p in peers), 10)
+    shard, outcomes, started = shard_numbers.shard_of(KEY), [], 0
+    executor = cluster[cluster["n0"].shards.placement.order(shard)[0]]
+    assert not executor.shards.replicas.is_complete(shard)
+    while not cluster.is_balanced():
+        for name in ("n0", "n1", "n5"):
+            start(cluster, name, Operation.INCREMENT, 1, outcomes)
+            started += 1
+        cluster.talk.run(0.05)
+        assert started < 2000
+    cluster.talk.until(lambda: len(outcomes) == started, 5)
+    assert sorted(outcomes) == [*range(1, started + 1)]
+
+
+def test_increment_that_is_retried_at_another_executor_is_applied_once():
+    cluster = populated_cluster(4, entries=1)
+    apply(cluster, "n0", Operation.ADD, 0)
+    first, _, caller, _ = cluster["n0"].shards.placement.order(shard_numbers.shard_of(KEY))
+    cluster.talk.blocked = lambda a, b: (a, b) == (where(first), where(caller))
+    began = cluster.talk.now
+    assert apply(cluster, caller, Operation.INCREMENT, 1) == 1
+    assert cluster.talk.now - began > SECOND
+    assert cluster.get(first, "k") == [1]
+
+
+def test_consecutive_writes_do_not_rewrite_the_context_on_disk():
+    disk, saved = {}, []
+
+    def save(key, record):
+        saved.append(key[2:])
+        disk[key] = record
+
+    def restart(name):
+        replicas = ShardReplicas(name, HybridClock(), save)
+        replicas.load({key: record for key, record in disk.items() if record is not None})
+        return replicas
+
+    for boot in range(20):
+        replicas = restart(f"boot {boot}/")
+        assert replicas.copy(0).shard.seen.replicas == boot
+        saved.clear()
+        for number in range(10):
+            replicas.write(0, encode_key(f"k{number % 2}"), number, 10 * boot + number + 1)
+        assert saved.count(CONTEXT_RECORD_KEY) <= 1
+        assert restart("reader").copies[0].shard.seen == replicas.copies[0].shard.seen

@@ -1,0 +1,262 @@
+"""Sharded maps under failures and wrong clocks, as an application sees them in the simulator."""
+
+import functools
+
+import pytest
+import trio
+
+from coterie.node import CopiesUnreachable
+from coterie.sim import Faults
+from coterie.sim.app import SimulatedCluster, run
+
+ENTRIES = {f"key {number}": number for number in range(40)}
+
+
+def simulated(scenario):
+    """Turn an async scenario into a test that runs in virtual time."""
+
+    @functools.wraps(scenario)
+    def test(**arguments):
+        run(functools.partial(scenario, **arguments), seed=1)
+
+    return test
+
+
+async def settle(cluster, names=None):
+    """Wait until the members `names` are ready, and no replica is missing or moving."""
+    nodes = [cluster[name] for name in names or cluster.names]
+    await trio.sleep(1)
+    await cluster.until(
+        lambda: all(n.readiness.ready and n.shards().lacking == n.shards().moving == 0 for n in nodes),
+        timeout=150,
+    )
+
+
+async def fill(cluster, entries=ENTRIES, ttl=None, names=None):
+    await cluster.converged(timeout=60)
+    for key, value in entries.items():
+        await cluster["n0"].sharded("m").put(key, value, ttl)
+    await settle(cluster, names)
+
+
+async def contents(node):
+    return {key: value async for key, value in node.sharded("m").items()}
+
+
+def stored_writes(cluster, names):
+    """Return the number of entries and tombstones in the memory of the members `names`."""
+    replicas = [cluster[name]._runtime.peer.shards.replicas for name in names]
+    return sum(len(replica.shard) for each in replicas for replica in each.copies.values())
+
+
+def key_held_by(node, *names):
+    return next(key for key in ENTRIES if {*node.sharded("m").holders(key)} == {*names})
+
+
+# Readiness and waiting.
+
+
+@simulated
+async def test_survivors_stay_ready_and_lost_shards_fail_at_once():
+    async with SimulatedCluster(nodes=4) as cluster:
+        await fill(cluster)
+        node, lost = cluster["n0"], key_held_by(cluster["n0"], "n2", "n3")
+        for name in ("n2", "n3"):
+            cluster.crash(name)
+        for _ in range(100):
+            await trio.sleep(0.5)
+            assert node.readiness.ready
+        assert node.shards().lacking
+        await node.sync(acks="all", timeout=1)
+        with trio.fail_after(0.1), pytest.raises(CopiesUnreachable):
+            await node.sharded("m").get(lost, timeout=30)
+        cluster.crash("n1")
+        restarted = await cluster.restart("n1", lose_disk=True)
+        await restarted.wait_ready(timeout=45)
+        for name in ("n2", "n3"):
+            node.force_leave(name)
+        await settle(cluster, ["n0", "n1"])
+        assert await node.sharded("m").get(lost) is None
+
+
+@simulated
+async def test_rolling_restart_by_readiness_loses_nothing_without_disks():
+    async with SimulatedCluster(nodes=4, data_dir=None) as cluster:
+        await fill(cluster)
+        for name in ("n1", "n2", "n3", "n0"):
+            cluster.crash(name)
+            await (await cluster.restart(name)).wait_ready(timeout=60)
+        assert await contents(cluster["n1"]) == ENTRIES
+
+
+@simulated
+async def test_members_start_one_at_a_time_after_a_full_stop():
+    async with SimulatedCluster(nodes=4) as cluster:
+        await fill(cluster)
+        own = key_held_by(cluster["n0"], "n0", "n3")
+        for name in cluster.names:
+            cluster.crash(name)
+        for name in cluster.names:
+            await (await cluster.restart(name)).wait_ready(timeout=30)
+            assert await cluster["n0"].sharded("m").get(own) == ENTRIES[own]
+        assert await contents(cluster["n3"]) == ENTRIES
+
+
+@pytest.mark.parametrize("remedy", ["force_leave", "expel"])
+@simulated
+async def test_operator_ends_the_wait_for_a_member_that_left_without_a_handoff(remedy):
+    async with SimulatedCluster(nodes=3, copies=1) as cluster:
+        await fill(cluster)
+        node, lost = cluster["n0"], key_held_by(cluster["n0"], "n2")
+        cluster["n2"]._runtime.peer.shards._comparison.request = lambda *_: None
+        for name in ("n0", "n1"):
+            cluster[name]._runtime.peer.shards._transfers._merge = lambda _: None
+        await cluster.leave("n2")
+        await trio.sleep(90)
+        for name in ("n0", "n1"):
+            del cluster[name]._runtime.peer.shards._transfers._merge
+        with pytest.raises(CopiesUnreachable):
+            await node.sharded("m").get(lost)
+        if remedy == "expel":
+            await node.expel("n2", secret="a new secret, long enough to be accepted")
+        else:
+            node.force_leave("n2")
+        await settle(cluster, ["n0", "n1"])
+        assert await node.sharded("m").get(lost) is None
+
+
+# Deletes and expiry.
+
+
+@pytest.mark.parametrize("ttl", [None, 5])
+@simulated
+async def test_old_entries_do_not_return_with_members_that_were_forced_to_leave(ttl):
+    async with SimulatedCluster(nodes=4) as cluster:
+        await fill(cluster)
+        node = cluster["n0"]
+        for name in ("n2", "n3"):
+            cluster.crash(name)
+        await trio.sleep(10)
+        for name in ("n2", "n3"):
+            node.force_leave(name)
+        await settle(cluster, ["n0", "n1"])
+        for key in ENTRIES:
+            await (node.sharded("m").put(key, "new", ttl) if ttl else node.sharded("m").delete(key))
+        await trio.sleep(200)
+        for name in ("n2", "n3"):
+            await cluster.restart(name)
+        await settle(cluster)
+        assert await contents(cluster["n2"]) == {}
+        await trio.sleep(60)
+        assert stored_writes(cluster, cluster.names) == 0
+        assert await contents(cluster["n3"]) == {}
+
+
+@simulated
+async def test_expired_entries_are_freed_while_a_member_is_down():
+    async with SimulatedCluster(nodes=3) as cluster:
+        await fill(cluster, ttl=20)
+        cluster.partition({"n2"})
+        cluster.crash("n2")
+        await trio.sleep(20)
+        assert [cluster[name].shards().bytes for name in ("n0", "n1")] == [0, 0]
+        await trio.sleep(60)
+        assert stored_writes(cluster, ["n0", "n1"]) == 0
+
+
+@pytest.mark.parametrize(("nodes", "error"), [(1, -7200), (1, 7200), (3, -7200), (3, 7200)])
+@simulated
+async def test_entries_written_under_a_wrong_clock_live_for_their_ttl(nodes, error):
+    async with SimulatedCluster(nodes=nodes) as cluster:
+        await fill(cluster, {"first": 0})
+        await cluster["n0"].sharded("m").delete("first")
+        cluster.skew("n0", error)
+        for key, value in ENTRIES.items():
+            await cluster["n0"].sharded("m").put(key, value, ttl=100)
+        await trio.sleep(10)
+        cluster.skew("n0", 0)
+        await trio.sleep(85)
+        assert await contents(cluster[cluster.names[-1]]) == ENTRIES
+        await trio.sleep(10)
+        assert await contents(cluster[cluster.names[-1]]) == {}
+
+
+@simulated
+async def test_member_that_restarts_with_a_wrong_clock_destroys_nothing():
+    async with SimulatedCluster(nodes=1) as cluster:
+        await fill(cluster, ttl=3600)
+        cluster.crash("n0")
+        cluster.skew("n0", 7200)
+        await cluster.restart("n0")
+        await trio.sleep(120)
+        cluster.skew("n0", 0)
+        await trio.sleep(5)
+        assert await contents(cluster["n0"]) == ENTRIES
+
+
+@simulated
+async def test_write_through_a_joining_member_replaces_an_entry_from_the_future():
+    async with SimulatedCluster(nodes=4) as cluster:
+        await cluster.leave("n3")
+        for name in ("n0", "n1", "n2"):
+            cluster.skew(name, 600)
+        await fill(cluster, names=["n0", "n1", "n2"])
+        for name in ("n0", "n1", "n2"):
+            cluster.skew(name, 0)
+        await trio.sleep(20)
+        await cluster.restart("n3", lose_disk=True)
+        await trio.sleep(5)
+        for key in ENTRIES:
+            await cluster["n1"].sharded("m").put(key, "new")
+        await settle(cluster)
+        assert await contents(cluster["n2"]) == dict.fromkeys(ENTRIES, "new")
+
+
+# Timeouts and pages.
+
+
+@simulated
+async def test_late_responses_count_on_a_long_link():
+    async with SimulatedCluster(nodes=4, faults=Faults(delay=0.4), profile="wan") as cluster:
+        await fill(cluster, {"key 0": 0, "key 1": 1, "key 2": 2})
+        for name in cluster.names:
+            assert await cluster[name].sharded("m").get_many(ENTRIES) == {
+                f"key {number}": number for number in range(3)
+            }
+
+
+@simulated
+async def test_request_waits_for_exactly_its_timeout():
+    async with SimulatedCluster(nodes=3, profile="wan") as cluster:
+        await fill(cluster)
+        entries, key = cluster["n0"].sharded("m"), key_held_by(cluster["n0"], "n1", "n2")
+        cluster.partition({"n0"})
+        for request in (entries.get, entries.delete):
+            began = trio.current_time()
+            with pytest.raises(CopiesUnreachable):
+                await request(key, timeout=1.5)
+            assert trio.current_time() - began == pytest.approx(1.5, abs=0.01)
+
+
+@simulated
+async def test_slow_write_sends_its_value_only_once():
+    async with SimulatedCluster(nodes=2, copies=1, profile="wan") as cluster:
+        await fill(cluster)
+        key = key_held_by(cluster["n0"], "n1")
+        cluster.link("n0", "n1", bandwidth=50_000)
+        await cluster["n0"].sharded("m").put(key, bytes(400_000), timeout=12)
+        assert await cluster["n1"].sharded("m").get(key) == bytes(400_000)
+
+
+@simulated
+async def test_reads_are_split_into_pages(monkeypatch):
+    monkeypatch.setattr("coterie.gossip.sharding.reads.MAX_RESPONSE_BYTES", 100)
+    monkeypatch.setattr("coterie.node.coordination.sharded.MAX_KEYS_PER_READ", 7)
+    monkeypatch.setattr("coterie.node.coordination.sharded.shard_of", lambda key: key[-1] % 3)
+    entries = {key: f"{number:60}" for key, number in ENTRIES.items()}
+    async with SimulatedCluster(nodes=3, copies=1) as cluster:
+        await fill(cluster, entries)
+        for name in cluster.names:
+            assert await cluster[name].sharded("m").get_many(entries) == entries
+            listed = [pair async for pair in cluster[name].sharded("m").items()]
+            assert sorted(listed) == sorted(entries.items())
