@@ -66,24 +66,18 @@ class ShardedClient:
         sharded.put(*shard_key_of(key), value, ttl, deadline, now, on_done)
 
     def _increment(self, sharded: ShardCoordinator, deadline: int, now: int) -> None:
-        """Increment a counter, and create it if it does not exist, as a cache client does."""
+        """Increment a counter, or create it if it does not exist."""
         increment = self._counters.on_started(self._key, self._queue.now)
         location = shard_key_of(increment.key)
 
-        def on_added(result: Any, now: int) -> None:
-            if not isinstance(result, Exception):
-                send(now)
-
         def on_result(total: Any, now: int) -> None:
             if total is None:
-                sharded.put(*location, 0, 0, deadline, now, on_added, operation=Operation.ADD)
+                self._counters.on_finished(increment, self._queue.now)
+                sharded.put(
+                    *location, 0, 0, deadline, now, lambda *_: None, operation=Operation.ADD
+                )
             elif not isinstance(total, Exception):
                 self._counters.on_result(self._host, increment, total, self._queue.now)
 
-        def send(now: int) -> None:
-            operation = Operation.INCREMENT
-            sharded.put(
-                *location, increment.amount, 0, deadline, now, on_result, operation=operation
-            )
-
-        send(now)
+        operation = Operation.INCREMENT
+        sharded.put(*location, increment.amount, 0, deadline, now, on_result, operation=operation)

@@ -8,5 +8,5 @@
 * `expiry`: expired entries, tombstones and clock corrections.
 * `readiness`: how long a starting member waits for shards.
 * `coordinator`: the interface for the application, which uses `reads` and `writes`.
-* `executor` and `operations`: the execution and replication of a write.
+* `executor`, `operations` and `operation_history`: the execution and replication of a write.
 """

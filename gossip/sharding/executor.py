@@ -11,12 +11,12 @@ executor also waits for a complete replica. An acknowledged write thus wins agai
 existed before, even if a wrong clock gave that entry a timestamp in the future.
 
 An atomic operation (`operations.py`) has an ID. Its result is replicated with the write, so a
-retry returns that result instead of applying the operation again, even at another executor.
+retry returns that result instead of applying the operation again, even at another executor
+(`operation_history.py`).
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -34,14 +34,17 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
 from .expiry import ShardExpiry
+from .operation_history import AppliedOperation, OperationHistory, next_stamp
 from .operations import Operation, apply
 from .placement import Placement
 from .reads import NO_REPLICA, ShardKey, ShardReader, ShardReadResult
 from .replicas import ShardReplicas
 from .requests import MIN_HEDGE_DELAY_NS, RequestType, Respond, ShardRequests
 
-STORED, SUPERSEDED, STORE_FULL = 1, 2, 3
-"""The outcomes of a write."""
+STORED, SUPERSEDED, STORE_FULL, UNCERTAIN = 1, 2, 3, 4
+"""The outcomes of a write. `UNCERTAIN` means that the executor has not applied an atomic operation,
+and cannot tell whether another executor has.
+"""
 
 MAX_WRITE_AGE_NS = 5 * SECOND
 """Maximum age of a write's timestamp. An older write may be a delayed copy of a write that has been
@@ -57,9 +60,6 @@ MIN_PARKED_BYTES = 1024
 """The value of a superseded write is kept from this size, so that the retry need not resend it."""
 
 MAX_PARKED_BYTES = 128 * 1024 * 1024
-
-MAX_REMEMBERED_RESULTS = 2**16
-"""Maximum number of remembered results of atomic operations. The oldest is evicted first."""
 
 OLD_PUT_FIELDS = 6
 """The number of fields of a `WriteRequest` that release 0.3.0 accepts."""
@@ -87,15 +87,11 @@ class WriteRequest(NamedTuple):
     expected: bytes = b""
     """The encoded value that `Operation.REPLACE` requires."""
 
+    fence: int = 0
+    """The lowest timestamp with which an attempt may have applied an atomic operation."""
 
-FIELD_TYPES = int, bytes, bytes | None, int, int, int, int, str, int, bytes
 
-
-class RememberedResult(NamedTuple):
-    """The result of an atomic operation that has been applied."""
-
-    result: Any
-    until: int
+FIELD_TYPES = int, bytes, bytes | None, int, int, int, int, str, int, bytes, int
 
 
 @dataclass(slots=True, eq=False)
@@ -105,7 +101,8 @@ class ReplicationJob:
     request: WriteRequest
     dot: Dot
     leaf: bytes
-    result: Any
+    applied: AppliedOperation | None
+    """The record of the write if it is an atomic operation."""
     until: int
     respond: Respond | None
     confirmed: set[str] = field(default_factory=set)
@@ -146,10 +143,7 @@ class WriteExecutor:
         self._when_saved = when_saved
         self._parked: dict[str, bytes] = {}
         """The values of superseded writes, by write ID."""
-        self._results: OrderedDict[str, RememberedResult] = OrderedDict()
-        """The results of atomic operations, by write ID."""
-        self._atomic_jobs: dict[bytes, dict[ReplicationJob, None]] = {}
-        """The jobs of atomic operations that some recipient has not confirmed yet, by key."""
+        self.history = OperationHistory()
         requests.handlers[RequestType.PUT] = self._on_put
         requests.handlers[RequestType.REPLICATE] = self._on_replicate
 
@@ -166,7 +160,7 @@ class WriteExecutor:
             respond([SUPERSEDED, 0], now)
         elif request.operation == Operation.PUT:
             self._put(request, until, respond, now)
-        elif self._replicas.is_complete(request.shard) or request.id in self._results:
+        elif self._replicas.is_complete(request.shard) or self.history.get(request.id):
             self._apply_atomic(request, until, respond, {}, now)
         else:
             # This replica may not have the entry yet, so read it from the other members first.
@@ -201,12 +195,12 @@ class WriteExecutor:
         present = self._expiry.read_clock(now)
         replica = self._replicas.copy(request.shard)
         shard, key = replica.shard, request.key
-        if request.id in self._results:
-            result = self._results[request.id].result
-            if shard.writes(key):
-                self._start_job(request, shard.leaf(key), result, until, respond, now)
+        if applied := self.history.get(request.id):
+            if shard.latest(key)[0] >= applied.stamp:
+                self._start_job(request, shard.leaf(key), applied, until, respond, now)
             else:
-                respond([STORED, "", 0, result], now)
+                # The entry has expired, or this member has handed off its replica since.
+                respond([STORED, "", 0, applied.result], now)
             return
         if request.stamp < present - MAX_WRITE_AGE_NS:
             self._supersede(request, present, until, respond, now)
@@ -217,6 +211,9 @@ class WriteExecutor:
         is_local = found.stamp <= last
         if not is_local:
             _, last, current, end = found
+        if not self.history.excludes(key, last, request.fence):
+            respond([UNCERTAIN, last], now)
+            return
         outcome = apply(
             Operation(request.operation), request.value or b"", request.expected, current
         )
@@ -227,8 +224,10 @@ class WriteExecutor:
             is_fixed = not is_local or not self._expiry.is_based_on_clock(request.shard, key)
         else:
             end, is_fixed = self._expiry_time(request, present)
-        request = request._replace(value=outcome.value, stamp=max(request.stamp, last + 1))
-        self._write(request, end, outcome.result, until, respond, now, is_expiry_fixed=is_fixed)
+        stamp = next_stamp(request.id, request.stamp, last)
+        applied = AppliedOperation(request.id, outcome.result, stamp, last)
+        request = request._replace(value=outcome.value, stamp=stamp)
+        self._write(request, end, applied, until, respond, now, is_expiry_fixed=is_fixed)
 
     def _expiry_time(self, request: WriteRequest, present: int) -> tuple[int, bool]:
         """Return the expiry time of a write, and whether it is independent of the local clock."""
@@ -243,7 +242,7 @@ class WriteExecutor:
         self,
         request: WriteRequest,
         end: int,
-        result: Any,
+        applied: AppliedOperation | None,
         until: int,
         respond: Respond,
         now: int,
@@ -259,9 +258,9 @@ class WriteExecutor:
         replaced = self._replicas.write(request.shard, key, payload, request.stamp)
         if end and is_expiry_fixed:
             replica.fixed_expiries.add(key)
-        if request.operation != Operation.PUT:
-            self._remember(request.id, result, until, now)
-        self._start_job(request, replica.shard.leaf(key, replaced), result, until, respond, now)
+        if applied is not None:
+            self.history.add(key, applied, until + MAX_WRITE_AGE_NS, now)
+        self._start_job(request, replica.shard.leaf(key, replaced), applied, until, respond, now)
 
     def _capacity_error(self, value: bytes, previous: Payload) -> str:
         """Return why the store is too full for `value`, or "".
@@ -293,30 +292,20 @@ class WriteExecutor:
         self._timers.stop(write_id)
         return self._parked.pop(write_id, None)
 
-    def _remember(self, write_id: str, result: Any, until: int, now: int) -> None:
-        """Remember a result for as long as a copy of its request could be accepted."""
-        results = self._results
-        results[write_id] = RememberedResult(result, until + 2 * MAX_WRITE_AGE_NS)
-        while len(results) > MAX_REMEMBERED_RESULTS or next(iter(results.values())).until < now:
-            results.popitem(last=False)
-
     # Replication.
 
     def _start_job(
         self,
         request: WriteRequest,
         leaf: bytes,
-        result: Any,
+        applied: AppliedOperation | None,
         until: int,
         respond: Respond,
         now: int,
     ) -> None:
         placement, shard, me = self._placement, request.shard, self._membership.me.name
         dot = self._replicas.copies[shard].shard.last_dot(request.key)
-        job = ReplicationJob(request, dot, leaf, result, until, respond)
-        if request.operation != Operation.PUT:
-            self._atomic_jobs.setdefault(request.key, {})[job] = None
-            self._timers.set((job, "forget"), until, partial(self._forget_job, job))
+        job = ReplicationJob(request, dot, leaf, applied, until, respond)
         names = dict.fromkeys(
             (*placement.complete_replica_members(shard), *placement.holders(shard))
         )
@@ -348,19 +337,11 @@ class WriteExecutor:
             self._timers.set(job, now + delay, partial(self._hedge, job))
         for name in names:
             request = [RequestType.REPLICATE, job.request.shard, job.leaf]
-            if not self._requests.is_old_release(name):
-                request += self._unconfirmed_results(job.request.key, name, now)
+            if job.applied is not None and not self._requests.is_old_release(name):
+                request += [job.applied, job.until - now]
             on_response = partial(self._on_confirmation, job, name)
             number = self._requests.send(name, request, job.until, on_response, now)
             job.asked[name] = self._placement.running[name].epoch, number
-
-    def _unconfirmed_results(self, key: bytes, name: str, now: int) -> list[Any]:
-        """Return the results of the atomic operations on `key` that `name` may not have yet.
-
-        A write includes the effects of earlier operations, so it must carry their IDs too.
-        """
-        jobs = [job for job in self._atomic_jobs.get(key, ()) if name not in job.confirmed]
-        return [[job.request.id, job.result, job.until - now] for job in jobs]
 
     def _hedge(self, job: ReplicationJob, now: int) -> None:
         """Send the write to further members, unless a large value is still in transit."""
@@ -399,9 +380,6 @@ class WriteExecutor:
     def _count_ack(self, job: ReplicationJob, name: str, now: int) -> None:
         job.confirmed.add(name)
         self._acknowledge_if_confirmed(job, now)
-        is_finished = job.respond is None and job.confirmed.issuperset(job.asked)
-        if is_finished and job.request.operation != Operation.PUT:
-            self._forget_job(job, now)
 
     def _acknowledge_if_confirmed(self, job: ReplicationJob, now: int) -> None:
         if job.respond is None or len(job.confirmed) < job.request.need:
@@ -414,23 +392,18 @@ class WriteExecutor:
         if has_complete or not sources or job.hedges >= COMPLETE_REPLICA_HEDGES:
             respond, job.respond = job.respond, None
             self._timers.stop(job)
-            respond([STORED, *job.dot, job.result], now)
-
-    def _forget_job(self, job: ReplicationJob, _: int) -> None:
-        self._timers.stop((job, "forget"))
-        jobs = self._atomic_jobs.get(job.request.key, {})
-        jobs.pop(job, None)
-        if not jobs:
-            self._atomic_jobs.pop(job.request.key, None)
+            respond([STORED, *job.dot, job.applied and job.applied.result], now)
 
     def _on_replicate(
         self, _: Claim, request: list[Any], __: int, respond: Respond, now: int
     ) -> None:
         """Store an entry from another executor, and confirm it once it is on disk."""
-        shard_id, leaf, *results = request
+        shard_id, leaf, *operation = request
         keys = self._replicas.merge_write(shard_id, leaf)
-        for write_id, result, remaining in results:
-            self._remember(str(write_id), result, now + max(0, int(remaining)), now)
+        if operation:
+            (write_id, result, stamp, previous_stamp), remaining = operation
+            applied = AppliedOperation(str(write_id), result, int(stamp), int(previous_stamp))
+            self.history.add(keys[0], applied, now + int(remaining) + MAX_WRITE_AGE_NS, now)
         shard = self._replicas.copies[shard_id].shard
         self._when_saved(partial(respond, [shard.latest(key)[0] for key in keys]), now)
 

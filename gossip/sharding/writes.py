@@ -19,7 +19,7 @@ from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .executor import OLD_PUT_FIELDS, STORED, SUPERSEDED, WriteRequest
+from .executor import OLD_PUT_FIELDS, STORED, SUPERSEDED, UNCERTAIN, WriteRequest
 from .operations import Operation
 from .placement import Placement
 from .reads import ShardReader
@@ -66,6 +66,8 @@ class PendingWrite:
     done: WriteCallback | None
     attempts: dict[str, Attempt] = field(default_factory=dict)
     """The requests in flight, by executor."""
+    unanswered: int = 0
+    """The number of requests, including cancelled ones, that may have applied the write."""
     failover_at: int = 0
 
 
@@ -122,7 +124,9 @@ class ShardWriter:
             self._cancel_attempts(write)
         if not write.attempts or self._is_failover_due(write, now):
             stamp = write.request.stamp or self._timestamp()
-            write.request = write.request._replace(stamp=stamp, need=need)
+            write.request = write.request._replace(
+                stamp=stamp, need=need, fence=write.request.fence or stamp
+            )
             name = self._next_executor(write, order)
             if name is not None:
                 self._send(write, name, now)
@@ -166,6 +170,7 @@ class ShardWriter:
         count = OLD_PUT_FIELDS if self._requests.is_old_release(name) else len(fields)
         claim = self._placement.running.get(name, self._membership.me)
         attempt = write.attempts[name] = Attempt(claim.epoch, 0)
+        write.unanswered += 1
         on_response = partial(self._on_response, write, name, request.stamp)
         number = self._requests.send(
             name, [RequestType.PUT, *fields[:count]], write.until, on_response, now
@@ -175,7 +180,12 @@ class ShardWriter:
             write.attempts[name] = Attempt(attempt.epoch, number)
 
     def _on_response(
-        self, write: PendingWrite, name: str, stamp: int, response: list[Any] | None, now: int
+        self,
+        write: PendingWrite,
+        name: str,
+        stamp: int,
+        response: list[Any] | None,
+        now: int,
     ) -> None:
         request = write.request
         if write.done is None or stamp != request.stamp:
@@ -190,11 +200,16 @@ class ShardWriter:
                     request.shard, request.key, (str(replica), int(counter))
                 )
             self._finish(write, result[0] if result else None, now)
-        elif response[0] == SUPERSEDED:
+        elif response[0] in (SUPERSEDED, UNCERTAIN):
+            write.unanswered -= 1
+            if response[0] == UNCERTAIN and write.unanswered:
+                # Only the response of another executor, or its record, can settle the outcome.
+                write.attempts.pop(name, None)
+                return
             _, latest, *has_value = response
-            write.request = request._replace(
-                stamp=max(self._timestamp(), stamp + 1, int(latest) + 1)
-            )
+            stamp = max(self._timestamp(), stamp + 1, int(latest) + 1)
+            fence = request.fence if write.unanswered else stamp
+            write.request = request._replace(stamp=stamp, fence=fence)
             self._cancel_attempts(write)
             self._send(write, name, now, omits_value=has_value == [True])
         else:

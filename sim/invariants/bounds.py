@@ -59,7 +59,7 @@ from coterie.gossip.readiness import MAX_CACHED_CONTEXTS
 from coterie.gossip.replication.baselines import MAX_DEFERRED_MESSAGES
 from coterie.gossip.replication.range_sync_client import MAX_OPEN_REQUESTS
 from coterie.gossip.rpc import MAX_CACHED_RESPONSES
-from coterie.gossip.sharding.executor import MAX_REMEMBERED_RESULTS
+from coterie.gossip.sharding.operation_history import MAX_REMEMBERED_OPERATIONS
 from coterie.gossip.sharding.shard_numbers import SHARDS
 from coterie.gossip.transport.backlog import MAX_BACKLOG_DATAGRAMS
 from coterie.gossip.transport.chunking import MAX_OUTGOING_BYTES, MAX_TRANSFERS
@@ -193,9 +193,9 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("shards to move", len(peer.shards._transfers.moves), SHARDS * members),
         ("shards with local writes", len(peer.sharded.reader.own_writes), SHARDS),
         (
-            "results of atomic operations",
-            len(peer.sharded._executor._results),
-            MAX_REMEMBERED_RESULTS,
+            "remembered atomic operations",
+            len(peer.sharded._executor.history),
+            MAX_REMEMBERED_OPERATIONS,
         ),
         ("acks waiting for the disk", len(peer._unsaved), MAX_CACHED_RESPONSES),
         ("pending save callbacks", len(peer._saving), MAX_CACHED_RESPONSES),

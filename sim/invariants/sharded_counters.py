@@ -60,6 +60,13 @@ class ShardedCounterChecker:
         self._pending.setdefault(key, set()).add(now)
         return Increment(key, digit, now, self._membership(key), (*self._acked.get(key, ()),))
 
+    def on_finished(self, increment: Increment, now: int) -> None:
+        """Record that an increment has returned, even if it found no counter."""
+        pending = self._pending[increment.key]
+        if now - min(pending, default=now) > MAX_UNDISTURBED_NS:
+            self._slow_at[increment.key] = now
+        pending.discard(increment.started_at)
+
     def on_result(self, host: Host, increment: Increment, total: int, now: int) -> None:
         """Check the `total` that an increment has returned."""
         self._report.checked("atomic")
@@ -67,9 +74,7 @@ class ShardedCounterChecker:
         if max(digits) > 1:
             detail = f"increment {digits.index(max(digits))} of {key!r} was applied more than once"
             self._report("atomic", host.name, now, detail)
-        if now - min(self._pending[key], default=now) > MAX_UNDISTURBED_NS:
-            self._slow_at[key] = now
-        self._pending[key].discard(increment.started_at)
+        self.on_finished(increment, now)
         membership = self._membership(key)
         for earlier in (*increment.predecessors, increment):
             # A slow increment can take effect up to one timeout after it has finished.

@@ -7,6 +7,7 @@ for each of them.
 from coterie.gossip.sharding import executor, expiry, reads
 from coterie.gossip.sharding.announcements import Announcements
 from coterie.gossip.sharding.executor import WriteExecutor
+from coterie.gossip.sharding.operation_history import OperationHistory
 from coterie.gossip.sharding.placement import Placement
 from coterie.gossip.sharding.reads import ShardReader
 from coterie.gossip.sharding.rebalancing import Rebalancer
@@ -78,3 +79,8 @@ def read_ignores_own_writes(patch):
     """Read from the first complete replica, even if it is missing the reader's own writes."""
     patch.setattr(ShardReader, "get_local", lambda *_: None)
     patch.setattr(reads, "AUTHORITATIVE", reads.HAS_OWN_WRITES)
+
+
+def applies_retried_increments_twice(patch):
+    """Apply an atomic operation whenever its ID is unknown."""
+    patch.setattr(OperationHistory, "excludes", lambda *_: True)

@@ -168,6 +168,7 @@ MUTANTS = tuple(
         sharding.drops_replica_without_handoff,
         sharding.acks_write_before_replication,
         sharding.applies_delayed_writes,
+        sharding.applies_retried_increments_twice,
         protocol_defects.stale_claim,
         protocol_defects.second_life,
         protocol_defects.lying_ack,

@@ -27,7 +27,9 @@ async def settle(cluster, names=None):
     nodes = [cluster[name] for name in names or cluster.names]
     await trio.sleep(1)
     await cluster.until(
-        lambda: all(n.readiness.ready and n.shards().lacking == n.shards().moving == 0 for n in nodes),
+        lambda: all(
+            n.readiness.ready and n.shards().lacking == n.shards().moving == 0 for n in nodes
+        ),
         timeout=150,
     )
 

@@ -1,0 +1,78 @@
+"""Remembers recent atomic operations, so that a retried operation is applied at most once.
+
+An entry can reach a member without the IDs of the operations that produced it, for example through
+a repair. An unknown ID therefore does not prove that an operation has not been applied. Each record
+also links the timestamp of its write to the timestamp of the entry that it replaced. An operation
+has a *fence*, below which it never writes, so it is certainly not part of an entry if these links
+lead from the entry to a timestamp below the fence. Forgetting a record only breaks such a chain.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Any, NamedTuple
+from zlib import crc32
+
+MAX_REMEMBERED_OPERATIONS = 2**16
+"""Maximum number of records. The oldest record is evicted first."""
+
+TIMESTAMP_SPREAD_NS = 2**16
+
+
+class AppliedOperation(NamedTuple):
+    """An atomic operation that has changed an entry. The field order is part of the wire format."""
+
+    id: str
+    result: Any
+    stamp: int
+    previous_stamp: int
+
+
+class OperationHistory:
+    """The atomic operations that this member has executed or received recently."""
+
+    def __init__(self) -> None:
+        self._records: OrderedDict[tuple[bytes, int], tuple[AppliedOperation, int]] = OrderedDict()
+        """Each operation and the time until which it is kept, by key and timestamp."""
+        self._by_id: dict[str, AppliedOperation] = {}
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def add(self, key: bytes, operation: AppliedOperation, until: int, now: int) -> None:
+        """Remember `operation` on `key` until the time `until`."""
+        records = self._records
+        if records.setdefault((key, operation.stamp), (operation, until))[0] is operation:
+            self._by_id[operation.id] = operation
+        while records:
+            oldest, kept_until = next(iter(records.values()))
+            if kept_until >= now and len(records) <= MAX_REMEMBERED_OPERATIONS:
+                break
+            records.popitem(last=False)
+            if self._by_id.get(oldest.id) is oldest:
+                del self._by_id[oldest.id]
+
+    def get(self, operation_id: str) -> AppliedOperation | None:
+        """Return the record of an operation, or None if it is unknown."""
+        return self._by_id.get(operation_id)
+
+    def excludes(self, key: bytes, stamp: int, fence: int) -> bool:
+        """Return whether the entry written at `stamp` cannot include an unknown operation.
+
+        `fence` is the lowest timestamp with which that operation could have been applied.
+        """
+        while stamp >= fence:
+            record = self._records.get((key, stamp))
+            if record is None or record[0].previous_stamp >= stamp:
+                return False
+            stamp = record[0].previous_stamp
+        return True
+
+
+def next_stamp(operation_id: str, requested: int, previous: int) -> int:
+    """Return the timestamp for an operation on an entry with the timestamp `previous`.
+
+    Timestamps identify the links, so two executors must not simply both add one.
+    """
+    spread = crc32(f"{operation_id} {previous}".encode()) % TIMESTAMP_SPREAD_NS
+    return max(requested, previous) + 1 + spread
