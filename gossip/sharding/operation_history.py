@@ -36,9 +36,6 @@ class OperationHistory:
         """Each operation and the time until which it is kept, by key and timestamp."""
         self._by_id: dict[str, AppliedOperation] = {}
 
-    def __len__(self) -> int:
-        return len(self._records)
-
     def add(self, key: bytes, operation: AppliedOperation, until: int, now: int) -> None:
         """Remember `operation` on `key` until the time `until`."""
         records = self._records

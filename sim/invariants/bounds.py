@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from coterie.crdt.store import MAX_BASELINES, Store
 from coterie.gossip import Peer
 from coterie.gossip.auto_naming import MAX_CONFLICTS
+from coterie.gossip.cluster_clock import MAX_CLOCK_STEPS
 from coterie.gossip.coordination.ownership import MAX_CACHED_OWNERS, MAX_CACHED_SELECTIONS
 from coterie.gossip.coordination.quota_borrowing import (
     MAX_BORROW_REQUESTS,
@@ -59,6 +60,7 @@ from coterie.gossip.readiness import MAX_CACHED_CONTEXTS
 from coterie.gossip.replication.baselines import MAX_DEFERRED_MESSAGES
 from coterie.gossip.replication.range_sync_client import MAX_OPEN_REQUESTS
 from coterie.gossip.rpc import MAX_CACHED_RESPONSES
+from coterie.gossip.sharding.executor import MAX_PARKED_BYTES, MIN_PARKED_BYTES
 from coterie.gossip.sharding.operation_history import MAX_REMEMBERED_OPERATIONS
 from coterie.gossip.sharding.shard_numbers import SHARDS
 from coterie.gossip.transport.backlog import MAX_BACKLOG_DATAGRAMS
@@ -174,29 +176,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("evictable outgoing transfers", len(chunks._evictable), MAX_TRANSFERS),
         ("incoming transfers", len(chunks._incoming), MAX_TRANSFERS),
         ("completed transfers", len(chunks._done), MAX_TRANSFERS),
-        ("shards", len(peer.shards.replicas.copies), SHARDS),
-        ("cached shard preference lists", len(peer.shards.placement._orders), SHARDS),
-        (
-            "members that had shards",
-            len(peer.shards.placement.announcements.statuses),
-            len(peer.store.entries) + updates,
-        ),
-        (
-            "known members that had shards",
-            len(peer.shards.placement.announcements._known),
-            len(peer.store.entries) + updates,
-        ),
         ("range sync responses", len(peer._replication.range_sync_server._transfer_ids), members),
-        ("members with shards", len(peer.shards.placement.statuses), members),
-        ("running members with shards", len(peer.shards.placement.running), members),
-        ("shard assignments", len(peer.shards.placement._assignments), members),
-        ("shards to move", len(peer.shards._transfers.moves), SHARDS * members),
-        ("shards with local writes", len(peer.sharded.reader.own_writes), SHARDS),
-        (
-            "remembered atomic operations",
-            len(peer.sharded._executor.history),
-            MAX_REMEMBERED_OPERATIONS,
-        ),
         ("acks waiting for the disk", len(peer._unsaved), MAX_CACHED_RESPONSES),
         ("pending save callbacks", len(peer._saving), MAX_CACHED_RESPONSES),
         ("bytes of outgoing transfers", transfer_bytes, MAX_OUTGOING_BYTES),
@@ -236,6 +216,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
             MAX_FIXED_TIMERS + 6 * members + MAX_TRANSFERS + MAX_OPEN_QUERIES,
         ),
         ("timer heap entries", len(timers._heap), 66 + 4 * len(timers._live)),
+        *_sharding_sizes(peer, members, len(peer.store.entries) + updates),
         *_transport_sizes(peer, members),
         *_contact_sizes(peer, members),
         *_coordination_sizes(peer, members),
@@ -246,6 +227,37 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
 def _max_hashed_leaves(store: Store) -> int:
     """Return an upper bound on the number of leaves in `store`, now and when it was last hashed."""
     return len(store.entries) + len(store.hashes.changed)
+
+
+def _sharding_sizes(peer: Peer, members: int, entries: int) -> list[Size]:
+    shards, executor = peer.shards, peer.sharded._executor
+    placement, announcements, expiry = (
+        shards.placement,
+        shards.placement.announcements,
+        shards.expiry,
+    )
+    return [
+        ("shards", len(shards.replicas.copies), SHARDS),
+        ("unmeasured shards", len(shards.replicas._unmeasured), len(shards.replicas.copies)),
+        ("cached shard preference lists", len(placement._orders), SHARDS),
+        ("cached lists of complete replicas", len(placement._complete_members), SHARDS),
+        ("members that had shards", len(announcements.statuses), entries),
+        ("shard inventories", len(announcements.inventories), entries),
+        ("known members that had shards", len(announcements._known), entries),
+        ("members with shards", len(placement.statuses), members),
+        ("running members with shards", len(placement.running), members),
+        ("sites of members with shards", len(placement.sites), members),
+        ("shard assignments", len(placement._assignments), members),
+        ("shards to move", len(shards._transfers.moves), 2 * SHARDS * members),
+        ("shards with garbage", len(expiry.garbage), SHARDS),
+        ("shards with expired entries", len(expiry._expired_before), SHARDS),
+        ("shards with untrusted writes", len(expiry._untrusted_writes), SHARDS),
+        ("clock steps for shards", len(expiry._boundaries), MAX_CLOCK_STEPS + 1),
+        ("shards with local writes", len(peer.sharded.reader.own_writes), SHARDS),
+        ("parked values", len(executor._parked), MAX_PARKED_BYTES // MIN_PARKED_BYTES),
+        ("atomic operations", len(executor.history._records), MAX_REMEMBERED_OPERATIONS),
+        ("IDs of atomic operations", len(executor.history._by_id), len(executor.history._records)),
+    ]
 
 
 def _transport_sizes(peer: Peer, members: int) -> list[Size]:

@@ -96,8 +96,10 @@ class ShardingChecker:
         self._writes: dict[str, list[Write]] = {}
         """All writes, by key."""
         self._count = 0
-        self._failed: set[int] = set()
-        """The hosts whose process has failed since all shards were last fully replicated."""
+        self._failed: set[Process] = set()
+        """The processes that have failed since all shards were last fully replicated. All processes
+        with the same data directory count as one.
+        """
         self._failed_at = 0
         self._connected_since: int | None = None
         """The time since which all members have been connected."""
@@ -126,7 +128,7 @@ class ShardingChecker:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
         if self._writes and host.peer is not None and host.peer.shards.replicas.copies:
             self._forget_repaired_failures(now)
-            self._failed.add(host.index)
+            self._failed.add((host.index, host.boots if host.diskless else 0))
             self._failed_at = now
         elif self._writes:
             self._limit_copies(sum(h.peer is not None for h in self._hosts if h is not host))
@@ -342,9 +344,9 @@ class ShardingChecker:
 
         A writer that has not learned of an expulsion still uses the expelled member as a replica.
         """
-        return len(
-            self._failed | {host.index for host in self._hosts if host.name in self.expelled}
-        )
+        failed_hosts = {index for index, _ in self._failed}
+        expelled = [host for host in self._hosts if host.name in self.expelled]
+        return len(self._failed) + sum(host.index not in failed_hosts for host in expelled)
 
     def _report_unconfirmed(self, write: Write, key: str, now: int, problem: str) -> None:
         self._report("confirmed", f"n{write.process[0]}", now, f"{write} on {key!r} {problem}")

@@ -149,3 +149,25 @@ def test_concurrent_write_is_not_counted_as_a_replica() -> None:
         sim.run(15.0)
         sim[name].sharded("get", "any")
     assert sim.violations() == []
+
+
+def test_each_process_without_a_disk_counts_as_a_failure() -> None:
+    """One host loses a write twice, after the other member has handed its replica back."""
+    sim = Simulation(nodes=2, seed=4, timing=Timing.local())
+    for name in ("n0", "n1"):
+        sim[name]._host.diskless = True
+        sim[name].crash()
+        sim[name].restart()
+    sim.run(3.0)
+    sim["n0"].sharded("put", "key")
+    sim.run(3.0)
+    sim["n1"].crash()
+    sim["n1"].restart()
+    sim.run(0.3)
+    sim["n0"].leave()
+    sim.run(1.5)
+    sim["n1"].crash()
+    sim["n1"].restart()
+    sim.run(0.1)
+    sim["n1"].sharded("get", "key")
+    assert sim.violations() == []
