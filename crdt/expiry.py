@@ -209,7 +209,11 @@ class ExpiryIndex:
             self.at[key] = end
             # Rebuild the heap when stale items dominate it.
             if len(self._expiry_heap) > 64 + 4 * len(self.at):
-                self._expiry_heap[:] = sorted((end, key) for key, end in self.at.items())
+                self.compact()
+
+    def compact(self) -> None:
+        """Drop the stale items of the heap, which hold the keys of removed entries."""
+        self._expiry_heap[:] = sorted((end, key) for key, end in self.at.items())
 
     @property
     def next(self) -> int | None:

@@ -229,6 +229,35 @@ class Shard(LWWMap):
         self.tombstones.pop(key, None)
         return True
 
+    def mentioned_keys(self) -> list[bytes]:
+        """Return the keys that have writes, or of which only a causal context is left."""
+        kernel = self._kernel
+        return [*{**kernel.entries, **kernel.extra, **kernel.ends.hidden}]
+
+    def erase(self, keys: Iterable[bytes], until: int) -> dict[bytes, int]:
+        """Remove the writes of `keys` with a timestamp up to `until`, leaving no trace of the keys.
+
+        Unlike `purge`, this adds a dot to the causal context, so other replicas notice the removal.
+
+        Returns:
+            The timestamp of the latest removed write of each key that had one.
+        """
+        kernel, erased = self._kernel, dict[bytes, int]()
+        for key in keys:
+            entry = self.writes(key)
+            kept = tuple(write for write in entry if write[0] > until)
+            if len(kept) < len(entry):
+                erased[key] = entry[len(kept)][0]
+            if kept:
+                kernel.entries[key] = kept
+            else:
+                kernel.extra.pop(key, None)
+                self.purge(key)
+        kernel.ends.compact()
+        if erased:
+            self.add_marker((kernel.replica, kernel.context.last(kernel.replica) + 1))
+        return erased
+
     # Persistence.
 
     def record(self, key: bytes) -> bytes | None:
@@ -255,6 +284,10 @@ class Shard(LWWMap):
             fragment = _decode_fragment(record)
             entries.update(fragment.entries)
             seen.merge(fragment.known)
+        self.load_state(entries, seen)
+
+    def load_state(self, entries: Mapping[bytes, Entry], seen: CausalContext) -> None:
+        """Merge a full state with the live writes `entries` and the causal context `seen`."""
         self._kernel.join(Fragment(entries, seen, complete=True))
         self._track_tombstones(entries)
 

@@ -103,10 +103,13 @@ from .replication.rights_recovery import RightsRecovery
 from .replication.succession import Succession
 from .sharding.announcements import Announcements
 from .sharding.coordinator import ShardCoordinator
+from .sharding.erasure import ShardEraser
+from .sharding.names import MapNames
 from .sharding.placement import Placement
 from .sharding.rebalancing import Rebalancer
 from .sharding.replicas import ShardReplicas
 from .sharding.requests import ShardRequests
+from .sharding.snapshots import SnapshotRequests
 from .statistics import Histogram, Statistics
 from .timers import Timers
 from .timing import SECOND, Timing
@@ -438,6 +441,11 @@ class Peer(NamedValues):
         self.sharded = ShardCoordinator(
             shared, self.shards, requests, store, self._clock, self._after_persist
         )
+        self.shard_names = MapNames(store, self._maps)
+        self.shard_eraser = ShardEraser(
+            shared, store, self._maps, self.shards, self.sharded, requests
+        )
+        self.shard_snapshots = SnapshotRequests(shared, replicas, requests)
 
     def _init_failure_detection(self) -> None:
         shared = self._shared

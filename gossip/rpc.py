@@ -46,6 +46,9 @@ timeout.
 MAX_EXPRESS_BYTES = 32 * 1024
 """Maximum size of a request or response that may overtake large transfers."""
 
+REQUEST_HEAD_BYTES = 2
+"""The size of the start of a request that identifies its type."""
+
 ResponseCallback = Callable[[bytes | None, int], None]
 """Receives the response body, or None after a timeout, and the current time."""
 
@@ -87,6 +90,9 @@ class CachedResponse:
     """An incoming request, and its response once the handler has produced it."""
 
     until: int
+    kind: int
+    head: bytes
+    """The first `REQUEST_HEAD_BYTES` of the request."""
     frame: bytes = b""
     transfer: Transfer | ChunkedFrame | None = None
 
@@ -150,6 +156,17 @@ class Rpc:
         pending = self._pending.get(number)
         return pending is not None and self._is_progressing(pending, now)
 
+    def pending_numbers(self) -> set[int]:
+        """Return the numbers of the requests that have no response yet."""
+        return {*self._pending}
+
+    def forget_responses(self, kind: int, is_selected: Callable[[bytes], bool]) -> None:
+        """Forget the requests of `kind` whose head `is_selected`, so a duplicate is executed."""
+        for key, cached in [*self._responses.items()]:
+            if cached.kind == kind and is_selected(cached.head):
+                self._drop_response(cached)
+                del self._responses[key]
+
     def _send(self, number: int, pending: PendingRpc, now: int) -> None:
         to = self._membership.get(pending.to)
         if to is not None and to.epoch == pending.epoch:
@@ -212,7 +229,9 @@ class Rpc:
             self._resend_response(self._responses[key], caller)
         elif request.kind in self.handlers:
             until = now + request.timeout * MILLISECOND
-            self._responses[key] = CachedResponse(until)
+            self._responses[key] = CachedResponse(
+                until, request.kind, request.body[:REQUEST_HEAD_BYTES]
+            )
             self._evict(now)
             self.handlers[request.kind](caller, request.body, until, partial(self._reply, key), now)
 

@@ -9,4 +9,7 @@
 * `readiness`: how long a starting member waits for shards.
 * `coordinator`: the interface for the application, which uses `reads` and `writes`.
 * `executor`, `operations` and `operation_history`: the execution and replication of a write.
+* `names`: the registry of map names.
+* `erasure`: a member's part in an erasure.
+* `snapshots` and `snapshot_format`: the requests and the file chunks of backups.
 """

@@ -117,6 +117,10 @@ class Announcements:
                 self._status_map.keep(name, _encode(status))
             self._on_entry_changed(name)
 
+    def participants(self) -> set[str]:
+        """Return the names of all current and former participants."""
+        return self.statuses.keys() | self.inventories.keys()
+
     def running(self) -> dict[str, Claim]:
         """Return the claims of the members that are running and have announced it, by name."""
         claims = sorted((self._membership.me, *self._membership.others()), key=lambda c: c.name)
@@ -192,6 +196,14 @@ class Announcements:
             return False
         self._retire(name)
         return True
+
+    def forget_strangers(self, names: Collection[str]) -> None:
+        """Delete the entries of those `names` that are not members, such as a backup's members."""
+        for name in sorted({*names}.difference(self._missing())):
+            if self._claim_of(name) is None:
+                self._inventory_map.delete(name)
+                self._status_map.delete(name)
+                self._on_entry_changed(name)
 
     def _retire(self, name: str) -> None:
         """Delete the status of `name`, and let its inventory expire at the horizon."""

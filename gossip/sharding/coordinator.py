@@ -64,6 +64,14 @@ class ShardCoordinator:
         placement.refresh()
         return self._shared.readiness.ready and placement.was_complete
 
+    def forget_writes(self, is_selected: Callable[[bytes], bool], until: int, now: int) -> None:
+        """Discard what is remembered about the writes to erased keys up to timestamp `until`."""
+        for own in self.reader.own_writes.values():
+            for key in [*filter(is_selected, own)]:
+                del own[key]
+        self._executor.history.erase(is_selected, until)
+        self._executor.discard_delayed_writes(now)
+
     def put(
         self,
         shard: int,

@@ -144,8 +144,22 @@ class WriteExecutor:
         self._parked: dict[str, bytes] = {}
         """The values of superseded writes, by write ID."""
         self.history = OperationHistory()
+        self._erased_at = 0
+        """The cluster time of the latest erasure."""
         requests.handlers[RequestType.PUT] = self._on_put
         requests.handlers[RequestType.REPLICATE] = self._on_replicate
+
+    def discard_delayed_writes(self, now: int) -> None:
+        """Make the originators resend all earlier writes, which may be copies of erased writes."""
+        self._erased_at = self._expiry.read_clock(now)
+        for write_id in [*self._parked]:
+            self._unpark(write_id)
+
+    def _is_stale(self, request: WriteRequest, present: int) -> bool:
+        """Return whether the originator must confirm `request` with a new timestamp."""
+        return (
+            request.stamp < present - MAX_WRITE_AGE_NS or request.stamp < self._erased_at <= present
+        )
 
     # Execution.
 
@@ -175,7 +189,7 @@ class WriteExecutor:
         if last == request.stamp and request.value == _request_value(current):
             # This is a retry of a write that has already been applied.
             self._start_job(request, shard.leaf(request.key), None, until, respond, now)
-        elif request.stamp <= last or request.stamp < present - MAX_WRITE_AGE_NS:
+        elif request.stamp <= last or self._is_stale(request, present):
             self._supersede(request, max(last, present), until, respond, now)
         else:
             end, is_fixed = self._expiry_time(request, present)
@@ -202,7 +216,7 @@ class WriteExecutor:
                 # The entry has expired, or this member has handed off its replica since.
                 respond([STORED, "", 0, applied.result], now)
             return
-        if request.stamp < present - MAX_WRITE_AGE_NS:
+        if self._is_stale(request, present):
             self._supersede(request, present, until, respond, now)
             return
         last, payload = shard.latest(key)

@@ -10,6 +10,7 @@ lead from the entry to a timestamp below the fence. Forgetting a record only bre
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -48,6 +49,12 @@ class OperationHistory:
             records.popitem(last=False)
             if self._by_id.get(oldest.id) is oldest:
                 del self._by_id[oldest.id]
+
+    def erase(self, is_selected: Callable[[bytes], bool], until: int) -> None:
+        """Forget the operations with a timestamp up to `until` on the selected keys."""
+        for key, stamp in [*self._records]:
+            if stamp <= until and is_selected(key):
+                self._by_id.pop(self._records.pop((key, stamp))[0].id, None)
 
     def get(self, operation_id: str) -> AppliedOperation | None:
         """Return the record of an operation, or None if it is unknown."""

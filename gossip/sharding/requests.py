@@ -126,6 +126,16 @@ class ShardRequests:
         """Return whether the request `number` or its response is large and in transit."""
         return self._rpc.is_progressing(number, now)
 
+    def pending_numbers(self) -> set[int]:
+        """Return the numbers of this member's requests that have no response yet."""
+        return self._rpc.pending_numbers()
+
+    def discard_cached_entries(self) -> None:
+        """Discard the cached responses that contain entries. Their requests can be repeated."""
+        types = RequestType.FETCH, RequestType.READ, RequestType.LIST
+        # The type follows the one-byte header of the array.
+        self._rpc.forget_responses(SHARD_RPC_KIND, lambda head: any(b in types for b in head[1:]))
+
     def _on_request(
         self, caller: Claim, body: bytes, deadline: int, send_body: Responder, now: int
     ) -> None:

@@ -1,0 +1,146 @@
+"""Erases sharded entries from the replicas and buffers of this member.
+
+A delete cannot do this: its tombstone holds the key, and it misses incomplete replicas. Instead,
+every member removes the writes from all its replicas. Their dots stay in the causal context, so
+neither a transfer nor a backup brings them back. Each changed replica also gains a new dot, which
+makes the next comparison with a replica that still has the writes start a repair.
+
+An absent member may have writes that no running member has seen. It is therefore left an *order* in
+an internal map, which it executes and removes when it returns. An order holds only hashes.
+
+`node/storage/sharded_erasure.py` coordinates the members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from hashlib import blake2b
+from typing import NamedTuple
+
+from coterie.crdt import Store
+from coterie.crdt.expiry import MAX_TTL_SECONDS
+from coterie.crdt.keys import encode_key
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.member import SHARDING_PROTOCOL
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import SECOND
+
+from .coordinator import ShardCoordinator
+from .names import MAP_PREFIX_BYTES, map_prefix
+from .rebalancing import Rebalancer
+from .requests import ShardRequests
+
+EVERYTHING = b""
+"""The selector for all entries of all maps."""
+
+KEY_HASH_BYTES = 16
+
+
+def selector_for(name: str, key: str | bytes | None = None) -> bytes:
+    """Return the selector for the map `name`, or for its entry `key`."""
+    prefix = map_prefix(name)
+    return prefix if key is None else _key_selector(prefix + encode_key(key))
+
+
+def _key_selector(full_key: bytes) -> bytes:
+    return full_key[:MAP_PREFIX_BYTES] + blake2b(full_key, digest_size=KEY_HASH_BYTES).digest()
+
+
+class Selection:
+    """The entries that any of the given selectors refers to."""
+
+    def __init__(self, selectors: Iterable[bytes]) -> None:
+        self._selectors = {*selectors}
+        self._prefixes = {selector[:MAP_PREFIX_BYTES] for selector in self._selectors}
+
+    def has(self, key: bytes) -> bool:
+        """Return whether the entry with the full key `key` is selected."""
+        prefix, selectors = key[:MAP_PREFIX_BYTES], self._selectors
+        if prefix not in self._prefixes:
+            return EVERYTHING in selectors
+        return prefix in selectors or _key_selector(key) in selectors
+
+
+class ErasedWrites(NamedTuple):
+    """The result of erasing entries from one replica."""
+
+    keys: int
+    """The number of keys that lost writes."""
+    latest: int
+    """The latest timestamp among the erased writes."""
+
+
+class ShardEraser:
+    """Erases local entries, and writes and executes the orders for absent members."""
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        maps: InternalMaps,
+        shards: Rebalancer,
+        coordinator: ShardCoordinator,
+        requests: ShardRequests,
+    ) -> None:
+        self._membership = shared.membership
+        self._horizon_seconds = min(shared.timing.horizon / SECOND, MAX_TTL_SECONDS)
+        self._store = store
+        self._maps = maps
+        self._shards = shards
+        self._coordinator = coordinator
+        self.requests = requests
+        self._orders = maps.open("shard erasures", self._on_order_changed)
+        self._orders_written = 0
+
+    def erase(self, shard_id: int, selection: Selection, until: int) -> ErasedWrites:
+        """Erase the selected writes with a timestamp up to `until` from the local replica."""
+        replicas = self._shards.replicas
+        replica = replicas.copies.get(shard_id)
+        if replica is None:
+            return ErasedWrites(0, 0)
+        erased = replica.shard.erase(filter(selection.has, replica.shard.mentioned_keys()), until)
+        if erased:
+            replicas.mark_changed(shard_id, erased)
+            self._shards.expiry.garbage.pop(shard_id, None)
+        return ErasedWrites(len(erased), max(erased.values(), default=0))
+
+    def discard_buffers(self, selection: Selection, until: int, now: int) -> None:
+        """Discard the keys and values that this member holds outside its replicas."""
+        self._coordinator.forget_writes(selection.has, until, now)
+        self.requests.discard_cached_entries()
+
+    def prefixes_in(self, shard_id: int) -> set[bytes]:
+        """Return the `map_prefix` of each map with an entry or a tombstone in the local replica."""
+        replica = self._shards.replicas.copies.get(shard_id)
+        keys = () if replica is None else replica.shard.all_keys()
+        return {key[:MAP_PREFIX_BYTES] for key in keys}
+
+    def may_store_shards(self, name: str) -> bool:
+        """Return whether the member `name` must confirm an erasure of sharded entries.
+
+        An older release cannot confirm, but it has no replicas unless it has participated.
+        """
+        claim = self._membership.get(name)
+        is_old = claim is not None and claim.newest < SHARDING_PROTOCOL
+        return not is_old or name in self._shards.placement.announcements.participants()
+
+    # Orders.
+
+    def order(self, names: Iterable[str], selectors: Collection[bytes], until: int) -> None:
+        """Make the members `names` erase the selected writes up to the timestamp `until`."""
+        for name in names:
+            self._orders_written += 1
+            key = f"{name}\0{self._store.replica}{self._orders_written}"
+            self._orders.keep(key, [until, *selectors], self._horizon_seconds)
+
+    def _on_order_changed(self, key: str | bytes) -> None:
+        if not isinstance(key, str) or key.rpartition("\0")[0] != self._membership.me.name:
+            return
+        match self._orders.kept(key):
+            case [int(until), *selectors]:
+                selection = Selection(each for each in selectors if type(each) is bytes)
+                # Erase everything in one step, so that no entry is served in the meantime.
+                for shard_id in self._shards.replicas.copies:
+                    self.erase(shard_id, selection, until)
+                if self._maps.is_open:
+                    self._store.remove([self._orders.full(key)])

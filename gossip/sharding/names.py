@@ -1,0 +1,75 @@
+"""The names of the sharded maps.
+
+The key of a sharded entry holds only a hash of its map's name, so the names are kept in an internal
+map that every member replicates. A name is written once, by the first member that uses the map.
+Release 0.3.0 writes no names, so its maps are unnamed until a newer member uses them.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from coterie.crdt import LWWMap, Store
+from coterie.crdt.keys import decode_key, encode_key, escape
+from coterie.crdt.paths import section
+from coterie.crdt.store import INTERNAL
+from coterie.gossip.internal_maps import InternalMaps
+
+HASH_BYTES = 8
+
+MAP_PREFIX_BYTES = 1 + HASH_BYTES
+"""The size of the prefix that all keys of a map share: a type tag and the hash of the name."""
+
+NAMES_MAP = "shard names"
+
+NAMES_SECTION = section(b"", INTERNAL + NAMES_MAP, LWWMap)
+
+SHARDING_STATE_PREFIX = escape(encode_key(INTERNAL + "shard"))
+"""The prefix of the store keys of all internal maps that belong to sharding."""
+
+
+def map_prefix(name: str) -> bytes:
+    """Return the prefix of the full keys of the sharded map `name`."""
+    return encode_key(blake2b(name.encode(), digest_size=HASH_BYTES).digest())
+
+
+def registered_name(store_key: bytes) -> str | None:
+    """Return the map name that `store_key` registers, or None for any other key."""
+    if not store_key.startswith(NAMES_SECTION):
+        return None
+    name = decode_key(store_key[len(NAMES_SECTION) :])
+    return name if isinstance(name, str) else None
+
+
+class MapNames:
+    """The replicated registry of the names of sharded maps."""
+
+    def __init__(self, store: Store, maps: InternalMaps) -> None:
+        self._store = store
+        self._maps = maps
+        self._map = maps.open(NAMES_MAP, self._on_name_changed)
+        self.by_prefix: dict[bytes, str] = {}
+        """The registered names, by `map_prefix`."""
+
+    def _on_name_changed(self, name: str | bytes) -> None:
+        if not isinstance(name, str):
+            return
+        if self._map.kept(name) is None:
+            self.by_prefix.pop(map_prefix(name), None)
+        else:
+            self.by_prefix[map_prefix(name)] = name
+
+    def matching(self, prefix: str) -> list[str]:
+        """Return the sorted names that start with `prefix`."""
+        return sorted(name for name in self.by_prefix.values() if name.startswith(prefix))
+
+    def add(self, name: str) -> None:
+        """Register `name`, unless it is registered already."""
+        if self._maps.is_open and map_prefix(name) not in self.by_prefix:
+            self._map.keep(name, value=True)
+            self._on_name_changed(name)
+
+    def remove(self, name: str) -> None:
+        """Remove `name` without leaving a tombstone."""
+        self._store.remove([self._map.full(name)])
+        self._on_name_changed(name)

@@ -1,0 +1,136 @@
+"""The requests with which a member backs up and restores shards.
+
+A *snapshot* is the state of a complete replica, including its causal context. A backup fetches it
+into a scratch `Shard`. A restore merges it into the replicas like the state of any other replica,
+so a write that they have already seen stays deleted, even after its tombstone has been purged.
+
+Only requests that release 0.3.0 knows are used, so its members take part too.
+`node/storage/sharded_backup.py` and `sharded_restore.py` decide which requests to send.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+from coterie.crdt import CausalContext
+from coterie.crdt.codec import encode
+from coterie.crdt.fragment import Fragment
+from coterie.crdt.shard import Shard, decode_summary
+from coterie.gossip.peer_context import PeerContext
+
+from .comparison import COMPLETE, HAS_ALL
+from .replicas import ShardReplicas
+from .requests import RequestType, ShardRequests
+from .transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_NS, SHARD_RPC_TIMEOUT_NS
+
+T = TypeVar("T")
+
+Callback = Callable[[T | None], None]
+"""Receives the result of a request, or None if the member did not respond."""
+
+UNSEEN_SUMMARY = encode(Shard.KIND, Fragment({}, CausalContext([("backup", 1, 1)])))
+"""A causal context that no replica covers. A replica responds to it with its own context."""
+
+EMPTY_LEAF = encode(Shard.KIND, Fragment({}))
+
+
+class ReplicaState(NamedTuple):
+    """How a member's replica relates to a snapshot."""
+
+    is_complete: bool
+    seen: CausalContext | None
+    """The replica's causal context, or None if the replica has all of the snapshot."""
+
+
+class SnapshotRequests:
+    """Sends the requests of backups and restores. The recipient may be this member."""
+
+    def __init__(
+        self, shared: PeerContext, replicas: ShardReplicas, requests: ShardRequests
+    ) -> None:
+        self._membership = shared.membership
+        self._replicas = replicas
+        self._requests = requests
+
+    def compare(
+        self,
+        name: str,
+        summaries: Mapping[int, bytes],
+        done: Callback[dict[int, ReplicaState]],
+        now: int,
+    ) -> None:
+        """Compare the replicas of the member `name` with the contexts in `summaries`, by shard."""
+        is_local = name == self._membership.me.name
+
+        def parse(response: list[Any]) -> dict[int, ReplicaState]:
+            return {
+                shard_id: ReplicaState(
+                    # As for reads, an unverified replica counts only on its own member.
+                    self._replicas.is_complete(shard_id) if is_local else bool(flags & COMPLETE),
+                    None if flags & HAS_ALL else decode_summary(summary),
+                )
+                for shard_id, (flags, summary) in zip(summaries, response[2], strict=True)
+            }
+
+        request = [RequestType.COMPARE_CONTEXTS, [*summaries], [*summaries.values()]]
+        self._send(name, request, parse, done, now)
+
+    def fetch(
+        self, name: str, snapshots: Mapping[int, Shard], done: Callback[list[int]], now: int
+    ) -> None:
+        """Merge the next part of the replicas of the member `name` into `snapshots`, by shard.
+
+        The result lists the shards whose snapshots have advanced.
+        """
+
+        def merge(response: list[Any]) -> list[int]:
+            advanced = []
+            for shard_id, data in response:
+                snapshot = snapshots[shard_id]
+                before = snapshot.seen.copy()
+                snapshot.merge_missing(data)
+                if snapshot.seen != before:
+                    advanced.append(shard_id)
+            return advanced
+
+        summaries = [snapshot.summary() for snapshot in snapshots.values()]
+        self._send(name, [RequestType.FETCH, [*snapshots], summaries], merge, done, now)
+
+    def push(
+        self,
+        name: str,
+        missing: Iterable[tuple[int, Shard, CausalContext]],
+        done: Callback[bool],
+        now: int,
+    ) -> None:
+        """Send the member `name` the next part of some snapshots.
+
+        Each item of `missing` has a shard number, its snapshot and the replica's causal context.
+        The member ignores the shards that it does not store, so only `compare` shows the effect.
+        """
+        parts, size = list[Any](), 0
+        for shard_id, snapshot, seen in missing:
+            if size <= MAX_TRANSFER_BYTES:
+                parts.append([shard_id, snapshot.encode_missing(seen)])
+                size += len(parts[-1][1])
+        self._send(name, [RequestType.PUSH, parts], lambda _: True, done, now)
+
+    def flush(self, name: str, shard_id: int, done: Callback[bool], now: int) -> None:
+        """Wait until the member `name`, which stores `shard_id`, has saved all its changes."""
+        # A member confirms a write, even an empty one, once all earlier changes are on its disk.
+        self._send(name, [RequestType.REPLICATE, shard_id, EMPTY_LEAF], lambda _: True, done, now)
+
+    def _send(
+        self,
+        name: str,
+        request: list[Any],
+        parse: Callable[[list[Any]], T],
+        done: Callback[T],
+        now: int,
+    ) -> None:
+        def on_response(response: list[Any] | None, _: int) -> None:
+            done(None if response is None else parse(response))
+
+        deadline = now + max(SHARD_RPC_TIMEOUT_NS, 2 * self._membership.rtt.round_timeout())
+        self._requests.send(name, request, deadline, on_response, now, now + MAX_TRANSFER_NS)
