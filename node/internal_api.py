@@ -190,6 +190,11 @@ def drop_slice(node: Node, name: str) -> bool:
     return runtime_of(node).drop_slice(name)
 
 
+def sharded_names(node: Node, prefix: str = "") -> list[str]:
+    """Return the sorted names of the sharded maps that start with `prefix`."""
+    return peer(node).shard_names.matching(prefix)
+
+
 def disk(node: Node) -> Disk | None:
     """Return the node's disk, or None if it has no data directory."""
     return runtime_of(node).disk
@@ -221,9 +226,9 @@ def save_record(node: Node, key: bytes, record: bytes | None) -> None:
     peer(node).keep(key, record)
 
 
-def backup(node: Node) -> AsyncGenerator[bytes, None]:
+def backup(node: Node, *, sharded: bool = True) -> AsyncGenerator[bytes, None]:
     """Return a generator of the blocks of a backup file."""
-    return runtime_of(node).backup_contents()
+    return runtime_of(node).backup_contents(sharded=sharded)
 
 
 async def restore(node: Node, file: BinaryIO, *, undelete: bool, take_rights: bool) -> Restored:

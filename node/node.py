@@ -25,6 +25,7 @@ from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.mutation_lock import mutator
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip.effects import Readiness
+from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.gossip.sharding.rebalancing import ShardsView
 from coterie.node.batches import Batch
 from coterie.node.config import Config, checked_config
@@ -50,6 +51,7 @@ from coterie.node.node_lock import NodeLock, reads, uninterrupted
 from coterie.node.runtime import FORCE_LEAVE_TOPIC, POLL_SECONDS, Runtime
 from coterie.node.storage import backup
 from coterie.node.storage.erasure import ERASURE_TOPIC, Erasure
+from coterie.node.storage.sharded_erasure import ErasureTarget, ShardedErasure
 from coterie.node.subscriptions import EventReader, QuorumReader, Watcher
 from coterie.node.tags import Tags
 from coterie.node.typed_values import TypedValues, V
@@ -724,7 +726,7 @@ class Node(TypedValues):
     ) -> Erasure:
         """Remove data, and wait until it is gone from the memory, logs and disks of all members.
 
-        Existing backups still contain the data.
+        This covers replicated values and sharded maps. Existing backups still contain the data.
 
         Args:
             name: The value to erase.
@@ -738,33 +740,63 @@ class Node(TypedValues):
             tombstones. They erase the data when they return. Repeat the call until it is complete.
         """
         check_timeout(timeout)
-        runtime = self._runtime
-        store = runtime.active_peer().store
-        keys = keys_to_erase(store, name, key, prefix=prefix)
+        runtime, deadline = self._runtime, trio.current_time() + timeout
+        target = ErasureTarget(name, key, prefix)
+        sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
+        keys = self._store_keys_to_erase(target)
         for start in range(0, len(keys), DROP_SLICE_LEAVES):
             runtime.apply(
                 runtime.active_peer().store.remove, keys[start : start + DROP_SLICE_LEAVES]
             )
             await trio.lowlevel.checkpoint()
-        request = [*runtime.apply(write_barrier, store), name, key, prefix]
+        pending = [] if sharded.is_needed() else await self._confirm_erasure(target, timeout)
+        # The confirmation may have revealed that another member has just begun to use shards.
+        if sharded.is_needed():
+            # Leave time for the members to wipe their files.
+            await sharded.run((deadline - trio.current_time()) * 2 / 3)
+            remaining = max(deadline - trio.current_time(), POLL_SECONDS)
+            pending = [*await self._confirm_erasure(target, remaining), *sharded.waiting()]
+        return Erasure(not pending, tuple(dict.fromkeys(pending)))
+
+    def _store_keys_to_erase(self, target: ErasureTarget) -> list[bytes]:
+        peer = self._runtime.active_peer()
+        try:
+            keys = keys_to_erase(peer.store, target.name, target.key, prefix=target.is_prefix)
+        except ValueError:
+            # A sharded map can have the same name as a value without keys.
+            if target.is_prefix or target.name not in peer.shard_names.by_prefix.values():
+                raise
+            return []
+        # An empty prefix matches internal names too, but shards need their state to be erased.
+        return [key for key in keys if not key.startswith(SHARDING_STATE_PREFIX)]
+
+    async def _confirm_erasure(self, target: ErasureTarget, timeout: float) -> list[str]:
+        """Make all members wipe their logs and files, and return those that did not confirm."""
+        runtime = self._runtime
+        request = [*runtime.apply(write_barrier, runtime.active_peer().store), *target]
         answers = await self.query(ERASURE_TOPIC, request, timeout=timeout)
         confirmed = {answer.responder async for answer in answers if answer.payload is True}
         pending = [m.name for m in self.members() if m.state != "left" and m.name not in confirmed]
-        pending += runtime.started_peer().left_with_data()
-        pending += runtime.started_peer().awaited()
-        return Erasure(not pending, tuple(dict.fromkeys(pending)))
+        peer = runtime.started_peer()
+        return [*pending, *peer.left_with_data(), *peer.awaited()]
 
     # Backups.
 
-    async def backup(self, path: str | os.PathLike[str]) -> None:
-        """Write a consistent snapshot of all data to `path`, while the node keeps running.
+    async def backup(self, path: str | os.PathLike[str], *, sharded: bool = True) -> None:
+        """Write a snapshot of all data to `path`, while the node keeps running.
 
+        The replicated values are one consistent snapshot, and each shard is a snapshot of its own.
         An existing file is replaced atomically once the backup is complete.
 
+        Args:
+            path: The file to write.
+            sharded: Whether to include the sharded maps.
+
         Raises:
+            CopiesUnreachable: A shard has no reachable complete replica. No file was written.
             OSError: The file cannot be written.
         """
-        await backup.save(path, self._runtime.backup_contents())
+        await backup.save(path, self._runtime.backup_contents(sharded=sharded))
 
     async def restore(
         self, path: str | os.PathLike[str], *, undelete: bool = False, take_rights: bool = False
@@ -772,7 +804,8 @@ class Node(TypedValues):
         """Merge a backup, as if a member with the backup's data had joined.
 
         Changes and deletions made since the backup are preserved. The call returns when this node
-        has all of the data, on disk too. If it is cancelled, part of the data may have been merged.
+        has all replicated values and `copies` members have each sharded entry, on disk too. If it
+        is cancelled, part of the data may have been merged.
 
         Args:
             path: The backup file.
@@ -785,6 +818,7 @@ class Node(TypedValues):
 
         Raises:
             BackupError: The file is not a complete backup. Nothing was changed.
+            CopiesUnreachable: Too few replicas of a shard responded. Repeat the call later.
         """
         with open(path, "rb") as file:  # noqa: ASYNC230  # only opened here, not read
             restored = await self._runtime.restore(file, undelete, take_rights, is_trusted=True)

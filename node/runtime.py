@@ -64,6 +64,8 @@ from coterie.node.storage.backup import Restored
 from coterie.node.storage.capacity import build_write_limits
 from coterie.node.storage.disk import Disk, is_encrypted_with
 from coterie.node.storage.erasure import ERASURE_TOPIC, wait_until_erased
+from coterie.node.storage.shard_calls import ShardCalls
+from coterie.node.storage.sharded_erasure import SHARDED_ERASURE_TOPIC, erase_local_entries
 from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watchers
 from coterie.node.system import Socket, System, gc_paused, system_for
 from coterie.node.warning_messages import (
@@ -168,6 +170,7 @@ class Runtime:
         """Erases data that is stored outside the node, such as an agent's audit log."""
         self.services = Services(lambda: self)
         self.messaging = Messaging(self.active_peer, clock, self.apply)
+        self.shard_calls = ShardCalls(self.active_peer, clock, self.apply)
         self._original_config = config
         self._exit_stack = AsyncExitStack()
         self._is_stopped = False
@@ -185,6 +188,10 @@ class Runtime:
         answer(REACHABILITY_TOPIC, lambda _: unreached_payload(peer().unreached()))
         answer(FORCE_LEAVE_TOPIC, lambda question: self._on_force_leave(question.payload))
         answer(ERASURE_TOPIC, lambda question: self._confirm_erasure(question.payload))
+        answer(
+            SHARDED_ERASURE_TOPIC,
+            lambda question: erase_local_entries(self.shard_calls, self.disk, question.payload),
+        )
         answer(LIMITER_STATS_TOPIC, lambda _: self.limiter_stats.payload())
         answer(
             PROCESS_STATS_TOPIC, lambda question: collect_process_stats(peer(), question.payload)
@@ -715,13 +722,12 @@ class Runtime:
 
     # Backups.
 
-    def backup_contents(self) -> AsyncGenerator[bytes, None]:
+    def backup_contents(self, *, sharded: bool) -> AsyncGenerator[bytes, None]:
         """Return a generator of the blocks of a backup file."""
         peer = self.active_peer()
         peer.store.on_change = self.watchers.notice
-        return backup.stream_backup(
-            peer, self.watchers.unfiltered, b"".join(self._backup_keys()[-1:])
-        )
+        key, shards = b"".join(self._backup_keys()[-1:]), self.shard_calls if sharded else None
+        return backup.stream_backup(peer, self.watchers.unfiltered, key, shards)
 
     def _backup_keys(self) -> tuple[bytes, ...]:
         """Return the keys that authenticate backups.
@@ -739,9 +745,8 @@ class Runtime:
         backup was made by a member that had this cluster's secret.
         """
         restored = await backup.restore_backup(
-            self.active_peer(),
+            self.shard_calls,
             file,
-            clock,
             self._on_restore_progress,
             undelete=undelete,
             keys=None if is_trusted else self._backup_keys(),

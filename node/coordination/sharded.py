@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from hashlib import blake2b
 from itertools import islice
 from typing import Any, Generic, TypeVar, overload
 
@@ -19,6 +18,7 @@ from coterie.crdt.expiry import ttl_nanoseconds
 from coterie.crdt.keys import MAX_KEY_BYTES, decode_key, encode_key
 from coterie.crdt.values import DELETED, detached, normalise, unpack
 from coterie.gossip.sharding.coordinator import ShardCoordinator
+from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.reads import AUTHORITATIVE, ShardListing, ShardReadResult
 from coterie.gossip.sharding.shard_numbers import SHARDS, shard_of
@@ -42,9 +42,7 @@ MAX_LISTED_SHARDS = 32
 MAX_KEYS_PER_READ = 2000
 """The number of keys that `get_many` reads together."""
 
-HASH_BYTES = 8
-
-MAX_ENCODED_KEY_BYTES = MAX_KEY_BYTES - HASH_BYTES - 1
+MAX_ENCODED_KEY_BYTES = MAX_KEY_BYTES - MAP_PREFIX_BYTES
 """Maximum size of an encoded key, which leaves space for the hash of the map's name before it."""
 
 Key = str | bytes
@@ -92,7 +90,13 @@ class ShardedMap(Handle, ShardedValues[V]):
         # Raise `ValueError` for a name that `node.map` would also reject.
         encode_key(name)
         self.name = name
-        self._name_hash = blake2b(name.encode(), digest_size=HASH_BYTES).digest()
+        self._prefix = map_prefix(name)
+
+    def _register_name(self) -> None:
+        """Add the map's name to the registry, unless it is there already."""
+        names = self._peer().shard_names
+        if self._prefix not in names.by_prefix:
+            self._runtime().apply(self._peer().use_shards, lambda *_: names.add(self.name), clock())
 
     def _locate(self, key: Key) -> Location:
         """Return the shard of `key`, and its full key within that shard."""
@@ -100,7 +104,7 @@ class ShardedMap(Handle, ShardedValues[V]):
         if len(encoded) > MAX_ENCODED_KEY_BYTES:
             size = len(encoded) - 1
             raise ValueError(f"a key of {size} bytes is longer than {MAX_ENCODED_KEY_BYTES - 1}")
-        full = encode_key(self._name_hash + encoded)
+        full = self._prefix + encoded
         return shard_of(full), full
 
     async def put(
@@ -185,7 +189,11 @@ class ShardedMap(Handle, ShardedValues[V]):
         Returns the value, `DELETED` if the key does not exist, or `NO_ITEM` if a remote read is
         needed.
         """
-        found = self._peer().sharded.reader.get_local(*self._locate(key))
+        peer = self._peer()
+        found = peer.sharded.reader.get_local(*self._locate(key))
+        if found is not DELETED and self._prefix not in peer.shard_names.by_prefix:
+            # `fetch` registers the name of a map that release 0.3.0 wrote.
+            return NO_ITEM
         return NO_ITEM if found is None else detached(found)
 
     # Variants without conversion, for the threaded nodes, the agent and the caches.
@@ -217,6 +225,7 @@ class ShardedMap(Handle, ShardedValues[V]):
             # Check only the sizes of the key and the value. The replicas check their own capacity.
             replace(limits, full=str).check({}, [(full, value, 0)])
         ttl_ns, until = 0 if ttl is None else max(1, ttl_nanoseconds(ttl)), _deadline(timeout)
+        self._register_name()
         outcome = await self._request(
             lambda sharded, now, on_done: sharded.put(
                 shard,
@@ -261,6 +270,8 @@ class ShardedMap(Handle, ShardedValues[V]):
                     values[key] = unpack(result.value)
                     if ends is not None and result.end:
                         ends[key] = max(0.1, result.end / 10 - peer.store.clock.time() / NS)
+        if values:
+            self._register_name()
         return values
 
     async def listed(self, cursors: Cursors, timeout: float) -> list[tuple[Location, Key, Any]]:
@@ -272,7 +283,7 @@ class ShardedMap(Handle, ShardedValues[V]):
             The location, key and value of each entry, in order of location.
         """
         check_timeout(timeout)
-        prefix, until = encode_key(self._name_hash), _deadline(timeout)
+        prefix, until = self._prefix, _deadline(timeout)
         after = dict(islice(cursors.items(), MAX_LISTED_SHARDS))
         found: dict[Location, ShardListing] = await self._request(
             lambda sharded, now, on_done: sharded.entries_in(after, prefix, until, now, on_done)
@@ -284,6 +295,8 @@ class ShardedMap(Handle, ShardedValues[V]):
                 del cursors[shard]
             elif listing.entries:
                 cursors[shard] = listing.entries[-1][0]
+        if any(listing.entries for listing in found.values()):
+            self._register_name()
         return [
             ((shard, key), decode_key(key[len(prefix) :]), unpack(value))
             for (shard, _), listing in sorted(found.items())

@@ -2,6 +2,7 @@
 
     header     "coterie backup VERSION" and a newline
     chunks     the output of `coterie.crdt.backup`, each chunk prefixed with its length
+    snapshots  in format 2, one further chunk for each shard that has data
     trailer    a length of 0, then a hash of all preceding bytes
 
 A restore verifies the whole file first, so a corrupt backup changes nothing. A backup contains only
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import aclosing
 from functools import partial
 from hashlib import blake2b
@@ -36,16 +37,25 @@ from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import STORE
 from coterie.crdt.values import Expiring
 from coterie.gossip.peer import Peer
+from coterie.gossip.sharding.names import registered_name
+from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG
 from coterie.node.errors import BackupError
 from coterie.node.pickle_policy import is_unpickled
 from coterie.node.storage.atomic_file import AtomicFile
+from coterie.node.storage.shard_calls import ShardCalls
+from coterie.node.storage.sharded_backup import SnapshotReader
+from coterie.node.storage.sharded_restore import ShardRestore
 from coterie.node.worker_threads import run_in_thread_or_inline
 
 FORMAT_VERSION = 1
-"""The version of the file format. Other versions are rejected, since their chunks may differ."""
+"""The format of a backup without sharded data, which older releases can read too."""
+
+SHARDED_FORMAT_VERSION = 2
+"""The format of a backup with sharded data. Later versions are rejected."""
 
 MAGIC = b"coterie backup "
 HEADER = MAGIC + b"%d\n" % FORMAT_VERSION
+SHARDED_HEADER = MAGIC + b"%d\n" % SHARDED_FORMAT_VERSION
 
 LENGTH = struct.Struct(">I")
 HASH_BYTES = 32
@@ -73,21 +83,23 @@ class Restored(NamedTuple):
     """The number of values that were skipped because they would be unpickled."""
 
 
-def encode_backup(chunks: Iterable[bytes], key: bytes = b"") -> Iterator[bytes]:
-    """Yield the bytes of a backup file that contains `chunks`, with a MAC if `key` is not empty."""
-    digest = blake2b(HEADER, digest_size=HASH_BYTES)
-    yield HEADER
-    for chunk in chunks:
+class BackupEncoder:
+    """Frames the chunks that follow `header` in a backup file."""
+
+    def __init__(self, header: bytes) -> None:
+        self._digest = blake2b(header, digest_size=HASH_BYTES)
+
+    def frame(self, chunk: bytes) -> bytes:
+        """Return the bytes for the next chunk."""
         frame = LENGTH.pack(len(chunk)) + chunk
-        digest.update(frame)
-        yield frame
-    if key:
-        frame = _mac_chunk(digest.digest(), key)
-        digest.update(frame)
-        yield frame
-    end = LENGTH.pack(0)
-    digest.update(end)
-    yield end + digest.digest()
+        self._digest.update(frame)
+        return frame
+
+    def finish(self, key: bytes) -> bytes:
+        """Return the end of the file, with a MAC if `key` is not empty."""
+        end = (_mac_chunk(self._digest.digest(), key) if key else b"") + LENGTH.pack(0)
+        self._digest.update(end)
+        return end + self._digest.digest()
 
 
 def _mac_chunk(prefix_hash: bytes, key: bytes) -> bytes:
@@ -102,16 +114,17 @@ def _mac_chunk(prefix_hash: bytes, key: bytes) -> bytes:
 def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
     """Verify a backup file, and return whether its MAC is valid for one of `keys`.
 
-    Raises `BackupError` unless the file is exactly one intact backup in the current format.
+    Raises `BackupError` unless the file is exactly one intact backup in a known format.
     """
     file.seek(0)
     line = file.readline(len(HEADER) + 20)
-    if line != HEADER:
-        if HEADER.startswith(line) and line:
+    if line not in (HEADER, SHARDED_HEADER):
+        if line and (HEADER.startswith(line) or SHARDED_HEADER.startswith(line)):
             raise _damaged("the file is truncated")
         version = line.removeprefix(MAGIC).strip()
         if line.startswith(MAGIC) and version.isdigit():
-            why = f"it has format {int(version)}, and this release reads format {FORMAT_VERSION}"
+            readable = f"formats {FORMAT_VERSION} and {SHARDED_FORMAT_VERSION}"
+            why = f"it has format {int(version)}, and this release reads {readable}"
             raise BackupError("cannot read the backup", why=why, remedy="upgrade coterie")
         what, why = "invalid backup file", "it has no backup header"
         raise BackupError(what, why=why, remedy="use a file written by `coterie backup`")
@@ -146,24 +159,51 @@ def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
     return False
 
 
-def read_chunks(file: BinaryIO) -> Iterator[bytes]:
-    """Yield the chunks of a file that has passed `verify`."""
+def read_chunks(file: BinaryIO, *, snapshots: bool = False) -> Iterator[bytes]:
+    """Yield the store's chunks, or the snapshots, of a file that has passed `verify`."""
     file.seek(len(HEADER))
     while size := LENGTH.unpack(file.read(LENGTH.size))[0]:
-        yield file.read(size)
+        start = file.tell()
+        is_wanted = (file.read(len(SNAPSHOT_TAG)) == SNAPSHOT_TAG) == snapshots
+        file.seek(start if is_wanted else start + size)
+        if is_wanted:
+            yield file.read(size)
 
 
 def _damaged(why: str) -> BackupError:
     return BackupError("the backup is damaged", why=why, remedy="use another backup")
 
 
-async def stream_backup(peer: Peer, observers: set[Any], key: bytes) -> AsyncGenerator[bytes, None]:
+async def stream_backup(
+    peer: Peer, observers: set[Any], key: bytes, shards: ShardCalls | None = None
+) -> AsyncGenerator[bytes, None]:
     """Yield the blocks of a backup of `peer`, with a MAC if `key` is not empty.
 
-    The backup is a consistent snapshot of some point in time after the call. It is built
+    The store's data is a consistent snapshot of some point in time after the call. It is built
     incrementally, so other tasks keep running. To track concurrent writes, it adds itself to
     `observers`: the caller must call `notice` on each observer for every key that changes.
+
+    Sharded maps are included if `shards` is given.
+
+    Raises:
+        CopiesUnreachable: A shard has no reachable complete replica.
     """
+    reader = None if shards is None else SnapshotReader(shards)
+    header = SHARDED_HEADER if reader is not None and await reader.survey() else HEADER
+    encoder, block = BackupEncoder(header), bytearray(header)
+    sources = [_store_chunks(peer, observers), *([] if reader is None else [reader.chunks()])]
+    for chunks in sources:
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                block += encoder.frame(chunk)
+                while len(block) >= BLOCK_BYTES:
+                    yield bytes(block[:BLOCK_BYTES])
+                    del block[:BLOCK_BYTES]
+                await trio.lowlevel.checkpoint()
+    yield bytes(block) + encoder.finish(key)
+
+
+async def _store_chunks(peer: Peer, observers: set[Any]) -> AsyncGenerator[bytes, None]:
     backup = Backup(peer.store)
     observers.add(backup)
     try:
@@ -171,14 +211,8 @@ async def stream_backup(peer: Peer, observers: set[Any], key: bytes) -> AsyncGen
             await trio.lowlevel.checkpoint()
     finally:
         observers.discard(backup)
-    block = bytearray()
-    for frame in encode_backup(backup.chunks(), key):
-        block += frame
-        if len(block) >= BLOCK_BYTES:
-            yield bytes(block)
-            block.clear()
-        await trio.lowlevel.checkpoint()
-    yield bytes(block)
+    for chunk in backup.chunks():
+        yield chunk
 
 
 async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]) -> None:
@@ -196,21 +230,19 @@ async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]
 
 
 async def restore_backup(
-    peer: Peer,
+    calls: ShardCalls,
     file: BinaryIO,
-    clock: Callable[[], int],
     on_progress: Callable[[], None],
     *,
     undelete: bool,
     keys: Collection[bytes] | None,
     is_gone: bool,
 ) -> Restored:
-    """Merge the backup in `file` into the store of `peer`, incrementally.
+    """Merge the backup in `file` into the store and the shards, incrementally.
 
     Args:
-        peer: The peer to restore into.
+        calls: Gives access to the peer to restore into.
         file: The backup file.
-        clock: Returns the peer's current time.
         on_progress: Called after each slice of work, so that the caller can run the peer's effects.
         undelete: Whether to rewrite the entries that were deleted after the backup.
         keys: Unless the file has a valid MAC for one of these keys, values that would be unpickled
@@ -221,18 +253,24 @@ async def restore_backup(
     Raises:
         BackupError: The file is not a valid backup, or skipping values would leave too many gaps.
             Nothing was changed.
+        CopiesUnreachable: Too few replicas of a shard responded.
     """
+    peer = calls.active_peer()
     in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
     is_trusted = await in_thread(verify, file, keys or ()) or keys is None
-    left_out, dots = 0, CausalContext()
+    left_out, dots, names = 0, CausalContext(), list[str]()
     try:
         for _, fragment in ranges(read_chunks(file)):
+            names += [name for name in map(registered_name, fragment.entries) if name is not None]
             for leaf, entry in () if is_trusted else fragment.entries.items():
                 if _is_unpickled(leaf, entry):
                     left_out += 1
                     for write in entry:
                         dots.add(write[1:3])
             await trio.lowlevel.checkpoint()
+        snapshots = partial(read_chunks, file, snapshots=True)
+        shards = ShardRestore(calls, snapshots, names, is_trusted=is_trusted)
+        await shards.validate()
     except CrdtError as error:
         raise _damaged(str(error)) from None
     # The dots of skipped values stay out of the causal context, so other members can still deliver
@@ -252,28 +290,51 @@ async def restore_backup(
             exclude_leaves(all_ranges, _is_unpickled, dots, peer.store) if left_out else all_ranges
         )
 
-    state = peer.whole_state()
+    await shards.prepare()
+    await _merge_store(calls, fragments(), on_progress)
+    written = await _undelete(peer, fragments(), on_progress) if undelete else 0
+    await shards.merge(undelete=undelete)
+    return Restored(written + shards.undeleted, left_out + shards.left_out)
+
+
+async def _merge_store(
+    calls: ShardCalls,
+    fragments: Iterator[tuple[Range, Fragment]],
+    on_progress: Callable[[], None],
+) -> None:
+    peer = calls.active_peer()
+    state, announcements = peer.whole_state(), peer.shards.placement.announcements
     while not state.begin():
         await trio.sleep(RANGE_SYNC_POLL_SECONDS)
         on_progress()
+    participants, knows_cluster = announcements.participants(), peer.has_caught_up
     try:
-        pending = fragments()
-        while state.merge_next_range(pending):
+        while state.merge_next_range(fragments):
             on_progress()
             await trio.lowlevel.checkpoint()
     finally:
-        state.end(clock())
-    if not undelete:
-        return Restored(0, left_out)
+        state.end(calls.now())
+    # Let the announcements notice the merged entries.
+    calls.run(peer.wake)
+    if knows_cluster:
+        # The backup lists the members that stored shards. Another cluster must not expect them.
+        calls.run(
+            lambda _: announcements.forget_strangers(announcements.participants() - participants)
+        )
+
+
+async def _undelete(
+    peer: Peer, fragments: Iterator[tuple[Range, Fragment]], on_progress: Callable[[], None]
+) -> int:
     undeleter = Undelete(peer.store)
-    for _, fragment in fragments():
+    for _, fragment in fragments:
         undeleter.take(fragment)
         on_progress()
         await trio.lowlevel.checkpoint()
     while undeleter.finish():
         on_progress()
         await trio.lowlevel.checkpoint()
-    return Restored(undeleter.written, left_out)
+    return undeleter.written
 
 
 def _is_unpickled(leaf: bytes, entry: Entry) -> bool:

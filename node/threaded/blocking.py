@@ -263,9 +263,11 @@ class BlockingNode(ThreadedNodeBase):
         """Send join requests to additional `addresses`. See `Node.join`."""
         self._wait(partial(self._node.join, addresses), timeout)
 
-    def backup(self, path: str | os.PathLike[str], *, timeout: float | None = None) -> None:
-        """Write a consistent snapshot of all data to `path`. See `Node.backup`."""
-        self._wait(partial(self._node.backup, path), timeout)
+    def backup(
+        self, path: str | os.PathLike[str], *, sharded: bool = True, timeout: float | None = None
+    ) -> None:
+        """Write a snapshot of all data to `path`. See `Node.backup`."""
+        self._wait(partial(self._node.backup, path, sharded=sharded), timeout)
 
     def restore(
         self,

@@ -13,9 +13,15 @@ from hypothesis import strategies as st
 
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.node import BackupError
-from coterie.node.storage.backup import encode_backup, read_chunks, verify
+from coterie.node.storage.backup import HEADER, BackupEncoder, read_chunks, verify
 from tests.crdt.corruption import mutated
 from tests.node.test_node import config, until
+
+
+def encode_backup(chunks, key=b"", header=HEADER):
+    encoder = BackupEncoder(header)
+    return [header, *map(encoder.frame, chunks), encoder.finish(key)]
+
 
 CHUNKS = [b"one", b"", b"x" * 300_000]
 VALID_FILE = b"".join(encode_backup(CHUNKS[:1] + CHUNKS[2:]))
@@ -52,7 +58,10 @@ def test_any_corruption_is_detected(data):
     [
         (b"", "no backup header"),
         (b"SQLite format 3\0" + bytes(100), "no backup header"),
-        (b"coterie backup 2\n", r"format 2, and this release reads format 1\); try: upgrade"),
+        (
+            b"coterie backup 3\n",
+            r"format 3, and this release reads formats 1 and 2\); try: upgrade",
+        ),
         (VALID_FILE + b"x", "checksum mismatch"),
     ],
 )

@@ -1,0 +1,66 @@
+"""Gives erasures, backups and restores access to the sharding protocol and its callbacks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import trio
+
+from coterie.gossip import Peer
+from coterie.gossip.sharding.placement import Placement
+
+RETRY_INTERVAL_SECONDS = 0.1
+
+Start = Callable[[Callable[..., None], int], None]
+"""Starts a request. It receives the callback for the result, and the current time."""
+
+
+class ShardCalls:
+    """Runs requests on a node's peer.
+
+    Args:
+        active_peer: Returns the peer, or raises `NodeClosed`.
+        now: Returns the peer's current time.
+        apply: Calls a function under the node's lock, and performs the peer's effects.
+    """
+
+    def __init__(
+        self, active_peer: Callable[[], Peer], now: Callable[[], int], apply: Callable[..., Any]
+    ) -> None:
+        self.active_peer = active_peer
+        self.now = now
+        self._apply = apply
+
+    def placement(self) -> Placement:
+        """Return the current placement."""
+        placement = self.active_peer().shards.placement
+        placement.refresh()
+        return placement
+
+    def run(self, action: Callable[[int], object]) -> None:
+        """Call `action` with the current time, and then run the peer's deferred work."""
+        self._apply(self.active_peer().use_shards, lambda _, now: action(now), self.now())
+
+    async def gather(self, starts: Sequence[Start]) -> list[Any]:
+        """Run the requests concurrently, and return their results in order.
+
+        Raises:
+            NodeClosed: The node has left.
+        """
+        results, completed = dict[int, Any](), trio.Event()
+
+        def on_done(index: int, result: Any, *_: int) -> None:
+            results[index] = result
+            if len(results) == len(starts):
+                completed.set()
+
+        for index, start in enumerate(starts):
+            self.run(partial(start, partial(on_done, index)))
+        await trio.lowlevel.checkpoint()
+        while len(results) < len(starts):
+            with trio.move_on_after(RETRY_INTERVAL_SECONDS):
+                await completed.wait()
+            self.active_peer()
+        return [results[index] for index in range(len(starts))]

@@ -1,0 +1,159 @@
+"""Reads the snapshots of all shards for a backup, a few at a time.
+
+A *survey* first asks the members for the causal contexts of their complete replicas. A snapshot is
+finished once it covers these contexts. Replicas almost always match, so one of them is fetched, but
+a write that only one replica has received is included too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+import trio
+
+from coterie.crdt import CausalContext
+from coterie.crdt.shard import Shard
+from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding.snapshot_format import empty_snapshot, encode_snapshot
+from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
+from coterie.gossip.sharding.transfers import MAX_TRANSFER_SHARDS
+from coterie.node.errors import CopiesUnreachable
+from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
+
+MAX_STALL_SECONDS = 15.0
+"""How long a backup waits for a shard while it makes no progress."""
+
+SKIP_SHARDED_HINT = "pass --skip-sharded (sharded=False) to back up everything but sharded maps"
+
+
+class Source(NamedTuple):
+    """A complete replica, as the survey found it."""
+
+    name: str
+    seen: CausalContext
+
+
+class SnapshotReader:
+    """Reads the shards for one backup. Call `survey`, and then iterate over `chunks`."""
+
+    def __init__(self, calls: ShardCalls) -> None:
+        self._calls = calls
+        self._sources: dict[int, list[Source]] = {}
+        """The unfinished shards, each with the replicas that its snapshot does not cover yet."""
+        self._started: dict[int, Shard] = {}
+        """The unfinished snapshots that have data."""
+        self._has_base: set[int] = set()
+        """The shards whose snapshot covers at least one complete replica."""
+        self._progressed_at = trio.current_time()
+
+    async def survey(self) -> bool:
+        """Locate every shard, and return whether there is any sharded data.
+
+        Raises:
+            CopiesUnreachable: Some shard has no reachable complete replica.
+        """
+        if self._calls.placement().is_used or self._calls.active_peer().shards.replicas.copies:
+            await self._locate(range(shard_numbers.SHARDS))
+        return bool(self._sources)
+
+    async def _locate(self, shard_ids: Collection[int]) -> None:
+        missing = {*shard_ids}
+        while True:
+            for shard_id, sources in (await self._find_replicas(sorted(missing))).items():
+                missing.remove(shard_id)
+                self._sources[shard_id] = sources
+                if self._is_finished(shard_id) and shard_id not in self._started:
+                    del self._sources[shard_id]
+            if not missing or self._has_no_storage():
+                return
+            unreachable = self._calls.placement().unreachable()
+            self._check_progress(missing, is_lost=any(unreachable >> n & 1 for n in missing))
+            await trio.sleep(RETRY_INTERVAL_SECONDS)
+
+    def _has_no_storage(self) -> bool:
+        """Return whether `shard_weight` is 0 everywhere, and no member has any replicas."""
+        placement = self._calls.placement()
+        return (
+            placement.was_complete
+            and not placement.sites
+            and not placement.absent()
+            and not any(placement.announcements.inventory_of(n).has_data for n in placement.running)
+        )
+
+    async def _find_replicas(self, shard_ids: list[int]) -> dict[int, list[Source]]:
+        """Return the complete replicas that respond, by shard. A local replica comes first."""
+        peer, placement = self._calls.active_peer(), self._calls.placement()
+        summaries: dict[str, dict[int, bytes]] = {peer.name: {}}
+        for shard_id in shard_ids if peer.has_caught_up else ():
+            for name in placement.complete_replica_members(shard_id):
+                summaries.setdefault(name, {})[shard_id] = UNSEEN_SUMMARY
+        compare = peer.shard_snapshots.compare
+        responses = await self._calls.gather(
+            [partial(compare, *each) for each in summaries.items()]
+        )
+        found: dict[int, list[Source]] = {}
+        for name, states in zip(summaries, responses, strict=True):
+            for shard_id, state in (states or {}).items():
+                if state.is_complete and state.seen is not None:
+                    found.setdefault(shard_id, []).append(Source(name, state.seen))
+        return found
+
+    def _is_finished(self, shard_id: int) -> bool:
+        """Drop the sources that the snapshot of a shard covers, and return whether none is left."""
+        sources, snapshot = self._sources[shard_id], self._started.get(shard_id)
+        seen = CausalContext() if snapshot is None else snapshot.seen
+        remaining = self._sources[shard_id] = [s for s in sources if not seen.covers(s.seen)]
+        if len(remaining) < len(sources):
+            self._has_base.add(shard_id)
+        return not remaining
+
+    def _check_progress(self, shard_ids: Collection[int], *, is_lost: bool = False) -> None:
+        if is_lost or trio.current_time() > self._progressed_at + MAX_STALL_SECONDS:
+            awaited = ", ".join(self._calls.placement().awaited())
+            raise CopiesUnreachable(
+                f"cannot back up {len(shard_ids)} of {shard_numbers.SHARDS} shards",
+                why=f"waiting for {awaited}" if awaited else "no complete replica responded",
+                remedy=SKIP_SHARDED_HINT,
+            )
+
+    async def chunks(self) -> AsyncGenerator[bytes, None]:
+        """Yield the encoded snapshots.
+
+        Raises:
+            CopiesUnreachable: A shard has become unreachable since the survey.
+        """
+        self._progressed_at = trio.current_time()
+        while self._sources:
+            # Finish the started snapshots first, so that only a few are in memory.
+            shard_id = next(iter(self._started or self._sources))
+            if not self._is_finished(shard_id):
+                await self._fetch(shard_id)
+            elif shard_id not in self._has_base:
+                # The members that had the shard have failed or handed it off.
+                lost = [n for n, s in self._sources.items() if not s and n not in self._has_base]
+                self._check_progress(lost)
+                await self._locate(lost)
+            else:
+                del self._sources[shard_id]
+                if shard_id in self._started:
+                    yield encode_snapshot(shard_id, self._started.pop(shard_id))
+                    self._progressed_at = trio.current_time()
+
+    async def _fetch(self, first: int) -> None:
+        """Fetch the shard `first`, and the further shards of its source that fit in a response."""
+        name = self._sources[first][0].name
+        others = (n for n, sources in self._sources.items() if sources and sources[0].name == name)
+        snapshots = {
+            number: self._started[number] if number in self._started else empty_snapshot()
+            for number in dict.fromkeys((first, *islice(others, MAX_TRANSFER_SHARDS)))
+        }
+        fetch = self._calls.active_peer().shard_snapshots.fetch
+        (advanced,) = await self._calls.gather([partial(fetch, name, snapshots)])
+        for number in advanced or ():
+            self._started[number], self._progressed_at = snapshots[number], trio.current_time()
+        # Give up on an unresponsive member, or on a replica that it no longer has.
+        for number in self._sources if advanced is None else {first}.difference(advanced):
+            self._sources[number] = [each for each in self._sources[number] if each.name != name]

@@ -1,0 +1,198 @@
+"""Coordinates the erasure of sharded entries; `gossip/sharding/erasure.py` has each member's part.
+
+The erasing member sends a query, and every member removes the entries from its replicas. A transfer
+or a write in flight can bring an entry to a member that has already responded, so the query is
+repeated until no member finds anything. These later passes ignore newer writes, so they end even
+while the application keeps writing. `erasure.py` then wipes the database files.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+import trio
+
+from coterie.crdt.clock import MAX_TIMESTAMP
+from coterie.gossip import Peer
+from coterie.gossip.sharding.erasure import EVERYTHING, Selection, selector_for
+from coterie.node.log_events import log_event
+from coterie.node.messaging import Messaging
+from coterie.node.storage.disk import Disk
+from coterie.node.storage.shard_calls import ShardCalls
+
+log = logging.getLogger("coterie")
+
+SHARDED_ERASURE_TOPIC = "coterie.erase-sharded"
+"""The topic of the query that makes members erase sharded entries. Release 0.3.0 declines it."""
+
+POLL_INTERVAL_SECONDS = 0.02
+
+NAME_REPLICATION_SECONDS = 3.0
+"""How long the name of a new map may take to arrive before the map counts as unnamed."""
+
+UNNAMED_REASON = (
+    "{} may store entries with this prefix, in sharded maps whose names are unknown; try: read an"
+    " entry of each map that release 0.3.0 wrote, or erase each map by its full name"
+)
+OLD_RELEASE_REASON = "{} cannot erase sharded entries; try: upgrade from release 0.3.0"
+
+
+class ErasureTarget(NamedTuple):
+    """The arguments of `Node.erase` that select the data."""
+
+    name: str
+    key: Any
+    is_prefix: bool
+
+    def names(self, peer: Peer) -> list[str]:
+        """Return the names of the selected maps, as far as `peer` knows them."""
+        return peer.shard_names.matching(self.name) if self.is_prefix else [self.name]
+
+    def selectors(self, peer: Peer) -> list[bytes]:
+        """Return the selectors for the selected entries, as far as `peer` knows their maps."""
+        if self.is_prefix and not self.name:
+            return [EVERYTHING]
+        return [selector_for(name, self.key) for name in self.names(peer)]
+
+
+class PassReport(NamedTuple):
+    """A member's response to one pass. The field order is part of the wire format."""
+
+    erased_keys: int
+    latest: int
+    """The latest timestamp among the erased writes."""
+    selectors_hash: bytes
+    """Differs between members while the name of a selected map has not reached all of them."""
+    has_unnamed: bool
+    """Whether the member stores a map that may match the prefix, but whose name is unknown."""
+
+
+def _hash(selectors: list[bytes]) -> bytes:
+    return blake2b(b"".join(selectors), digest_size=8).digest()
+
+
+async def erase_local_entries(calls: ShardCalls, disk: Disk | None, request: Any) -> list[Any]:
+    """Handle a `SHARDED_ERASURE_TOPIC` query, and return the fields of a `PassReport`."""
+    peer, target, until = calls.active_peer(), ErasureTarget(*request[:3]), int(request[3])
+    eraser, selectors = peer.shard_eraser, target.selectors(peer)
+    selection, erased_keys, latest, prefixes = Selection(selectors), 0, 0, set[bytes]()
+
+    def erase_shard(shard_id: int, _: int) -> None:
+        nonlocal erased_keys, latest
+        erased = eraser.erase(shard_id, selection, until)
+        erased_keys, latest = erased_keys + erased.keys, max(latest, erased.latest)
+        if target.is_prefix and target.name:
+            prefixes.update(eraser.prefixes_in(shard_id))
+
+    # The requests in flight may carry entries to other members, and their responses may bring some
+    # here. So wait for them between two scans.
+    for _ in range(2):
+        for shard_id in [*peer.shards.replicas.copies]:
+            calls.run(partial(erase_shard, shard_id))
+            await trio.lowlevel.checkpoint()
+        calls.run(partial(eraser.discard_buffers, selection, until))
+        in_flight = eraser.requests.pending_numbers()
+        while in_flight := in_flight & eraser.requests.pending_numbers():  # noqa: ASYNC110
+            await trio.sleep(POLL_INTERVAL_SECONDS)
+    if disk is not None:
+        await disk.flush()
+    has_unnamed = not prefixes <= peer.shard_names.by_prefix.keys()
+    return [*PassReport(erased_keys, latest, _hash(selectors), has_unnamed)]
+
+
+class ShardedErasure:
+    """The part of one `Node.erase` call that concerns sharded maps."""
+
+    def __init__(self, calls: ShardCalls, messaging: Messaging, target: ErasureTarget) -> None:
+        self._calls = calls
+        self._active_peer = calls.active_peer
+        self._messaging = messaging
+        self._target = target
+        self._started_at = calls.active_peer().store.clock.present()
+        self._cleared: set[str] = set()
+        """The members that have confirmed that none of the entries is left."""
+        self._unnamed: list[str] = []
+        """The members that store unnamed maps."""
+
+    def is_needed(self) -> bool:
+        """Return whether any member may have a selected entry."""
+        shards, key = self._active_peer().shards, self._target.key
+        is_used = shards.placement.announcements.participants() or shards.replicas.copies
+        return bool(is_used) and (key is None or isinstance(key, str | bytes))
+
+    async def run(self, timeout: float) -> None:
+        """Erase the entries on the running members, and leave orders for the other members."""
+        await self._run_passes(timeout)
+        self._calls.run(self._finish)
+        requests = self._active_peer().shard_eraser.requests
+        old = [name for name in self._uncleared() if requests.is_old_release(name)]
+        for names, reason in ((self._unnamed, UNNAMED_REASON), (old, OLD_RELEASE_REASON)):
+            if names:
+                log.warning(
+                    "the erasure is incomplete: %s",
+                    reason.format(", ".join(names)),
+                    extra=log_event("data.erasure_incomplete", "reason"),
+                )
+
+    async def _run_passes(self, timeout: float) -> None:
+        deadline = trio.current_time() + timeout
+        names_due_at = trio.current_time() + min(NAME_REPLICATION_SECONDS, timeout / 2)
+        until: int | None = None
+        recipients: list[str] | None = None
+        while (remaining := deadline - trio.current_time()) > 0:
+            # An unresponsive member must leave time for the next pass, which then omits it.
+            request = [*self._target, MAX_TIMESTAMP if until is None else until]
+            answers = await self._messaging.query(
+                SHARDED_ERASURE_TOPIC,
+                request,
+                max(remaining / 2, POLL_INTERVAL_SECONDS),
+                recipients,
+                0,
+            )
+            reports = {answer.responder: PassReport(*answer.payload) async for answer in answers}
+            if answers.silent:
+                recipients = [*reports]
+            if not reports:
+                return
+            if until is None:
+                until = max(self._started_at, *(report.latest for report in reports.values()))
+                continue
+            expected = _hash(self._target.selectors(self._active_peer()))
+            if not any(r.erased_keys or r.selectors_hash != expected for r in reports.values()):
+                self._cleared = {*reports}
+                self._unnamed = sorted(name for name in reports if reports[name].has_unnamed)
+                if not self._unnamed or trio.current_time() >= names_due_at:
+                    return
+            await trio.sleep(POLL_INTERVAL_SECONDS)
+
+    def _finish(self, _: int) -> None:
+        peer, target = self._active_peer(), self._target
+        uncleared, selectors = self._uncleared(), target.selectors(peer)
+        if selectors:
+            absent = peer.shards.placement.absent().keys() - self._cleared
+            peer.shard_eraser.order(sorted({*absent, *uncleared}), selectors, self._started_at)
+        # A name stays while a running member may serve entries of the map.
+        if target.key is None and not {peer.name, *peer.running()}.intersection(uncleared):
+            for name in target.names(peer):
+                peer.shard_names.remove(name)
+
+    def _uncleared(self) -> list[str]:
+        """Return the members that have not left and may still have a selected entry."""
+        peer = self._active_peer()
+        peer.shards.placement.refresh()
+        return [
+            member.name
+            for member in peer.members()
+            if member.state != "left"
+            and member.name not in self._cleared
+            and peer.shard_eraser.may_store_shards(member.name)
+        ]
+
+    def waiting(self) -> list[str]:
+        """Return the members that prevent the erasure from being complete."""
+        uncleared = self._uncleared()
+        awaited = self._active_peer().shards.placement.awaited()
+        return [*uncleared, *self._unnamed, *(n for n in awaited if n not in self._cleared)]

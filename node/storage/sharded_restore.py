@@ -1,0 +1,259 @@
+"""Merges the snapshots of a backup into the replicas of their shards, a few at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import trio
+
+from coterie.crdt import CrdtError
+from coterie.crdt.errors import StoreFull
+from coterie.crdt.expiry import EXPIRY_UNIT_NS
+from coterie.crdt.fragment import Fragment, Payload
+from coterie.crdt.shard import Shard, encoded_value, expiry_of
+from coterie.crdt.values import EXPIRING_TYPES, unpack
+from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
+from coterie.gossip.sharding.operations import Operation
+from coterie.gossip.sharding.snapshot_format import build_snapshot, decode_snapshot
+from coterie.gossip.sharding.snapshots import ReplicaState
+from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
+from coterie.gossip.sharding.writes import ShardStoreFull
+from coterie.node.durations import NS
+from coterie.node.errors import CopiesUnreachable
+from coterie.node.pickle_policy import is_unpickled
+from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
+
+MAX_STALL_SECONDS = 30.0
+"""How long a restore waits for replicas while it makes no progress. This is long enough for a
+member to be declared failed and replaced.
+"""
+
+MAX_CONCURRENT_UNDELETES = 64
+
+Snapshots = dict[int, Shard]
+"""Snapshots by shard number."""
+
+
+class ShardRestore:
+    """Restores the shards of one backup. Call `validate`, `prepare` and `merge`, in this order.
+
+    Args:
+        chunks: Returns an iterator over the encoded snapshots.
+        names: The names of the sharded maps in the backup.
+        is_trusted: Whether to restore the values that would be unpickled.
+    """
+
+    def __init__(
+        self,
+        calls: ShardCalls,
+        chunks: Callable[[], Iterator[bytes]],
+        names: Iterable[str],
+        *,
+        is_trusted: bool,
+    ) -> None:
+        self._calls = calls
+        self._chunks = chunks
+        self._names = calls.active_peer().shard_names.by_prefix | {map_prefix(n): n for n in names}
+        self._is_trusted = is_trusted
+        self._shard_ids: set[int] = set()
+        self.left_out = 0
+        """The number of entries that are skipped because they might be unpickled."""
+        self.undeleted = 0
+
+    async def validate(self) -> None:
+        """Decode all snapshots. Raises `CrdtError` if one of them is malformed."""
+        for chunk in self._chunks():
+            shard_id, state = decode_snapshot(chunk)
+            if shard_id in self._shard_ids:
+                raise CrdtError(f"malformed backup: shard {shard_id} occurs twice")
+            self._shard_ids.add(shard_id)
+            self.left_out += len(self._untrusted_keys(state))
+            await trio.lowlevel.checkpoint()
+
+    def _untrusted_keys(self, state: Fragment) -> list[bytes]:
+        return [
+            key
+            for key, entry in (() if self._is_trusted else state.entries.items())
+            if any(self._may_be_unpickled(key, write[3]) for write in entry)
+        ]
+
+    def _may_be_unpickled(self, key: bytes, payload: Payload) -> bool:
+        value = payload.value if type(payload) in EXPIRING_TYPES else payload
+        name = self._names.get(key[:MAP_PREFIX_BYTES])
+        # An unnamed map may be a cache, because a forged backup can omit the name.
+        return type(value) is bytes if name is None else is_unpickled(name, value)
+
+    async def prepare(self) -> None:
+        """Wait until this member can locate the replicas.
+
+        Raises:
+            CopiesUnreachable: A shard of the backup is waiting for absent members.
+        """
+        if not self._shard_ids:
+            return
+        deadline = trio.current_time() + MAX_STALL_SECONDS
+        self._calls.run(self._calls.active_peer().shards.use)
+        while not (
+            self._calls.placement().was_complete and self._calls.active_peer().has_caught_up
+        ):
+            if trio.current_time() > deadline:
+                raise self._unreachable_error()
+            await trio.sleep(RETRY_INTERVAL_SECONDS)
+        unreachable = self._calls.placement().unreachable()
+        if any(unreachable >> shard_id & 1 for shard_id in self._shard_ids):
+            raise self._unreachable_error()
+
+    def _unreachable_error(self) -> CopiesUnreachable:
+        placement, what = self._calls.placement(), "cannot restore the sharded maps"
+        if placement.unreachable() and (awaited := placement.awaited()):
+            return CopiesUnreachable(
+                what,
+                why=f"some shards are waiting for {', '.join(awaited)}",
+                remedy=f"restart these members, or run `coterie force-leave {' '.join(awaited)}`",
+            )
+        return CopiesUnreachable(
+            what,
+            why="too few replicas confirmed the data",
+            remedy="run `coterie doctor`, and repeat the restore",
+        )
+
+    async def merge(self, *, undelete: bool) -> None:
+        """Merge the snapshots, and return when enough replicas have saved each of them.
+
+        Raises:
+            CopiesUnreachable: Too few replicas of a shard responded.
+            StoreFull: A member has no room for an entry that `undelete` rewrites.
+        """
+        for snapshots in self._batches():
+            await self._replicate(snapshots)
+            for shard_id, snapshot in snapshots.items() if undelete else ():
+                await self._undelete(shard_id, snapshot)
+
+    def _batches(self) -> Iterator[Snapshots]:
+        batch, size = Snapshots(), 0
+        for chunk in self._chunks():
+            shard_id, state = decode_snapshot(chunk)
+            snapshot = build_snapshot(state, self._untrusted_keys(state))
+            if snapshot.seen:
+                batch[shard_id], size = snapshot, size + len(chunk)
+            if size > MAX_TRANSFER_BYTES or len(batch) == MAX_TRANSFER_SHARDS:
+                yield batch
+                batch, size = {}, 0
+        yield batch
+
+    async def _replicate(self, snapshots: Snapshots) -> None:
+        confirmed: dict[int, dict[str, bool]] = {shard_id: {} for shard_id in snapshots}
+        deadline = trio.current_time() + MAX_STALL_SECONDS
+        while unfinished := [n for n in snapshots if not self._is_replicated(n, confirmed[n])]:
+            by_name: dict[str, Snapshots] = {}
+            for shard_id in unfinished:
+                for name in self._recipients(shard_id):
+                    if not confirmed[shard_id].get(name):
+                        by_name.setdefault(name, {})[shard_id] = snapshots[shard_id]
+            if await self._deliver(by_name, confirmed):
+                deadline = trio.current_time() + MAX_STALL_SECONDS
+            elif trio.current_time() > deadline:
+                raise self._unreachable_error()
+            else:
+                await trio.sleep(RETRY_INTERVAL_SECONDS)
+
+    def _recipients(self, shard_id: int) -> list[str]:
+        """Return the complete replicas of a shard, and its holders if these are too few."""
+        placement = self._calls.placement()
+        names = [*filter(placement.is_alive, placement.complete_replica_members(shard_id))]
+        # Only a complete replica knows which entries have been deleted, so wait for one.
+        if 0 < len(names) < placement.copies:
+            names += [
+                n for n in filter(placement.is_alive, placement.holders(shard_id)) if n not in names
+            ]
+        return names
+
+    def _is_replicated(self, shard_id: int, confirmed: dict[str, bool]) -> bool:
+        """Return whether enough members, and all that serve reads, have saved a snapshot.
+
+        `confirmed` maps each member that has saved it to whether its replica is complete.
+        """
+        placement = self._calls.placement()
+        return (
+            any(confirmed.values())
+            and len(confirmed) >= len(placement.holders(shard_id))
+            and confirmed.keys() >= {*self._recipients(shard_id)}
+        )
+
+    async def _deliver(
+        self, by_name: dict[str, Snapshots], confirmed: dict[int, dict[str, bool]]
+    ) -> bool:
+        """Send each member the next part of its snapshots. Return whether that made progress."""
+        requests, gather = self._calls.active_peer().shard_snapshots, self._calls.gather
+        before = await self._compare(by_name)
+        missing = {
+            name: [
+                (n, by_name[name][n], each.seen)
+                for n, each in states.items()
+                if each.seen is not None
+            ]
+            for name, states in before.items()
+        }
+        behind = [name for name in missing if missing[name]]
+        await gather([partial(requests.push, name, missing[name]) for name in behind])
+        after = before | await self._compare({name: by_name[name] for name in behind})
+        has_progressed = any(
+            (now_seen := after[name][shard_id].seen) is not None
+            and not seen.covers(now_seen.common(snapshot.seen))
+            for name in behind
+            for shard_id, snapshot, seen in missing[name]
+        )
+        stored = {
+            name: shard_ids
+            for name, states in after.items()
+            if (shard_ids := [n for n, each in states.items() if each.seen is None])
+        }
+        saved = await gather([partial(requests.flush, name, stored[name][0]) for name in stored])
+        for name, is_saved in zip(stored, saved, strict=True):
+            for shard_id in stored[name] if is_saved else ():
+                is_complete = after[name][shard_id].is_complete
+                has_progressed |= confirmed[shard_id].get(name) != is_complete
+                confirmed[shard_id][name] = is_complete
+        return has_progressed
+
+    async def _compare(self, by_name: dict[str, Snapshots]) -> dict[str, dict[int, ReplicaState]]:
+        """Compare each member's replicas with its snapshots. Unresponsive members are omitted."""
+        compare = self._calls.active_peer().shard_snapshots.compare
+        responses = await self._calls.gather(
+            [
+                partial(compare, name, {n: each.summary() for n, each in snapshots.items()})
+                for name, snapshots in by_name.items()
+            ]
+        )
+        return {name: each for name, each in zip(by_name, responses, strict=True) if each}
+
+    async def _undelete(self, shard_id: int, snapshot: Shard) -> None:
+        """Write the entries of `snapshot` again, unless their keys exist."""
+        peer = self._calls.active_peer()
+        leaves = snapshot.leaves(peer.store.clock.present())
+        while batch := [*islice(leaves, MAX_CONCURRENT_UNDELETES)]:
+            starts = [partial(self._add, shard_id, key, payload) for key, payload in batch]
+            for (key, _), outcome in zip(batch, await self._calls.gather(starts), strict=True):
+                if isinstance(outcome, ShardStoreFull):
+                    raise StoreFull(str(outcome))
+                if isinstance(outcome, Exception):
+                    raise self._unreachable_error()
+                self.undeleted += bool(outcome)
+                if outcome and (name := self._names.get(key[:MAP_PREFIX_BYTES])) is not None:
+                    self._calls.run(partial(lambda name, _: peer.shard_names.add(name), name))
+
+    def _add(
+        self,
+        shard_id: int,
+        key: bytes,
+        payload: Payload,
+        done: Callable[[Any, int], None],
+        now: int,
+    ) -> None:
+        peer, end = self._calls.active_peer(), expiry_of(payload) * EXPIRY_UNIT_NS
+        ttl = max(1, end - peer.store.clock.present()) if end else 0
+        value, until = unpack(encoded_value(payload)), now + round(MAX_STALL_SECONDS * NS)
+        peer.sharded.put(shard_id, key, value, ttl, until, now, done, operation=Operation.ADD)
