@@ -439,9 +439,7 @@ class ServiceCatalog:
         previous, self._providers = self._providers, {}
         failed, self._failed = self._failed, {}
         claims = (
-            [(claim, now) for claim in self._membership.claims()]
-            if self._records_by_provider
-            else []
+            [(claim, now) for claim in self._current_claims()] if self._records_by_provider else []
         )
         for claim, since in (*claims, *self._remaining_past_failures()):
             provider = provider_of(claim)
@@ -476,6 +474,15 @@ class ServiceCatalog:
         if ends:
             self._timers.set("hide", min(ends), self._hide)
         self._version, self._is_consistent = self._membership.version, True
+
+    def _current_claims(self) -> Iterable[Claim]:
+        """Return one claim per provider. A renamed member may also be listed under its old name."""
+        current: dict[str, Claim] = {}
+        for claim in self._membership.claims():
+            known = current.setdefault(provider := provider_of(claim), claim)
+            if known is not claim and _recency(claim) > _recency(known):
+                current[provider] = claim
+        return current.values()
 
     def _remaining_past_failures(self) -> Iterable[tuple[Claim, int]]:
         """Return the members that failed before this run, after dropping any whose name or provider
@@ -625,6 +632,10 @@ def fold_service_name(name: str) -> str:
     DNS is case-insensitive, so every other interface is too.
     """
     return name.lower()
+
+
+def _recency(claim: Claim) -> tuple[bool, int, bool]:
+    return claim.state.running, claim.epoch, claim.state is not State.LEFT
 
 
 def provider_of(claim: Claim) -> str:

@@ -299,7 +299,7 @@ class Exemptions:
         """Return whether rights may belong to a process that has no heir.
 
         Either no data directory remembers the process, or its member was renamed and waits for an
-        expected member that does not exist.
+        expected member that does not exist, or the record of its heir has expired.
         """
         members = {host.member for host in self._hosts}
         is_waiting = any(
@@ -308,6 +308,11 @@ class Exemptions:
             for host in self._hosts
         )
         if self._grant("a renamed heir waits for an expected member", is_waiting):
+            return True
+        horizon = min(boot.peer._timing.horizon for boot in self.boots.values())
+        expires_at = min((at + horizon - self.slack for at, _ in self._parked), default=None)
+        is_late = expires_at is not None and self._hosts[0].clocks.elapsed >= expires_at
+        if self._grant("a transfer may have arrived after the horizon", is_late):
             return True
         current = {host.disk.identity for host in self._hosts}
         is_lost = bool(self.copied or self._last_in.keys() - current or self._exits_without_disk)

@@ -217,10 +217,27 @@ class ShardingChecker:
             self._report.checked("found")
             is_own = write.process == (host.index, host.boots)
             is_due = write.is_propagated or (is_own and found.kind == HAS_OWN_WRITES)
-            if is_due and self._is_older(key, number, write) and not self._was_given_up(key, write):
-                self._report(
-                    "found", host.name, now, f"read {number} for {key!r}, expected {write}"
-                )
+            if not is_due or not self._is_older(key, number, write):
+                continue
+            if not self._was_given_up(key, write) and not self._is_separate(
+                host.process, key, write
+            ):
+                detail = f"read {number} for {key!r}, expected {write}"
+                self._report("found", host.name, now, detail)
+
+    def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
+        """Return whether `peer` started a new cluster, and never met a member that has `write`."""
+        shard, announcements = shard_key_of(key)[0], peer.shards.placement.announcements
+        for host in self._hosts:
+            replica = None if host.peer is None else host.peer.shards.replicas.copies.get(shard)
+            may_have = host.peer is None or (
+                replica is not None and write.dot in replica.shard.seen
+            )
+            is_known = peer._membership.get(host.member) or host.member in announcements.inventories
+            if may_have and is_known:
+                return False
+        self._report.exempt("the reader never met the cluster")
+        return True
 
     def _was_given_up(self, key: str, write: Write) -> bool:
         """Return whether a replica without `write` was rebuilt because nobody awaited its holders.
@@ -333,7 +350,8 @@ class ShardingChecker:
                 ):
                     continue
                 number = self._visible_number(replica.shard, encoded_key)
-                if self._is_older(key, number, last, is_final=True):
+                is_older = self._is_older(key, number, last, is_final=True)
+                if is_older and (is_whole_cluster or not self._is_separate(peer, key, last)):
                     self._report(
                         "confirmed", peer.name, now, f"{key!r} is {number}, expected {last}"
                     )
@@ -413,6 +431,9 @@ class ShardingChecker:
         if not all(
             w is not last and w.acked_at is not None and w.acked_at < last.started_at for w in found
         ):
+            return False
+        if self._may_have_expired(last, is_final=is_final) and not last.follows.issuperset(found):
+            self._report.exempt("a concurrent write outlived an entry with a TTL")
             return False
         if any(
             w.timestamps[1] > last.timestamps[0] + MAX_SKEW_NS and w not in last.follows
