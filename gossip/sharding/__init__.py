@@ -8,7 +8,8 @@
 * `expiry`: expired entries, tombstones and clock corrections.
 * `readiness`: how long a starting member waits for shards.
 * `coordinator`: the interface for the application, which uses `reads` and `writes`.
-* `executor`, `operations` and `operation_history`: the execution and replication of a write.
+* `executor`: the execution and replication of a write.
+* `operations`, `entry_survey` and `operation_history`: atomic operations.
 * `names`: the registry of map names.
 * `erasure`: a member's part in an erasure.
 * `snapshots` and `snapshot_format`: the requests and the file chunks of backups.

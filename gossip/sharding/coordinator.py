@@ -14,7 +14,7 @@ from .executor import WriteExecutor, WriteRequest
 from .operations import Operation
 from .reads import ShardKey, ShardListing, ShardReader, ShardReadResult
 from .rebalancing import Rebalancer
-from .requests import ShardRequests
+from .requests import Cancel, ShardRequests
 from .writes import ShardWriter, WriteCallback
 
 
@@ -84,7 +84,7 @@ class ShardCoordinator:
         *,
         operation: Operation = Operation.PUT,
         expected: Value = None,
-    ) -> None:
+    ) -> Cancel:
         """Write an entry, or delete it if `value` is `DELETED`.
 
         Args:
@@ -112,7 +112,7 @@ class ShardCoordinator:
             operation=operation,
             expected=pack(expected) if operation == Operation.REPLACE else b"",
         )
-        self._writer.write(request, until, now, done)
+        return self._writer.write(request, until, now, done)
 
     def get(
         self,
@@ -120,10 +120,10 @@ class ShardCoordinator:
         until: int,
         now: int,
         done: Callable[[dict[ShardKey, ShardReadResult], int], None],
-    ) -> None:
+    ) -> Cancel:
         """Read the entries identified by `(shard, key)` pairs, and pass the results to `done`."""
         self._shards.use(now)
-        self.reader.get(keys, until, now, done)
+        return self.reader.get(keys, until, now, done)
 
     def entries_in(
         self,
@@ -132,7 +132,7 @@ class ShardCoordinator:
         until: int,
         now: int,
         done: Callable[[dict[ShardKey, ShardListing], int], None],
-    ) -> None:
+    ) -> Cancel:
         """List one page of the entries in some shards. See `ShardReader.list_entries`."""
         self._shards.use(now)
-        self.reader.list_entries(after, prefix, until, now, done)
+        return self.reader.list_entries(after, prefix, until, now, done)

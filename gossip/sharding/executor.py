@@ -17,7 +17,7 @@ retry returns that result instead of applying the operation again, even at anoth
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -33,11 +33,12 @@ from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
+from .entry_survey import EntrySurveys
 from .expiry import ShardExpiry
 from .operation_history import AppliedOperation, OperationHistory, next_stamp
 from .operations import Operation, apply
 from .placement import Placement
-from .reads import NO_REPLICA, ShardKey, ShardReader, ShardReadResult
+from .reads import ShardReader, ShardReadResult
 from .replicas import ShardReplicas
 from .requests import MIN_HEDGE_DELAY_NS, RequestType, Respond, ShardRequests
 
@@ -89,9 +90,11 @@ class WriteRequest(NamedTuple):
 
     fence: int = 0
     """The lowest timestamp with which an attempt may have applied an atomic operation."""
+    holders: Sequence[str] = ()
+    """For an atomic operation, the holders that the originator considers alive."""
 
 
-FIELD_TYPES = int, bytes, bytes | None, int, int, int, int, str, int, bytes, int
+FIELD_TYPES = int, bytes, bytes | None, int, int, int, int, str, int, bytes, int, list | tuple
 
 
 @dataclass(slots=True, eq=False)
@@ -136,7 +139,7 @@ class WriteExecutor:
         self._placement = placement
         self._replicas = replicas
         self._requests = requests
-        self._reader = reader
+        self._surveys = EntrySurveys(shared, placement, replicas, requests, reader, store.clock)
         self._expiry = expiry
         self._store = store
         self._clock = clock
@@ -174,12 +177,11 @@ class WriteExecutor:
             respond([SUPERSEDED, 0], now)
         elif request.operation == Operation.PUT:
             self._put(request, until, respond, now)
-        elif self._replicas.is_complete(request.shard) or self.history.get(request.id):
-            self._apply_atomic(request, until, respond, {}, now)
         else:
-            # This replica may not have the entry yet, so read it from the other members first.
-            on_read = partial(self._apply_atomic, request, until, respond)
-            self._reader.get([(request.shard, request.key)], until, now, on_read)
+            on_surveyed = partial(self._apply_atomic, request, until, respond)
+            self._surveys.start(
+                (request.shard, request.key), request.holders, until, on_surveyed, now
+            )
 
     def _put(self, request: WriteRequest, until: int, respond: Respond, now: int) -> None:
         """Execute a put or a delete idempotently."""
@@ -200,10 +202,10 @@ class WriteExecutor:
         request: WriteRequest,
         until: int,
         respond: Respond,
-        remote: dict[ShardKey, ShardReadResult],
+        remote: ShardReadResult | None,
         now: int,
     ) -> None:
-        """Execute an atomic operation. `remote` has the entry as other members store it."""
+        """Execute an atomic operation. `remote` is the entry if the local replica is stale."""
         if now >= until:
             return
         present = self._expiry.read_clock(now)
@@ -221,10 +223,9 @@ class WriteExecutor:
             return
         last, payload = shard.latest(key)
         current = encoded_value(payload) if is_visible(payload, present) else None
-        end, found = expiry_of(payload), remote.get((request.shard, key), NO_REPLICA)
-        is_local = found.stamp <= last
-        if not is_local:
-            _, last, current, end = found
+        end = expiry_of(payload)
+        if remote is not None:
+            _, last, current, end = remote
         if not self.history.excludes(key, last, request.fence):
             respond([UNCERTAIN, last], now)
             return
@@ -235,7 +236,7 @@ class WriteExecutor:
             respond([STORED, "", 0, outcome.result], now)
             return
         if outcome.keeps_expiry:
-            is_fixed = not is_local or not self._expiry.is_based_on_clock(request.shard, key)
+            is_fixed = remote is not None or not self._expiry.is_based_on_clock(request.shard, key)
         else:
             end, is_fixed = self._expiry_time(request, present)
         stamp = next_stamp(request.id, request.stamp, last)

@@ -219,7 +219,10 @@ class ShardExpiry:
                 if shard.latest(key)[0] < tombstone_bound
             }
             count += len(self._expired_before.get(shard_id, ())) + len(shard.tombstones)
-            if expired or tombstones:
+            if unreachable >> shard_id & 1:
+                # No comparison can succeed, and these tombstones are beyond the horizon.
+                self._replicas.purge(shard_id, tombstones)
+            elif expired or tombstones:
                 self.garbage[shard_id] = Garbage(expired, tombstones)
         if shard_ids:
             self._timers.set("scan", now + MILLISECOND, lambda at: self._scan(shard_ids, at))

@@ -25,7 +25,7 @@ from coterie.gossip.peer_context import PeerContext
 
 from .placement import Placement
 from .replicas import ShardReplicas
-from .requests import MIN_HEDGE_DELAY_NS, RequestType, Respond, ShardRequests
+from .requests import MIN_HEDGE_DELAY_NS, Cancel, RequestType, Respond, ShardRequests
 
 INCOMPLETE_ABSENT, INCOMPLETE_FOUND, AUTHORITATIVE, HAS_OWN_WRITES = 0, 1, 2, 3
 """How authoritative a read response is, in increasing order.
@@ -155,10 +155,11 @@ class ShardReader:
         until: int,
         now: int,
         done: Callable[[dict[ShardKey, ShardReadResult], int], None],
-    ) -> None:
+    ) -> Cancel:
         """Read the entries identified by `keys`, and pass the results to `done`."""
         read = PendingRead(RequestType.READ, {location: {} for location in keys}, until, done)
         self._advance(read, now)
+        return partial(self._finish, read)
 
     def list_entries(
         self,
@@ -167,14 +168,16 @@ class ShardReader:
         until: int,
         now: int,
         done: Callable[[dict[ShardKey, ShardListing], int], None],
-    ) -> None:
+    ) -> Cancel:
         """List the next entries whose keys start with `prefix`, and pass the results to `done`.
 
         `after` maps each shard to the key after which its listing starts. Unreachable shards are
         omitted from the results.
         """
         unresolved: dict[ShardKey, dict[str, Query]] = {(shard, prefix): {} for shard in after}
-        self._advance(PendingRead(RequestType.LIST, unresolved, until, done, after=after), now)
+        read = PendingRead(RequestType.LIST, unresolved, until, done, after=after)
+        self._advance(read, now)
+        return partial(self._finish, read)
 
     # Choosing the members to query.
 

@@ -243,7 +243,7 @@ class Rebalancer:
             held=len(sizes),
             entries=sum(size.entries for size in sizes),
             bytes=sum(size.bytes for size in sizes),
-            lacking=placement.under_replicated().bit_count(),
+            lacking=(placement.under_replicated() | placement.unreachable()).bit_count(),
             moving=sum(
                 not replicas.is_complete(number) or replica.is_handing_off
                 for number, replica in replicas.copies.items()
@@ -325,9 +325,10 @@ class Rebalancer:
         return asked
 
     def _membership_key(self, absent: dict[str, AbsentMember]) -> bytes:
-        """Return a key that identifies the live participants and the awaited members."""
+        """Return a key that identifies the live, the leaving and the awaited participants."""
+        leaving = [name for name, status in self.placement.statuses.items() if status.is_leaving]
         awaited = [name for name, member in absent.items() if member.is_awaited]
-        return self.placement.table + "\0".join(awaited).encode()
+        return self.placement.table + "\0".join([*leaving, "", *awaited]).encode()
 
     def _should_retry_blocked(self, membership_key: bytes, now: int) -> bool:
         """Return whether to retry blocked replicas in this round: immediately after a change in the

@@ -59,6 +59,9 @@ Respond = Callable[[list[Any], int], None]
 ResponseCallback = Callable[[list[Any] | None, int], None]
 """Receives a response, or None if it is missing or malformed, and the current time."""
 
+Cancel = Callable[[int], None]
+"""Ends a read or a write at the given time, unless it has finished already."""
+
 RequestHandler = Callable[[Claim, list[Any], int, Respond, int], None]
 """Receives the caller, the arguments, the caller's deadline, a `Respond` and the current time."""
 

@@ -23,13 +23,16 @@ from .executor import OLD_PUT_FIELDS, STORED, SUPERSEDED, UNCERTAIN, WriteReques
 from .operations import Operation
 from .placement import Placement
 from .reads import ShardReader
-from .requests import MIN_HEDGE_DELAY_NS, RequestType, ShardRequests
+from .requests import MIN_HEDGE_DELAY_NS, Cancel, RequestType, ShardRequests
 
 MIN_FAILOVER_DELAY_NS = 5 * MIN_HEDGE_DELAY_NS
 """Minimum time to wait for an executor before also trying the next member."""
 
 MIN_ATOMIC_FAILOVER_DELAY_NS = 2 * SECOND
 """That minimum for an atomic operation, which is atomic only among those with the same executor."""
+
+MAX_TIMESTAMP_LEAD_NS = 4 * SECOND
+"""How far the timestamp of a repeatedly superseded write may be ahead of the time."""
 
 DELAY_PER_BYTE_NS = MILLISECOND // 2048
 """Extra time per byte of a large value, sufficient even for a busy member."""
@@ -69,6 +72,7 @@ class PendingWrite:
     unanswered: int = 0
     """The number of requests, including cancelled ones, that may have applied the write."""
     failover_at: int = 0
+    rejections: int = 0
 
 
 class ShardWriter:
@@ -95,9 +99,14 @@ class ShardWriter:
         self._clock = clock
         self._is_ready = is_ready
 
-    def write(self, request: WriteRequest, until: int, now: int, done: WriteCallback) -> None:
-        """Perform `request` by the deadline `until`. This method sets `stamp` and `need`."""
-        self._advance(PendingWrite(request, now, until, done), now)
+    def write(self, request: WriteRequest, until: int, now: int, done: WriteCallback) -> Cancel:
+        """Perform `request` by the deadline `until`. This method sets `stamp` and `need`.
+
+        A cancelled write may still take effect, but it gets no later timestamp.
+        """
+        write = PendingWrite(request, now, until, done)
+        self._advance(write, now)
+        return partial(self._finish, write, Unreachable("the write was cancelled"))
 
     def _timestamp(self) -> int:
         """Return a new timestamp. It follows cluster time if the local clock is wrong."""
@@ -167,6 +176,9 @@ class ShardWriter:
             delay = max(delay, rtt.timeout(name) + (1 + is_atomic) * rtt.round_timeout())
         write.failover_at = now + delay + len(request.value or b"") * DELAY_PER_BYTE_NS
         fields = request._replace(value=None) if omits_value else request
+        if is_atomic:
+            holders = filter(self._placement.is_alive, self._placement.holders(request.shard))
+            fields = fields._replace(holders=[*holders])
         count = OLD_PUT_FIELDS if self._requests.is_old_release(name) else len(fields)
         claim = self._placement.running.get(name, self._membership.me)
         attempt = write.attempts[name] = Attempt(claim.epoch, 0)
@@ -207,7 +219,11 @@ class ShardWriter:
                 write.attempts.pop(name, None)
                 return
             _, latest, *has_value = response
-            stamp = max(self._timestamp(), stamp + 1, int(latest) + 1)
+            # A busy key has later writes by the time the retry arrives, so aim for that time.
+            rtt = self._membership.rtt.smoothed(name) or MILLISECOND
+            lead = min(rtt << min(write.rejections, 16), MAX_TIMESTAMP_LEAD_NS)
+            write.rejections += 1
+            stamp = max(self._timestamp() + lead, max(stamp, int(latest)) + 1 + lead // 8)
             fence = request.fence if write.unanswered else stamp
             write.request = request._replace(stamp=stamp, fence=fence)
             self._cancel_attempts(write)

@@ -5,6 +5,7 @@ few.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -21,12 +22,13 @@ from coterie.gossip.sharding.coordinator import ShardCoordinator
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.reads import AUTHORITATIVE, ShardListing, ShardReadResult
+from coterie.gossip.sharding.requests import Cancel
 from coterie.gossip.sharding.shard_numbers import SHARDS, shard_of
 from coterie.gossip.sharding.writes import ShardStoreFull, Unreachable
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.driver import clock
 from coterie.node.durations import NS, check_timeout
-from coterie.node.errors import CopiesUnreachable
+from coterie.node.errors import CopiesUnreachable, NodeClosed
 from coterie.node.node_lock import reads, uninterrupted
 from coterie.node.subscriptions import NO_ITEM
 from coterie.node.typed_values import V, converter_for
@@ -35,6 +37,11 @@ T = TypeVar("T")
 
 SHARD_TIMEOUT_SECONDS = 5.0
 """The default time for the replicas to respond, in seconds."""
+
+MAX_TIMEOUT_SECONDS = 365 * 24 * 3600.0
+
+CLOSED_POLL_SECONDS = 0.5
+"""Interval at which a waiting call checks whether the node has left."""
 
 MAX_LISTED_SHARDS = 32
 """The number of shards that are read together when a map is listed."""
@@ -304,23 +311,37 @@ class ShardedMap(Handle, ShardedValues[V]):
         ]
 
     async def _request(
-        self, send: Callable[[ShardCoordinator, int, Callable[[Any, int], None]], None]
+        self, send: Callable[[ShardCoordinator, int, Callable[[Any, int], None]], Cancel]
     ) -> Any:
         """Start a request with `send`, and return the result that it passes to its callback."""
-        outcome, completed = list[Any](), trio.Event()
+        outcome, cancels, completed = list[Any](), list[Cancel](), trio.Event()
 
         def on_done(result: Any, _: int) -> None:
             outcome.append(result)
             completed.set()
 
-        use = self._peer().use_shards
-        self._runtime().apply(use, lambda sharded, now: send(sharded, now, on_done), clock())
-        await completed.wait()
-        return outcome[0]
+        runtime, use = self._runtime(), self._peer().use_shards
+        runtime.apply(
+            use, lambda sharded, now: cancels.append(send(sharded, now, on_done)), clock()
+        )
+        try:
+            while True:
+                with trio.move_on_after(CLOSED_POLL_SECONDS):
+                    await completed.wait()
+                if outcome:
+                    return outcome[0]
+                # A node that has left runs no timers, so the request would never end.
+                runtime.active_peer()
+        finally:
+            if not outcome:
+                # An abandoned write must not be retried after the caller's next write.
+                with suppress(NodeClosed):
+                    cancel = runtime.active_peer().use_shards
+                    runtime.apply(cancel, lambda _, now: cancels[0](now), clock())
 
 
 def _deadline(timeout: float) -> int:
-    return clock() + round(timeout * NS)
+    return clock() + round(max(0.0, min(timeout, MAX_TIMEOUT_SECONDS)) * NS)
 
 
 def _start_read(
@@ -329,8 +350,8 @@ def _start_read(
     sharded: ShardCoordinator,
     now: int,
     on_done: Callable[[Any, int], None],
-) -> None:
-    sharded.get(locations, until, now, on_done)
+) -> Cancel:
+    return sharded.get(locations, until, now, on_done)
 
 
 def unreachable(what: str) -> CopiesUnreachable:

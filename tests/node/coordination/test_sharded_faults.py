@@ -5,7 +5,8 @@ import functools
 import pytest
 import trio
 
-from coterie.node import CopiesUnreachable
+from coterie.gossip.sharding.operations import Operation
+from coterie.node import CopiesUnreachable, NodeClosed
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster, run
 
@@ -89,6 +90,22 @@ async def test_rolling_restart_by_readiness_loses_nothing_without_disks():
             cluster.crash(name)
             await (await cluster.restart(name)).wait_ready(timeout=60)
         assert await contents(cluster["n1"]) == ENTRIES
+
+
+@simulated
+async def test_members_that_leave_right_after_a_join_hand_off_everything():
+    async with SimulatedCluster(nodes=4, data_dir=None) as cluster:
+        for name in ("n2", "n3"):
+            await cluster.leave(name)
+        await fill(cluster, names=["n0", "n1"])
+        for name in ("n2", "n3"):
+            await (await cluster.restart(name)).wait_ready(timeout=30)
+        await trio.sleep(5)
+        async with trio.open_nursery() as nursery:
+            for name in ("n0", "n1"):
+                nursery.start_soon(cluster.leave, name)
+        await settle(cluster, ["n2", "n3"])
+        assert await contents(cluster["n2"]) == ENTRIES
 
 
 @simulated
@@ -214,7 +231,85 @@ async def test_write_through_a_joining_member_replaces_an_entry_from_the_future(
         assert await contents(cluster["n2"]) == dict.fromkeys(ENTRIES, "new")
 
 
+@simulated
+async def test_tombstones_of_unreachable_shards_are_limited():
+    async with SimulatedCluster(nodes=2, copies=1, horizon_events=10) as cluster:
+        await fill(cluster, {"first": 0})
+        cluster.crash("n1")
+        await trio.sleep(10)
+        for number in range(100):
+            await cluster["n0"].sharded("m").put(f"key {number}", number, ttl=5)
+        await trio.sleep(90)
+        assert stored_writes(cluster, ["n0"]) <= 11
+
+
+@simulated
+async def test_atomic_operation_sees_a_delete_that_its_replica_has_missed():
+    async with SimulatedCluster(nodes=4, data_dir=None) as cluster:
+        await fill(cluster)
+        entries, others = cluster["n0"].sharded("m"), ("n0", "n1", "n2")
+        links = [link for name in others for link in ((name, "n3"), ("n3", name))]
+        cut = cluster.cut(links, refuses=True)
+        await trio.sleep(60)
+        for key in ENTRIES:
+            await entries.delete(key)
+        cut.heal()
+        await cluster.until(lambda: "n3" in entries._peer().shards.placement.running, timeout=60)
+        for key in ENTRIES:
+            assert await entries.write(key, None, 100, 5, Operation.TOUCH) is False
+        await settle(cluster)
+        assert await contents(cluster["n3"]) == {}
+
+
 # Timeouts and pages.
+
+
+@simulated
+async def test_cancelled_write_does_not_overwrite_the_next_write():
+    async with SimulatedCluster(nodes=3) as cluster:
+        await fill(cluster)
+        entries, key = cluster["n0"].sharded("m"), key_held_by(cluster["n0"], "n1", "n2")
+        cluster.partition({"n0"})
+        with trio.move_on_after(0.1):
+            await entries.put(key, "cancelled")
+        cluster.heal()
+        await entries.put(key, "acknowledged")
+        await trio.sleep(10)
+        assert await entries.get(key) == "acknowledged"
+
+
+@simulated
+async def test_call_fails_when_its_node_leaves():
+    async with SimulatedCluster(nodes=3, profile="wan") as cluster:
+        await fill(cluster)
+        entries, key = cluster["n0"].sharded("m"), key_held_by(cluster["n0"], "n1", "n2")
+        cluster.partition({"n0"})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster["n0"].leave)
+            with trio.fail_after(60), pytest.raises(NodeClosed):
+                await entries.get(key, timeout=1e300)
+
+
+@pytest.mark.parametrize("operation", [Operation.PUT, Operation.INCREMENT])
+@simulated
+async def test_distant_writer_is_not_starved_by_a_busy_key(operation):
+    async with SimulatedCluster(nodes=3) as cluster:
+        await fill(cluster)
+        key = key_held_by(cluster["n0"], "n1", "n2")
+        first = cluster["n0"].sharded("m").holders(key)[0]
+        for link in (("n0", first), (first, "n0")):
+            cluster.link(*link, delay=0.02)
+
+        async def write_often():
+            while True:
+                await cluster[first].sharded("m").put(key, 0)
+                await trio.sleep(0.005)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_often)
+            await trio.sleep(0.1)
+            await cluster["n0"].sharded("m").write(key, 1, None, 0.59, operation)
+            nursery.cancel_scope.cancel()
 
 
 @simulated
