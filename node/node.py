@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -150,11 +150,11 @@ class Node(TypedValues):
         peer = self._runtime.peer
         return "new" if peer is None else peer.phase
 
-    async def _recover_directory(self, config: Config) -> None:
+    async def _recover_directory(self, config: Config, on_announced: Callable[[], None]) -> None:
         """Run a temporary member on an unused subdirectory of a shared data directory.
 
         The member exits once it has handed off the bounded-counter rights of the subdirectory's
-        last process and another member has its data.
+        last process and other members have its data and its shards.
         """
         node = Node(config)
         runtime = node._runtime
@@ -163,11 +163,13 @@ class Node(TypedValues):
         runtime.parent_keyring = self._runtime.started_peer().keys.export()
         async with node:
             with trio.move_on_after(RECOVERY_TIMEOUT_SECONDS):
-                while not node.readiness.ready or runtime.driver.peer.takes_rights:
+                while not runtime.driver.peer.has_caught_up or runtime.driver.peer.takes_rights:
                     await runtime.driver.wait_for_datagrams(POLL_SECONDS)
             # Hand off the counter rights now. leave() would do it too, but has a shorter timeout.
             runtime.apply(runtime.started_peer().give_rights, clock())
             await node.sync(acks=2, timeout=RECOVERY_TIMEOUT_SECONDS)
+            on_announced()
+            await runtime.hand_off_shards()
 
     # Membership.
 

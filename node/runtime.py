@@ -35,6 +35,7 @@ from coterie.gossip.effects import Trouble
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.reconnect import WellKnownPorts
 from coterie.gossip.replication.lanes import LANE_TIMEOUT_NS
+from coterie.gossip.sharding.transfers import MAX_TRANSFER_NS
 from coterie.node.config import Config, HostName, misreading_warnings, resolve_data_dir
 from coterie.node.config_loading import parse_disk_keys
 from coterie.node.coordination.cache import CachedValues
@@ -50,6 +51,8 @@ from coterie.node.durations import NS
 from coterie.node.errors import NodeClosed, NotStarted, StartError, unwrap_single_exception
 from coterie.node.key_derivation import as_key, cluster_key
 from coterie.node.local_group.group import LocalGroup
+from coterie.node.local_group.recovery import HandOff, recover_orphans
+from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.local_group.well_known_port import WellKnownPort, well_known_ports
 from coterie.node.log_events import log_event
 from coterie.node.member_log import MAJOR_EVENTS, log_member_event
@@ -110,9 +113,6 @@ more often would slow down a busy cache, which needs the memory again."""
 P = ParamSpec("P")
 R = TypeVar("R")
 AnyReader = TypeVar("AnyReader", bound=Reader[Any])
-
-RecoverDirectory = Callable[[Config], Awaitable[None]]
-"""Runs a temporary member with the given settings until its data and rights are handed off."""
 
 
 @uninterrupted
@@ -176,6 +176,7 @@ class Runtime:
         self._is_stopped = False
         self._socket: Socket | None = None
         self._group: LocalGroup | None = None
+        self._fork_directories: SharedDataDir | None = None
         self._current_flush: trio.Event | None = None
         """Set when the `flush_writes` call in progress ends."""
         self._last_successful_flush: trio.Event | None = None
@@ -241,7 +242,7 @@ class Runtime:
 
     # Startup.
 
-    async def start(self, recover_directory: RecoverDirectory) -> None:
+    async def start(self, recover_directory: HandOff) -> None:
         """Acquire the node's resources and start its background tasks.
 
         The same task must call `stop` afterwards, even if this method raises.
@@ -294,6 +295,7 @@ class Runtime:
         key = await self._derive_cluster_key()
         with gc_paused():
             self.peer = peer = self._create_peer(key, *advertised)
+        peer.shards.placement.is_recovering = self._find_orphans()
         if self.parent_keyring is not None:
             peer.keys.inherit(self.parent_keyring)
         if self._group is not None:
@@ -311,6 +313,16 @@ class Runtime:
         if self._group is not None:
             self._group.start_exit_watch(peer, self._on_sibling_killed)
         return peer, join_addresses
+
+    def _find_orphans(self) -> bool:
+        """Return whether this node is going to recover data subdirectories that no process uses."""
+        if self._group is not None:
+            return self._group.has_orphans
+        if self.config.data_dir is None or self.is_recovering:
+            return False
+        own = resolve_data_dir(self.config.data_dir)
+        self._fork_directories = SharedDataDir.of_forks(own, self.config.disk_secrets)
+        return self._fork_directories.has_orphans()
 
     def _listen(self) -> tuple[Socket, gossip.Address]:
         """Bind the socket, to the lowest free port of the range if there is a range."""
@@ -506,6 +518,14 @@ class Runtime:
                     callbacks = self._is_alone, self.join_resolved, self._recover_directory
                     listeners = self._well_known_port_listeners()
                     nursery.start_soon(self._group.run, self.driver.peer, listeners, *callbacks)
+                if self._fork_directories is not None:
+                    nursery.start_soon(
+                        recover_orphans,
+                        self._fork_directories,
+                        self.driver.peer,
+                        lambda: self.config,
+                        self._recover_directory,
+                    )
                 if self.disk is not None:
                     nursery.start_soon(self._run_disk, self.disk)
                     nursery.start_soon(self.driver.report_saved_records, self.disk)
@@ -552,6 +572,19 @@ class Runtime:
             await self.driver.wait_for_datagrams(POLL_SECONDS)
         self._close_readers()
 
+    async def hand_off_shards(self) -> None:
+        """Hand off the shard replicas ahead of a leave, however long that takes.
+
+        Shards that are waiting for an absent member cannot be handed off, and are left out.
+        """
+        shards = self.active_peer().shards
+        self.shard_calls.run(lambda now: shards.leave(now, now + MAX_TRANSFER_NS, lambda _: None))
+        while self.shard_calls.placement().sites:
+            unreachable = shards.placement.unreachable()
+            if all(unreachable >> shard_id & 1 for shard_id in shards.replicas.copies):
+                return
+            await trio.sleep(POLL_SECONDS)
+
     async def stop(self, error: BaseException | None = None) -> None:
         """Leave the cluster and release all resources. Re-raises any failure of a background task.
 
@@ -575,10 +608,10 @@ class Runtime:
     def _release_resources(self) -> None:
         # Release the group slot last, so that no other process takes it while the data directory is
         # still open.
-        for resource in (self.disk, self._socket, self._group):
+        for resource in (self.disk, self._socket, self._fork_directories, self._group):
             if resource is not None:
                 resource.close()
-        self.disk = self._socket = self._group = None
+        self.disk = self._socket = self._fork_directories = self._group = None
         self.lock.thread = None
         self.is_running = False
 

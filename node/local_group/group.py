@@ -7,7 +7,7 @@ its data subdirectory. The group also provides the secret and the addresses to j
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 
@@ -19,13 +19,13 @@ from coterie.node.config import Config, HostName, resolve_data_dir
 from coterie.node.errors import StartError
 from coterie.node.key_derivation import cluster_key
 from coterie.node.local_group.exit_watch import ExitWatcher
+from coterie.node.local_group.recovery import HandOff, recover_orphans
 from coterie.node.local_group.runtime_dirs import directory_name
 from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.local_group.shared_keyring import SharedKeyring
 from coterie.node.local_group.slots import Secret, Slots
 from coterie.node.local_group.well_known_port import WellKnownPort
 from coterie.node.log_events import log_event
-from coterie.node.network.addresses import format_addresses
 from coterie.node.network.seeds import ResolvedSeeds
 from coterie.node.node_lock import uninterrupted
 
@@ -43,7 +43,6 @@ sooner, but uses more CPU in an idle process.
 
 
 OnSeeds = Callable[[ResolvedSeeds], object]
-HandOff = Callable[[Config], Awaitable[None]]
 
 
 @uninterrupted
@@ -68,6 +67,8 @@ class LocalGroup:
         """The seed of the member's identity key, if the name was derived from the slot."""
         self.joins: list[Address] = []
         """The addresses of the group members to send join requests to, until one responds."""
+        self.has_orphans = False
+        """Whether a data subdirectory was unused when this node took its slot."""
 
     async def enter(self, address: Address) -> Config:
         """Take a slot for the node at `address`, and return the node's effective settings.
@@ -85,6 +86,7 @@ class LocalGroup:
                 # Encrypt under the startup lock, because a starting process would skip a
                 # subdirectory that is locked for encryption.
                 self._data_dir.encrypt_orphans()
+                self.has_orphans = self._data_dir.has_orphans()
             # Read the addresses only after writing ours. If two processes start without the startup
             # lock, at least one of them then sees the other.
             self.joins = self._slots.other_addresses()
@@ -128,7 +130,7 @@ class LocalGroup:
             for port in ports:
                 nursery.start_soon(port.run, self._slots)
             if self._data_dir is not None:
-                nursery.start_soon(self._recover_orphans, self._data_dir, peer, hand_off)
+                nursery.start_soon(recover_orphans, self._data_dir, peer, self._settings, hand_off)
             while True:
                 await trio.sleep(CHECK_INTERVAL_SECONDS)
                 unanswered = bool(self.joins) and is_alone()
@@ -140,31 +142,10 @@ class LocalGroup:
                     on_seeds(ResolvedSeeds([], self.joins))
                     self.joins = []
 
-    async def _recover_orphans(
-        self, shared_dir: SharedDataDir, peer: Peer, hand_off: HandOff
-    ) -> None:
-        """Recover the data that exists only in orphaned subdirectories."""
-
-        async def run(number: int) -> None:
-            member = Config(
-                name=HostName.own().numbered(number),
-                bind=format_addresses(self._config.bind_addresses, port=0),
-                join=[str(peer.address)],
-                secret=self._config.secret or (self._secret and self._secret.text),
-                cluster=self._cluster,
-                data_dir=shared_dir.path(number),
-                disk_key=self._config.disk_key,
-                profile=self._config.profile,
-                # A weight of 0 makes the member hand off all of its shards.
-                shard_weight=0,
-            )
-            await hand_off(member)
-
-        def on_scanned() -> None:
-            peer.shards.placement.is_recovering = False
-
-        peer.shards.placement.is_recovering = bool(shared_dir.numbers())
-        await shared_dir.recover_orphans(peer.context, run, on_scanned)
+    def _settings(self) -> Config:
+        """Return the node's settings with the group's current secret and its cluster name."""
+        secret = self._config.secret or (self._secret and self._secret.text)
+        return replace(self._config, secret=secret, cluster=self._cluster)
 
     async def _renew(self, peer: Peer, on_seeds: OnSeeds) -> None:
         """Recreate deleted files, and send join requests to processes that are not yet members."""

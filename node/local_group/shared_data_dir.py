@@ -4,6 +4,9 @@ Each process uses its own subdirectory (`1`, `2`, …) and holds the matching lo
 fewer processes run than before, some subdirectories are orphaned, and an orphan may hold writes
 that never reached another member. The process that holds `unused.lock` scans for orphans. For each
 orphan with unreplicated data, it runs a temporary member until another member has that data.
+
+Forked children without an application share their parent's directory in the same way, with the
+subdirectories `fork-2`, `fork-3`, and so on.
 """
 
 from __future__ import annotations
@@ -13,7 +16,9 @@ import re
 import sqlite3
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -39,7 +44,9 @@ FIRST_SCAN_DELAY_SECONDS = 5.0
 
 SCAN_INTERVAL_SECONDS = 60.0
 
-SUBDIR_PATTERN = re.compile("(fork-)?[0-9]+")
+FORK_PREFIX = "fork-"
+
+SUBDIR_PATTERN = re.compile(f"({FORK_PREFIX})?[0-9]+")
 """Matches subdirectory names. Forked children use `fork-N` inside the parent's directory."""
 
 RECOVERY_ERRORS = (OSError, sqlite3.Error, CrdtError, NodeError, RuntimeError)
@@ -48,16 +55,31 @@ thread.
 """
 
 
+class Orphan(NamedTuple):
+    """A subdirectory that no process is using."""
+
+    number: int
+    former_name: str
+    """The name of the member that last used the subdirectory, or "" if it is unknown."""
+    context: CausalContext
+    needs_handoff: bool
+    """Whether it has shards or bounded-counter rights, which only a member can hand off."""
+
+
 GetContext = Callable[[], CausalContext]
-RunMember = Callable[[int], Awaitable[None]]
+RunMember = Callable[[Orphan, Callable[[], None]], Awaitable[None]]
 
 
 @uninterrupted
 class SharedDataDir:
     """One process's view of a shared data directory."""
 
-    def __init__(self, directory: Path, secrets: Sequence[bytes] = ()) -> None:
-        """Manage `directory`. The first of `secrets` encrypts its subdirectories."""
+    def __init__(self, directory: Path, secrets: Sequence[bytes] = (), prefix: str = "") -> None:
+        """Manage the subdirectories of `directory` that are named `prefix` and a number.
+
+        The first of `secrets` encrypts them.
+        """
+        self._prefix = prefix
         self._directory = directory
         self._secrets = secrets
         self._locks = LockDirectory(directory)
@@ -65,18 +87,43 @@ class SharedDataDir:
         """The fingerprint of each inspected orphan. Unchanged orphans are skipped."""
         self._number = 0
 
+    @classmethod
+    def of_forks(cls, own: Path, secrets: Sequence[bytes]) -> SharedDataDir:
+        """Return the directories of forked children, as seen by the process that uses `own`."""
+        is_child = own.name.startswith(FORK_PREFIX) and SUBDIR_PATTERN.fullmatch(own.name)
+        forks = cls(own.parent if is_child else own, secrets, FORK_PREFIX)
+        forks._number = int(own.name.removeprefix(FORK_PREFIX)) if is_child else 0
+        return forks
+
+    def _lock_name(self, number: int) -> str:
+        return f"{self._prefix}{number}.lock"
+
     def take(self, number: int) -> bool:
         """Claim subdirectory `number`. Returns False if another process is using it."""
         with suppress(OSError):  # `Disk` reports problems with the directory.
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if not self._locks.lock(f"{number}.lock"):
-                return False
-            # A node without an application may be using the subdirectory without its lock file.
-            if is_directory_in_use(self.path(number)):
-                self._locks.release(f"{number}.lock")
+            if not self._lock_if_unused(number):
                 return False
         self._number = number
         return True
+
+    def _lock_if_unused(self, number: int) -> bool:
+        if not self._locks.lock(self._lock_name(number)):
+            return False
+        # A node without an application may be using the subdirectory without its lock file.
+        if is_directory_in_use(self.path(number)):
+            self._locks.release(self._lock_name(number))
+            return False
+        return True
+
+    def has_orphans(self) -> bool:
+        """Return whether any other subdirectory has a database that no process is using."""
+        for number in self.numbers():
+            with suppress(OSError):
+                if self._lock_if_unused(number):
+                    self._locks.release(self._lock_name(number))
+                    return True
+        return False
 
     def path(self, number: int) -> Path:
         """Return the path of subdirectory `number`.
@@ -84,7 +131,7 @@ class SharedDataDir:
         0 stands for the data directory itself, where a node without an application may have left
         data.
         """
-        return self._directory / str(number) if number else self._directory
+        return self._directory / f"{self._prefix}{number}" if number else self._directory
 
     def encrypt_orphans(self) -> None:
         """Encrypt the orphaned subdirectories. This process's own `Disk` encrypts its subdirectory.
@@ -120,25 +167,39 @@ class SharedDataDir:
                 self._locks.release(lock)
 
     async def recover_orphans(
-        self, context: GetContext, run: RunMember, on_scanned: Callable[[], None]
+        self, context: GetContext, run: RunMember, on_announced: Callable[[], None]
     ) -> None:
         """Recover data from orphaned subdirectories, until cancelled.
 
-        `context` returns this node's causal context. `run` runs a member on a subdirectory until
-        another member has its data. `on_scanned` is called after each pass.
+        Args:
+            context: Returns this node's causal context.
+            run: Runs a member on a subdirectory until another member has its data. It calls its
+                second argument once the member has announced its shard replicas.
+            on_announced: Called when a scan has no further replicas to announce.
         """
+        unannounced: set[int] = set()
+
+        def discard(number: int) -> None:
+            unannounced.discard(number)
+            if not unannounced:
+                on_announced()
+
+        async def recover(number: int) -> None:
+            await self._recover_orphan(number, context, run, partial(discard, number))
+            discard(number)
+
         await trio.sleep(FIRST_SCAN_DELAY_SECONDS)
         while True:
-            numbers: list[int] = []
             # The node's own `Disk` reports a deleted directory.
             with suppress(OSError):
-                numbers = self.numbers() if self._locks.lock("unused.lock") else []
+                if (numbers := self.numbers()) and self._locks.lock("unused.lock"):
+                    unannounced.update(numbers)
             async with trio.open_nursery() as nursery:
                 # Recover concurrently, because a shard may need replicas from several
                 # subdirectories.
-                for number in numbers:
-                    nursery.start_soon(self._recover_orphan, number, context, run)
-            on_scanned()
+                for number in sorted(unannounced):
+                    nursery.start_soon(recover, number)
+            on_announced()
             await trio.sleep(SCAN_INTERVAL_SECONDS)
 
     def numbers(self) -> list[int]:
@@ -146,25 +207,29 @@ class SharedDataDir:
         names = list[str]()
         with suppress(OSError):  # `Disk` reports problems with the directory.
             names = [path.name for path in self._directory.iterdir()]
-        numbers = [0, *sorted(int(name) for name in names if name.isdecimal())]
+        suffixes = [n.removeprefix(self._prefix) for n in names if n.startswith(self._prefix)]
+        numbers = sorted(int(suffix) for suffix in suffixes if suffix.isdecimal())
+        # The parent of forked children may open the directory itself at any time.
+        numbers = numbers if self._prefix else [0, *numbers]
         return [n for n in numbers if n != self._number and (self.path(n) / DATABASE_FILE).exists()]
 
-    async def _recover_orphan(self, number: int, context: GetContext, run: RunMember) -> None:
-        subdir, lock = self.path(number), f"{number}.lock"
+    async def _recover_orphan(
+        self, number: int, context: GetContext, run: RunMember, on_announced: Callable[[], None]
+    ) -> None:
+        subdir, lock = self.path(number), self._lock_name(number)
         if _database_fingerprint(subdir) == self._seen.get(subdir) or not self._locks.lock(lock):
             return
         try:
-            found = await run_in_thread_or_inline(_inspect, subdir, self._secrets)
-            if found is None:
+            orphan = await run_in_thread_or_inline(_inspect, number, subdir, self._secrets)
+            if orphan is None:
                 return
-            stored_context, needs_handoff = found
-            if needs_handoff or not context().covers(stored_context):
+            if orphan.needs_handoff or not context().covers(orphan.context):
                 log.info(
                     "recovering unreplicated data from unused directory %s",
                     subdir,
                     extra=log_event("data.part_found", "path"),
                 )
-                await run(number)
+                await run(orphan, on_announced)
         except RECOVERY_ERRORS as error:
             log.warning(
                 "cannot recover data from unused directory %s: %s",
@@ -188,12 +253,8 @@ def _database_fingerprint(subdir: Path) -> object:
     return file_fingerprint(subdir / DATABASE_FILE), file_fingerprint(subdir / WAL_FILE)
 
 
-def _inspect(subdir: Path, secrets: Sequence[bytes]) -> tuple[CausalContext, bool] | None:
-    """Return the causal context stored in `subdir`, and whether there is anything to hand off.
-
-    Shards and the rights of bounded counters can be handed off only by a member that runs on this
-    subdirectory. Returns None while another process is using it.
-    """
+def _inspect(number: int, subdir: Path, secrets: Sequence[bytes]) -> Orphan | None:
+    """Describe the contents of `subdir`, or return None while another process is using it."""
     records = read_records(subdir, secrets)
     if records is None:
         return None
@@ -203,4 +264,4 @@ def _inspect(subdir: Path, secrets: Sequence[bytes]) -> tuple[CausalContext, boo
     previous = persistence.former_replicas()
     counters = (counter for counter in store.every(BoundedCounter) if counter is not None)
     has_rights = any(counter.rights_of(replica) for counter in counters for replica in previous)
-    return store.context, has_shards or has_rights
+    return Orphan(number, persistence.former_name(), store.context, has_shards or has_rights)

@@ -10,6 +10,7 @@ from weakref import finalize
 
 from coterie.gossip import Address, auto_naming
 from coterie.node.config import Config, HostName, resolve_data_dir
+from coterie.node.local_group.shared_data_dir import FORK_PREFIX, SharedDataDir
 from coterie.node.unix import fcntl
 
 FORK_NUMBER_LIMIT = 10_000
@@ -28,6 +29,8 @@ class Siblings:
 
     def __init__(self) -> None:
         self._root_config: Config | None = None
+        self._directories: SharedDataDir | None = None
+        """Holds the lock on this child's data directory."""
         if hasattr(os, "memfd_create"):
             self._file = os.memfd_create("coterie siblings")
         else:
@@ -45,14 +48,14 @@ class Siblings:
         if parent.application is not None:
             return parent
         root = self._root_config = self._root_config or parent
+        if root.data_dir is not None:
+            self._directories = SharedDataDir(resolve_data_dir(root.data_dir), prefix=FORK_PREFIX)
         number = self._claim_number()
         name = auto_naming.numbered_name(root.name, number)
         if isinstance(root.name, HostName):
             name = HostName(name)
         bind = str(Address(root.bind_address.host, 0))
-        directory = (
-            None if root.data_dir is None else resolve_data_dir(root.data_dir) / f"fork-{number}"
-        )
+        directory = None if self._directories is None else self._directories.path(number)
         join = [*root.join] if address is None else [str(address), *root.join]
         return replace(root, name=name, bind=bind, data_dir=directory, join=join, advertise=None)
 
@@ -60,5 +63,8 @@ class Siblings:
         for number in range(2, FORK_NUMBER_LIMIT):
             with suppress(OSError):
                 fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, number)
-                return number
+                # A directory is unavailable while another process is recovering its data.
+                if self._directories is None or self._directories.take(number):
+                    return number
+                fcntl.lockf(self._file, fcntl.LOCK_UN, 1, number)
         return os.getpid()

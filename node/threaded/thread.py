@@ -18,11 +18,12 @@ from coterie.node.driver import WRITE_COALESCE_SECONDS
 from coterie.node.durations import NS
 from coterie.node.errors import NodeClosed, NodeError, StartError
 from coterie.node.interrupts import InterruptSafeFuture
+from coterie.node.local_group.recovery import HandOff
 from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.private_apis import protect_entry_queue
 from coterie.node.real_clock import RealClock, monotonic
-from coterie.node.runtime import RecoverDirectory, Runtime
+from coterie.node.runtime import Runtime
 from coterie.node.threaded.log_thread import log_thread
 
 log = logging.getLogger("coterie")
@@ -44,7 +45,7 @@ class ThreadedRuntime(Runtime):
     parent_context: CausalContext | None = None
     """In a forked child, the updates that the parent's node had seen at the time of the fork."""
 
-    async def start(self, recover_directory: RecoverDirectory) -> None:
+    async def start(self, recover_directory: HandOff) -> None:
         await super().start(recover_directory)
         self.values.move(self.started_peer().store)
 

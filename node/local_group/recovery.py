@@ -1,0 +1,48 @@
+"""Runs temporary members on the orphaned subdirectories of a node's data directory."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from coterie.gossip import Peer
+from coterie.node.config import Config, HostName
+from coterie.node.local_group.shared_data_dir import Orphan, SharedDataDir
+from coterie.node.network.addresses import format_addresses
+
+HandOff = Callable[[Config, Callable[[], None]], Awaitable[None]]
+"""Runs a member with the given settings until other members have its data. It calls its second
+argument once the member has announced its shard replicas.
+"""
+
+
+async def recover_orphans(
+    shared_dir: SharedDataDir, peer: Peer, get_config: Callable[[], Config], hand_off: HandOff
+) -> None:
+    """Recover the data that exists only in orphaned subdirectories, until cancelled.
+
+    `get_config` returns the effective settings of the node that runs `peer`.
+    """
+
+    async def run(orphan: Orphan, on_announced: Callable[[], None]) -> None:
+        config = get_config()
+        # In a local group, a running process may have taken over the name in another slot.
+        former_name = orphan.former_name if config.application is None else ""
+        member = Config(
+            name=former_name or HostName.own().numbered(orphan.number),
+            bind=format_addresses(config.bind_addresses, port=0),
+            join=[str(peer.address)],
+            secret=config.secret,
+            cluster=config.cluster,
+            data_dir=shared_dir.path(orphan.number),
+            disk_key=config.disk_key,
+            profile=config.profile,
+            copies=config.copies,
+            # A weight of 0 makes the member hand off all of its shards.
+            shard_weight=0,
+        )
+        await hand_off(member, on_announced)
+
+    def on_announced() -> None:
+        peer.shards.placement.is_recovering = False
+
+    await shared_dir.recover_orphans(peer.context, run, on_announced)
