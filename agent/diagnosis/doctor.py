@@ -21,6 +21,7 @@ from typing import Any
 import trio
 
 from coterie.agent.access.certificates import EXPIRY_WARNING_SECONDS, Certificates, format_date
+from coterie.agent.diagnosis import shard_checks
 from coterie.agent.diagnosis.findings import Finding, check_free_space
 from coterie.agent.process.log_format import RECENT_EVENTS, LoggedEvent
 from coterie.gossip import Address
@@ -54,6 +55,11 @@ MAX_CLOCK_SKEW_SECONDS = 1.0
 """Maximum acceptable clock skew. Wall clocks decide which of two writes to a key wins, and when
 entries with a TTL expire.
 """
+
+SHARD_SETTLE_SECONDS = 2.0
+"""How long shards may lack replicas before that is reported. They do so briefly on first use."""
+
+SHARD_POLL_SECONDS = 0.1
 
 MAX_FSYNC_SECONDS = 0.1
 
@@ -108,6 +114,7 @@ async def examine(node: Node, certificates: Certificates | None = None) -> dict[
             doctor.check_clocks,
             doctor.check_loop_lag,
             doctor.check_disk,
+            doctor.check_shards,
         ):
             nursery.start_soon(check)
     doctor.check_services()
@@ -122,7 +129,8 @@ async def examine(node: Node, certificates: Certificates | None = None) -> dict[
     doctor.check_log()
     doctor.check_unknown_sources()
     findings = [each._asdict() for each in sorted(doctor.findings)]
-    return {"findings": findings, "measured": dict(sorted(doctor.measured.items()))}
+    notes = [each._asdict() for each in doctor.notes]
+    return {"findings": findings, "notes": notes, "measured": dict(sorted(doctor.measured.items()))}
 
 
 class Doctor:
@@ -133,6 +141,8 @@ class Doctor:
         rtts = [member.rtt or 0.0 for member in node.members() if member.state == "alive"]
         self._query_timeout = QUERY_TIMEOUT_SECONDS + round(max(rtts, default=0.0), 1)
         self.findings: list[Finding] = []
+        self.notes: list[Finding] = []
+        """Risks that may be intended, and therefore do not count as problems."""
         self.measured: dict[str, Any] = {}
         self._undecryptable_sources: dict[str, Source] = {}
         """The hosts that recently sent datagrams that failed to decrypt."""
@@ -283,6 +293,19 @@ class Doctor:
         if fsync_seconds > MAX_FSYNC_SECONDS:
             what = f"an fsync in {directory} takes {fsync_seconds:.2f} s"
             self._report("disk", what, "use a faster or dedicated disk")
+
+    async def check_shards(self) -> None:
+        """Check that every shard has its replicas, and that they are on different hosts."""
+        placement = internal_api.peer(self._node).shards.placement
+        deadline = trio.current_time() + SHARD_SETTLE_SECONDS
+        while True:
+            placement.refresh()
+            unavailable = [*shard_checks.check_availability(placement)]
+            if not unavailable or trio.current_time() >= deadline:
+                break
+            await trio.sleep(SHARD_POLL_SECONDS)
+        problems, self.notes = shard_checks.check_hosts(placement)
+        self.findings += [*unavailable, *problems]
 
     def check_services(self) -> None:
         """Check that each service has a healthy instance, and that no check belongs to a failed

@@ -175,10 +175,10 @@ class DiagnosisRoutes(Resource):
         self._doctor_lock = trio.Lock()
 
     @route("GET /v1/doctor", "read")
-    @described(response=fields(findings=array_of(FINDING), measured=Any))
+    @described(response=fields(findings=array_of(FINDING), notes=array_of(FINDING), measured=Any))
     async def doctor(self, _: Request) -> Response:
-        """Diagnose this agent. Returns the findings and the underlying measurements. The checks
-        take a second or two, and run for one client at a time.
+        """Diagnose this agent. Returns the findings, notes about risks that may be intended, and
+        the measurements. The checks take a second or two, and run for one client at a time.
         """
         async with self._doctor_lock:
             with unwrap_single_exception():

@@ -44,7 +44,8 @@ def add(subparsers: Subparsers) -> None:
     wait = add_subcommand(subparsers, "wait", run_wait, timeout=30.0)
     text = (
         "members=N (exactly N members are alive), members=N+ (at least N are alive), converged"
-        " (all members have the same data), ready (the agent passes /readyz), or"
+        " (all members have the same data), ready (the agent passes /readyz), shards (no shard is"
+        " under-replicated), or"
         " state:NAME=STATE (the member NAME is alive, suspect, failed or left)"
     )
     wait.add_argument(
@@ -117,11 +118,13 @@ def parse_condition(text: str) -> tuple[str, Callable[[Client], str]]:
         return text, _check_converged
     if word == "ready":
         return text, _check_ready
+    if word == "shards":
+        return text, _check_shards
     if subject.strip().lower() == "members" and re.fullmatch("[0-9]+[+]?", value):
         return text, partial(_check_member_count, int(value.rstrip("+")), value.endswith("+"))
     if subject.lower().startswith("state:") and value in STATES:
         return text, partial(_check_member_state, subject[len("state:") :], value)
-    form = f"members=N, members=N+, converged, ready or state:NAME={'|'.join(STATES)}"
+    form = f"members=N, members=N+, converged, ready, shards or state:NAME={'|'.join(STATES)}"
     raise argparse.ArgumentTypeError(f"invalid condition {text!r}: expected {form}")
 
 
@@ -139,6 +142,11 @@ def _check_converged(agent: Client) -> str:
     if agent.get("v1", "status")["converged"] is True:
         return ""
     return "the members have different data; try: run `coterie doctor`"
+
+
+def _check_shards(agent: Client) -> str:
+    lacking = agent.get("v1", "shards")["lacking"]
+    return f"{lacking} shards are under-replicated; try: run `coterie doctor`" if lacking else ""
 
 
 def _check_member_count(number: int, allow_more: bool, agent: Client) -> str:

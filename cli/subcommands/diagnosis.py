@@ -60,6 +60,9 @@ def run_doctor(args: argparse.Namespace) -> int:
             print(f"ports: other hosts join through UDP {' and '.join(map(str, ports))}")
     for finding in findings:
         print(printable(str(finding)))
+    # Older agents send no notes.
+    for note in content.get("notes", ()):
+        print(printable(f"note: {Finding(**note)}"))
     if not findings:
         print("no problems found")
     return 1 if findings else 0
@@ -111,7 +114,7 @@ def _diagnose(args: argparse.Namespace) -> dict[str, Any]:
 def _offline_report(findings: Sequence[Finding]) -> dict[str, Any]:
     """Wrap `findings` in the format of `/v1/doctor`, marking that no agent responded."""
     serialized = [finding._asdict() for finding in findings]
-    return {"agent": None, "findings": serialized, "measured": {}}
+    return {"agent": None, "findings": serialized, "notes": [], "measured": {}}
 
 
 def run_top(args: argparse.Namespace) -> int:

@@ -84,6 +84,12 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} repaired data that had diverged without a known cause." }
 
+      - alert: CoterieShardsLacking
+        expr: coterie_shards{state="lacking"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} sees {{ $value }} under-replicated shards; run coterie doctor." }
+
       - alert: CoterieLogLong
         expr: coterie_log_events / coterie_log_limit_events > 0.5
         for: 5m

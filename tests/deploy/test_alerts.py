@@ -31,6 +31,9 @@ HEALTHY = {
     'coterie_dropped_messages_total{reason="unopened"}': "0x60",
     'coterie_dropped_messages_total{reason="forged"}': "0x60",
     'coterie_dropped_messages_total{reason="stale"}': "0+1x60",
+    # A member restarts.
+    'coterie_shards{state="lacking"}': "0x57 300x2",
+    'coterie_shards{state="held"}': "700x60",
     "coterie_store_writes_total": "0+5x60",
     "coterie_repaired_entries_total": "0x60",
     "coterie_user_events_lost_total": "0x60",
@@ -63,6 +66,7 @@ REASONS = {
     "CoterieForged": {'coterie_dropped_messages_total{reason="forged"}': "0x55 1x4"},
     "CoterieDataDiffers": {"coterie_converged": "0x60", "coterie_store_writes_total": "9x60"},
     "CoterieDataRepaired": {"coterie_repaired_entries_total": "0x30 2x29"},
+    "CoterieShardsLacking": {'coterie_shards{state="lacking"}': "0x50 300x9"},
     "CoterieLogLong": {"coterie_log_events": "0+3000x60"},
     "CoterieEventsLost": {"coterie_user_events_lost_total": "0x55 3x4"},
     "CoterieStoreFull": {"coterie_store_bytes": "700x50 900x9"},

@@ -1,0 +1,82 @@
+"""The checks of `coterie doctor` for sharded maps."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from coterie.agent.diagnosis.findings import Finding
+from coterie.gossip.sharding.placement import Placement
+from coterie.gossip.sharding.shard_numbers import SHARDS
+
+MAX_LISTED_NAMES = 8
+
+
+def check_availability(placement: Placement) -> Iterator[Finding]:
+    """Yield findings for the shards that are unreachable or have too few complete replicas."""
+    unreachable = placement.unreachable()
+    if unreachable:
+        names = [
+            name
+            for name, member in placement.absent().items()
+            if member.shards & unreachable
+            and (member.is_awaited or placement.announcements.is_unknown(name))
+        ]
+        command = shlex.join(["coterie", "force-leave", *names[:MAX_LISTED_NAMES]])
+        yield Finding(
+            "shards",
+            f"{_count(unreachable)} are unreachable and are waiting for {_list(names)}",
+            f"restart these members, or run `{command}` to give up the entries that only they have",
+        )
+    # A shard that merely moves to a new member still has all its replicas.
+    lacking = placement.under_replicated() & placement.below_replication_factor() & ~unreachable
+    if lacking:
+        holders = [
+            name
+            for name in placement.statuses
+            if lacking & placement.held_by(name) & ~placement.reliable_shards(name)
+        ]
+        absent = [name for name, shards in placement.awaited().items() if shards & lacking]
+        what = f"{_count(lacking)} have too few replicas until {_list(holders)} can catch up"
+        yield Finding(
+            "shards",
+            f"{what}; the replicas on {_list(absent)} are absent" if absent else what,
+            "run `coterie wait --for shards` before you stop another member",
+        )
+
+
+def check_hosts(placement: Placement) -> tuple[list[Finding], list[Finding]]:
+    """Return the problems and the notes about replicas that share a host.
+
+    Sharing is a problem only if a shard depends on one host although the cluster has others.
+    """
+    sites, shared, confined = placement.sites, 0, 0
+    members: dict[str, set[str]] = {}
+    for shard in range(SHARDS if sites else 0):
+        holders = placement.holders(shard)
+        hosts = Counter(sites[name].host for name in holders)
+        shared |= (len(hosts) < len(holders)) << shard
+        confined |= (len(hosts) == 1 < len(holders)) << shard
+        for name in holders:
+            if hosts[sites[name].host] > 1:
+                members.setdefault(sites[name].host, set()).add(name)
+    where = _list([f"{host} ({_list(sorted(names))})" for host, names in sorted(members.items())])
+    if confined and len({site.host for site in sites.values()}) > 1:
+        what = f"{_count(confined)} have all their replicas on the same host: {where}"
+        remedy = "give the hosts a similar total shard_weight, and upgrade any members of 0.3.0"
+        return [Finding("shards", what, remedy)], []
+    if shared:
+        what = f"{_count(shared)} have replicas that share a host: {where}"
+        remedy = "run members on more hosts, or set the `host` tag if hosts share an address"
+        return [], [Finding("shards", what, remedy)]
+    return [], []
+
+
+def _count(shards: int) -> str:
+    return f"{shards.bit_count()} of {SHARDS} shards"
+
+
+def _list(names: Sequence[str]) -> str:
+    more = len(names) - MAX_LISTED_NAMES
+    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,53 @@
+"""The findings of `coterie doctor` about replicas that lack or share a host."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from coterie.agent.diagnosis.shard_checks import check_availability, check_hosts
+from tests.node.sharded_cluster import cluster, fill, member, on_peer
+from tests.node.waiting import until
+
+
+def check(node, function):
+    def run(peer):
+        peer.shards.placement.refresh()
+        return [*function(peer.shards.placement)]
+
+    return on_peer(node, run)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "problem", "note"),
+    [
+        ("xy", "", ""),
+        ("xx", "", "1024 of 1024 shards have replicas that share a host: x (n0, n1)"),
+        ("xxxxxy", "have all their replicas on the same host: x (n0, n1, n2, n3, n4)", ""),
+    ],
+)
+def test_shared_host_is_a_problem_only_if_there_are_other_hosts(hosts, problem, note):
+    with ExitStack() as stack:
+        nodes = []
+        for number, host in enumerate(hosts):
+            join = [str(node.address) for node in nodes[:1]]
+            nodes.append(stack.enter_context(member(f"n{number}", join=join, tags={"host": host})))
+        until(lambda: all(len(node.members()) == len(hosts) for node in nodes))
+        assert check(nodes[0], check_hosts) == [[], []]
+        fill(nodes, "m", {"k": 1})
+        assert check(nodes[0], check_availability) == []
+        for found, text in zip(check(nodes[0], check_hosts), (problem, note), strict=True):
+            assert [each.what.endswith(text) for each in found] == [True] * bool(text)
+
+
+def test_member_whose_replicas_are_incomplete_is_named():
+    def stop_catching_up(peer):
+        peer.shards._catch_up = lambda *_: None
+        peer.shards.replicas.revoke(0b111)
+
+    with cluster("ab") as (a, b):
+        fill((a, b), "m", {"k": 1})
+        on_peer(b, stop_catching_up)
+        until(lambda: a.shards().lacking)
+        (finding,) = check(a, check_availability)
+        assert finding.what == "3 of 1024 shards have too few replicas until b can catch up"
+        assert "coterie wait --for shards" in finding.remedy
