@@ -280,13 +280,13 @@ class Client:
             pass
         return False
 
-    def download(self, *path: str) -> Generator[bytes, None, None]:
+    def download(self, *path: str, **query: str | None) -> Generator[bytes, None, None]:
         """Iterate over a large response body in blocks.
 
         Raises:
             AgentUnreachableError: The connection failed before the end of the body.
         """
-        with self._open_response("GET", path) as response:
+        with self._open_response("GET", path, query) as response:
             while block := response.read(TRANSFER_BLOCK_BYTES):
                 yield block
 

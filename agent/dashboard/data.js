@@ -3,6 +3,7 @@
 import { buildUrl, read, request } from "./agent.js";
 import { Operations } from "./operations.js";
 import { Component, Label, compareNames, html } from "./page.js";
+import { ShardedMaps } from "./sharded.js";
 import { Values } from "./values.js";
 
 const PAGE_ROWS = 100; // Must match the agent's page size.
@@ -73,12 +74,13 @@ class PagedList extends Component {
 }
 
 class Names extends PagedList {
-  render({ open, onOpen }, { page, problem, find }) {
+  render({ open, onOpen, version }, { page, problem, find }) {
     return html`<div class="names">
       ${this.filter("a name")}
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
-      ${page && !page.rows.length && html`<p class="soft">${find ? "No name matches the filter." : "There is no data yet."}</p>`}
+      ${page && !page.rows.length && html`<p class="soft empty">${find ? "No name matches the filter." : "There is no data yet."}</p>`}
       ${page && html`<${Values} rows=${page.rows} open=${open} onOpen=${onOpen} />`}
+      <${ShardedMaps} version=${version} find=${find} />
     </div>`;
   }
 }

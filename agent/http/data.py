@@ -36,8 +36,9 @@ from coterie.agent.http.requests.schemas import (
 )
 from coterie.agent.http.values import TypeRoutes, Values
 from coterie.agent.http.watching import WatchRoutes
+from coterie.crdt.errors import StoreFull
 from coterie.node import internal_api
-from coterie.node.errors import BackupError
+from coterie.node.errors import BackupError, CopiesUnreachable
 from coterie.node.node import Node
 from coterie.node.storage.backup import TRUSTED_RESTORE_HINT
 from coterie.node.worker_threads import run_in_thread_or_inline
@@ -101,13 +102,18 @@ class BackupRoutes(Resource):
     """
 
     @route("GET /v1/backup", "admin")
-    @described(media_type="application/octet-stream")
-    async def backup(self, _: Request) -> Response:
+    @described(query={"sharded": bool}, media_type="application/octet-stream")
+    async def backup(self, request: Request) -> Response:
         """Download a point-in-time backup of all data. The response starts once the snapshot has
-        been taken.
+        been taken. If a shard is unreachable, the response is 503 or is aborted.
+        ``?sharded=false`` omits the sharded maps.
         """
-        blocks = internal_api.backup(self.node)
-        first = await anext(blocks)
+        sharded = "sharded" not in request.query_params or query_flag(request, "sharded")
+        blocks = internal_api.backup(self.node, sharded=sharded)
+        try:
+            first = await anext(blocks)
+        except CopiesUnreachable as error:
+            raise Problem(503, str(error)) from None
 
         async def contents() -> AsyncGenerator[bytes, None]:
             async with aclosing(blocks):
@@ -141,6 +147,10 @@ class BackupRoutes(Resource):
                 )
             except BackupError as error:
                 raise Problem(422, str(error)) from None
+            except CopiesUnreachable as error:
+                raise Problem(503, str(error)) from None
+            except StoreFull as error:
+                raise Problem(507, str(error)) from None
         skipped = (
             {"left_out": result.left_out, "remedy": TRUSTED_RESTORE_HINT} if result.left_out else {}
         )

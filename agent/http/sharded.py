@@ -21,6 +21,7 @@ from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import COUNT, DURATION, described, fields, mapping
 from coterie.agent.http.values import query_ttl
 from coterie.gossip.sharding.shard_numbers import SHARDS
+from coterie.node import internal_api
 from coterie.node.coordination.sharded import SHARD_TIMEOUT_SECONDS
 from coterie.node.errors import CopiesUnreachable
 
@@ -42,6 +43,15 @@ class ShardedRoutes(Resource):
     async def shards(self, _: Request) -> Response:
         """Get this agent's view of how the sharded maps are distributed."""
         return json_response(asdict(self.node.shards()))
+
+    @route("GET /v1/sharded", "read", "?prefix")
+    @described(query={"prefix": str}, response=fields(names=mapping(str)))
+    async def names(self, request: Request) -> Response:
+        """List the names of the sharded maps, in the format of `/v1/names`. ``?prefix=`` filters
+        the names.
+        """
+        names = internal_api.sharded_names(self.node, request.query_params.get("prefix", ""))
+        return json_response({"names": dict.fromkeys(names, "sharded")})
 
     @route("GET /v1/sharded/{name:text}", "read", "name")
     @described(query={"after": str, "limit": COUNT}, response=fields(value=mapping(Any), next=Any))

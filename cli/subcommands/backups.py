@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Generator
 from contextlib import closing
 
+from coterie.agent.client import AgentUnreachableError, Client
 from coterie.cli.output import require_complete_output
 from coterie.cli.subcommands.common import Subparsers, add_subcommand, client, show
+from coterie.node.errors import NodeError
 from coterie.node.storage.atomic_file import AtomicFile
 
 BACKUP_TIMEOUT_SECONDS = 600.0
@@ -15,10 +18,14 @@ BACKUP_TIMEOUT_SECONDS = 600.0
 backup of the same size.
 """
 
+SHARDED_HEADER = b"coterie backup 2\n"
+"""The start of a backup with sharded maps. Importing it from the node would slow down startup."""
+
 
 def add(subparsers: Subparsers) -> None:
     backup = add_subcommand(subparsers, "backup", run_backup, timeout=BACKUP_TIMEOUT_SECONDS)
     backup.add_argument("file", metavar="FILE", help="local file to write, or - for stdout")
+    backup.add_argument("--skip-sharded", action="store_true", help="omit the sharded maps")
     restore = add_subcommand(subparsers, "restore", run_restore, timeout=BACKUP_TIMEOUT_SECONDS)
     restore.add_argument("file", metavar="FILE", help="local file to read, or - for stdin")
     text = "also restore entries that were deleted after the backup was taken"
@@ -31,11 +38,11 @@ def add(subparsers: Subparsers) -> None:
 
 
 def run_backup(args: argparse.Namespace) -> int:
-    """Save a snapshot of all data to a file (consistent, and taken while the agent runs).
+    """Save a snapshot of all data to a file (taken while the agent runs).
 
     The file is written under a temporary name and renamed when it is complete.
     """
-    with client(args) as agent, closing(agent.download("v1", "backup")) as blocks:
+    with client(args) as agent, closing(_download(agent, skip_sharded=args.skip_sharded)) as blocks:
         if args.file == "-":
             with require_complete_output("the backup"):
                 for block in blocks:
@@ -50,6 +57,26 @@ def run_backup(args: argparse.Namespace) -> int:
         finally:
             file.discard()
     return show(args, {"bytes": size}, "")
+
+
+def _download(agent: Client, *, skip_sharded: bool) -> Generator[bytes, None, None]:
+    """Yield the blocks of a backup. The agent aborts them if a shard becomes unreachable."""
+    has_shards = None
+    try:
+        with closing(
+            agent.download("v1", "backup", sharded="false" if skip_sharded else None)
+        ) as blocks:
+            for block in blocks:
+                has_shards = block.startswith(SHARDED_HEADER) if has_shards is None else has_shards
+                yield block
+    except AgentUnreachableError as error:
+        if not has_shards:
+            raise
+        raise NodeError(
+            "the backup is incomplete",
+            why=f"a shard may have become unreachable: {error}",
+            remedy="repeat the backup, or pass --skip-sharded to omit the sharded maps",
+        ) from None
 
 
 def run_restore(args: argparse.Namespace) -> int:

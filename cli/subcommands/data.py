@@ -70,7 +70,9 @@ def add(subparsers: Subparsers) -> None:
             if "command" not in operation.omitted_from:
                 _add_operation(groups[name], data.path, operation)
     _customize_actions(groups)
-    add_subcommand(subparsers, "names", run_names).add_argument("prefix", nargs="?", default="")
+    names = add_subcommand(subparsers, "names", run_names)
+    names.add_argument("prefix", nargs="?", default="")
+    names.add_argument("--sharded", action="store_true", help="list the sharded maps instead")
     watch = add_subcommand(subparsers, "watch", run_watch, timeout=None)
     watch.add_argument("name")
     watch.add_argument("--prefix", action="store_true", help="match all names that start with NAME")
@@ -217,7 +219,7 @@ def run_ormap_change(args: argparse.Namespace) -> int:
 
 def run_names(args: argparse.Namespace) -> int:
     """List the names of all values and their types."""
-    content = read(args, "v1", "names", prefix=args.prefix)
+    content = read(args, "v1", "sharded" if args.sharded else "names", prefix=args.prefix)
     return show_table(args, content, ("NAME", "TYPE"), content["names"].items())
 
 

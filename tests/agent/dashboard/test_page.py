@@ -37,6 +37,15 @@ def open_new(tab, name, type_):
     tab.wait_for_text(name[:20], ".value-pane h3")
 
 
+def test_dashboard_lists_sharded_maps(tab, agents):
+    for name in ("carts", "profiles"):
+        agents[1].client.request("PUT", "v1", "sharded", name, "k", body="1")
+    tab.wait_for_text("profiles", ".sharded")
+    tab.click(".names input")
+    tab.write("cart")
+    until(lambda: tab.text(".sharded ul").strip() == "carts")
+
+
 def test_dashboard_shows_members_and_convergence(tab):
     tab.wait_for_text("All 3 members are alive and have all data", "h1")
     tab.wait_for_text("All 3 running members have all data", ".convergence")
