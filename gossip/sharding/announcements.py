@@ -201,9 +201,13 @@ class Announcements:
         """Delete the entries of those `names` that are not members, such as a backup's members."""
         for name in sorted({*names}.difference(self._missing())):
             if self._claim_of(name) is None:
-                self._inventory_map.delete(name)
-                self._status_map.delete(name)
-                self._on_entry_changed(name)
+                self._delete(name)
+
+    def _delete(self, name: str) -> None:
+        """Delete the entries of `name`. A member of 0.3.0 or a retired member has only one."""
+        self._inventory_map.pop(name, None)
+        self._status_map.pop(name, None)
+        self._on_entry_changed(name)
 
     def _retire(self, name: str) -> None:
         """Delete the status of `name`, and let its inventory expire at the horizon."""
@@ -229,9 +233,7 @@ class Announcements:
                 continue
             member = self._describe_absence(name, expected)
             if member is None:
-                self._inventory_map.delete(name)
-                self._status_map.delete(name)
-                self._on_entry_changed(name)
+                self._delete(name)
             elif not member.is_awaited and (
                 name in self.statuses or not self._inventory_map.events(name)
             ):

@@ -47,6 +47,19 @@ def test_backup_restores_sharded_maps_durably_into_another_cluster(tmp_path):
         assert not on_peer(nodes[0], lambda peer: peer.shards.placement.absent())
 
 
+def test_restore_forgets_a_member_of_the_backup_that_was_forced_to_leave(tmp_path):
+    """Such a member has an inventory but no status."""
+    with cluster("ab", tmp_path) as (a, b):
+        fill((a, b), "m", {"k": 1})
+        leave_without_handoff(b)
+        a.force_leave("b")
+        a.backup(tmp_path / "backup")
+    with cluster("x") as (x,):
+        x.restore(tmp_path / "backup")
+        assert x.sharded("m").get("k") == 1
+        assert not on_peer(x, lambda peer: peer.shards.placement.absent())
+
+
 def test_shard_that_exceeds_a_transfer_is_backed_up_and_restored(tmp_path, monkeypatch):
     monkeypatch.setattr("coterie.crdt.shard.MAX_SHARD_TRANSFER_BYTES", 1000)
     monkeypatch.setattr("coterie.node.coordination.sharded.shard_of", lambda _: 7)
