@@ -53,8 +53,11 @@ class ShardedValues:
         """Apply the atomic operation with the name `operation`, and return its result."""
         # Clients of an agent import this module too, so the protocol is imported only on use.
         from coterie.gossip.sharding.operations import Operation
+        from coterie.node.threaded.blocking import apply_atomically
 
-        return self._map._apply(Operation[operation], key, value, _limited(ttl), expected)
+        return apply_atomically(
+            self._map, Operation[operation], key, value, _limited(ttl), expected
+        )
 
     def put(self, key: str, value: Any, ttl: float | None) -> None:
         """Store `value` for `ttl` seconds. A `ttl` of 0 or less deletes the key."""

@@ -606,14 +606,18 @@ class BlockingShardedMap(ShardedValues[V]):
         """Return the members that have a complete replica of `key`. See `ShardedMap.holders`."""
         return self._map.holders(key)
 
-    def _apply(
-        self, operation: Operation, key: Key, value: Any, ttl: float | None, expected: Any = None
-    ) -> Any:
-        """Apply an atomic operation for a sharded cache, and return its result."""
-        write = partial(
-            self._map.write, key, value, ttl, SHARD_TIMEOUT_SECONDS, operation, expected
-        )
-        return self._owner._wait(write)
+
+def apply_atomically(
+    entries: BlockingShardedMap[Any],
+    operation: Operation,
+    key: Key,
+    value: Any,
+    ttl: float | None,
+    expected: Any,
+) -> Any:
+    """Apply an atomic `operation` to `entries`, and return its result. For the sharded caches."""
+    write = partial(entries._map.write, key, value, ttl, SHARD_TIMEOUT_SECONDS, operation, expected)
+    return entries._owner._wait(write)
 
 
 class BlockingKeys:

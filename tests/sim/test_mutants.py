@@ -17,7 +17,7 @@ QUICK = {
     "accuser_raises_incarnation": 0,
     "lanes_belong_to_names": 0,
     "keeps_a_lane_after_its_handoff": 19,
-    "takes_a_lane_without_catching_up": 10,
+    "takes_a_lane_without_catching_up": 104,
     "collects_the_parts_of_other_lanes": 10,
     "reuses_the_key_of_a_reset_part": 10,
     "omits_acceptors_that_left": 143,
