@@ -242,7 +242,7 @@ class Store(Kernel):
     @mutator(if_reentrant=RUN_INLINE)
     def remove(self, keys: Sequence[bytes]) -> bool:
         """Remove the observed writes of `keys` in one change. Return whether there were any."""
-        writes, removals = self.removal(key for key in keys if key in self.entries)
+        writes, removals = self.removal(key for key in dict.fromkeys(keys) if key in self.entries)
         if not writes and not removals:
             return False
         self.change(writes, removals, whole=len(writes) + len(removals) <= MAX_BATCH_KEYS)

@@ -21,10 +21,13 @@ from typing import Any, NamedTuple
 from coterie.gossip import Peer, QueryAnswered, QueryAsked, QueryDone, UserEvent, UserEventsLost
 from coterie.gossip.member import State
 from coterie.gossip.messaging.queries import MIN_DIRECT_QUERY_NUMBER
+from coterie.gossip.transport import send_queue
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.membership import Process
+
+MIN_CALM_QUEUE_BYTES = send_queue.MAX_UNRELIABLE_BYTES
 
 MAX_CALM_LATENCY_NS = SECOND
 """Maximum delivery latency of an event or a response in a run without faults. This is far above the
@@ -207,7 +210,8 @@ class BroadcastsChecker:
 
     def check_latency(self, now: int, *, calm: bool) -> None:
         """Check the delivery latency of every event if the run has had no faults."""
-        if not calm:
+        # A plan can shrink the send queues, which then drop the parts of a large event.
+        if not calm or send_queue.MAX_UNRELIABLE_BYTES < MIN_CALM_QUEUE_BYTES:
             return
         self._report.checks["heard"] += sum(map(len, self._sent.values()))
         for host, origin, number, sent in self.undelivered():

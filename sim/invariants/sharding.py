@@ -130,8 +130,10 @@ class ShardingChecker:
             self._forget_repaired_failures(now)
             self._failed.add((host.index, host.boots if host.diskless else 0))
             self._failed_at = now
-        elif self._writes:
-            self._limit_copies(sum(h.peer is not None for h in self._hosts if h is not host))
+        if self._writes:
+            # A member that is leaving takes no replicas.
+            others = [each.peer for each in self._hosts if each is not host]
+            self._limit_copies(sum(peer is not None and peer.phase == "running" for peer in others))
 
     def update(self, network: Network, now: int) -> None:
         """Mark the writes that must be visible everywhere by now, and check that none is lost."""

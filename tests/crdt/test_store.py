@@ -414,3 +414,11 @@ def test_delta_size_does_not_grow_with_restarts() -> None:
         outside[name].merge(Delta.from_bytes(delta.to_bytes()))
     for name, value in outside.items():
         assert value.value == store.open(name, type(value)).value
+
+
+def test_removing_a_key_twice_in_one_change_leaves_no_gap_in_the_log():
+    store = Store("a", HybridClock())
+    store.open("m", LWWMap).put("k", 1)
+    store.remove([*store.entries] * 2)
+    assert [*store.log["a"]] == [1, 2]
+    assert store.context.last("a") == 2
