@@ -145,7 +145,13 @@ def _check_converged(agent: Client) -> str:
 
 
 def _check_shards(agent: Client) -> str:
-    lacking = agent.get("v1", "shards")["lacking"]
+    shards = agent.get("v1", "shards")
+    if not shards["lacking"] and (shards["held"] or agent.get("v1", "sharded")["names"]):
+        # The replicas of a member that has just crashed count until the member is suspected.
+        if silent := agent.get("v1", "reachability")["silent"]:
+            return f"no response from {', '.join(silent)}; try: run `coterie doctor`"
+        shards = agent.get("v1", "shards")
+    lacking = shards["lacking"]
     return f"{lacking} shards are under-replicated; try: run `coterie doctor`" if lacking else ""
 
 

@@ -9,6 +9,8 @@ import trio
 from coterie.agent import attach
 from coterie.cli.applications import find_socket
 from coterie.cli.subcommands import backups
+from coterie.node import internal_api
+from coterie.node.diagnosis.reachability import REACHABILITY_TOPIC
 from coterie.node.storage.backup import HEADER, SHARDED_HEADER
 from coterie.node.storage.sharded_backup import SnapshotReader
 from tests.cli.running import run, run_failing, run_ok
@@ -61,6 +63,15 @@ def test_member_that_left_with_shards_is_reported_until_it_is_forced_to_leave(
     run_ok(capsys, "wait", "--for", "shards")
     run_ok(capsys, "restore", str(path))
     assert attached[0].shards().entries == 60
+
+
+def test_wait_for_shards_waits_for_a_silent_member_that_is_not_suspected_yet(attached, capsys):
+    async def hang(_):
+        await trio.sleep_forever()
+
+    internal_api.call_on_node(attached[1], lambda node: node.answer(REACHABILITY_TOPIC, hang))
+    waited = run_failing(capsys, 1, "wait", "--for", "shards", "--timeout", "0.5s")
+    assert "no response from b" in waited
 
 
 def test_backup_that_loses_a_shard_midway_leaves_no_file(attached, capsys, tmp_path, monkeypatch):
