@@ -13,6 +13,8 @@ from coterie.gossip.sharding.placement import Placement
 
 RETRY_INTERVAL_SECONDS = 0.1
 
+MAX_CATCH_UP_SECONDS = 10.0
+
 Start = Callable[[Callable[..., None], int], None]
 """Starts a request. It receives the callback for the result, and the current time."""
 
@@ -42,6 +44,12 @@ class ShardCalls:
     def run(self, action: Callable[[int], object]) -> None:
         """Call `action` with the current time, and then run the peer's deferred work."""
         self._apply(self.active_peer().use_shards, lambda _, now: action(now), self.now())
+
+    async def wait_for_catch_up(self) -> None:
+        """Wait until a starting member has its cluster's data, for up to `MAX_CATCH_UP_SECONDS`."""
+        deadline = trio.current_time() + MAX_CATCH_UP_SECONDS
+        while not self.active_peer().has_caught_up and trio.current_time() < deadline:  # noqa: ASYNC110
+            await trio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def gather(self, starts: Sequence[Start]) -> list[Any]:
         """Run the requests concurrently, and return their results in order.

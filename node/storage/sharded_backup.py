@@ -55,6 +55,9 @@ class SnapshotReader:
         Raises:
             CopiesUnreachable: Some shard has no reachable complete replica.
         """
+        # A new member does not know yet whether the cluster has sharded maps.
+        await self._calls.wait_for_catch_up()
+        self._progressed_at = trio.current_time()
         if self._calls.placement().is_used or self._calls.active_peer().shards.replicas.copies:
             await self._locate(range(shard_numbers.SHARDS))
         return bool(self._sources)
@@ -69,7 +72,9 @@ class SnapshotReader:
                     del self._sources[shard_id]
             if not missing or self._has_no_storage():
                 return
-            unreachable = self._calls.placement().unreachable()
+            # A member that is still starting takes the other members for absent.
+            has_caught_up = self._calls.active_peer().has_caught_up
+            unreachable = self._calls.placement().unreachable() if has_caught_up else 0
             self._check_progress(missing, is_lost=any(unreachable >> n & 1 for n in missing))
             await trio.sleep(RETRY_INTERVAL_SECONDS)
 
