@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from coterie.crdt import CrdtError
+from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.errors import StoreFull
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.fragment import Fragment, Payload
@@ -17,6 +17,7 @@ from coterie.crdt.shard import Shard, encoded_value, expiry_of
 from coterie.crdt.values import EXPIRING_TYPES, unpack
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
+from coterie.gossip.sharding.placement import union
 from coterie.gossip.sharding.snapshot_format import build_snapshot, decode_snapshot
 from coterie.gossip.sharding.snapshots import ReplicaState
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
@@ -30,6 +31,8 @@ MAX_STALL_SECONDS = 30.0
 """How long a restore waits for replicas while it makes no progress. This is long enough for a
 member to be declared failed and replaced.
 """
+
+MAX_COMPLETION_SECONDS = 5.0
 
 MAX_CONCURRENT_UNDELETES = 64
 
@@ -90,7 +93,8 @@ class ShardRestore:
         """Wait until this member can locate the replicas.
 
         Raises:
-            CopiesUnreachable: A shard of the backup is waiting for absent members.
+            CopiesUnreachable: A shard of the backup is waiting for absent members, or no member
+                stores shards.
         """
         if not self._shard_ids:
             return
@@ -105,6 +109,12 @@ class ShardRestore:
         unreachable = self._calls.placement().unreachable()
         if any(unreachable >> shard_id & 1 for shard_id in self._shard_ids):
             raise self._unreachable_error()
+        if not self._calls.placement().sites:
+            raise CopiesUnreachable(
+                "cannot restore the sharded maps",
+                why="no running member stores shards",
+                remedy="start a member with a shard_weight above 0",
+            )
 
     def _unreachable_error(self) -> CopiesUnreachable:
         placement, what = self._calls.placement(), "cannot restore the sharded maps"
@@ -131,6 +141,14 @@ class ShardRestore:
             await self._replicate(snapshots)
             for shard_id, snapshot in snapshots.items() if undelete else ():
                 await self._undelete(shard_id, snapshot)
+        await self._wait_for_complete_replicas()
+
+    async def _wait_for_complete_replicas(self) -> None:
+        """Wait briefly for new replicas, which serve reads only once they are complete."""
+        restored = union(1 << shard_id for shard_id in self._shard_ids)
+        with trio.move_on_after(MAX_COMPLETION_SECONDS):
+            while restored and restored & self._calls.placement().below_replication_factor():  # noqa: ASYNC110
+                await trio.sleep(RETRY_INTERVAL_SECONDS)
 
     def _batches(self) -> Iterator[Snapshots]:
         batch, size = Snapshots(), 0
@@ -198,6 +216,10 @@ class ShardRestore:
             for name, states in before.items()
         }
         behind = [name for name in missing if missing[name]]
+        for name in behind:
+            for shard_id, snapshot, seen in missing[name]:
+                if before[name][shard_id].is_complete:
+                    self._register_names(snapshot, seen)
         await gather([partial(requests.push, name, missing[name]) for name in behind])
         after = before | await self._compare({name: by_name[name] for name in behind})
         has_progressed = any(
@@ -218,6 +240,21 @@ class ShardRestore:
                 has_progressed |= confirmed[shard_id].get(name) != is_complete
                 confirmed[shard_id][name] = is_complete
         return has_progressed
+
+    def _register_names(self, snapshot: Shard, seen: CausalContext) -> None:
+        """Register the maps in which `snapshot` has writes outside `seen`.
+
+        Merging the store is not enough, because a name that has been erased stays erased.
+        """
+        registered = self._calls.active_peer().shard_names.by_prefix
+        for key in () if self._names.keys() <= registered.keys() else snapshot.all_keys():
+            if snapshot.last_dot(key) not in seen:
+                self._register_name_of(key)
+
+    def _register_name_of(self, key: bytes) -> None:
+        names, prefix = self._calls.active_peer().shard_names, key[:MAP_PREFIX_BYTES]
+        if prefix in self._names and prefix not in names.by_prefix:
+            self._calls.run(lambda _: names.add(self._names[prefix]))
 
     async def _compare(self, by_name: dict[str, Snapshots]) -> dict[str, dict[int, ReplicaState]]:
         """Compare each member's replicas with its snapshots. Unresponsive members are omitted."""
@@ -242,8 +279,8 @@ class ShardRestore:
                 if isinstance(outcome, Exception):
                     raise self._unreachable_error()
                 self.undeleted += bool(outcome)
-                if outcome and (name := self._names.get(key[:MAP_PREFIX_BYTES])) is not None:
-                    self._calls.run(partial(lambda name, _: peer.shard_names.add(name), name))
+                if outcome:
+                    self._register_name_of(key)
 
     def _add(
         self,
