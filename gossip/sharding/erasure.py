@@ -17,9 +17,11 @@ from collections.abc import Collection, Iterable
 from hashlib import blake2b
 from typing import NamedTuple
 
-from coterie.crdt import Store
+from coterie.crdt import LWWMap, Store
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.keys import encode_key
+from coterie.crdt.paths import section
+from coterie.crdt.store import INTERNAL
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import SHARDING_PROTOCOL
 from coterie.gossip.peer_context import PeerContext
@@ -34,6 +36,11 @@ EVERYTHING = b""
 """The selector for all entries of all maps."""
 
 KEY_HASH_BYTES = 16
+
+ORDERS_MAP = "shard erasures"
+
+ORDERS_SECTION = section(b"", INTERNAL + ORDERS_MAP, LWWMap)
+"""The prefix of the store keys of the orders."""
 
 
 def selector_for(name: str, key: str | bytes | None = None) -> bytes:
@@ -89,7 +96,7 @@ class ShardEraser:
         self._shards = shards
         self._coordinator = coordinator
         self.requests = requests
-        self._orders = maps.open("shard erasures", self._on_order_changed)
+        self._orders = maps.open(ORDERS_MAP, self._on_order_changed)
         self._orders_written = 0
 
     def erase(self, shard_id: int, selection: Selection, until: int) -> ErasedWrites:

@@ -13,10 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from coterie.crdt import CausalContext
+from coterie.crdt import CausalContext, LWWMap
 from coterie.crdt.codec import encode
-from coterie.crdt.fragment import Fragment
+from coterie.crdt.fragment import Entry, Fragment
+from coterie.crdt.keys import decode_key
+from coterie.crdt.paths import section
 from coterie.crdt.shard import Shard, decode_summary
+from coterie.crdt.store import INTERNAL
+from coterie.crdt.values import EXPIRING_TYPES, detached
 from coterie.gossip.peer_context import PeerContext
 
 from .comparison import COMPLETE, HAS_ALL
@@ -33,6 +37,11 @@ UNSEEN_SUMMARY = encode(Shard.KIND, Fragment({}, CausalContext([("backup", 1, 1)
 """A causal context that no replica covers. A replica responds to it with its own context."""
 
 EMPTY_LEAF = encode(Shard.KIND, Fragment({}))
+
+ANNOUNCEMENT_SECTIONS = tuple(
+    section(b"", INTERNAL + name, LWWMap) for name in ("shards", "shard inventories")
+)
+"""The prefixes of the store keys of the statuses and inventories in `announcements.py`."""
 
 
 class ReplicaState(NamedTuple):
@@ -52,6 +61,21 @@ class SnapshotRequests:
         self._membership = shared.membership
         self._replicas = replicas
         self._requests = requests
+
+    def is_foreign_announcement(self, store_key: bytes, entry: Entry) -> bool:
+        """Return whether a backup's leaf announces the replicas of a process in another cluster.
+
+        Clusters can have members of the same name, so the epoch must match too.
+        """
+        prefix = next(filter(store_key.startswith, ANNOUNCEMENT_SECTIONS), None)
+        if prefix is None:
+            return False
+        name, payload = decode_key(store_key[len(prefix) :]), entry[0][3]
+        claim = self._membership.get(name) if isinstance(name, str) else None
+        match payload.value if type(payload) in EXPIRING_TYPES else detached(payload):
+            case [int(epoch), *_] if claim is not None:
+                return epoch != claim.epoch
+        return True
 
     def compare(
         self,

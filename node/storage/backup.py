@@ -37,7 +37,8 @@ from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import STORE
 from coterie.crdt.values import Expiring
 from coterie.gossip.peer import Peer
-from coterie.gossip.sharding.names import registered_name
+from coterie.gossip.sharding.erasure import ORDERS_SECTION
+from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX, registered_name
 from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG
 from coterie.node.errors import BackupError
 from coterie.node.pickle_policy import is_unpickled
@@ -259,8 +260,10 @@ async def restore_backup(
     in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
     is_trusted = await in_thread(verify, file, keys or ()) or keys is None
     left_out, dots, names = 0, CausalContext(), list[str]()
+    has_sharding_state = False
     try:
         for _, fragment in ranges(read_chunks(file)):
+            has_sharding_state |= any(k.startswith(SHARDING_STATE_PREFIX) for k in fragment.entries)
             names += [name for name in map(registered_name, fragment.entries) if name is not None]
             for leaf, entry in () if is_trusted else fragment.entries.items():
                 if _is_unpickled(leaf, entry):
@@ -284,13 +287,27 @@ async def restore_backup(
             remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTED_RESTORE_HINT}",
         )
 
-    def fragments() -> Iterator[tuple[Range, Fragment]]:
-        all_ranges = ranges(read_chunks(file))
+    if has_sharding_state:
+        await calls.wait_for_catch_up()
+    await shards.prepare()
+    # A member that has not caught up cannot tell the backup's members from its own peers.
+    knows_cluster = peer.has_caught_up
+
+    def is_excluded(leaf: bytes, entry: Entry) -> bool:
+        # In another cluster, an erasure order would destroy the data of a member of the same name,
+        # and shards would wait for the members that the backup's cluster announced.
         return (
-            exclude_leaves(all_ranges, _is_unpickled, dots, peer.store) if left_out else all_ranges
+            leaf.startswith(ORDERS_SECTION)
+            or (knows_cluster and peer.shard_snapshots.is_foreign_announcement(leaf, entry))
+            or (left_out > 0 and _is_unpickled(leaf, entry))
         )
 
-    await shards.prepare()
+    def fragments() -> Iterator[tuple[Range, Fragment]]:
+        all_ranges = ranges(read_chunks(file))
+        if not left_out and not has_sharding_state:
+            return all_ranges
+        return exclude_leaves(all_ranges, is_excluded, dots, peer.store)
+
     await _merge_store(calls, fragments(), on_progress)
     written = await _undelete(peer, fragments(), on_progress) if undelete else 0
     await shards.merge(undelete=undelete)
@@ -303,24 +320,18 @@ async def _merge_store(
     on_progress: Callable[[], None],
 ) -> None:
     peer = calls.active_peer()
-    state, announcements = peer.whole_state(), peer.shards.placement.announcements
+    state = peer.whole_state()
     while not state.begin():
         await trio.sleep(RANGE_SYNC_POLL_SECONDS)
         on_progress()
-    participants, knows_cluster = announcements.participants(), peer.has_caught_up
     try:
         while state.merge_next_range(fragments):
             on_progress()
             await trio.lowlevel.checkpoint()
     finally:
         state.end(calls.now())
-    # Let the announcements notice the merged entries.
+    # Let the registry notice the merged names.
     calls.run(peer.wake)
-    if knows_cluster:
-        # The backup lists the members that stored shards. Another cluster must not expect them.
-        calls.run(
-            lambda _: announcements.forget_strangers(announcements.participants() - participants)
-        )
 
 
 async def _undelete(
