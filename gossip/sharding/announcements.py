@@ -26,6 +26,8 @@ from . import shard_numbers
 
 MAX_COPIES = 7
 
+STATUS_MAP, INVENTORY_MAP = "shards", "shard inventories"
+
 
 class ShardStatus(NamedTuple):
     """The sharding status that a member announces. The field order is part of the wire format."""
@@ -82,8 +84,8 @@ class Announcements:
         self._missing = missing
         self._is_expelled = is_expelled
         self._maps = maps
-        self._status_map = maps.open("shards", self._on_entry_changed)
-        self._inventory_map = maps.open("shard inventories", self._on_entry_changed)
+        self._status_map = maps.open(STATUS_MAP, self._on_entry_changed)
+        self._inventory_map = maps.open(INVENTORY_MAP, self._on_entry_changed)
         self.statuses: dict[str, ShardStatus] = {}
         self.inventories: dict[str, Inventory] = {}
         self.version = 0
@@ -196,12 +198,6 @@ class Announcements:
             return False
         self._retire(name)
         return True
-
-    def forget_strangers(self, names: Collection[str]) -> None:
-        """Delete the entries of those `names` that are not members, such as a backup's members."""
-        for name in sorted({*names}.difference(self._missing())):
-            if self._claim_of(name) is None:
-                self._delete(name)
 
     def _delete(self, name: str) -> None:
         """Delete the entries of `name`. A member of 0.3.0 or a retired member has only one."""

@@ -23,6 +23,7 @@ from coterie.crdt.store import INTERNAL
 from coterie.crdt.values import EXPIRING_TYPES, detached
 from coterie.gossip.peer_context import PeerContext
 
+from .announcements import INVENTORY_MAP, STATUS_MAP
 from .comparison import COMPLETE, HAS_ALL
 from .replicas import ShardReplicas
 from .requests import RequestType, ShardRequests
@@ -39,7 +40,7 @@ UNSEEN_SUMMARY = encode(Shard.KIND, Fragment({}, CausalContext([("backup", 1, 1)
 EMPTY_LEAF = encode(Shard.KIND, Fragment({}))
 
 ANNOUNCEMENT_SECTIONS = tuple(
-    section(b"", INTERNAL + name, LWWMap) for name in ("shards", "shard inventories")
+    section(b"", INTERNAL + name, LWWMap) for name in (STATUS_MAP, INVENTORY_MAP)
 )
 """The prefixes of the store keys of the statuses and inventories in `announcements.py`."""
 
