@@ -212,7 +212,8 @@ class Resolver:
     async def resolve(self, host: str, port: int) -> list[Address]:
         """Return all addresses of `host`, in order. Raises `OSError` if it cannot be resolved."""
         if is_ip_address(host):
-            await trio.lowlevel.checkpoint()
+            # A literal address needs no answer, so a stall of the process must not time it out.
+            await trio.lowlevel.cancel_shielded_checkpoint()
             return [Address(unmap_address(canonical_ip(host)), port)]
         if host.startswith(SEED_FILE_PREFIX):
             if host not in self._files:

@@ -17,6 +17,7 @@ from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.announced_data import HOLDER_TIMEOUT_NS
 from coterie.gossip.coordination import services
+from coterie.sim.driver import INITIAL_SECRET_NAME
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -49,6 +50,8 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
     if problem is not None and is_waiting_for_lost_data(sim, core):
         seconds += HOLDER_TIMEOUT_NS / SECOND
         problem = wait_for_convergence(sim, core, HOLDER_TIMEOUT_NS / SECOND)
+    if problem is not None and restart_misconfigured(sim, core):
+        problem = wait_for_convergence(sim, core, seconds)
     sim._driver.checkers.report.checked("live")
     if problem is not None:
         sim.broke(
@@ -60,6 +63,25 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
     if len(hosts) == len(sim.nodes):
         check_rights(sim, hosts)
     return core
+
+
+def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
+    """Restart the nodes that were configured with a secret which the cluster has lost since.
+
+    A new secret is lost with the disks of all members that had it. Return whether any node was
+    restarted.
+    """
+    driver = sim._driver
+    valid = driver.secret_of(INITIAL_SECRET_NAME), driver._configured_secret()
+    names = [
+        name
+        for name, peer in _peers(sim, core)
+        if not peer.keys.ring.version and peer.keys.secret not in valid
+    ]
+    for name in names:
+        sim[name].crash()
+        sim[name].restart()
+    return bool(names)
 
 
 def wait_for_convergence(sim: Simulation, core: Collection[str], seconds: float) -> str | None:

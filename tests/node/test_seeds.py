@@ -19,6 +19,7 @@ from coterie.node import Config, Node, SyncTimeout
 from coterie.node.errors import ConfigError
 from coterie.node.network import seeds, udp
 from coterie.node.network.addresses import MAX_JOIN_ADDRESSES
+from coterie.node.network.join_files import resolve_all
 from coterie.node.network.seeds import Seeds
 from coterie.node.network.udp import bind, is_ip_address, is_local
 
@@ -460,3 +461,9 @@ async def test_node_keeps_running_while_its_interface_has_no_address(
         hosts.clear()
         file.write_text(str(b.address))
         await until(lambda: len(a.members()) == 2)
+
+
+async def test_literal_address_resolves_even_after_the_timeout():
+    endpoint = "127.0.0.1", 7847
+    found, errors = await resolve_all([endpoint], seeds.Resolver().resolve, 0)
+    assert (found, errors) == ({endpoint: [Address(*endpoint)]}, {})
