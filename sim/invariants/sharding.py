@@ -185,6 +185,8 @@ class ShardingChecker:
         write.copies = max(
             min(write.copies, required), self._count_replicas(key, write, or_later=False)
         )
+        # Replicas beyond the replication factor are handed off.
+        write.copies = min(write.copies, peer.shards.placement.copies)
 
     def expected_writes(self, host: Host, key: str) -> list[Write]:
         """Return the writes that a read of `key` on `host` must not be older than."""
