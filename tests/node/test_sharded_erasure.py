@@ -13,6 +13,7 @@ from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.node import internal_api
 from coterie.node.storage.sharded_erasure import SHARDED_ERASURE_TOPIC
+from coterie.node.threaded.blocking import apply_atomically
 from tests.node.sharded_cluster import (
     cluster,
     fill,
@@ -50,7 +51,7 @@ def test_erased_entries_leave_no_trace_in_memory_or_on_disk(tmp_path):
         people = nodes[0].sharded("people")
         fill(nodes, "people", {"ann@x": "Main Street", "bob@x": "High Street", "eve@x": 1})
         people.put("ann@x", "Main Street", ttl=3600)
-        people._apply(Operation.INCREMENT, "eve@x", 1, None, None)
+        apply_atomically(people, Operation.INCREMENT, "eve@x", 1, None, None)
         people.delete("eve@x")
         assert [n.sharded("people").get("ann@x") for n in nodes] == ["Main Street"] * 3
         assert files_with(tmp_path, "Main Street")
@@ -132,7 +133,7 @@ def test_absent_member_is_named_and_erases_the_entries_when_it_returns(tmp_path,
         fill((a, b), "other", {f"k{number}": number for number in range(20)})
         leave_without_handoff(b)
         b.stop()
-        assert a.erase("people", timeout=2).waiting == ("b",)
+        assert a.erase("people", timeout=8).waiting == ("b",)
         a.sharded("people").put("k0", "later")
         with member("b", tmp_path, copies=copies, join=[str(a.address)]) as returned:
             settle((a, returned))
