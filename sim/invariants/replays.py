@@ -51,7 +51,9 @@ class ReplaysChecker:
             return None
         receiver, is_accepted = self._receivers[datagram]
         own_keys = [public for _, public in peer._channel.sessions._key_pairs]
-        is_first = receiver in own_keys and not is_accepted
+        # The sender may have closed the session in the step that produced the datagram.
+        is_unknown = not receiver and datagram[:1] != JOIN_FORM
+        is_first = (receiver in own_keys or is_unknown) and not is_accepted
         return {"drops": peer._drops.total()} if is_first else replay_sensitive_state(peer)
 
     def after(

@@ -62,6 +62,8 @@ class Write:
     """The TTL in nanoseconds, or 0."""
     follows: frozenset[Write] = frozenset()
     """The earlier writes that this write must replace whatever the clocks show."""
+    known_hosts: frozenset[int] = frozenset()
+    """The hosts whose members the writer knew as participants when the write was acknowledged."""
     connected_since: int | None = None
     """The time since which all members had been connected when the write started."""
     timestamps: tuple[int, int] = (0, 0)
@@ -167,6 +169,8 @@ class ShardingChecker:
     ) -> None:
         """Check that an acknowledged write has enough replicas."""
         write.acked_at, peer = now, host.process
+        participants = peer.shards.placement.announcements.participants()
+        write.known_hosts = frozenset(h.index for h in self._hosts if h.member in participants)
         is_connected = self._connected_since == write.connected_since and not self._failures
         if not is_connected or not self._is_fully_connected(network):
             write.follows = frozenset()
@@ -439,6 +443,9 @@ class ShardingChecker:
         if self._may_have_expired(last, is_final=is_final) and not last.follows.issuperset(found):
             self._report.exempt("a concurrent write outlived an entry with a TTL")
             return False
+        if last.deletes and any(w.known_hosts.isdisjoint(last.known_hosts) for w in found):
+            self._report.exempt("the delete was made in a separate cluster")
+            return False
         if any(
             w.timestamps[1] > last.timestamps[0] + MAX_SKEW_NS and w not in last.follows
             for w in found
@@ -455,18 +462,16 @@ class ShardingChecker:
     def _check_losses(self, now: int) -> None:
         """Mark each write that has no replica left, and report it if too few members failed."""
         for key in self._writes:
-            last = self._latest_acked(key)
-            if last is None:
-                continue
-            # After enough failures, a surviving concurrent write must not hide the loss. Otherwise
-            # the loss would be blamed on the later failure that destroys the concurrent write.
-            may_be_lost = self._failures >= last.copies
-            if not self._count_replicas(key, last, or_later=not may_be_lost):
+            while (last := self._latest_acked(key)) is not None:
+                # After enough failures, a surviving concurrent write must not hide the loss. The
+                # loss would otherwise be blamed on the failure that destroys the concurrent write.
+                may_be_lost = self._failures >= last.copies
+                if self._count_replicas(key, last, or_later=not may_be_lost):
+                    break
                 last.is_lost = True
                 if not may_be_lost:
-                    self._report_unconfirmed(
-                        last, key, now, f"was lost after only {self._failures} failures"
-                    )
+                    problem = f"was lost after only {self._failures} failures"
+                    self._report_unconfirmed(last, key, now, problem)
 
     def _forget_repaired_failures(self, now: int) -> None:
         """Forget earlier failures if all shards are fully replicated again."""
