@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from coterie.gossip import MemberEvent, Peer, QueryAnswered, QueryAsked, Transmit, UserEvent
 from coterie.gossip.encryption.sessions import HINT_BYTES
-from coterie.gossip.wire.envelope import JOIN_FORM, decode_notice, nonce_of
+from coterie.gossip.wire.envelope import JOIN_FORM, MAX_DATAGRAM, decode_notice, nonce_of
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 
@@ -51,9 +51,7 @@ class ReplaysChecker:
             return None
         receiver, is_accepted = self._receivers[datagram]
         own_keys = [public for _, public in peer._channel.sessions._key_pairs]
-        # The sender may have closed the session in the step that produced the datagram.
-        is_unknown = not receiver and datagram[:1] != JOIN_FORM
-        is_first = (receiver in own_keys or is_unknown) and not is_accepted
+        is_first = receiver in own_keys and not is_accepted
         return {"drops": peer._drops.total()} if is_first else replay_sensitive_state(peer)
 
     def after(
@@ -69,6 +67,10 @@ class ReplaysChecker:
         self._report.checked("replay")
         sent = [len(e.datagram) for e in peer._outbox.effects if isinstance(e, Transmit)]
         max_reply_bytes = len(datagram) if datagram[:1] == JOIN_FORM else 0
+        if max_reply_bytes and peer._channel.allows_version_2:
+            # Until the secret is rotated, a message in the format of 0.2.0 is accepted even if it
+            # is a replay, and an unknown sender gets a join request.
+            max_reply_bytes = MAX_DATAGRAM
         after = replay_sensitive_state(peer)
         changed = [name for name, value in after.items() if value != before[name]]
         if len(sent) > 1 or sum(sent) > max_reply_bytes:

@@ -149,8 +149,10 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + period / interval)
     # In each reconnect round, an absent node may get a join request at its address and a beacon.
     limit += 2 * (len(sim.nodes) - len(peers)) * (1 + period * SECOND / timing.reconnect_interval)
-    if is_idle and sent > limit * len(peers):
-        # Two kinds of bursts may fall into one period: join addresses that differ from the
+    for _ in range(3):
+        if not is_idle or sent <= limit * len(peers):
+            break
+        # Two kinds of bursts may last for some periods: join addresses that differ from the
         # advertised ones are verified with backoff, and shards move when a member is reaped.
         sent = count_datagrams(sim, peers, period)
     if is_idle and sent > limit * len(peers):
