@@ -364,6 +364,8 @@ def _coordination_sizes(peer: Peer, members: int) -> list[Size]:
     """
     presences, ownership, elections = peer.presences, peer.ownership, peer.elections
     entries = sum([len(held) for held in presences._entries_by_replica.values()])
+    # Another member may have deleted local entries, which are not restored during a leave.
+    unrestored = len(presences._keys_to_reconcile)
     replicas = peer.store.context.replicas + members
     counts, quotas, shares = peer.counts, peer.quotas, peer.shares
     followers = sum([len(presences._followers[topic]) for topic in presences._followers])
@@ -372,7 +374,7 @@ def _coordination_sizes(peer: Peer, members: int) -> list[Size]:
         ("replicas with presence entries", len(presences._entries_by_replica), replicas),
         ("presence topics", len(presences._topics), entries),
         ("exited replicas", len(presences._orphaned_since), len(presences._entries_by_replica)),
-        ("local presence entries", len(presences._local_entries), entries + 1),
+        ("local presence entries", len(presences._local_entries), entries + 1 + unrestored),
         (
             "local presence entries to restore",
             len(presences._keys_to_reconcile),
