@@ -445,7 +445,9 @@ class RangeSyncClient:
             self._buffered_ranges is None or self._buffered_bytes < MAX_BUFFERED_BYTES
         ):
             return
-        has_all_batches = known is not None and known.covers(required_dots(latest.batches))
+        # A further attempt cannot bring the updates that the server is missing itself.
+        required = required_dots(latest.batches).common(latest.known)
+        has_all_batches = known is not None and known.covers(required)
         if (
             done
             and not has_all_batches

@@ -199,20 +199,40 @@ def peer_with_entries():
     return talk, peer, friend
 
 
-def test_range_sync_records_batches_after_running_out_of_attempts():
+def syncing_peer():
     talk = VirtualNetwork()
     peer = talk.peer("n0")
     friend = talk.friend(peer)
-    # The first update of replica b is permanently lost.
-    known = CausalContext([("a", 1, 4), ("b", 2, 9)])
-    seen = encode(STORE, Fragment({}, known, batches=[("a", 4, 4), ("b", 9, 9)]))
     peer._replication.range_sync_client.begin(peer._membership.get("friend"), talk.now)
     talk._perform(peer)
+    return talk, peer, friend
+
+
+def test_range_sync_records_batches_after_running_out_of_attempts():
+    talk, peer, friend = syncing_peer()
+    # In each attempt, the server applies a batch of replica b between its two sections.
+    old, new = (
+        encode(STORE, Fragment({}, CausalContext([("a", 1, 4), ("b", 1, last)]), batches=batches))
+        for last, batches in ((5, [("a", 4, 4)]), (9, [("a", 4, 4), ("b", 9, 9)]))
+    )
     for _ in range(MAX_SYNC_ATTEMPTS):
         assert peer.store.comparer.compared == 0
         talk.run(0.001)
         (fetch,) = friend.take_received(RangeRequest)
-        friend.sends(peer, RangeData(fetch.session, 1, 0, b"", b"", b"", seen))
+        friend.sends(peer, RangeData(fetch.session, 0, 0, b"", b"m", b"", old))
+        friend.sends(peer, RangeData(fetch.session, 1, 0, b"m", b"", b"", new))
+    assert peer.store.comparer.compared == 1
+    assert peer.store.batches.global_dependencies() == [("a", 4, 4)]
+
+
+def test_range_sync_does_not_restart_for_updates_that_the_server_is_missing():
+    talk, peer, friend = syncing_peer()
+    # The first update of replica b is permanently lost.
+    known = CausalContext([("a", 1, 4), ("b", 2, 9)])
+    seen = encode(STORE, Fragment({}, known, batches=[("a", 4, 4), ("b", 9, 9)]))
+    talk.run(0.001)
+    (fetch,) = friend.take_received(RangeRequest)
+    friend.sends(peer, RangeData(fetch.session, 1, 0, b"", b"", b"", seen))
     assert peer.store.comparer.compared == 1
     assert peer.store.batches.global_dependencies() == [("a", 4, 4)]
 
