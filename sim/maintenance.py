@@ -5,12 +5,14 @@ Each function mirrors the corresponding `Node` method, without the file I/O and 
 
 from __future__ import annotations
 
-from coterie.crdt import LWWMap
-from coterie.crdt.backup import Backup, Undelete, ranges
+from coterie.crdt import CausalContext, LWWMap
+from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
 from coterie.crdt.erasure import keys_to_erase, remove_counter_tombstones, write_barrier
+from coterie.crdt.fragment import Entry
 from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
 from coterie.gossip.coordination.services import provider_of
+from coterie.gossip.sharding.snapshots import excluded_sections
 from coterie.sim.environment import byzantine
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.environment.random_streams import stream
@@ -112,11 +114,20 @@ def back_up(node: Handle) -> list[bytes]:
 def restore(node: Handle, chunks: list[bytes]) -> bool:
     """Merge a backup. Return False if the node is busy with a range sync."""
     peer = node._unpaused_peer()
-    state, parts = peer.whole_state(), ranges(chunks)
+    announcements, context = peer.shards.placement.announcements, next(ranges(chunks))[1].known
+    sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
+    checkers = node._driver.checkers
+
+    def is_excluded(key: bytes, _: Entry) -> bool:
+        if key.startswith(sections):
+            checkers.data.damaged_keys[key] = "a restore skipped another cluster's shard state"
+        return key.startswith(sections)
+
+    parts = exclude_leaves(ranges(chunks), is_excluded, CausalContext(), peer.store)
+    state = peer.whole_state()
     if not state.begin():
         return False
     node._record_action("restores a backup")
-    checkers = node._driver.checkers
     checkers.exemptions.on_copy_restored(node._driver.queue.now)
     while state.merge_next_range(parts):
         pass

@@ -15,10 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
+from coterie.crdt import CausalContext
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.values import Value
 from coterie.gossip.internal_maps import InternalMaps
-from coterie.gossip.member import LEFT, SHARDING_PROTOCOL, Claim, has_disk
+from coterie.gossip.member import LEFT, SHARDING_PROTOCOL, Claim, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
@@ -149,6 +150,15 @@ class Announcements:
         """Return whether a member of release 0.3.0 is running or expected."""
         claims = [*self._membership.others(), *map(self._claim_of, self._missing())]
         return any(claim is not None and claim.newest < SHARDING_PROTOCOL for claim in claims)
+
+    def shares_a_process_with(self, context: CausalContext) -> bool:
+        """Return whether `context` has a write of a known member or of a known participant."""
+        membership = self._membership
+        claims = (membership.me, *membership.claims(), *membership.restored_claims.values())
+        replicas = [replica_name(claim.extensions) for claim in claims]
+        for name in self.statuses:
+            replicas += [replica for (replica, _), _ in self._status_map.versions(name)]
+        return any(map(context.last, replicas))
 
     # Absent members.
 

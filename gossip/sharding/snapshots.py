@@ -15,16 +15,15 @@ from typing import Any, NamedTuple, TypeVar
 
 from coterie.crdt import CausalContext, LWWMap
 from coterie.crdt.codec import encode
-from coterie.crdt.fragment import Entry, Fragment
-from coterie.crdt.keys import decode_key
+from coterie.crdt.fragment import Fragment
 from coterie.crdt.paths import section
 from coterie.crdt.shard import Shard, decode_summary
 from coterie.crdt.store import INTERNAL
-from coterie.crdt.values import EXPIRING_TYPES, detached
 from coterie.gossip.peer_context import PeerContext
 
-from .announcements import INVENTORY_MAP, STATUS_MAP
+from .announcements import INVENTORY_MAP, STATUS_MAP, Announcements
 from .comparison import COMPLETE, HAS_ALL
+from .erasure import ORDERS_SECTION
 from .replicas import ShardReplicas
 from .requests import RequestType, ShardRequests
 from .transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_NS, SHARD_RPC_TIMEOUT_NS
@@ -45,6 +44,25 @@ ANNOUNCEMENT_SECTIONS = tuple(
 """The prefixes of the store keys of the statuses and inventories in `announcements.py`."""
 
 
+def excluded_sections(
+    announcements: Announcements, backup: CausalContext, *, has_caught_up: bool
+) -> tuple[bytes, ...]:
+    """Return the prefixes of the store keys that a restore must skip.
+
+    From another cluster, an erasure order would destroy the data of a member of the same name, and
+    shards would wait for the members that were announced there. A backup of this cluster is merged
+    whole, because the other members would take a skipped entry for a removed entry.
+
+    Args:
+        announcements: The announcements that this member has.
+        backup: The causal context of the backup.
+        has_caught_up: Whether this member knows its cluster well enough to recognize its backups.
+    """
+    if announcements.shares_a_process_with(backup):
+        return ()
+    return (ORDERS_SECTION, *ANNOUNCEMENT_SECTIONS) if has_caught_up else (ORDERS_SECTION,)
+
+
 class ReplicaState(NamedTuple):
     """How a member's replica relates to a snapshot."""
 
@@ -62,21 +80,6 @@ class SnapshotRequests:
         self._membership = shared.membership
         self._replicas = replicas
         self._requests = requests
-
-    def is_foreign_announcement(self, store_key: bytes, entry: Entry) -> bool:
-        """Return whether a backup's leaf announces the replicas of a process in another cluster.
-
-        Clusters can have members of the same name, so the epoch must match too.
-        """
-        prefix = next(filter(store_key.startswith, ANNOUNCEMENT_SECTIONS), None)
-        if prefix is None:
-            return False
-        name, payload = decode_key(store_key[len(prefix) :]), entry[0][3]
-        claim = self._membership.get(name) if isinstance(name, str) else None
-        match payload.value if type(payload) in EXPIRING_TYPES else detached(payload):
-            case [int(epoch), *_] if claim is not None:
-                return epoch != claim.epoch
-        return True
 
     def compare(
         self,

@@ -37,9 +37,9 @@ from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import STORE
 from coterie.crdt.values import Expiring
 from coterie.gossip.peer import Peer
-from coterie.gossip.sharding.erasure import ORDERS_SECTION
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX, registered_name
 from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG
+from coterie.gossip.sharding.snapshots import excluded_sections
 from coterie.node.errors import BackupError
 from coterie.node.pickle_policy import is_unpickled
 from coterie.node.storage.atomic_file import AtomicFile
@@ -260,9 +260,11 @@ async def restore_backup(
     in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
     is_trusted = await in_thread(verify, file, keys or ()) or keys is None
     left_out, dots, names = 0, CausalContext(), list[str]()
-    has_sharding_state = False
+    context, has_sharding_state = EMPTY_CONTEXT, False
     try:
         for _, fragment in ranges(read_chunks(file)):
+            # All ranges of a backup share one context.
+            context = fragment.known
             has_sharding_state |= any(k.startswith(SHARDING_STATE_PREFIX) for k in fragment.entries)
             names += [name for name in map(registered_name, fragment.entries) if name is not None]
             for leaf, entry in () if is_trusted else fragment.entries.items():
@@ -290,17 +292,11 @@ async def restore_backup(
     if has_sharding_state:
         await calls.wait_for_catch_up()
     await shards.prepare()
-    # A member that has not caught up cannot tell the backup's members from its own peers.
-    knows_cluster = peer.has_caught_up
+    announcements = peer.shards.placement.announcements
+    sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
 
     def is_excluded(leaf: bytes, entry: Entry) -> bool:
-        # In another cluster, an erasure order would destroy the data of a member of the same name,
-        # and shards would wait for the members that the backup's cluster announced.
-        return (
-            leaf.startswith(ORDERS_SECTION)
-            or (knows_cluster and peer.shard_snapshots.is_foreign_announcement(leaf, entry))
-            or (left_out > 0 and _is_unpickled(leaf, entry))
-        )
+        return leaf.startswith(sections) or (left_out > 0 and _is_unpickled(leaf, entry))
 
     def fragments() -> Iterator[tuple[Range, Fragment]]:
         all_ranges = ranges(read_chunks(file))

@@ -138,7 +138,7 @@ class Checkers:
 
     def on_entry_damaged(self, leaf: bytes, name: str, key: str) -> None:
         """Record the loss of a map entry from the memory of a process."""
-        self.data.damaged_keys.add(leaf)
+        self.data.damaged_keys[leaf] = "the entry was damaged in memory"
         self.oracle.on_entry_damaged(Cell(ValuePath("map", name), key))
 
     def on_write(self, host: Host, peer: Peer, now: int) -> None:

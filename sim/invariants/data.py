@@ -101,8 +101,8 @@ class DataChecker:
         self._may_lose_data: dict[int, None] = {}
         self._by_context: dict[bytes, tuple[str, str, dict[bytes, Entry]]] = {}
         self._by_digest: dict[str, tuple[bytes, str]] = {}
-        self.damaged_keys: set[bytes] = set()
-        """The keys erased from the memory of a process by a fault."""
+        self.damaged_keys: dict[bytes, str] = {}
+        """The keys that a process may be missing until the next repair, each with the reason."""
         self.lanes = LanesChecker(exemptions, report)
         self.batches = BatchesChecker(oracle, report)
 
@@ -291,7 +291,7 @@ class DataChecker:
     def _is_exempt(self, key: bytes, now: int) -> bool:
         """Return whether members may disagree about a key until they have repaired it."""
         if key in self.damaged_keys:
-            self._report.exempt("the entry was damaged in memory")
+            self._report.exempt(self.damaged_keys[key])
             return True
         writes = [(self._updates[dot], dot) for dot in self._by_key.get(key, ())]
         return any(

@@ -118,3 +118,21 @@ async def test_restore_changes_nothing_if_no_member_stores_shards(tmp_path):
         with pytest.raises(CopiesUnreachable, match="shard_weight"):
             await cluster["n0"].restore(tmp_path / "backup")
         assert cluster["n0"].names() == {}
+
+
+@simulated
+async def test_backup_of_the_same_cluster_restores_unseen_announcements(tmp_path):
+    """The restore marks them as seen, so no member would send them afterwards."""
+    async with SimulatedCluster(3, seed=1) as cluster:
+        await fill(cluster)
+        cluster.partition({"n0"}, {"n1", "n2"})
+        cluster.crash("n2")
+        await cluster.restart("n2")
+        await trio.sleep(20)
+        await cluster["n1"].backup(tmp_path / "backup", sharded=False)
+        await cluster["n0"].restore(tmp_path / "backup")
+        restored, original = (
+            internal_api.peer(cluster[name]).shards.placement.announcements.statuses["n2"]
+            for name in ("n0", "n1")
+        )
+        assert restored == original
