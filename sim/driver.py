@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from coterie.crdt import CrdtError
+from coterie.crdt.shard import Shard
 from coterie.gossip import (
     Address,
     MemberEvent,
@@ -90,6 +91,8 @@ class Driver:
         """The nodes that an operator has expelled, on any side of a partition."""
         self.erasures: dict[str, tuple[tuple[str, int], str | None]] = {}
         """The dot that marks the latest erasure of each name, and the erased key."""
+        self.shard_snapshots: dict[int, Shard] = {}
+        """The latest snapshot that a plan step has taken of each shard."""
         self.wiretap = Wiretap(self._secret)
         """Decrypts the datagrams in the log."""
         self.query_behaviors: dict[tuple[str, int], tuple[int, bool]] = {}

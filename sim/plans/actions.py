@@ -20,7 +20,7 @@ from coterie.crdt import CrdtError, InsufficientRights, OutOfRange
 from coterie.crdt.errors import OverLimit
 from coterie.gossip.member import is_name
 from coterie.gossip.members.address_discovery import AddressFrom
-from coterie.sim import inspection, maintenance
+from coterie.sim import inspection, maintenance, sharded_maintenance
 from coterie.sim.environment.disk import Health
 from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
@@ -485,6 +485,30 @@ def hit(
 def sharded(sim: Simulation, node: str, verb: str, key: str, seconds: float | None = None) -> bool:
     """Put, get, list, delete or increment an entry of a sharded map. `seconds` is a put's TTL."""
     return _attempt(lambda: sim[node].sharded(verb, key, seconds))
+
+
+@action(messaging=True)
+def shard_backup(sim: Simulation, node: str, key: str) -> bool:
+    """Take a snapshot of the shard that contains `key`."""
+    return _attempt(lambda: sharded_maintenance.back_up(sim[node], key))
+
+
+@action(messaging=True)
+def shard_restore(sim: Simulation, node: str, key: str) -> bool:
+    """Merge the latest snapshot of the shard that contains `key`."""
+    return _attempt(lambda: sharded_maintenance.restore(sim[node], key))
+
+
+@action(messaging=True)
+def shard_put(sim: Simulation, node: str, key: str) -> bool:
+    """Write an entry of the sharded map that `shard_erase` erases."""
+    return _attempt(lambda: sharded_maintenance.put_erasable(sim[node], key))
+
+
+@action(messaging=True)
+def shard_erase(sim: Simulation, node: str, key: str | None = None) -> bool:
+    """Erase one or all of the entries that `shard_put` wrote."""
+    return _attempt(lambda: sharded_maintenance.erase(sim[node], key))
 
 
 @action(messaging=True)

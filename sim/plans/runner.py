@@ -14,7 +14,7 @@ from coterie.sim.plans.crash import exceptions_as_violations
 from coterie.sim.plans.liveness import settle
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.read_your_writes import OwnWriteCheck
-from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, lowered_thresholds
+from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, UPGRADE_THRESHOLDS, lowered_thresholds
 from coterie.sim.plans.throughput import check_throughput
 from coterie.sim.plans.timing_overrides import build_timing
 from coterie.sim.simulation import Simulation
@@ -120,8 +120,8 @@ def _run(
     sim.check()
     core = settle(sim, plan.settle)
     marks["settled"] += 1
-    # Lowered queue sizes and retry limits slow down a transfer by design.
-    if not plan.thresholds.keys() & OTHER_THRESHOLDS.keys():
+    # Fixed windows, lowered queue sizes and lowered retry limits slow down a transfer by design.
+    if not plan.thresholds.keys() & {*OTHER_THRESHOLDS, *UPGRADE_THRESHOLDS}:
         check_throughput(sim, core, plan.faults)
     return core
 

@@ -14,6 +14,7 @@ from threading import RLock
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from coterie.gossip.member import PROTOCOL
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.errors import SimError
 
@@ -129,7 +130,19 @@ SHARD_THRESHOLDS: Mapping[str, Threshold] = {
 }
 """The thresholds that most plans with sharded maps lower."""
 
-THRESHOLDS = {**REPLICATION_THRESHOLDS, **OTHER_THRESHOLDS, **SHARD_THRESHOLDS}
+UPGRADE_THRESHOLDS: Mapping[str, Threshold] = {
+    "transport_protocol": Threshold(
+        "gossip.transport.transport.TRANSPORT_PROTOCOL", PROTOCOL + 1, PROTOCOL + 1
+    ),
+}
+"""Makes all members exchange data as they do with release 0.3.0: in chunks and fixed windows."""
+
+THRESHOLDS = {
+    **REPLICATION_THRESHOLDS,
+    **OTHER_THRESHOLDS,
+    **SHARD_THRESHOLDS,
+    **UPGRADE_THRESHOLDS,
+}
 """All thresholds by their names in plans."""
 
 

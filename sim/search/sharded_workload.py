@@ -18,6 +18,9 @@ ALL_SHARDS_PROBABILITY = 0.03
 OUTAGE_PROBABILITY = 0.25
 """Probability that such a plan has an additional outage of a host or of the whole cluster."""
 
+MAINTENANCE_PROBABILITY = 0.3
+"""Probability that such a plan backs up, restores and erases sharded entries."""
+
 MAX_OPERATIONS = 200
 
 
@@ -46,6 +49,28 @@ def sharded_maps(
             steps.append(Step(soon, do, given | {"node": random.choice(names)}))
     if has_faults and seconds >= 10 and random.random() < OUTAGE_PROBABILITY:
         steps += _outage(random, names, seconds, hosts or len(names))
+    if random.random() < MAINTENANCE_PROBABILITY:
+        steps += _maintenance(random, names, seconds)
+    return steps
+
+
+def _maintenance(random: Random, names: list[str], seconds: float) -> list[Step]:
+    """Generate backups that are restored later, and entries that are erased later."""
+    steps: list[Step] = []
+
+    def add(at: float, do: str, **arguments: str) -> None:
+        steps.append(Step(round(at, 3), do, {"node": random.choice(names), **arguments}))
+
+    for _ in range(random.randint(1, 6)):
+        at, key = draw_time(random, 2.0, seconds), f"paprika-{random.randrange(20)}"
+        add(at, "shard_backup", key=key)
+        add(random.uniform(at, seconds), "shard_restore", key=key)
+    for _ in range(random.randint(1, 6)):
+        at, key = draw_time(random, 0.5, seconds), f"draft-{random.randrange(4)}"
+        add(at, "shard_put", key=key)
+        if random.random() < 0.7:
+            erased_at = min(seconds, at + log_uniform(random, 0.001, 5.0))
+            add(erased_at, "shard_erase", **({"key": key} if random.random() < 0.6 else {}))
     return steps
 
 

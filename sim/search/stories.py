@@ -231,17 +231,7 @@ def full_stop(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a full cluster shutdown, after which members may restart from snapshots."""
     story = Story(random, names, ["counter", "counter", "counter", "counter", "rights"])
     order = story.shuffled()
-    for node in order:
-        story.burst([node], 2)
-    story.wait(0.2, 1.0)
-    one_by_one = story.maybe(0.6)
-    for node in order:
-        story.do("leave", node=node)
-        if one_by_one:
-            story.wait(0.2, 0.6)
-    story.wait(1.0, 3.0)
-    for node in order:
-        story.do("snapshot", node=node, name=f"stopped {node}")
+    _stop_all(story, order, in_turn=0.6)
     _start_all(story, {})
     for _ in range(random.randint(0, 2)):
         has_power = story.maybe(0.4)
@@ -260,6 +250,47 @@ def full_stop(random: Random, names: Sequence[str]) -> list[Step]:
     return story.steps
 
 
+def rollback(random: Random, names: Sequence[str]) -> list[Step]:
+    """Generate a full shutdown, after which the last member runs twice from the same state.
+
+    The member keeps the parked counter lanes, so both of its processes try to claim them.
+    """
+    story = Story(random, names, ["counter"])
+    order = story.shuffled()
+    keeper = order[-1]
+    _stop_all(story, order, in_turn=1.0)
+    _start_all(story, {})
+    story.wait(0.5, 2.0)
+    story.isolate(keeper)
+    story.supply(keeper)
+    story.burst(order)
+    story.do("crash", node=keeper)
+    story.wait(0.05, 0.5)
+    story.do("restart", node=keeper, snapshot=f"stopped {keeper}")
+    # A member stops waiting for the others after ten seconds.
+    story.wait(*((10.0, 12.0) if story.maybe(0.7) else (0.1, 10.0)))
+    story.heal()
+    for _ in range(3):
+        story.wait(0.5, 3.0)
+        story.burst(order)
+    return story.steps
+
+
+def _stop_all(story: Story, order: Sequence[str], in_turn: float) -> None:
+    """Stop all members, one at a time with probability `in_turn`, and take snapshots."""
+    for node in order:
+        story.burst([node], 2)
+    story.wait(0.2, 1.0)
+    one_by_one = story.maybe(in_turn)
+    for node in order:
+        story.do("leave", node=node)
+        if one_by_one:
+            story.wait(0.2, 0.6)
+    story.wait(1.0, 3.0)
+    for node in order:
+        story.do("snapshot", node=node, name=f"stopped {node}")
+
+
 def _start_all(story: Story, snapshots: dict[str, str]) -> None:
     is_staggered = story.maybe(0.3)
     for node in story.shuffled():
@@ -273,6 +304,31 @@ def _start_all(story: Story, snapshots: dict[str, str]) -> None:
     for node in story.shuffled():
         story.do("increment", node=node, name="visitors", amount=story.random.randint(1, 999))
     story.burst(story.names, 2)
+
+
+def late_transfer(random: Random, names: Sequence[str]) -> list[Step]:
+    """Generate a transfer of rights that arrives after its recipient has exited."""
+    story = Story(random, names, ["rights"])
+    sender, recipient, *others = story.shuffled()
+    story.supply(sender)
+    story.burst(story.names)
+    story.wait(0.3, 1.5)
+    story.isolate(sender)
+    story.do("transfer", node=sender, name="tickets", amount=2, to=recipient)
+    story.wait(0.001, 0.5)
+    story.stop(recipient, graceful=0.8)
+    story.wait(0.5, 4.0)
+    # The heir may exit too.
+    if others and story.maybe(0.4):
+        _restart(story, random.choice(others))
+    if story.maybe(0.5):
+        story.do("restart", node=recipient)
+        story.wait(0.1, 3.0)
+    story.heal()
+    story.wait(0.1, 2.0)
+    story.do("restart", node=recipient)
+    story.burst(story.names)
+    return story.steps
 
 
 def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
@@ -314,5 +370,7 @@ STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     restarts: 2,
     full_stop: 3,
     wrong_clock: 2,
+    rollback: 1,
+    late_transfer: 1,
 }
 """Each story with its weight."""

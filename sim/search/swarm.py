@@ -24,7 +24,12 @@ from coterie.sim.environment.random_streams import stream
 from coterie.sim.plans.arguments import MAX_PADDING_CHARS
 from coterie.sim.plans.distributions import draw_time, log_uniform, log_uniform_int
 from coterie.sim.plans.plan import Plan, Step
-from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, REPLICATION_THRESHOLDS, Threshold
+from coterie.sim.plans.thresholds import (
+    OTHER_THRESHOLDS,
+    REPLICATION_THRESHOLDS,
+    UPGRADE_THRESHOLDS,
+    Threshold,
+)
 from coterie.sim.plans.workload import (
     TYPE_WORKLOADS,
     draw_batch,
@@ -93,6 +98,9 @@ FORCE_LEAVE_PROBABILITY = 0.3
 RARE_OPERATIONS = 0.4
 """Probability that a plan with faults has rare operations and smaller tables."""
 
+OLD_TRANSPORT_PROBABILITY = 0.08
+"""Probability that the members exchange data as they do during an upgrade from release 0.3.0."""
+
 STORY = 0.5
 """Probability that a plan with faults has a story (`stories.py`)."""
 
@@ -147,6 +155,8 @@ def draw(seed: int) -> Plan:
         lowered |= thresholds(rare, OTHER_THRESHOLDS)
     if spread:
         lowered |= shard_thresholds(stream(seed, "plan", "shards"))
+    if stream(seed, "plan", "upgrade").random() < OLD_TRANSPORT_PROBABILITY:
+        lowered |= {name: threshold.low for name, threshold in UPGRADE_THRESHOLDS.items()}
     return Plan(
         nodes=nodes,
         seconds=seconds,

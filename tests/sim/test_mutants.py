@@ -23,11 +23,12 @@ QUICK = {
     "omits_acceptors_that_left": 143,
     "claims_without_all_acceptors": 143,
     "confirms_a_claim_before_saving_it": 143,
+    "confirms_competing_claims": 57,
     "waits_for_no_absent_directory": 39,
     "any_leave_counts_as_a_handoff": 199,
     "expires_by_its_own_clock": 63,
     "remembers_its_start_by_the_wall_clock": 13,
-    "a_successor_is_no_heir": 438,
+    "a_successor_is_no_heir": 26,
     "forgets_its_earlier_replicas_at_once": 4,
     "no_refutation": 7,
     "suspicion_never_expires": 0,
@@ -59,14 +60,6 @@ QUICK = {
 def test_sweep_catches_mutant(mutant: Mutant) -> None:
     """Try a few seeds from the recorded seed, in case plan generation has changed since."""
     assert mutant.caught(seeds=5, first=QUICK[repr(mutant)]) is not None
-
-
-@pytest.mark.long
-def test_plan_with_a_full_stop_catches_competing_claims(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The claims must cross within milliseconds, so any additional traffic hides this mutant."""
-    monkeypatch.setattr("coterie.sim.search.sharded_workload.SHARDED_MAP_PROBABILITY", 0)
-    (mutant,) = (each for each in MUTANTS if repr(each) == "confirms_competing_claims")
-    assert mutant.caught(seeds=5, first=60) is not None
 
 
 def test_mutant_list_is_large_enough_and_has_unique_names() -> None:

@@ -23,6 +23,10 @@ VALID_STEPS: list[tuple[str, dict[str, Any]]] = [
     ("withdraw", {"node": "n0", "name": "web"}),
     ("hit", {"node": "n0", "name": "calls", "times": 2}),
     ("sharded", {"node": "n0", "verb": "put", "key": "k"}),
+    ("shard_put", {"node": "n0", "key": "k"}),
+    ("shard_erase", {"node": "n0"}),
+    ("shard_backup", {"node": "n0", "key": "k"}),
+    ("shard_restore", {"node": "n0", "key": "k"}),
     ("stand", {"node": "n0", "name": "job"}),
     ("resign", {"node": "n0", "name": "job"}),
     ("inspect", {"node": "n0"}),
@@ -114,8 +118,11 @@ def test_every_action_takes_effect() -> None:
     assert perform(sim, "offer", {"node": "n1", "name": "web"})
     assert perform(sim, "increment", {"node": "n1", "name": "erased", "amount": 1})
     assert perform(sim, "erase", {"node": "n1", "name": "erased"})
+    assert perform(sim, "sharded", {"node": "n0", "verb": "put", "key": "k"})
     sim.run(10.0)
     assert perform(sim, "purge", {"node": "n1", "name": "erased"})
+    assert perform(sim, "shard_backup", {"node": "n0", "key": "k"})
+    sim.run(0.1)
     seen = {
         "configure",
         "purge",

@@ -1,0 +1,120 @@
+"""Plan steps that back up, restore and erase sharded maps.
+
+Each function sends the requests of the corresponding `Node` method once, without its retries. The
+checkers verify that the replicas still converge, and that no other entry is lost or revived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from coterie.crdt import CausalContext
+from coterie.crdt.keys import encode_key
+from coterie.gossip.sharding.erasure import Selection, selector_for
+from coterie.gossip.sharding.names import map_prefix
+from coterie.gossip.sharding.shard_numbers import shard_of
+from coterie.gossip.sharding.snapshot_format import empty_snapshot
+from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY, ReplicaState
+from coterie.sim.invariants.sharding import shard_key_of
+from coterie.sim.node_handle import Handle
+from coterie.sim.sharded_client import SHARD_REQUEST_TIMEOUT_NS
+
+ERASABLE_MAP = "drafts"
+"""The sharded map that plans erase. The checkers do not track its entries."""
+
+States = dict[int, ReplicaState] | None
+
+
+def put_erasable(node: Handle, key: str) -> bool:
+    """Write the entry `key` of `ERASABLE_MAP`."""
+    peer, full_key = node._unpaused_peer(), map_prefix(ERASABLE_MAP) + encode_key(key)
+
+    def put(now: int) -> None:
+        peer.shard_names.add(ERASABLE_MAP)
+        deadline = now + SHARD_REQUEST_TIMEOUT_NS
+        peer.sharded.put(shard_of(full_key), full_key, node.name, 0, deadline, now, lambda *_: None)
+
+    _run(node, f"put {key} of {ERASABLE_MAP}", put)
+    return True
+
+
+def erase(node: Handle, key: str | None) -> bool:
+    """Erase `ERASABLE_MAP` or one of its entries locally, and leave orders for the other members.
+
+    Return False if the node does not know the map.
+    """
+    peer = node._unpaused_peer()
+    if not peer.shard_names.matching(ERASABLE_MAP):
+        return False
+    eraser, selectors = peer.shard_eraser, [selector_for(ERASABLE_MAP, key)]
+    selection, until = Selection(selectors), peer.store.clock.present()
+
+    def erase_entries(now: int) -> None:
+        for shard_id in [*peer.shards.replicas.copies]:
+            eraser.erase(shard_id, selection, until)
+        eraser.discard_buffers(selection, until, now)
+        others = [member.name for member in peer.members() if member.name != peer.name]
+        eraser.order(filter(eraser.may_store_shards, others), selectors, until)
+        if key is None:
+            peer.shard_names.remove(ERASABLE_MAP)
+
+    _run(node, f"erase {key or 'all'} of {ERASABLE_MAP}", erase_entries)
+    return True
+
+
+def back_up(node: Handle, key: str) -> bool:
+    """Take a snapshot of the shard of `key`. Return False if the shard has no complete replica."""
+    requests, shard_id = node._unpaused_peer().shard_snapshots, shard_key_of(key)[0]
+    snapshot, sources = empty_snapshot(), _complete_replicas(node, shard_id)
+    if not sources:
+        return False
+
+    def on_compared(states: States) -> None:
+        if states and states[shard_id].is_complete:
+            fetch(states[shard_id].seen or CausalContext(), [shard_id])
+
+    def fetch(required: CausalContext, advanced: list[int] | None) -> None:
+        if snapshot.seen.covers(required):
+            node._driver.shard_snapshots[shard_id] = snapshot
+        elif advanced:
+            requests.fetch(sources[0], {shard_id: snapshot}, partial(fetch, required), node._clock)
+
+    compare = partial(requests.compare, sources[0], {shard_id: UNSEEN_SUMMARY}, on_compared)
+    _run(node, f"back up shard {shard_id}", compare)
+    return True
+
+
+def restore(node: Handle, key: str) -> bool:
+    """Merge the latest snapshot of the shard of `key`. Return False if there is no snapshot."""
+    requests, shard_id = node._unpaused_peer().shard_snapshots, shard_key_of(key)[0]
+    snapshot = node._driver.shard_snapshots.get(shard_id)
+    if snapshot is None:
+        return False
+
+    def on_compared(name: str, states: States) -> None:
+        if states and (seen := states[shard_id].seen) is not None:
+            requests.push(name, [(shard_id, snapshot, seen)], partial(on_pushed, name), node._clock)
+
+    def on_pushed(name: str, _: bool | None) -> None:
+        requests.flush(name, shard_id, lambda _: None, node._clock)
+
+    def compare(now: int) -> None:
+        for name in _complete_replicas(node, shard_id):
+            requests.compare(name, {shard_id: snapshot.summary()}, partial(on_compared, name), now)
+
+    _run(node, f"restore shard {shard_id}", compare)
+    return True
+
+
+def _complete_replicas(node: Handle, shard_id: int) -> list[str]:
+    placement = node._unpaused_peer().shards.placement
+    placement.refresh()
+    return [*placement.complete_replica_members(shard_id)]
+
+
+def _run(node: Handle, description: str, action: Callable[[int], None]) -> None:
+    peer = node._unpaused_peer()
+    node._record_action(description)
+    peer.use_shards(lambda _, now: action(now), node._clock)
+    node._perform(peer)
