@@ -250,7 +250,10 @@ class DataChecker:
             elif dot in replica.context and dot not in dots_of(before):
                 detail = f"{self.describe_dot(dot)} reappeared after it was removed here"
                 has_ttl = type(write[3]) in EXPIRING_TYPES
-                may_return = has_ttl and self._exemptions.may_revive_expired_entries()
+                may_return = has_ttl and (
+                    self._exemptions.may_revive_expired_entries()
+                    or self._exemptions.may_have_dropped_early(host)
+                )
                 # A repair may copy back a tombstone that another member has not collected yet.
                 may_return |= write[3] is DELETED
                 if not may_return and not self._is_exempt(key, now):

@@ -7,7 +7,7 @@ how often each exemption was granted.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import NamedTuple
@@ -101,6 +101,8 @@ class Exemptions:
         """The data directories for which a process has been started from a copy."""
         self._parked: list[tuple[int, set[object]]] = []
         """For each graceful stop, its time and the directories that guard the parked lanes."""
+        self._left_at: dict[str, int] = {}
+        """The time at which each replica began to leave."""
         self.wrong_clocks: dict[int, int] = {}
         """The latest time at which the wall clock of each host was wrong."""
         self._most_clocks_wrong_until = -1
@@ -139,7 +141,7 @@ class Exemptions:
     def on_leave(self, host: Host, now: int) -> None:
         """Record the start of a graceful leave, which may park the process's counter lanes."""
         boot = self.boots[host.index]
-        boot.has_left = True
+        boot.has_left, self._left_at[boot.peer.store.replica] = True, now
         # A wrong clock can make a member think that another left more than an hour ago.
         keys = {
             claim.key
@@ -237,6 +239,11 @@ class Exemptions:
         is_half = 2 * len(self.wrong_clocks) >= len(self._hosts)
         return self._grant("half of the clocks were wrong", is_half)
 
+    def may_have_dropped_early(self, host: Host) -> bool:
+        """Return whether `host` may have relied on clock readings from before a short sleep."""
+        has_slept = bool(self._unnoticed_sleep) and host.index in self.wrong_clocks
+        return self._grant("the member did not notice a short sleep", has_slept)
+
     # Data.
 
     def is_acknowledged(self, write: Origin, survivors: Sequence[Host]) -> bool:
@@ -295,8 +302,8 @@ class Exemptions:
         )
         return self._grant("all directories were copied", shared)
 
-    def rights_need_an_operator(self) -> bool:
-        """Return whether rights may belong to a process that has no heir.
+    def rights_need_an_operator(self, holders: Collection[str]) -> bool:
+        """Return whether the exited replicas `holders`, which still have rights, may have no heir.
 
         Either no data directory remembers the process, or its member was renamed and waits for an
         expected member that does not exist, or the record of its heir has expired.
@@ -310,8 +317,8 @@ class Exemptions:
         if self._grant("a renamed heir waits for an expected member", is_waiting):
             return True
         horizon = min(boot.peer._timing.horizon for boot in self.boots.values())
-        expires_at = min((at + horizon - self.slack for at, _ in self._parked), default=None)
-        is_late = expires_at is not None and self._hosts[0].clocks.elapsed >= expires_at
+        expired = self._hosts[0].clocks.elapsed + self.slack - horizon
+        is_late = any(at <= expired for replica, at in self._left_at.items() if replica in holders)
         if self._grant("a transfer may have arrived after the horizon", is_late):
             return True
         current = {host.disk.identity for host in self._hosts}

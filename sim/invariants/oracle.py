@@ -242,6 +242,14 @@ class Oracle:
             if sum(rights) < value or (sum(rights) > value and not may_exceed):
                 yield f"{cell} is {value}, but the members hold the rights {rights}"
 
+    def exited_rights_holders(self, core: Sequence[Host]) -> set[str]:
+        """Return the replicas that have rights, but belong to no running process."""
+        receipts = self.prepare(core[0])
+        places = [cell.place for cell in self.histories if cell.place.kind == "bounded"]
+        counters = [each for place in places if (each := self._open(receipts, place)) is not None]
+        holders = {replica for c in counters for replica in c.replicas() if c.rights_of(replica)}
+        return holders - {host.process.store.replica for host in core}
+
     def _check(
         self, host: Host, receipts: Receipts, cell: Cell, now: int, *, clock_is_right: bool
     ) -> None:

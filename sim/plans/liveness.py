@@ -116,7 +116,8 @@ def check_rights(sim: Simulation, hosts: Sequence[Host]) -> None:
     """
     checkers = sim._driver.checkers
     stranded = next(checkers.oracle.stranded_rights(hosts), None)
-    if stranded is not None and checkers.exemptions.rights_need_an_operator():
+    holders = checkers.oracle.exited_rights_holders(hosts)
+    if stranded is not None and checkers.exemptions.rights_need_an_operator(holders):
         host = hosts[0]
         # A member that lost its disk and took a new name leaves its old name in the failed state.
         for name in host.process.failed():
