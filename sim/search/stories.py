@@ -187,6 +187,27 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     return story.steps
 
 
+def failed_handoff(random: Random, names: Sequence[str]) -> list[Step]:
+    """Generate a member that leaves with unsent puts, whose keys are deleted before it returns."""
+    story = Story(random, names, ["map"])
+    leaver, *others = story.shuffled()
+    story.supply(leaver)
+    story.wait(0.3, 1.5)
+    for other in others:
+        story.do("link", a=leaver, b=other, mtu=NARROW_MTU)
+    story.supply(leaver, padding=NARROW_MTU)
+    story.wait(0.001, 0.5)
+    story.do("leave", node=leaver)
+    for _ in range(2):
+        story.wait(1.0, 4.0)
+        story.burst(others)
+    story.wait(3.0, 8.0)
+    for other in others:
+        story.do("link", a=leaver, b=other)
+    story.do("restart", node=leaver)
+    return story.steps
+
+
 def _restart(story: Story, node: str, *, lose_disk: bool = False, graceful: float = 0.85) -> None:
     story.stop(node, graceful)
     story.wait(0.15, 0.6)
@@ -372,5 +393,6 @@ STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     wrong_clock: 2,
     rollback: 1,
     late_transfer: 1,
+    failed_handoff: 1,
 }
 """Each story with its weight."""
