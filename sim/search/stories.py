@@ -335,16 +335,19 @@ def late_transfer(random: Random, names: Sequence[str]) -> list[Step]:
     story.burst(story.names)
     story.wait(0.3, 1.5)
     story.isolate(sender)
+    story.do("increment", node=sender, name="tickets", type="bounded", amount=2)
     story.do("transfer", node=sender, name="tickets", amount=2, to=recipient)
     story.wait(0.001, 0.5)
-    story.stop(recipient, graceful=0.8)
-    story.wait(0.5, 4.0)
-    # The heir may exit too.
-    if others and story.maybe(0.4):
-        _restart(story, random.choice(others))
-    if story.maybe(0.5):
+    has_left = story.maybe(0.5)
+    story.stop(recipient, graceful=float(has_left))
+    story.wait(3.0, 6.0)
+    # The heir may exit too. After a crash, the heir is the next process in the same directory.
+    if not has_left:
         story.do("restart", node=recipient)
-        story.wait(0.1, 3.0)
+        story.wait(0.5, 3.0)
+        _restart(story, recipient, graceful=0.2)
+    elif others and story.maybe(0.3):
+        _restart(story, random.choice(others))
     story.heal()
     story.wait(0.1, 2.0)
     story.do("restart", node=recipient)
@@ -392,7 +395,7 @@ STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     full_stop: 3,
     wrong_clock: 2,
     rollback: 1,
-    late_transfer: 1,
+    late_transfer: 2,
     failed_handoff: 1,
 }
 """Each story with its weight."""
