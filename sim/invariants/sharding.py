@@ -227,11 +227,13 @@ class ShardingChecker:
             is_due = write.is_propagated or (is_own and found.kind == HAS_OWN_WRITES)
             if not is_due or not self._is_older(key, number, write):
                 continue
-            if not self._was_given_up(key, write) and not self._is_separate(
-                host.process, key, write
-            ):
+            if not self._is_out_of_reach(host.process, key, write):
                 detail = f"read {number} for {key!r}, expected {write}"
                 self._report("found", host.name, now, detail)
+
+    def _is_out_of_reach(self, peer: Peer, key: str, write: Write) -> bool:
+        """Return whether `peer` may report the state before `write`, which absent members have."""
+        return self._was_given_up(key, write) or self._is_separate(peer, key, write)
 
     def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` started a new cluster, and never met a member that has `write`."""
@@ -359,7 +361,7 @@ class ShardingChecker:
                     continue
                 number = self._visible_number(replica.shard, encoded_key)
                 is_older = self._is_older(key, number, last, is_final=True)
-                if is_older and (is_whole_cluster or not self._is_separate(peer, key, last)):
+                if is_older and (is_whole_cluster or not self._is_out_of_reach(peer, key, last)):
                     self._report(
                         "confirmed", peer.name, now, f"{key!r} is {number}, expected {last}"
                     )
