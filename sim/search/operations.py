@@ -60,6 +60,16 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
     return steps
 
 
+def chunked_writes(random: Random, names: Sequence[str], seconds: float) -> list[Step]:
+    """Generate writes that the transport of release 0.3.0 splits into chunks."""
+    steps = []
+    for number in range(log_uniform_int(random, 1, 8)):
+        value = "x" * log_uniform_int(random, 1500, 60_000)
+        given = {"node": random.choice(names), "name": "prices", "key": f"item-{number % 3}"}
+        steps.append(Step(draw_time(random, 0.5, seconds), "put", given | {"value": value}))
+    return steps
+
+
 def rare_operations(
     random: Random, names: Sequence[str], seconds: float, steps: Sequence[Step]
 ) -> list[Step]:

@@ -47,7 +47,7 @@ from coterie.sim.search.fault_classes import (
     RARE_CLASSES,
     FaultContext,
 )
-from coterie.sim.search.operations import operations, rare_operations, settings
+from coterie.sim.search.operations import chunked_writes, operations, rare_operations, settings
 from coterie.sim.search.sharded_workload import migration_delay, shard_thresholds, sharded_maps
 from coterie.sim.search.stories import STORIES
 
@@ -155,7 +155,9 @@ def draw(seed: int) -> Plan:
         lowered |= thresholds(rare, OTHER_THRESHOLDS)
     if spread:
         lowered |= shard_thresholds(stream(seed, "plan", "shards"))
-    if stream(seed, "plan", "upgrade").random() < OLD_TRANSPORT_PROBABILITY:
+    upgrade = stream(seed, "plan", "upgrade")
+    if upgrade.random() < OLD_TRANSPORT_PROBABILITY:
+        steps += chunked_writes(upgrade, names, seconds)
         lowered |= {name: threshold.low for name, threshold in UPGRADE_THRESHOLDS.items()}
     return Plan(
         nodes=nodes,
