@@ -138,8 +138,8 @@ class Replication:
         """The store version at which a member reported different leaves, and the time of the first
         such report.
         """
-        self._has_matched = True
-        """Whether any member has reported the same leaves since the latest such report."""
+        self._differs_since: dict[str, int] = {}
+        """The time since which each member has reported only different leaves."""
         self._reported_repairs = 0
         self._warnings = shared.warnings
         self._work = shared.work
@@ -267,19 +267,16 @@ class Replication:
             self._record_context(name, epoch, self._cached_context[1], now)
         elif store.log or store.unlogged:
             self.stability.schedule_truncation(now)
-        if remote_hash == local_hash or NOT_HASHED in (
-            remote_hash[CONTEXT_HASH_BYTES:],
-            local_hash[CONTEXT_HASH_BYTES:],
-        ):
-            self._has_matched |= remote_hash == local_hash
+        if remote_hash == local_hash:
+            self._differs_since.pop(name, None)
             return
-        version, since = self._mismatch
-        has_matched, self._has_matched = self._has_matched, False
-        # Writes restart the delay only if some member agrees with this one. Otherwise a damaged
-        # member in a busy cluster would never be repaired.
-        if version != self._store.version and has_matched:
-            self._mismatch = self._store.version, now
-        elif now - since >= REPAIR_DELAY_NS and (member := self._membership.get(name)) is not None:
+        if NOT_HASHED in (remote_hash[CONTEXT_HASH_BYTES:], local_hash[CONTEXT_HASH_BYTES:]):
+            return
+        if self._mismatch[0] != store.version:
+            self._mismatch = store.version, now
+        # Each write restarts the first delay, so a busy cluster depends on the second.
+        since = min(self._mismatch[1], self._differs_since.setdefault(name, now))
+        if now - since >= REPAIR_DELAY_NS and (member := self._membership.get(name)) is not None:
             self.range_sync_client.repair(member, now)
 
     def _next_session(self) -> int:
@@ -451,6 +448,7 @@ class Replication:
     def forget(self, name: str) -> None:
         """Discard all state about a member that is gone or has restarted."""
         self._member_contexts.pop(name, None)
+        self._differs_since.pop(name, None)
         self._pull_client.forget(name)
         self._pull_server.forget(name)
         self._latest_sessions.pop(name, None)

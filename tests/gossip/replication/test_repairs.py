@@ -1,5 +1,7 @@
 """Tests that members with equal causal contexts but different data detect and repair it."""
 
+import pytest
+
 from coterie.gossip.effects import Trouble
 from coterie.gossip.replication.push_pull import REPAIR_DELAY_NS
 from coterie.gossip.replication.range_sync_client import KEYS_PER_RANGE
@@ -81,11 +83,13 @@ def test_verify_finds_corruption_that_hashes_missed():
     assert not peers[0].verify("nobody", talk.now)
 
 
-def test_lost_entry_is_repaired_while_the_cluster_keeps_writing():
+@pytest.mark.parametrize("damaged", [[1], [1, 2]])
+def test_lost_entry_is_repaired_while_the_cluster_keeps_writing(damaged):
     talk = VirtualNetwork()
     peers = converged_cluster(talk)
-    damage(peers[1], None)
+    for index in damaged:
+        damage(peers[index], None)
     for number in range(10):
         peers[0].map("m")["busy"] = number
         talk.run(REPAIR_DELAY_NS / SECOND / 4)
-    assert peers[1].map("m")["k0100"] == 1
+    assert [peer.map("m").get("k0100") for peer in peers] == [1] * 3
