@@ -83,7 +83,11 @@ class ClockStep(NamedTuple):
     before: int
     """The offset of cluster time before the step."""
     slept: bool
-    """Whether the host may have been suspended."""
+    """Whether the uptime shows that the host was suspended."""
+    may_have_slept: bool
+    """Like `slept`, but also true for a forward step of a trusted clock, which looks like a suspend
+    that the uptime has missed. The expiry times from before such a step are not corrected.
+    """
     number: int
     """Counts the steps of this process, starting at 1."""
 
@@ -169,7 +173,7 @@ class ClusterClock:
             self._outvoted = False
             self._confirmed_offset = None if slept else self._confirmed_offset
             self._slept = was_trusted and offset > own + MIN_CLOCK_STEP_NS
-            self._record_step(previous, slept=slept)
+            self._record_step(previous, slept=slept, may_have_slept=slept or self._slept)
         return uptime, wall
 
     @property
@@ -177,17 +181,24 @@ class ClusterClock:
         """The offset of cluster time."""
         return self._own_offset if self._followed_offset is None else self._followed_offset
 
-    def _record_step(self, before: int, *, slept: bool = False) -> None:
+    def _record_step(
+        self, before: int, *, slept: bool = False, may_have_slept: bool = False
+    ) -> None:
         """Record a step if the host was suspended or the offset has moved away from `before`."""
         if slept or abs(self._offset - before) > MIN_CLOCK_STEP_NS:
             now = self._last_read_at
+            # A step that was taken for a suspend is never corrected, and may be undone much later.
             recent = [
-                c for c in self.changes if now - c.at < TRUSTED_AFTER_NS or c.at > self.corrected_at
+                step
+                for step in self.changes
+                if now - step.at < TRUSTED_AFTER_NS
+                or step.at > self.corrected_at
+                or (step.may_have_slept and not step.slept)
             ]
             self.step_count += 1
             self.changes = (
                 *recent[-MAX_CLOCK_STEPS:],
-                ClockStep(now, self._next_event(), before, slept, self.step_count),
+                ClockStep(now, self._next_event(), before, slept, may_have_slept, self.step_count),
             )
 
     # Queries for entry expiry.
@@ -263,9 +274,9 @@ class ClusterClock:
         if majority <= len(clocks):
             self._confirmed_offset = clocks[majority - 1]
 
-    def has_slept_since(self, event: int) -> bool:
-        """Return whether the host was suspended after this replica wrote the dot `event`."""
-        return any(each.slept and event < each.event for each in self.changes)
+    def may_have_slept_since(self, event: int) -> bool:
+        """Return whether the host may have slept after this replica wrote the dot `event`."""
+        return any(each.may_have_slept and event < each.event for each in self.changes)
 
     def steps_since(self, event: int) -> list[ClockStep]:
         """Return the steps since this replica wrote the dot with the counter `event`."""

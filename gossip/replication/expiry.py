@@ -70,8 +70,8 @@ class EntryExpiry:
         self._keys_to_correct: list[bytes] = []
         """Keys whose expiry times may need to be corrected."""
         self._slept_after = 0
-        """The last update of this process before its host slept. The uptime may have been wrong
-        since then.
+        """The last update of this process before its host may have slept. The uptime may have been
+        wrong since then.
         """
         self._grace_until = 0
         self._needs_confirmation = False
@@ -106,7 +106,8 @@ class EntryExpiry:
         self._changes = self._clock.changes
         if any(change.slept for change in self._changes):
             self._untrusted_writes = self._store.context.copy()
-            self._slept_after = self._untrusted_writes.last(self._store.replica)
+        if any(change.may_have_slept for change in self._changes):
+            self._slept_after = self._store.context.last(self._store.replica)
         self._timers.set("expire", now + MILLISECOND, self._expire_slice)
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 
@@ -152,7 +153,7 @@ class EntryExpiry:
         if write[0] != self._store.replica or write[1] <= self._slept_after:
             return False
         # `_slept_after` is updated only while the store has entries with a TTL.
-        return not self._clock.has_slept_since(write[1])
+        return not self._clock.may_have_slept_since(write[1])
 
     def _lower_bounds(self) -> tuple[int, int]:
         """Return the times up to which the writes of this process, and other writes, have expired.

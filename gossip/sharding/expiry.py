@@ -277,7 +277,7 @@ class ShardExpiry:
         is_own = (
             dot[0] == shard.replica and key not in self._replicas.copies[shard_id].fixed_expiries
         )
-        if is_own and not any(step.slept for step in self.steps_since(dot)):
+        if is_own and not any(step.may_have_slept for step in self.steps_since(dot)):
             return bounds[0]
         return bounds[1]
 

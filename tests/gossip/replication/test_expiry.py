@@ -264,3 +264,18 @@ def test_host_sleep_does_not_expire_a_name_that_this_host_scheduled():
     assert [len(node.set("coupons")) for node in sim.nodes] == [1] * 3
     sim.run(15)
     assert [len(node.set("coupons")) for node in sim.nodes] == [0] * 3
+
+
+def test_isolated_member_keeps_its_own_entry_after_its_trusted_clock_steps_forward():
+    talk = VirtualNetwork()
+    peers = form_cluster(talk, 0, 0, 0)
+    talk.run(TRUSTED_AFTER_NS / SECOND)
+    talk.cut(["n0"], ["n1", "n2"])
+    peers[0].map("m").put("k", 1, ttl=3600)
+    talk.run(12)
+    talk.ahead["n0"] = 7200 * SECOND
+    talk.run((TRUSTED_AFTER_NS + 2 * EXPIRED_RETENTION_NS) / SECOND)
+    talk.ahead.clear()
+    talk.heal()
+    talk.run(30)
+    assert [peer.map("m").get("k") for peer in peers] == [1] * 3
