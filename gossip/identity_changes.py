@@ -62,7 +62,9 @@ class IdentityChanges:
         self._rights = rights
         self._services = services
 
-    def after_rename(self, kind: str, rival: Address, now: int) -> None:
+    def after_rename(
+        self, kind: str, rival: Address, now: int, *, has_new_name: bool = True
+    ) -> None:
         """Notify the components of a new name or key, after a conflict with the process at `rival`.
 
         `kind` is the kind of warning to emit: "renamed" or "copied".
@@ -70,8 +72,9 @@ class IdentityChanges:
         self._inbox.renamed()
         self._persistence.rename(self._membership.me.name)
         self._quorum.on_renamed()
-        # Other members may have received events under the previous identity.
-        if self._is_ready() or kind == "copied":
+        # Other members may have received events under the previous name. Under the same name,
+        # the events are sent again, as after any change of the epoch.
+        if has_new_name and (self._is_ready() or kind == "copied"):
             self._broadcasts.on_renamed(now)
         self._readiness_check.renamed(now)
 
@@ -92,7 +95,8 @@ class IdentityChanges:
         membership.rename(free_name(base_name, membership, original), now, identity)
         membership.apply(original, now)
         self._services.reset_provider_id()
-        self.after_rename("copied", original.address, now)
+        has_new_name = membership.me.name != previous.name
+        self.after_rename("copied", original.address, now, has_new_name=has_new_name)
         if previous.name == original.name:
             # The cluster has adopted the clone's higher epoch for this name. Send the original a
             # claim that this epoch has left, so it refutes with a still higher epoch.
