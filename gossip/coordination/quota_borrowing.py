@@ -28,6 +28,7 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import ShareRequest, ShareResponse
 
+from .discarded_windows import DiscardedWindows
 from .quota_grants import MAX_CLOCK_SKEW_NS, WINDOW_RETENTION_NS, QuotaGrants
 
 MAX_TRACKED_SHARES = 2**16
@@ -118,8 +119,7 @@ class ExactRateLimits:
         self._wall = store.clock.wall
         self._quotas = quotas
         self._shares: dict[tuple[bytes, int], Share] = {}
-        self._discarded_until = 0
-        """The end of the latest window whose usage has been discarded."""
+        self._discarded = DiscardedWindows()
         self._borrow_requests: dict[int, BorrowRequest] = {}
         """The borrow requests with pending responses, by number."""
         self._number = 0
@@ -202,10 +202,8 @@ class ExactRateLimits:
                 if now < end + WINDOW_RETENTION_NS:
                     self._shares[old] = known
                 else:
-                    self._discarded_until = max(self._discarded_until, end)
-            if (window + 1) * length <= self._discarded_until or len(
-                self._shares
-            ) >= MAX_TRACKED_SHARES:
+                    self._discarded.add(known.length, known.window)
+            if self._discarded.has(length, window) or len(self._shares) >= MAX_TRACKED_SHARES:
                 return None
             share = self._shares[key, window] = Share(key, window, length)
         return share

@@ -43,6 +43,8 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import HASH_BYTES, QuotaRequest, QuotaResponse
 
+from .discarded_windows import DiscardedWindows
+
 MAX_CLOCK_SKEW_NS = SECOND
 """Maximum clock difference between members that promise quotas to each other, far more than on
 healthy hosts. A window may begin this far ahead of a member's clock.
@@ -122,8 +124,7 @@ class QuotaGrants:
         self._ballots: dict[Window, Ballot] = {}
         self._promised: dict[Window, dict[int, bytes]] = {}
         """The replica to which each quota was promised, by window."""
-        self._discarded_until = 0
-        """The end of the latest window whose promises have been discarded."""
+        self._discarded = DiscardedWindows()
         self._start_embargo()
 
     def expect(self, expected: ExpectedMembers) -> None:
@@ -259,9 +260,8 @@ class QuotaGrants:
             return []
         begin, end = number * length, (number + 1) * length
         since = wall - (self._uptime() - self._embargo_until)
-        if not since < begin <= wall + MAX_CLOCK_SKEW_NS or end <= max(
-            self._discarded_until, wall - WINDOW_RETENTION_NS
-        ):
+        is_over = end <= wall - WINDOW_RETENTION_NS or self._discarded.has(*window)
+        if is_over or not since < begin <= wall + MAX_CLOCK_SKEW_NS:
             return []
         if window not in self._promised:
             self._discard_expired()
@@ -273,9 +273,8 @@ class QuotaGrants:
     def _discard_expired(self) -> None:
         """Discard a few expired windows. A discarded window is never promised again."""
         drop_expired_windows(self._ballots, self._wall())
-        self._discarded_until = max(
-            self._discarded_until, drop_expired_windows(self._promised, self._wall())
-        )
+        for window in drop_expired_windows(self._promised, self._wall()):
+            self._discarded.add(*window)
 
     def on_quota_request(self, message: QuotaRequest, sender: Claim) -> None:
         """Vote on a quota request from `sender`."""
@@ -286,13 +285,13 @@ class QuotaGrants:
             self._outbox.send_message(sender, response)
 
 
-def drop_expired_windows(windows: dict[Window, V], wall: int) -> int:
-    """Drop the expired windows among the oldest few, and return the latest end of any dropped."""
-    last = 0
+def drop_expired_windows(windows: dict[Window, V], wall: int) -> list[Window]:
+    """Drop the expired windows among the oldest few, and return the dropped windows."""
+    dropped = []
     for window in list(islice(windows, 4)):
         end, value = (window[1] + 1) * window[0], windows.pop(window)
         if wall < end + WINDOW_RETENTION_NS:
             windows[window] = value
         else:
-            last = max(last, end)
-    return last
+            dropped.append(window)
+    return dropped

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from coterie.gossip.coordination.discarded_windows import DiscardedWindows
 from coterie.gossip.coordination.quota_borrowing import ExactRateLimits
 from coterie.gossip.coordination.quota_grants import QuotaGrants
 from coterie.gossip.coordination.rate_counters import RateCounters
@@ -97,18 +98,7 @@ def counts_duplicate_loans(patch: Any) -> None:
 
 def reopens_past_windows(patch: Any) -> None:
     """Allow a window to be used again after its usage has been discarded."""
-    original_share, original_promise = ExactRateLimits._share, QuotaGrants._promise
-
-    def patched_share(self: ExactRateLimits, *args: Any) -> Any:
-        self._discarded_until = 0
-        return original_share(self, *args)
-
-    def patched_promise(self: QuotaGrants, *args: Any) -> list[int]:
-        self._discarded_until = 0
-        return original_promise(self, *args)
-
-    patch.setattr(ExactRateLimits, "_share", patched_share)
-    patch.setattr(QuotaGrants, "_promise", patched_promise)
+    patch.setattr(DiscardedWindows, "has", lambda self, length, number: False)
 
 
 _RATE_COUNTER_TESTS = "tests/gossip/coordination/test_rate_counters.py::"

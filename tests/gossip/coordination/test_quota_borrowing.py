@@ -3,8 +3,11 @@
 from random import Random
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from coterie.gossip.coordination import quota_borrowing
+from coterie.gossip.coordination.discarded_windows import MAX_PERIODS, DiscardedWindows
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import KEY_BYTES, QuotaResponse
 from coterie.sim import Faults, Simulation
@@ -246,6 +249,29 @@ def test_discarded_window_is_never_reused():
     assert hit(node, key=b"b" * KEY_BYTES).admitted
     node.jump(-20)
     assert not hit(node).admitted
+
+
+def test_member_admits_hits_again_after_its_clock_was_ahead():
+    sim = cluster(nodes=1)
+    sim.run(8)
+    node = sim["n0"]
+    node.jump(86400)
+    for _ in range(30):
+        sim.run(1)
+        hit(node)
+    node.jump(-86400)
+    sim.run(5)
+    assert hit(node, RATE).admitted
+
+
+@given(st.lists(st.tuples(st.sampled_from([1, 7, 60]), st.integers(0, 10_000)), max_size=200))
+def test_discarded_windows_are_remembered_in_bounded_space(windows):
+    discarded = DiscardedWindows()
+    for seconds, number in windows:
+        discarded.add(seconds * SECOND, number)
+    assert all(discarded.has(seconds * SECOND, number) for seconds, number in windows)
+    assert not discarded.has(60 * SECOND, 10_001)
+    assert len(discarded._periods) <= MAX_PERIODS
 
 
 def test_hits_on_new_keys_are_rejected_when_table_is_full(monkeypatch):

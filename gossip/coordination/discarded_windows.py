@@ -1,0 +1,44 @@
+"""Remembers the rate limit windows whose state was discarded, so that they are never used again.
+
+A single high-water mark is not enough. A clock that is briefly a day ahead would move the mark into
+the future, and the member would reject all hits for a day after the clock is corrected.
+"""
+
+from __future__ import annotations
+
+from coterie.gossip.timing import SECOND
+
+MAX_PERIODS = 64
+"""Maximum number of periods. Beyond it, the two earliest periods are merged."""
+
+MIN_GAP_NS = 60 * SECOND
+"""Periods that are closer together are merged."""
+
+
+class DiscardedWindows:
+    """The wall-clock periods that contain the discarded windows."""
+
+    def __init__(self) -> None:
+        self._periods: list[tuple[int, int]] = []
+        """The sorted, disjoint periods, each as a start and an end."""
+
+    def add(self, length: int, number: int) -> None:
+        """Record the window with the index `number` among the windows of `length` nanoseconds."""
+        if self.has(length, number):
+            return
+        periods: list[tuple[int, int]] = []
+        for start, end in sorted([*self._periods, (number * length, (number + 1) * length)]):
+            if periods and start < periods[-1][1] + MIN_GAP_NS:
+                periods[-1] = periods[-1][0], max(periods[-1][1], end)
+            else:
+                periods.append((start, end))
+        if len(periods) > MAX_PERIODS:
+            periods[:2] = [(periods[0][0], periods[1][1])]
+        self._periods = periods
+
+    def has(self, length: int, number: int) -> bool:
+        """Return whether a window may have been discarded."""
+        for start, end in reversed(self._periods):
+            if start <= number * length:
+                return (number + 1) * length <= end
+        return False
