@@ -98,7 +98,10 @@ class CounterRights:
         if successor is None or not self.has_counters():
             return False
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
-        self._map.keep(self._store.replica, replica_name(successor.extensions), ttl)
+        # The earlier replicas of this directory get a record too, in case it is not used again.
+        earlier = [r for r, key in self._adopted.items() if not key and r not in self._heirs]
+        for replica in (self._store.replica, *earlier):
+            self._map.keep(replica, replica_name(successor.extensions), ttl)
         return True
 
     def give_back(self, original: Claim) -> None:

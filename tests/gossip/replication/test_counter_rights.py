@@ -43,6 +43,20 @@ def test_restarted_process_inherits_rights_of_its_predecessor():
     assert len(records) == 1, "records of earlier processes must be deleted"
 
 
+def test_late_transfer_to_a_crashed_process_follows_the_heir_that_has_left():
+    sim = cluster_with_stock()
+    sim.partition({"n0"})
+    sim["n0"].bounded("stock").transfer(7, "n1")
+    sim["n1"].crash()
+    sim["n1"].restart()
+    sim.run(30.0)
+    sim["n1"].leave()
+    sim.run(5.0)
+    sim.heal()
+    sim.run(30.0)
+    assert rights(sim) == {"n0": 0, "n2": 7}
+
+
 def test_force_leave_transfers_rights_to_executing_member():
     sim = cluster_with_stock()
     sim["n0"].crash()
