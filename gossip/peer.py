@@ -1329,7 +1329,7 @@ class Peer(NamedValues):
 
     def _count_expected(self) -> int | None:
         """Return the number of members whose clocks count, or None while that is unknown."""
-        return len(self._quorum.known_names()) if self._shared.readiness.ready else None
+        return self._quorum.count_voters() if self._shared.readiness.ready else None
 
     def _forget_epoch(self, name: str) -> None:
         """Discard the per-member state for `name`, which has failed, left or restarted."""

@@ -205,6 +205,12 @@ class Quorum:
         """Return the names of the members that are expected by default."""
         return self._known.keys() | self._remembered.keys()
 
+    def count_voters(self) -> int:
+        """Return the number of known members, or the configured number if that is higher."""
+        expected = self._expected or 0
+        configured = expected if isinstance(expected, int) else len(expected)
+        return max(len(self.known_names()), configured)
+
     def _forget_remembered(self, now: int) -> None:
         self._remembered = {}
         self.update(now)

@@ -183,7 +183,7 @@ class Exemptions:
             since = max(boot.started, now - TRUSTED_AFTER_NS)
             wrong = {self._hosts[i].member for i, at in self.wrong_clocks.items() if at >= since}
             expected = {*peer._quorum.known_names(), peer.name}
-            if 2 * len(wrong & expected) > len(expected):
+            if 2 * len(wrong & expected) > max(len(expected), len(host.expected or ())):
                 self._most_clocks_wrong_until = now + SAMPLE_INTERVAL_NS
         if now >= self._next_sample and self.updates:
             self._sample(now)
@@ -294,8 +294,7 @@ class Exemptions:
     def lanes_were_shared(self, last_change: int) -> bool:
         """Return whether a counter that was last changed at `last_change` may have lost increments.
 
-        Counters are exact with a single exception: the data directories of all acceptors of a
-        parked lane were cloned.
+        That requires the data directories of all acceptors of a parked lane to be cloned.
         """
         shared = any(
             at <= last_change and guards and guards <= self.copied for at, guards in self._parked

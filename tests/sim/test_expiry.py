@@ -11,6 +11,7 @@ from coterie.gossip.replication.expiry import EXPIRED_RETENTION_NS
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.invariants.oracle import Oracle
+from coterie.sim.plans.actions import configure
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.swarm import draw
 
@@ -98,6 +99,22 @@ def test_restarted_member_hides_entries_that_expired_while_it_was_down():
     sim.run(300)
     assert sessions(sim) == [{}] * 3
     sim.check()
+
+
+def test_last_of_three_expected_members_is_no_majority_of_clocks():
+    sim = Simulation(nodes=3, seed=1, boot=False)
+    for node in sim.nodes:
+        configure(sim, node.name, expects_all=True)
+    sim.boot()
+    sim.run(15)
+    sim["n0"].map("sessions").put("k", 1, ttl=7200)
+    for name in ("n0", "n1"):
+        sim[name].leave()
+        sim.run(5)
+    sim["n2"].skew(86400)
+    sim.run(800)
+    sim["n2"].skew(0)
+    assert sessions(sim) == [{"k": 1}]
 
 
 def add_random_ttls(patch):
