@@ -10,7 +10,7 @@ from .orset import EWFlag, ORSet
 from .paths import kinds, section
 from .registers import LWWMap
 from .store import INTERNAL, Store
-from .values import element_to_key
+from .values import DELETED, element_to_key
 
 
 def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
@@ -36,6 +36,21 @@ def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[by
         else:
             raise ValueError(f"{name!r} is a {kind.NAME}, which has no keys")
     return found
+
+
+def delete_map_key(store: Store, name: str, key: Any) -> bool:
+    """Write a tombstone for `key` if `name` is a map, and return whether it is.
+
+    Unlike a removal, the tombstone also wins over an older put that `store` has not seen.
+    """
+    start = encode_component(encode_key(name))
+    if key is None or [*kinds(store.order, start)] != [LWWMap]:
+        return False
+    leaf = section(b"", name, LWWMap) + encode_key(key)
+    entry = store.entries.get(leaf)
+    with store.unlimited():
+        store.change([(leaf, DELETED, store.clock.tick(entry[0][0] if entry else 0))], ())
+    return True
 
 
 def remove_counter_tombstones(store: Store, name: str, key: Any, *, prefix: bool) -> None:

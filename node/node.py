@@ -20,7 +20,7 @@ import trio
 
 from coterie import gossip
 from coterie.crdt import CausalContext, Replicated
-from coterie.crdt.erasure import keys_to_erase, write_barrier
+from coterie.crdt.erasure import delete_map_key, keys_to_erase, write_barrier
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.mutation_lock import mutator
 from coterie.crdt.store import DROP_SLICE_LEAVES
@@ -745,6 +745,7 @@ class Node(TypedValues):
         runtime, deadline = self._runtime, trio.current_time() + timeout
         target = ErasureTarget(name, key, prefix)
         sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
+        runtime.apply(delete_map_key, runtime.active_peer().store, name, None if prefix else key)
         keys = self._store_keys_to_erase(target)
         for start in range(0, len(keys), DROP_SLICE_LEAVES):
             runtime.apply(

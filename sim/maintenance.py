@@ -7,7 +7,12 @@ from __future__ import annotations
 
 from coterie.crdt import CausalContext, LWWMap
 from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
-from coterie.crdt.erasure import keys_to_erase, remove_counter_tombstones, write_barrier
+from coterie.crdt.erasure import (
+    delete_map_key,
+    keys_to_erase,
+    remove_counter_tombstones,
+    write_barrier,
+)
 from coterie.crdt.fragment import Entry
 from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
@@ -23,11 +28,12 @@ from coterie.sim.node_handle import Handle
 def erase(node: Handle, name: str, key: str | None) -> bool:
     """Erase a value or one of its keys. Return False if there is nothing to erase."""
     store = node._unpaused_peer().store
+    is_deleted = delete_map_key(store, name, key)
     try:
         keys = keys_to_erase(store, name, key, prefix=False)
     except ValueError:  # This type of value has no keys.
-        return False
-    if not store.remove(keys):
+        return is_deleted
+    if not store.remove(keys) and not is_deleted:
         return False
     replica, counter = write_barrier(store)
     node._driver.erasures[name] = (replica, counter), key

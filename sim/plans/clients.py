@@ -32,6 +32,11 @@ class Client:
         self._peer = host.process
         self._oracle.prepare(host)
         self._updates = self._peer.context().last(self._peer.store.replica)
+        self._erases_map_key = (
+            step.do == "erase"
+            and "key" in step.arguments
+            and self._peer.names().get(step.arguments["name"]) == "map"
+        )
         self._before = {cell: self._read(cell) for cell in self._affected_cells()}
 
     def after_step(self) -> None:
@@ -88,6 +93,8 @@ class Client:
                 )
             for key, noted in (("in", amount), ("out", -amount)):
                 yield Change(Cell(ValuePath("map", LEDGER), key), Effect.WRITE, noted)
+        elif self._erases_map_key:
+            yield from _simple_changes("delete", ValuePath("map", arguments["name"]), arguments)
         elif do in ("clear", "drop", "erase") or arguments.get("type") == "ormap":
             yield from self._removed()
         else:

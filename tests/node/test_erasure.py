@@ -7,7 +7,9 @@ import trio
 from coterie.crdt import CausalContext, HybridClock, LWWMap, Store
 from coterie.crdt.erasure import write_barrier
 from coterie.node.storage.erasure import wait_until_erased
+from coterie.sim.app import SimulatedCluster
 from tests.gossip.conversation import VirtualNetwork, where
+from tests.node.coordination.test_sharded_faults import simulated
 
 
 async def confirms(store, seen):
@@ -44,3 +46,21 @@ async def test_member_does_not_confirm_while_the_key_is_in_its_delta_log(autojum
     assert not await confirms(store, ["b", 1])
     store.cut(store.context.copy())
     assert await confirms(store, ["b", 1])
+
+
+@simulated
+async def test_erased_map_key_stays_erased_when_an_older_put_returns():
+    async with SimulatedCluster(3, seed=1) as cluster:
+        await cluster.converged(timeout=30)
+        cluster["n0"].map("people")["ann"] = "address"
+        await cluster.converged(timeout=30)
+        cluster.partition({"n2"})
+        cluster["n2"].map("people")["ann"] = "older put"
+        await trio.sleep(1)
+        cluster.crash("n2")
+        cluster.heal()
+        assert "n2" in (await cluster["n0"].erase("people", "ann", timeout=10)).waiting
+        await cluster.restart("n2")
+        await cluster.converged(timeout=60)
+        assert [cluster[name].map("people").get("ann") for name in cluster.names] == [None] * 3
+        assert (await cluster["n0"].erase("people", "ann")).complete
