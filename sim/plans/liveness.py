@@ -17,7 +17,6 @@ from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.announced_data import HOLDER_TIMEOUT_NS
 from coterie.gossip.coordination import services
-from coterie.sim.driver import INITIAL_SECRET_NAME
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -66,17 +65,16 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
 
 
 def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
-    """Restart the nodes that were configured with a secret which the cluster has lost since.
+    """Restart the nodes that were configured with a secret which is no longer valid.
 
-    A new secret is lost with the disks of all members that had it. Return whether any node was
-    restarted.
+    An operator may have removed the secret just after the node started, or the secret was lost with
+    the disks of all members that had it. Return whether any node was restarted.
     """
-    driver = sim._driver
-    valid = driver.secret_of(INITIAL_SECRET_NAME), driver._configured_secret()
+    valid = sim._driver._configured_secret()
     names = [
         name
         for name, peer in _peers(sim, core)
-        if not peer.keys.ring.version and peer.keys.secret not in valid
+        if not peer.keys.ring.version and peer.keys.secret != valid
     ]
     for name in names:
         sim[name].crash()
