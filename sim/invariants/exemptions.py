@@ -7,7 +7,7 @@ how often each exemption was granted.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import NamedTuple
@@ -44,6 +44,8 @@ class Boot:
     stepped_at: int = 0
     peak_wall: int = 0
     """The highest reading of the process's wall clock."""
+    had_wrong_time: bool = False
+    """Whether the process has had a wrong wall clock, or has followed another member's clock."""
     exited: int | None = None
     has_left: bool = False
     lost_power: bool = False
@@ -101,6 +103,10 @@ class Exemptions:
         """The data directories for which a process has been started from a copy."""
         self._parked: list[tuple[int, set[object]]] = []
         """For each graceful stop, its time and the directories that guard the parked lanes."""
+        self._directories: dict[str, object | None] = {}
+        """The data directory of each replica."""
+        self._unreliable: set[object | None] = {None}
+        """The directories in which a process has left, or may have exited without being saved."""
         self._left_at: dict[str, int] = {}
         """The time at which each replica began to leave."""
         self.wrong_clocks: dict[int, int] = {}
@@ -115,7 +121,7 @@ class Exemptions:
         directory = None if host.diskless else host.disk.identity
         boot = self.boots[host.index] = Boot(host, peer, directory, now)
         boot.has_faulty_disk = not host.disk.is_healthy
-        previous = self._last_in.get(directory)
+        previous, self._directories[peer.store.replica] = self._last_in.get(directory), directory
         if previous is None or host.disk.is_copy:
             if now:
                 self._blank_starts.append(now)
@@ -136,7 +142,10 @@ class Exemptions:
             self._peaks.append(boot.peak_wall)
             self._former_names.setdefault(boot.directory, set()).add(boot.peer.name)
             is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER_NS
-            self._exits_without_disk |= boot.directory is None or boot.has_faulty_disk or is_young
+            is_unsaved = boot.directory is None or boot.has_faulty_disk or is_young
+            self._exits_without_disk |= is_unsaved
+            if is_unsaved or boot.has_left:
+                self._unreliable.add(boot.directory)
 
     def on_leave(self, host: Host, now: int) -> None:
         """Record the start of a graceful leave, which may park the process's counter lanes."""
@@ -176,8 +185,7 @@ class Exemptions:
         if boot.has_paused_write and not host.paused:
             boot.has_paused_write, boot.resumed_at = False, now
         boot.stepped_at, boot.peak_wall = now, max(boot.peak_wall, host.clocks.wall())
-        if abs(host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
-            self.wrong_clocks[host.index] = now
+        self._record_clock(boot, now)
         if self.wrong_clocks and now > self._most_clocks_wrong_until and peer.readiness.ready:
             # A process keeps using a remote clock reading until it requests a new reading.
             since = max(boot.started, now - TRUSTED_AFTER_NS)
@@ -187,6 +195,12 @@ class Exemptions:
                 self._most_clocks_wrong_until = now + SAMPLE_INTERVAL_NS
         if now >= self._next_sample and self.updates:
             self._sample(now)
+
+    def _record_clock(self, boot: Boot, now: int) -> None:
+        if abs(boot.host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
+            self.wrong_clocks[boot.host.index] = now
+        if self.wrong_clocks:
+            boot.had_wrong_time |= _may_have_wrong_time(boot)
 
     def _sample(self, now: int) -> None:
         self._next_sample = now + SAMPLE_INTERVAL_NS * len(self._hosts) ** 2
@@ -202,8 +216,7 @@ class Exemptions:
     def origin(self, host: Host, dot: Dot, now: int) -> Origin:
         """Return the origin of a write that the process of `host` has just made."""
         # A paused process can write without taking a step, so check its clock here too.
-        if abs(host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
-            self.wrong_clocks[host.index] = now
+        self._record_clock(self.boots[host.index], now)
         if not self._samples:
             self._sample(now)
         self.boots[host.index].has_paused_write |= host.paused
@@ -229,6 +242,11 @@ class Exemptions:
         # Ignore clocks that were too far ahead to be followed at any time during the run.
         near = [min(each, bound) for each in peaks if each <= bound + host.clocks.elapsed]
         return wall, max([peak, *near]) + SECOND // 1000
+
+    def may_show_wrong_expiry(self, reader: Boot, writers: Iterable[Boot]) -> bool:
+        """Return whether `reader` may hide or show an entry of `writers` at the wrong time."""
+        is_wrong = _may_have_wrong_time(reader) or any(each.had_wrong_time for each in writers)
+        return self._grant("the time of the reader or a writer was wrong", is_wrong)
 
     def most_clocks_were_wrong(self, since: int) -> bool:
         """Return whether a member relied on a majority of wrong clocks at or after `since`."""
@@ -321,13 +339,24 @@ class Exemptions:
         if self._grant("a transfer may have arrived after the horizon", is_late):
             return True
         current = {host.disk.identity for host in self._hosts}
-        is_lost = bool(self.copied or self._last_in.keys() - current or self._exits_without_disk)
-        return self._grant("rights were lost with a directory", is_lost)
+        is_any_lost = bool(
+            self.copied or self._last_in.keys() - current or self._exits_without_disk
+        )
+        # After a crash, the heir is in the same directory. Otherwise any member may be the heir.
+        intact = current - self.copied - self._unreliable
+        is_affected = any(self._directories.get(replica) not in intact for replica in holders)
+        return self._grant("rights were lost with a directory", is_any_lost and is_affected)
 
     def _grant(self, reason: str, applies: bool) -> bool:
         if applies:
             self._report.exempt(reason)
         return applies
+
+
+def _may_have_wrong_time(boot: Boot) -> bool:
+    """Return whether a process has a wrong wall clock, or follows the clock of another member."""
+    is_following = boot.peer._clock._followed_offset is not None
+    return is_following or abs(boot.host.clocks.error) > MIN_CLOCK_STEP_NS // 2
 
 
 def _lists(observer: Boot, boot: Boot) -> bool:

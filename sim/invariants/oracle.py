@@ -212,7 +212,7 @@ class Oracle:
         receipts = self.prepare(host)
         cells, receipts.unchecked = self.histories if everything else receipts.unchecked, {}
         for cell in cells:
-            self._check(host, receipts, cell, now, clock_is_right=not self._exemptions.wrong_clocks)
+            self._check(host, receipts, cell, now, is_corrected=False)
 
     def check_converged(self, core: Sequence[Host], now: int) -> None:
         """Check the final state of members that have converged."""
@@ -226,7 +226,7 @@ class Oracle:
                 for cell, bit in call.operations:
                     receipts.complete[cell] |= bit
             for cell in self.histories:
-                self._check(host, receipts, cell, now, clock_is_right=2 * wrong < len(core))
+                self._check(host, receipts, cell, now, is_corrected=2 * wrong < len(core))
 
     def stranded_rights(self, core: Sequence[Host]) -> Iterator[str]:
         """Yield a description of each bounded counter whose rights do not add up to its value."""
@@ -251,8 +251,9 @@ class Oracle:
         return holders - {host.process.store.replica for host in core}
 
     def _check(
-        self, host: Host, receipts: Receipts, cell: Cell, now: int, *, clock_is_right: bool
+        self, host: Host, receipts: Receipts, cell: Cell, now: int, *, is_corrected: bool
     ) -> None:
+        """Check one cell. With `is_corrected`, wrong clocks must have been outvoted by now."""
         history, kind = self.histories[cell], cell.place.kind
         value = self._open(receipts, cell.place)
         if value is None or self._is_exempt(cell, history, now):
@@ -266,7 +267,7 @@ class Oracle:
         elif kind in ("map", "register"):
             invariant = "winner"
             found = value.value if cell.key is None else value.get(cell.key, ABSENT)
-            expected = self._check_winner(history, seen, found, now, clock_is_right=clock_is_right)
+            expected = self._check_winner(receipts.boot, history, seen, found, now, is_corrected)
         else:
             invariant = "elements"
             found = value.value if cell.key is None else cell.key in value
@@ -280,17 +281,17 @@ class Oracle:
             self._report(invariant, host.name, now, detail)
 
     def _check_winner(
-        self, history: History, seen: Seen, found: Any, now: int, *, clock_is_right: bool
+        self, reader: Boot, history: History, seen: Seen, found: Any, now: int, is_corrected: bool
     ) -> str:
         """Return "" if the key may have the value `found`, or else describe the allowed values."""
         exemptions, allowed = self._exemptions, []
-        expiring = [each.origin.at for each in history.operations if each.expiry is not None]
-        has_ttl = bool(expiring)
-        if has_ttl and exemptions.most_clocks_were_wrong(min(expiring)):
+        expiring = [each.origin for each in history.operations if each.expiry is not None]
+        if expiring and exemptions.most_clocks_were_wrong(expiring[0].at):
             return ""
-        slack = exemptions.slack
-        latest = now + slack if clock_is_right else FOREVER
-        time = Timeline(now - slack, latest, has_ttl and bool(exemptions.wrong_clocks))
+        writers, slack = [origin.boot for origin in expiring], exemptions.slack
+        is_wrong = bool(writers) and exemptions.may_show_wrong_expiry(reader, writers)
+        latest = FOREVER if is_wrong and not is_corrected else now + slack
+        time = Timeline(now - slack, latest, is_wrong)
         for winner in history.winners(seen, time, partial(exemptions.outlived_tombstone, now=now)):
             if values_equal(winner, found) or (winner is ABSENT and found is None):
                 return ""

@@ -269,10 +269,14 @@ class ShardingChecker:
     # Expiry.
 
     def _must_have_expired(self, write: Write, at: int) -> bool:
-        if not write.ttl or write.acked_at is None or self._exemptions.wrong_clocks:
+        if not write.ttl or write.acked_at is None:
             return False
         # A second executor may have received the write later.
-        return at > write.acked_at + write.ttl + MAX_WRITE_AGE_NS + self._exemptions.slack
+        is_over = at > write.acked_at + write.ttl + MAX_WRITE_AGE_NS + self._exemptions.slack
+        if is_over and self._exemptions.wrong_clocks:
+            self._report.exempt("the time of an executor or a replica may have been wrong")
+            return False
+        return is_over
 
     def _may_have_expired(self, write: Write, *, is_final: bool) -> bool:
         """Return whether `write` may be invisible by now.
