@@ -51,7 +51,7 @@ QUICK = {
     "keeps_lent_quota": 1,
     "counts_duplicate_loans": 3,
     "acks_write_before_replication": 15,
-    "applies_retried_increments_twice": 80106,
+    "applies_retried_increments_twice": 351,
 }
 """A sample of the mutants, each with a seed that catches it."""
 
