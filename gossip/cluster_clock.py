@@ -40,8 +40,8 @@ READING_INTERVAL_NS = TRUSTED_AFTER_NS
 """Interval between clock requests to the same member."""
 
 SUFFICIENT_CLOCKS = 8
-"""Number of other clocks to sample as long as they all agree. If any clock differs, all members are
-sampled, so a member with a wrong clock finds the true median.
+"""Number of other clocks to sample as long as they all agree, unless a majority takes more. If any
+clock differs, all members are sampled, so a member with a wrong clock finds the true median.
 """
 
 MAX_CLOCK_STEPS = 64
@@ -85,8 +85,8 @@ class ClockStep(NamedTuple):
     slept: bool
     """Whether the uptime shows that the host was suspended."""
     may_have_slept: bool
-    """Like `slept`, but also true for a forward step of a trusted clock, which looks like a suspend
-    that the uptime has missed. The expiry times from before such a step are not corrected.
+    """Like `slept`, but also true for a forward step of a confirmed clock, which looks like a
+    suspend that the uptime has missed. The expiry times from before such a step are not corrected.
     """
     number: int
     """Counts the steps of this process, starting at 1."""
@@ -129,14 +129,12 @@ class ClusterClock:
         """Whether a majority of the clocks agree with each other but not with the local clock."""
         self._confirmed_offset: int | None = None
         """The offset a majority of the clocks have reached."""
-        self.corrected_at = 0
-        """The last uptime at which all local writes were known to have the correct expiry time."""
         self.changes: tuple[ClockStep, ...] = ()
-        """The steps of the last ten minutes, and earlier ones that still need corrections."""
+        """The latest steps. Old steps still matter, because a later step may undo them."""
         self.step_count = 0
         self._slept = False
-        """Whether the local clock was trusted when it stepped forward. Either it was wrong before,
-        or the uptime missed some time because the host of a virtual machine was suspended.
+        """Whether the local clock was trusted and confirmed when it stepped forward. Either it is
+        wrong now, or the uptime missed some time because a virtual machine was suspended.
         """
 
     def __call__(self) -> int:
@@ -162,7 +160,10 @@ class ClusterClock:
             uptime - self._last_read_at > SUSPEND_THRESHOLD_NS,
         )
         if slept or abs(offset - own) > MIN_CLOCK_STEP_NS:
-            previous, was_trusted = self._offset, self.is_trusted
+            self._confirm()
+            previous, confirmed = self._offset, self._confirmed_offset
+            was_confirmed = confirmed is not None and previous >= confirmed - MIN_CLOCK_STEP_NS
+            self._slept = self.is_trusted and was_confirmed and offset > own + MIN_CLOCK_STEP_NS
             self._own_offset, self._last_read_at, self._stable_since, self._followed_offset = (
                 offset,
                 uptime,
@@ -172,7 +173,6 @@ class ClusterClock:
             self._others, self._next_request_at, self._agreed = {}, {}, False
             self._outvoted = False
             self._confirmed_offset = None if slept else self._confirmed_offset
-            self._slept = was_trusted and offset > own + MIN_CLOCK_STEP_NS
             self._record_step(previous, slept=slept, may_have_slept=slept or self._slept)
         return uptime, wall
 
@@ -186,20 +186,16 @@ class ClusterClock:
     ) -> None:
         """Record a step if the host was suspended or the offset has moved away from `before`."""
         if slept or abs(self._offset - before) > MIN_CLOCK_STEP_NS:
-            now = self._last_read_at
-            # A step that was taken for a suspend is never corrected, and may be undone much later.
-            recent = [
-                step
-                for step in self.changes
-                if now - step.at < TRUSTED_AFTER_NS
-                or step.at > self.corrected_at
-                or (step.may_have_slept and not step.slept)
-            ]
             self.step_count += 1
-            self.changes = (
-                *recent[-MAX_CLOCK_STEPS:],
-                ClockStep(now, self._next_event(), before, slept, may_have_slept, self.step_count),
+            step = ClockStep(
+                self._last_read_at,
+                self._next_event(),
+                before,
+                slept,
+                may_have_slept,
+                self.step_count,
             )
+            self.changes = (*self.changes[-MAX_CLOCK_STEPS:], step)
 
     # Queries for entry expiry.
 
@@ -260,7 +256,7 @@ class ClusterClock:
             return False
         clocks = [self._own_offset, *(clock.offset for clock in self._others.values())]
         agreeing = sum(abs(offset - self._offset) <= MIN_CLOCK_STEP_NS for offset in clocks)
-        return self._agreed or 2 * agreeing > expected or len(clocks) >= expected
+        return 2 * agreeing > expected or len(clocks) >= expected
 
     def _confirm(self) -> None:
         """Update the time a majority of the clocks have reached, if enough are known."""
@@ -270,7 +266,7 @@ class ClusterClock:
         clocks = sorted(
             [self._own_offset, *(c.offset for c in self._others.values())], reverse=True
         )
-        majority = len(clocks) if self._agreed else expected // 2 + 1
+        majority = expected // 2 + 1
         if majority <= len(clocks):
             self._confirmed_offset = clocks[majority - 1]
 
@@ -307,7 +303,11 @@ class ClusterClock:
 
     def request_reading(self, name: str) -> Reading | None:
         """Return a request to piggyback on a probe of `name`, or None if no reading is needed."""
-        is_redundant = self._agreed and name not in self._others
+        is_redundant = (
+            self._agreed
+            and name not in self._others
+            and 2 * (len(self._others) + 1) > (self._expected() or 0)
+        )
         if is_redundant or self._last_read_at < self._next_request_at.get(name, 0):
             return None
         self()

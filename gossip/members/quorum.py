@@ -209,7 +209,7 @@ class Quorum:
         """Return the number of known members, or the configured number if that is higher."""
         expected = self._expected or 0
         configured = expected if isinstance(expected, int) else len(expected)
-        return max(len(self.known_names()), configured)
+        return max(len(self._known) + len(self._remembered), configured)
 
     def _forget_remembered(self, now: int) -> None:
         self._remembered = {}

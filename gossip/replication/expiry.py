@@ -103,10 +103,11 @@ class EntryExpiry:
 
     def _on_clock_step(self, now: int) -> None:
         """Schedule an expiry pass and a correction after a clock step or a host sleep."""
-        self._changes = self._clock.changes
-        if any(change.slept for change in self._changes):
+        handled, self._changes = self._changes[-1:], self._clock.changes
+        steps = [each for each in self._changes if not handled or each.number > handled[0].number]
+        if any(step.slept for step in steps):
             self._untrusted_writes = self._store.context.copy()
-        if any(change.may_have_slept for change in self._changes):
+        if any(step.may_have_slept for step in steps):
             self._slept_after = self._store.context.last(self._store.replica)
         self._timers.set("expire", now + MILLISECOND, self._expire_slice)
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
@@ -219,8 +220,6 @@ class EntryExpiry:
                     store.change(writes, ())
         if self._keys_to_correct:
             self._timers.set("correct", now + MILLISECOND, self._correct)
-        elif not self._needs_confirmation:
-            self._clock.corrected_at = self._clock.uptime
 
 
 NO_WRITE = (0, "", 0, None)

@@ -243,3 +243,13 @@ def test_pause_of_both_local_clocks_needs_no_expiry_correction():
     clocks.exchange()
     assert clocks.offsets() == [0, 0]
     assert clocks.members["b"].net_step(clocks.members["b"].steps_since(7)) == 0
+
+
+def test_agreeing_clocks_confirm_the_time_only_as_a_majority():
+    clock = ClusterClock(lambda: 10**18, lambda: 0, lambda: 1, expected=lambda: 21)
+    for number in range(10):
+        assert not clock.confirmed()
+        request = clock.request_reading(f"n{number}")
+        clock.on_reading(f"n{number}", clock.respond(request.request_id))
+    assert clock.confirmed() == 10**18
+    assert clock.request_reading("n10") is None

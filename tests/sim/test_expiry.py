@@ -117,6 +117,30 @@ def test_last_of_three_expected_members_is_no_majority_of_clocks():
     assert sessions(sim) == [{"k": 1}]
 
 
+def test_clock_that_is_set_back_long_after_a_sleep_shortens_no_entry():
+    sim = converged_cluster()
+    sim["n2"].map("sessions").put("k", 1, ttl=7200)
+    sim.partition({"n2"})
+    sim["n2"].jump(86400, monotonic=True)
+    sim.run(700)
+    sim["n2"].skew(0)
+    sim.heal()
+    sim.run(60)
+    assert sessions(sim) == [{"k": 1}] * 3
+
+
+def test_entry_is_corrected_after_the_clock_was_behind_for_a_long_time():
+    sim = converged_cluster()
+    sim.partition({"n2"})
+    sim["n2"].skew(-3600)
+    sim.run(660)
+    sim["n2"].map("sessions").put("k", 1, ttl=3000)
+    sim["n2"].skew(0)
+    sim.heal()
+    sim.run(60)
+    assert sessions(sim) == [{"k": 1}] * 3
+
+
 def add_random_ttls(patch):
     """Give a random TTL to half of the writes that support a TTL."""
     # The oracle knows only the TTLs in the plan, so disable it. The `kept` and `gone` checkers also

@@ -3,7 +3,7 @@
 import pytest
 
 from coterie.crdt import PNCounter
-from coterie.crdt.erasure import keys_to_erase, remove_counter_tombstones
+from coterie.crdt.erasure import keys_to_erase, remove_invisible_leaves
 from coterie.sim import Simulation
 from tests.gossip.replication.test_baselines import restart_and_write
 
@@ -124,7 +124,7 @@ def test_erase_removes_tombstone_in_unowned_lane(name, prefix):
     assert store.remove(keys_to_erase(store, name, None, prefix=prefix))
     sim.run(30.0)
     assert any(b"visits" in key for key in store.entries)
-    remove_counter_tombstones(store, name, None, prefix=prefix)
+    remove_invisible_leaves(store, name, None, prefix=prefix)
     sim.run(30.0)
     for node in sim.nodes:
         assert not any(b"visits" in key for key in node._peer().store.entries)
