@@ -14,7 +14,7 @@ from .values import DELETED, element_to_key
 
 
 def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
-    """Return the keys of the visible leaves to erase.
+    """Return the keys of the leaves to erase.
 
     Raises:
         ValueError: `key` is combined with `prefix`, or the value `name` has no keys.
@@ -23,7 +23,7 @@ def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[by
         raise ValueError("cannot erase by key and by name prefix at the same time")
     start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
     if key is None:
-        return list(store.keys(start))
+        return [*store.keys(start), *_expired_keys(store, start)]
     found: list[bytes] = []
     for kind in kinds(store.order, start):
         section_prefix = start + bytes([kind.KIND])
@@ -38,13 +38,18 @@ def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[by
     return found
 
 
+def _expired_keys(store: Store, start: bytes) -> list[bytes]:
+    """Return the keys that begin with `start`, and have expired writes that are not dropped yet."""
+    return [key for key in store.ends.hidden if key.startswith(start) and key in store.entries]
+
+
 def delete_map_key(store: Store, name: str, key: Any) -> bool:
-    """Write a tombstone for `key` if `name` is a map, and return whether it is.
+    """Write a tombstone for `key` if `name` is a map or has no type, and return whether it did.
 
     Unlike a removal, the tombstone also wins over an older put that `store` has not seen.
     """
-    start = encode_component(encode_key(name))
-    if key is None or [*kinds(store.order, start)] != [LWWMap]:
+    types = {*kinds(store.order, encode_component(encode_key(name)))}
+    if not isinstance(key, str | bytes) or types - {LWWMap}:
         return False
     leaf = section(b"", name, LWWMap) + encode_key(key)
     entry = store.entries.get(leaf)
@@ -53,11 +58,12 @@ def delete_map_key(store: Store, name: str, key: Any) -> bool:
     return True
 
 
-def remove_counter_tombstones(store: Store, name: str, key: Any, *, prefix: bool) -> None:
-    """Remove the tombstones of erased counters, including those in lanes owned by other replicas.
+def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) -> None:
+    """Remove the expired entries and the counter tombstones of an erased value.
 
-    A tombstone contains the name and totals of its counter, and a lane without an owner would
-    retain it forever. Call this only after all members have seen the erasure.
+    A member can hold an expired entry that the erasing member has dropped already. A tombstone
+    contains the name and totals of its counter, and a lane without an owner would retain it
+    forever. Call this only after all members have seen the erasure.
     """
     start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
     if key is not None:
@@ -65,6 +71,7 @@ def remove_counter_tombstones(store: Store, name: str, key: Any, *, prefix: bool
             # Only set elements have other types, and sets contain no counters.
             return
         start += bytes([ORMap.KIND]) + encode_component(encode_key(key))
+    store.remove([leaf for leaf in _expired_keys(store, start) if not store.shown(leaf)])
     for tombstones in [*store.lanes.tombstones.values()] if store.lanes is not None else ():
         # The tombstone of a later reset stays until it is stable: its owner may not have seen it.
         erased = [

@@ -209,10 +209,15 @@ class ExpiryIndex:
             self.at[key] = end
             # Rebuild the heap when stale items dominate it.
             if len(self._expiry_heap) > 64 + 4 * len(self.at):
-                self.compact()
+                self._rebuild_heap()
 
     def compact(self) -> None:
-        """Drop the stale items of the heap, which hold the keys of removed entries."""
+        """Drop the stale items, which hold the keys of removed entries."""
+        for key in [key for key in self.hidden if key not in self._entries]:
+            del self.hidden[key]
+        self._rebuild_heap()
+
+    def _rebuild_heap(self) -> None:
         self._expiry_heap[:] = sorted((end, key) for key, end in self.at.items())
 
     @property

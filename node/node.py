@@ -745,7 +745,10 @@ class Node(TypedValues):
         runtime, deadline = self._runtime, trio.current_time() + timeout
         target = ErasureTarget(name, key, prefix)
         sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
-        runtime.apply(delete_map_key, runtime.active_peer().store, name, None if prefix else key)
+        peer = runtime.active_peer()
+        # A tombstone contains the key, which the erasure of a sharded entry must not spread.
+        if not prefix and (name in peer.names() or name not in peer.shard_names.by_prefix.values()):
+            runtime.apply(delete_map_key, peer.store, name, key)
         keys = self._store_keys_to_erase(target)
         for start in range(0, len(keys), DROP_SLICE_LEAVES):
             runtime.apply(

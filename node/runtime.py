@@ -30,7 +30,7 @@ import trio
 
 from coterie import gossip
 from coterie.crdt import CrdtError, Guarded
-from coterie.crdt.erasure import remove_counter_tombstones
+from coterie.crdt.erasure import remove_invisible_leaves
 from coterie.gossip.effects import Trouble
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.reconnect import WellKnownPorts
@@ -746,7 +746,7 @@ class Runtime:
         """Handle an `ERASURE_TOPIC` query. Return whether the data is gone from memory and disk."""
         *seen, name, key, prefix = request
         store = self.active_peer().store
-        purge = partial(self.apply, remove_counter_tombstones, store, name, key, prefix=prefix)
+        purge = partial(self.apply, remove_invisible_leaves, store, name, key, prefix=prefix)
         gone = await wait_until_erased(store, self.disk, self.wake_peer, seen, purge)
         if self.on_erase is not None:
             names = self.started_peer().names() if prefix else ()

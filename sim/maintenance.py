@@ -10,7 +10,7 @@ from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
 from coterie.crdt.erasure import (
     delete_map_key,
     keys_to_erase,
-    remove_counter_tombstones,
+    remove_invisible_leaves,
     write_barrier,
 )
 from coterie.crdt.fragment import Entry
@@ -49,7 +49,7 @@ def purge(node: Handle, name: str) -> bool:
     checker = node._driver.checkers.data.lanes
     checker.is_purging = True
     try:
-        remove_counter_tombstones(store, name, key, prefix=False)
+        remove_invisible_leaves(store, name, key, prefix=False)
     finally:
         checker.is_purging = False
     return True

@@ -48,7 +48,7 @@ async def wait_until_erased(
     """Wait until this member has no trace of the data that was removed up to the `mark` in `seen`.
 
     Returns False if the database cannot be rewritten. `save` queues unsaved changes for the disk,
-    and `purge` removes the tombstones of erased counters.
+    and `purge` removes the invisible leaves of the erased value.
     """
     replica, last = seen
     removed = CausalContext([(str(replica), 1, int(last))] if last else [])
@@ -61,6 +61,7 @@ async def wait_until_erased(
     purge()
     await _until_log_is_truncated(store)
     store.history.clear()
+    store.ends.compact()
     save()
     if disk is not None:
         await disk.flush()

@@ -35,7 +35,7 @@ class Client:
         self._erases_map_key = (
             step.do == "erase"
             and "key" in step.arguments
-            and self._peer.names().get(step.arguments["name"]) == "map"
+            and self._peer.names().get(step.arguments["name"], "map") == "map"
         )
         self._before = {cell: self._read(cell) for cell in self._affected_cells()}
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from coterie.crdt import CausalContext, HybridClock, LWWMap, Store
 from coterie.crdt.erasure import write_barrier
+from coterie.node import internal_api
 from coterie.node.storage.erasure import wait_until_erased
 from coterie.sim.app import SimulatedCluster
 from tests.gossip.conversation import VirtualNetwork, where
@@ -48,11 +50,13 @@ async def test_member_does_not_confirm_while_the_key_is_in_its_delta_log(autojum
     assert await confirms(store, ["b", 1])
 
 
+@pytest.mark.parametrize("was_replicated", [True, False])
 @simulated
-async def test_erased_map_key_stays_erased_when_an_older_put_returns():
+async def test_erased_map_key_stays_erased_when_an_older_put_returns(was_replicated):
     async with SimulatedCluster(3, seed=1) as cluster:
         await cluster.converged(timeout=30)
-        cluster["n0"].map("people")["ann"] = "address"
+        if was_replicated:
+            cluster["n0"].map("people")["ann"] = "address"
         await cluster.converged(timeout=30)
         cluster.partition({"n2"})
         cluster["n2"].map("people")["ann"] = "older put"
@@ -64,3 +68,18 @@ async def test_erased_map_key_stays_erased_when_an_older_put_returns():
         await cluster.converged(timeout=60)
         assert [cluster[name].map("people").get("ann") for name in cluster.names] == [None] * 3
         assert (await cluster["n0"].erase("people", "ann")).complete
+
+
+@simulated
+async def test_erasure_removes_expired_entries_that_only_another_member_still_holds():
+    async with SimulatedCluster(2, seed=1) as cluster:
+        await cluster.converged(timeout=30)
+        cluster["n0"].map("people").put("ann", "address", ttl=20)
+        await trio.sleep(2)
+        # A restarted member drops no entry until its clock is trusted.
+        cluster.crash("n1")
+        store = internal_api.peer(await cluster.restart("n1")).store
+        await trio.sleep(100)
+        assert any(b"people" in key for key in store.entries)
+        assert (await cluster["n0"].erase("people")).complete
+        assert not any(b"people" in key for key in (*store.entries, *store.ends.hidden))
