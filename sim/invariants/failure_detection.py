@@ -27,7 +27,7 @@ from coterie.gossip import (
     Timing,
 )
 from coterie.gossip.identity import member_id
-from coterie.gossip.member import Claim, State
+from coterie.gossip.member import Claim, State, replica_name
 from coterie.gossip.peer import MIN_SHARD_HANDOFF_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -65,7 +65,8 @@ class SuspicionsChecker:
         """The last reported state of each member and the local time at which it joined, by the
         observer's host and boot and the member's name.
         """
-        self._known_exits: set[tuple[int, str, int]] = set()
+        self._known_exits: set[tuple[int, str]] = set()
+        """The exits that each host has been told of, as the host and the replica."""
         self.is_timer_step = False
         """Whether the current step was triggered by a timer, as opposed to a datagram."""
 
@@ -76,7 +77,7 @@ class SuspicionsChecker:
 
     def on_exit_reported(self, host: Host, about: Claim) -> None:
         """Record a process exit reported to `host` by the operating system."""
-        self._known_exits.add((host.index, about.name, about.epoch))
+        self._known_exits.add((host.index, replica_name(about.extensions)))
 
     def on_step(self, host: Host, peer: Peer, clock: int) -> None:
         """Record the time of a step, and any change in the size of the member table."""
@@ -154,7 +155,7 @@ class SuspicionsChecker:
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             # If a single failure declaration suffices, any accuser is believed immediately.
             return
-        if (host.index, claim.name, claim.epoch) in self._known_exits:
+        if (host.index, replica_name(claim.extensions)) in self._known_exits:
             # A process that is known to have exited cannot refute, so there is no need to wait.
             return
         case = cases[0]
