@@ -184,7 +184,7 @@ class Exemptions:
         boot = self.boots[host.index]
         if boot.has_paused_write and not host.paused:
             boot.has_paused_write, boot.resumed_at = False, now
-        boot.stepped_at, boot.peak_wall = now, max(boot.peak_wall, host.clocks.wall())
+        boot.stepped_at = now
         self._record_clock(boot, now)
         if self.wrong_clocks and now > self._most_clocks_wrong_until and peer.readiness.ready:
             # A process keeps using a remote clock reading until it requests a new reading.
@@ -197,6 +197,7 @@ class Exemptions:
             self._sample(now)
 
     def _record_clock(self, boot: Boot, now: int) -> None:
+        boot.peak_wall = max(boot.peak_wall, boot.host.clocks.wall())
         if abs(boot.host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
             self.wrong_clocks[boot.host.index] = now
         if self.wrong_clocks:
