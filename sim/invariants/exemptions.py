@@ -44,6 +44,8 @@ class Boot:
     stepped_at: int = 0
     peak_wall: int = 0
     """The highest reading of the process's wall clock."""
+    last_wall: int = 0
+    """The latest reading of the process's wall clock."""
     had_wrong_time: bool = False
     """Whether the process has had a wrong wall clock, or has followed another member's clock."""
     exited: int | None = None
@@ -90,7 +92,7 @@ class Exemptions:
         self._former_names: dict[object, set[str]] = {}
         """The member names of the processes that have exited, by data directory."""
         self._peaks: list[int] = []
-        """The highest wall clock reading of each process that has exited."""
+        """The last wall clock reading before each exit, backward step and large forward step."""
         self._exits_without_disk = False
         """Whether a process has exited that may not be recorded in any data directory."""
         self._samples: list[Sample] = []
@@ -139,7 +141,7 @@ class Exemptions:
         boot = self.boots.get(host.index)
         if boot is not None and boot.exited is None:
             boot.exited, boot.lost_power = now, not host.powered
-            self._peaks.append(boot.peak_wall)
+            self._peaks.append(boot.last_wall)
             self._former_names.setdefault(boot.directory, set()).add(boot.peer.name)
             is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER_NS
             is_unsaved = boot.directory is None or boot.has_faulty_disk or is_young
@@ -197,7 +199,10 @@ class Exemptions:
             self._sample(now)
 
     def _record_clock(self, boot: Boot, now: int) -> None:
-        boot.peak_wall = max(boot.peak_wall, boot.host.clocks.wall())
+        wall = boot.host.clocks.wall()
+        if not 0 <= wall - boot.last_wall <= MAX_DRIFT_NS:
+            self._peaks.append(boot.last_wall)
+        boot.last_wall, boot.peak_wall = wall, max(boot.peak_wall, wall)
         if abs(boot.host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
             self.wrong_clocks[boot.host.index] = now
         if self.wrong_clocks:
@@ -239,7 +244,7 @@ class Exemptions:
         wall = host.clocks.wall()
         peak = max(wall, self.boots[host.index].peak_wall if host.index in self.boots else 0)
         bound = peak + MAX_DRIFT_NS
-        peaks = (*self._peaks, *(boot.peak_wall for boot in self.boots.values()))
+        peaks = (*self._peaks, *(boot.last_wall for boot in self.boots.values()))
         # Ignore clocks that were too far ahead to be followed at any time during the run.
         near = [min(each, bound) for each in peaks if each <= bound + host.clocks.elapsed]
         return wall, max([peak, *near]) + SECOND // 1000
