@@ -337,8 +337,10 @@ class Membership:
 
     def _update_member(self, claim: Claim, known: Claim, now: int, *, second_hand: bool) -> None:
         """Apply a claim that overrides the `known` claim about the same member."""
-        if known.key != claim.key and self._has_new_name(claim):
-            return
+        if known.key != claim.key:
+            tombstone = self._tombstones.last_version(claim) or (0, 0)
+            if self._has_new_name(claim) or claim.order[:2] < tombstone:
+                return
         if claim.state is State.LEFT and claim.accuser and known.state not in _FORCE_LEAVE_STATES:
             # A force-leave does not apply to a member that is alive in the local view.
             return

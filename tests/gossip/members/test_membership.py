@@ -256,6 +256,16 @@ def test_rename_retires_the_previous_name() -> None:
     table.check()
 
 
+def test_stale_claim_of_a_reaped_member_does_not_replace_another_holder_of_its_name() -> None:
+    table = Table(timing=Timing(verdicts=1))
+    table.hear(bob(epoch=9), claim("bob-2", epoch=10, holder="bob"))
+    # Another process takes the new name, so only the tombstone remembers the first process.
+    table.hear(claim("bob-2", state=LEFT, epoch=10, holder="bob"))
+    table.hear(claim("bob-2", epoch=20, holder="heir"))
+    table.hear(claim("bob", state=LEFT, epoch=1, holder="other"), bob(epoch=8))
+    assert table.state("bob") is LEFT
+
+
 def test_previous_name_is_ignored_after_a_rename() -> None:
     table = Table()
     table.hear(claim("bob-3", epoch=3, holder="bob"), claim("bob-2", epoch=2, holder="bob"))
