@@ -242,6 +242,12 @@ class Oracle:
             if sum(rights) < value or (sum(rights) > value and not may_exceed):
                 yield f"{cell} is {value}, but the members hold the rights {rights}"
 
+    def may_have_debts(self, place: ValuePath) -> bool:
+        """Return whether a process may have spent rights of `place` that went to another heir."""
+        if self._duplications[place]:
+            self._report.exempt("rights were lost in a crash or given to two processes")
+        return bool(self._duplications[place])
+
     def exited_rights_holders(self, core: Sequence[Host]) -> set[str]:
         """Return the replicas that have rights, but belong to no running process."""
         receipts = self.prepare(core[0])

@@ -57,6 +57,14 @@ class OwnWriteCheck:
         do, arguments = self._step.do, self._step.arguments
         self._checkers.report.checked("own-write")
         expected, found = EXPECTED_AFTER[do](self._before, arguments), self._read()
+        has_no_rights = self._target.kind == BoundedCounter.NAME and self._before == 0
+        # An increment first repays what the process has spent beyond its rights.
+        if (
+            has_no_rights
+            and found < expected
+            and self._checkers.oracle.may_have_debts(self._target)
+        ):
+            return
         if not values_equal(found, expected):
             detail = f"after {do} of {dict(arguments)}: got {found!r:.200}, not {expected!r:.200}"
             self._checkers.report_stale_read(self._host.name, self._now, detail)
