@@ -226,6 +226,7 @@ class ServiceCatalog:
         """
         if not self._durable:
             self._local_records.clear()
+            self._keys_to_restore.clear()
             self._store.remove(
                 [
                     self._map.full(key)
