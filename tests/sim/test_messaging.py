@@ -138,3 +138,19 @@ def test_converged_core_has_delivered_all_broadcasts() -> None:
     outcome = run_plan(Plan(nodes=3, seconds=30.0, seed=FULL_CORE_SEED, settle=60.0, steps=steps))
     assert outcome.violations == ()
     assert outcome.simulation.unheard() == []
+
+
+def test_clone_that_keeps_its_name_still_delivers_its_earlier_broadcasts():
+    sim = Simulation(nodes=3, seed=1)
+    sim.run(5.0)
+    sim["n2"].leave()
+    sim.run(5.0)
+    sim.cut([("n1", "n2"), ("n2", "n1")], name="original")
+    sim["n2"].restart(disk=sim["n1"].snapshot())
+    sim.run(0.1)
+    sim.cut([("n2", "n0")], name="receiver")
+    sim["n2"].broadcast("news", 1)
+    sim.run(0.1)
+    sim.heal()
+    sim.run(30.0)
+    assert sim["n0"].heard("news") == [("n2", 1)]
