@@ -747,7 +747,8 @@ class Node(TypedValues):
         sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
         peer = runtime.active_peer()
         # A tombstone contains the key, which the erasure of a sharded entry must not spread.
-        if not prefix and (name in peer.names() or name not in peer.shard_names.by_prefix.values()):
+        is_sharded = name in peer.shard_names.by_prefix.values() and name not in peer.names(name)
+        if not prefix and not is_sharded:
             runtime.apply(delete_map_key, peer.store, name, key)
         keys = self._store_keys_to_erase(target)
         for start in range(0, len(keys), DROP_SLICE_LEAVES):
