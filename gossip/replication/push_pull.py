@@ -268,7 +268,8 @@ class Replication:
         elif store.log or store.unlogged:
             self.stability.schedule_truncation(now)
         if remote_hash == local_hash:
-            self._differs_since.pop(name, None)
+            if name in self._differs_since:
+                del self._differs_since[name]
             return
         if NOT_HASHED in (remote_hash[CONTEXT_HASH_BYTES:], local_hash[CONTEXT_HASH_BYTES:]):
             return

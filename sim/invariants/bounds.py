@@ -12,6 +12,7 @@ from coterie.crdt.store import MAX_BASELINES, Store
 from coterie.gossip import Peer
 from coterie.gossip.auto_naming import MAX_CONFLICTS
 from coterie.gossip.cluster_clock import MAX_CLOCK_STEPS
+from coterie.gossip.coordination.discarded_windows import MAX_PERIODS
 from coterie.gossip.coordination.ownership import MAX_CACHED_OWNERS, MAX_CACHED_SELECTIONS
 from coterie.gossip.coordination.quota_borrowing import (
     MAX_BORROW_REQUESTS,
@@ -126,6 +127,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("remote configured secrets", len(peer.keys.settings), members),
         ("previous names", len(peer._inbox._previous_name_hashes), MAX_PREVIOUS_NAMES),
         ("remote contexts", len(replication._member_contexts), members),
+        ("members with different data", len(replication._differs_since), members),
         ("members to pull from", len(replication._pull_client._candidates), members),
         ("uncovered remote contexts", len(replication.stability._uncovered_contexts), members),
         ("covered remote contexts", len(replication.stability._covered_contexts), members),
@@ -391,6 +393,8 @@ def _coordination_sizes(peer: Peer, members: int) -> list[Size]:
         ),
         ("published counts", len(counts._published), MAX_PUBLISHED_KEYS),
         ("windows with granted quotas", len(quotas._promised), MAX_QUOTA_WINDOWS),
+        ("periods of discarded promises", len(quotas._discarded._periods), MAX_PERIODS),
+        ("periods of discarded shares", len(shares._discarded._periods), MAX_PERIODS),
         ("windows with quota ballots", len(quotas._ballots), MAX_QUOTA_WINDOWS),
         ("quota shares", len(shares._shares), MAX_TRACKED_SHARES),
         ("quota borrow requests", len(shares._borrow_requests), MAX_BORROW_REQUESTS),

@@ -14,6 +14,7 @@ from tests.node.waiting import until
 
 def test_agent_without_seeds_is_ready(agent: Agent) -> None:
     assert http_request(agent, "GET", "/healthz")[0] == 200
+    until(lambda: "/readyz is 200" in agent.log.read_text())
     assert http_request(agent, "GET", "/readyz")[0] == 200
 
 
