@@ -61,7 +61,9 @@ class CounterRights:
         self._inherited: set[str] = set()
         """All replicas that this process is heir to."""
         self._scan: Iterator[BoundedCounter | None] | None = None
-        self._takes_unlisted = self._has_handed_off = False
+        self._takes_unlisted = False
+        self.has_handed_off = False
+        """Whether this member is leaving, and takes no more rights."""
         self._recipient = ""
         """The replica that receives all of this member's rights. It may be unlisted, and may never
         have written.
@@ -94,7 +96,7 @@ class CounterRights:
         recipient = successor or min(others, key=lambda other: other.name, default=None)
         if recipient is not None:
             self._transfer_all(recipient)
-        self._has_handed_off, self._scan, self._store.changed_rights = True, None, None
+        self.has_handed_off, self._scan, self._store.changed_rights = True, None, None
         if successor is None or not self.has_counters():
             return False
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
@@ -171,7 +173,7 @@ class CounterRights:
             self._begin_scan()
 
     def _begin_scan(self) -> None:
-        if not self._has_handed_off:
+        if not self.has_handed_off:
             self._store.changed_rights = {}
             self._scan = self._store.every(BoundedCounter)
             self._work.add("rights")

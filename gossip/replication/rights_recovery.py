@@ -63,6 +63,9 @@ class RightsRecovery:
 
     def _forget_previous_replicas(self, now: int) -> None:
         """Forget the earlier replicas once no transfer to them can still be in flight."""
+        if self._rights.has_handed_off:
+            # The next process in this directory must take the rights that this process has not.
+            return
         if self._rights.is_busy or not self._stability.has_heard_from_all(now):
             delay = SCAN_INTERVAL_NS if self._rights.is_busy else self._timing.probe_interval
             self._timers.set("forget replicas", now + delay, self._forget_previous_replicas)

@@ -57,6 +57,18 @@ def test_late_transfer_to_a_crashed_process_follows_the_heir_that_has_left():
     assert rights(sim) == {"n0": 0, "n2": 7}
 
 
+def test_rights_survive_a_process_that_hands_off_before_it_recovers_them():
+    sim = cluster_with_stock()
+    sim["n0"].crash()
+    sim["n0"].restart()
+    sim["n0"]._peer()._rights.hand_off(None, [])
+    sim.run(15.0)
+    sim["n0"].crash()
+    sim["n0"].restart()
+    sim.run(15.0)
+    assert rights(sim) == {"n0": 7, "n1": 0, "n2": 0}
+
+
 def test_force_leave_transfers_rights_to_executing_member():
     sim = cluster_with_stock()
     sim["n0"].crash()
