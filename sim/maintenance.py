@@ -41,7 +41,7 @@ def erase(node: Handle, name: str, key: str | None) -> bool:
 
 
 def purge(node: Handle, name: str) -> bool:
-    """Remove the counter tombstones of the latest erasure of `name`, if that erasure is stable."""
+    """Remove the invisible leaves of the latest erasure of `name`, if that erasure is stable."""
     store = node._unpaused_peer().store
     dot, key = node._driver.erasures.get(name, (None, None))
     if dot is None or dot not in store.stable:

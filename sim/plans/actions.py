@@ -553,7 +553,7 @@ def join(sim: Simulation, node: str, who: str) -> bool:
 
 @action(messaging=True)
 def purge(sim: Simulation, node: str, name: str) -> bool:
-    """Remove the counter tombstones of an erased name, once all members have seen the erasure."""
+    """Remove the invisible leaves of an erased name, once all members have seen the erasure."""
     return _attempt(lambda: maintenance.purge(sim[node], name))
 
 
