@@ -386,6 +386,12 @@ class PNCounter(Counter):
         return self._write(full_key, (total_up, total_down, up_reset, down_reset))
 
 
+def lacks_reset(entry: Entry, up: int, down: int) -> bool:
+    """Return whether a part has grown beyond the totals of a reset that the part does not show."""
+    part = _merge_parts(entry)
+    return bool((part[0] > up or part[1] > down) and (part[2] < up or part[3] < down))
+
+
 def _merge_parts(entry: Entry) -> Part:
     """Merge the concurrent payloads of a part. Totals only grow, so the maximum is the latest."""
     parts = [payload for _, _, _, payload in entry]

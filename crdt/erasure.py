@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
+from .batch import MAX_BATCH_KEYS
+from .counter import PNCounter, lacks_reset
+from .fragment import NewWrite
 from .keys import encode_component, encode_key, escape
+from .lanes import lane_of
 from .ormap import ORMap
 from .orset import EWFlag, ORSet
 from .paths import kinds, section
 from .registers import LWWMap
-from .store import INTERNAL, Store
+from .store import INTERNAL, Store, counter_part
 from .values import DELETED, element_to_key
+
+ERASED_PARTS = "erased parts"
+"""The internal map with the totals of each counter part whose tombstone was erased."""
 
 
 def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
@@ -63,7 +70,8 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
 
     A member can hold an expired entry that the erasing member has dropped already. A tombstone
     contains the name and totals of its counter, and a lane without an owner would retain it
-    forever. Call this only after all members have seen the erasure.
+    forever, so it is replaced with a record in `ERASED_PARTS`, which has no name. Call this only
+    after all members have seen the erasure.
     """
     start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
     if key is not None:
@@ -80,9 +88,37 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
             if tombstone.startswith(start)
             and all(write[1:3] in store.stable for write in store.entries.get(tombstone, ()))
         ]
-        store.remove_tombstones(erased)
+        _replace_with_records(
+            store, [k for k in erased if k in store.entries and not store.shown(k)]
+        )
         for tombstone in erased:
             del tombstones[tombstone]
+
+
+def _replace_with_records(store: Store, tombstones: list[bytes]) -> None:
+    """Remove `tombstones`, and record their totals in the same change."""
+    records: list[NewWrite] = []
+    for tombstone in tombstones:
+        part = counter_part(tombstone)
+        # A part without a lane was written by release 0.3.0 or earlier, and no longer changes.
+        if lane_of(part):
+            key = section(b"", INTERNAL + ERASED_PARTS, LWWMap) + encode_key(part.decode())
+            up, down, *_ = PNCounter.taken_back(store.entries[tombstone])
+            records.append((key, [up, down], store.clock.tick(0)))
+    if tombstones:
+        with store.unlimited():
+            store.change(records, tombstones, whole=2 * len(tombstones) <= MAX_BATCH_KEYS)
+
+
+def restore_tombstone(store: Store, key: bytes, up: int, down: int) -> None:
+    """Reset the first `up` increments and `down` decrements of an erased part that has returned.
+
+    The tombstone does not replace the part's live writes. Only the owner of a lane may write a
+    visible part, or a delayed copy of the part could outlive a later reset.
+    """
+    if lacks_reset(store.entries[key], up, down):
+        with store.unlimited():
+            store.change([(key, (up, down, up, down), 0)], (), concurrent=True)
 
 
 def write_barrier(store: Store) -> list[Any]:

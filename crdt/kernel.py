@@ -182,7 +182,12 @@ class Kernel:
         return entry, counter, before, replaced
 
     def change(
-        self, writes: Sequence[NewWrite], removals: Sequence[bytes], *, whole: bool = False
+        self,
+        writes: Sequence[NewWrite],
+        removals: Sequence[bytes],
+        *,
+        whole: bool = False,
+        concurrent: bool = False,
     ) -> Fragment:
         """Apply several local writes and removals atomically. Each key may appear only once.
 
@@ -190,6 +195,8 @@ class Kernel:
             writes: The writes, as `(key, payload, timestamp)`.
             removals: The keys to remove.
             whole: Make the updates a batch, which other replicas also see atomically.
+            concurrent: Add the writes beside the live writes of their keys, instead of replacing
+                the live writes.
 
         Returns:
             The fragment that other replicas must join.
@@ -204,6 +211,8 @@ class Kernel:
         written = change.leaves
         for counter, (key, payload, stamp) in enumerate(writes, first):
             written[key] = ((stamp, replica, counter, payload),)
+        for key in written if concurrent else ():
+            written[key] = tuple(sorted(written[key] + self.entries.get(key, ()), reverse=True))
         if known.baseline is not NO_BASELINE:
             known = known.above()
             for key in (*written, *removals):

@@ -27,6 +27,8 @@ class LaneWriter:
         self._parts = 0
         self.tombstones: dict[str, dict[bytes, None]] = {}
         """The keys of the reset parts that all members have seen, by lane."""
+        self.erased: dict[str, dict[str, tuple[int, int]]] = {}
+        """The increments and decrements of the parts whose tombstones were erased, by lane."""
 
     def prefix(self) -> bytes:
         """Return the prefix of all part names in the current lane."""

@@ -105,6 +105,12 @@ MAX_BASELINES = 4
 """Number of recent baselines retained, because messages in flight may still refer to them."""
 
 
+def counter_part(key: bytes) -> bytes:
+    """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`."""
+    *_, last = walk(key, TYPES)
+    return key[last.end :] if last.kind is PNCounter else b""
+
+
 class UnknownBaseline(CrdtError):  # noqa: N818  # internal to coterie
     """A message is encoded relative to a baseline that this store does not have."""
 
@@ -152,6 +158,8 @@ class Store(Kernel):
         """Changed keys under `INTERNAL` names that the node has not processed yet."""
         self.changed_rights: dict[bytes, None] | None = None
         """If not None, collects the prefixes of the bounded counters that merges have changed."""
+        self.merged_keys: dict[bytes, None] | None = None
+        """If not None, collects the keys that merges have written, with the latest key last."""
         self.limits: WriteLimits | None = None
         """The limits on local writes."""
         self.frozen = False
@@ -442,7 +450,7 @@ class Store(Kernel):
     def _record_local_dots(self, change: Change) -> None:
         """Fill in the log entries of a local change or, in a batch, save the state for rollback."""
         replica, new_dots = self.replica, change.new_dots
-        for key, ((_, _, counter, _),) in change.leaves.items():
+        for counter, key in enumerate(change.leaves, change.first):
             new_dots[key] = [(replica, counter, counter)]
         for counter, key in enumerate(change.removed_keys, change.first + len(new_dots)):
             new_dots[key] = [(replica, counter, counter)]
@@ -476,10 +484,8 @@ class Store(Kernel):
             if change.first:
                 add_spans(self.unsent, key, spans)
             self._append_to_log(key, spans)
-        if self.changed_rights is not None and not change.first:
-            for key in change.leaves:
-                if self.schema.leaf_type(key) is BoundedCounter:
-                    self.changed_rights[parse_key(key)[2]] = None
+        if not change.first and (self.changed_rights is not None or self.merged_keys is not None):
+            self._collect_merged(change.leaves)
         for replica, first, last in change.batches:
             self.batches.add(replica, first, last)
             self._records.add_batch(replica, first, last)
@@ -496,6 +502,13 @@ class Store(Kernel):
             self._floor = union(self._floor, change.floor)
             self._records.floor_changed = True
         self.version += 1
+
+    def _collect_merged(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            if self.changed_rights is not None and self.schema.leaf_type(key) is BoundedCounter:
+                self.changed_rights[parse_key(key)[2]] = None
+            if self.merged_keys is not None:
+                self.merged_keys[key] = self.merged_keys.pop(key, None)
 
     def _notify(self, change: Change) -> None:
         if change.first and change.new_dots:
@@ -748,8 +761,7 @@ class Store(Kernel):
         ):
             if self.lanes is not None and self.schema.leaf_type(key) is PNCounter:
                 # Only the owner of the lane knows that no later version of this part exists.
-                *_, counter = walk(key, TYPES)
-                self.lanes.tombstones.setdefault(lane_of(key[counter.end :]), {})[key] = None
+                self.lanes.tombstones.setdefault(lane_of(counter_part(key)), {})[key] = None
                 return
             del self.entries[key]
             self.hashes.changed[key] = None

@@ -45,6 +45,7 @@ from .effects import (
     MemberJoined,
     MemberLeft,
     MemberRecovered,
+    MemberSuspected,
     MemberUpdated,
     Persist,
     QueryId,
@@ -96,6 +97,7 @@ from .readiness import ReadinessCheck
 from .replication.absences import Absences
 from .replication.counter_rights import CounterRights
 from .replication.expiry import EntryExpiry
+from .replication.failure_notices import FailureNotices
 from .replication.lanes import Lanes
 from .replication.push_pull import Replication
 from .replication.restore import BackupRestore
@@ -385,12 +387,14 @@ class Peer(NamedValues):
         shared, store = self._shared, self.store
         self._maps = maps = InternalMaps(store)
         self._absences = Absences(shared, maps, self._clock, self._persistence)
+        self._failure_notices = FailureNotices(shared, store, maps)
         self._replication = Replication(
             shared,
             store,
             self._reconnect,
             self._quorum.known_names,
             self._absences,
+            self._failure_notices,
             self._entry_expiry,
         )
         self._succession = Succession(shared, self._rpc, self._needs_successor, self._is_inheriting)
@@ -1274,6 +1278,8 @@ class Peer(NamedValues):
                 work.add("presence")
             if store.changed_rights:
                 work.add("rights")
+            if store.merged_keys:
+                work.add("lanes")
             if work:
                 for component, step in self._steps:
                     if component in work:
@@ -1285,6 +1291,8 @@ class Peer(NamedValues):
                     self.presences.refresh()
             if self._absences.unpublished and store.context:
                 self._absences.publish()
+            if self._failure_notices.unpublished and store.context:
+                self._failure_notices.publish()
             if store.unsent:
                 self._replication.queue_local_writes(now)
             self._entry_expiry.reschedule(now)
@@ -1366,6 +1374,7 @@ class _HookDispatcher(PeerHooks):
         peer._quorum.on_member_changed(event.member)
         peer._messaging.on_member_event(event)
         peer._absences.member_changed(name)
+        peer._failure_notices.member_changed(name)
         peer._lanes.member_changed()
         peer._rights.member_changed(name)
         if isinstance(event, MemberJoined | MemberUpdated | MemberRecovered):
@@ -1373,12 +1382,16 @@ class _HookDispatcher(PeerHooks):
             assert known is not None, "member event for a member that is not listed"
             peer._persistence.remember(known)
             peer._readiness_check.on_member_running()
+        if isinstance(event, MemberRecovered | MemberSuspected):
+            # If the member was failed, the log may have been truncated without it.
+            peer.store.batches.relist_truncated()
         if isinstance(event, MemberJoined | MemberFailed | MemberLeft):
             peer._forget_epoch(name)
 
     def on_member_left(self, gone: Claim) -> None:
         self._peer._persistence.depart(gone)
         self._peer._absences.member_changed(gone.name)
+        self._peer._failure_notices.member_changed(gone.name)
         self._peer._quorum.forget(gone.name)
 
     def on_member_reaped(self, name: str) -> None:

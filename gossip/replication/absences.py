@@ -30,7 +30,7 @@ from coterie.gossip.cluster_clock import ClusterClock
 from coterie.gossip.identity import directory_id
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import LEFT, Claim, has_disk, has_unsent
-from coterie.gossip.members.membership import MAX_MEMBERS
+from coterie.gossip.members.membership import MAX_MEMBERS, Membership
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.timing import MILLISECOND, SECOND
@@ -240,8 +240,7 @@ class Absences:
         if not self._shared.readiness.ready or not self._maps.is_open:
             return
         directories, self.unpublished = self.unpublished, {}
-        me, others = self._membership.me, self._membership.others()
-        if me.name not in nsmallest(PUBLISHER_COUNT, (claim.name for claim in (me, *others))):
+        if not is_publisher(self._membership):
             return
         self.awaited()
         running = self._running()
@@ -265,6 +264,12 @@ class Absences:
 
     def _write(self, directory: str, absence: Absence) -> None:
         self._map.keep(directory, [*absence], ttl=min(self._horizon / SECOND, MAX_TTL_SECONDS))
+
+
+def is_publisher(membership: Membership) -> bool:
+    """Return whether the local member is one of those that publish absences."""
+    names = (claim.name for claim in (membership.me, *membership.others()))
+    return membership.me.name in nsmallest(PUBLISHER_COUNT, names)
 
 
 def _parse(value: Value) -> Absence | None:

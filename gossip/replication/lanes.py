@@ -8,7 +8,8 @@ following rules ensure this without a timeout, a failure detector or an operator
 2. **Handoff.** Only the owner transfers a lane. The owner writes the recipient's replica ID into
    the lane's record, and stops using the lane.
 3. **Catch-up.** The recipient waits until it has seen everything the previous owner had seen.
-4. **Collection.** Only the owner removes a part that was reset completely.
+4. **Collection.** Only the owner removes a part that was reset completely. `erase` cannot wait
+   for the owner, and leaves an anonymous record instead (`erased_parts.py`).
 5. **Fresh keys.** The key of a completely reset part is never used again.
 6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the
    record: the data directories of all recent members. A later process claims the lane by adding its
@@ -42,6 +43,7 @@ from coterie.gossip.identity import directory_id
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.erased_parts import ErasedParts
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -113,6 +115,7 @@ class Lanes:
         calls.handlers[REQUEST_RPC] = self._on_request
         calls.handlers[CONFIRM_RPC] = self._on_confirm
         self._writer = store.lanes = LaneWriter(store.replica)
+        self._erased_parts = ErasedParts(shared, store, maps, self._writer)
         self._created, self._creations = store.replica, 0
         """The lane that this process created. It has no record."""
         self._records: dict[str, LaneRecord] = {}
@@ -221,6 +224,7 @@ class Lanes:
         self._serve(now)
         self._request_lane(now)
         self._collect(now)
+        self._erased_parts.run_pending((self._created, *self._owned), now)
 
     def _collect(self, now: int) -> None:
         """Remove the tombstones in the lanes that this process owns."""

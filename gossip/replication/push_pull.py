@@ -43,6 +43,7 @@ from coterie.gossip.wire.messages import (
 from .absences import Absences
 from .baselines import Baselines
 from .expiry import EntryExpiry
+from .failure_notices import FailureNotices
 from .fragments import decode_fragment, encode_fragments
 from .name_expiry import NameExpiry
 from .pull_client import PullClient
@@ -111,6 +112,7 @@ class Replication:
         reconnect: Reconnect,
         expected: Callable[[], Collection[str]],
         absences: Absences,
+        notices: FailureNotices,
         endings: EntryExpiry,
     ) -> None:
         self._membership = shared.membership
@@ -146,7 +148,7 @@ class Replication:
         self._cached_context: tuple[int, CausalContext] = (-1, CausalContext())
         self.baselines = Baselines(shared, store)
         self.stability = Stability(
-            shared, store, reconnect, expected, absences, self._on_log_truncated
+            shared, store, reconnect, expected, absences, notices, self._on_log_truncated
         )
         self.name_expiry = NameExpiry(shared, store, endings)
         self.range_sync_client = RangeSyncClient(
@@ -161,7 +163,7 @@ class Replication:
     def _on_log_truncated(self, now: int) -> None:
         """Garbage-collect the state that grows with the number of restarts."""
         self.baselines.maybe_rebase()
-        if self._store.lanes is not None and self._store.lanes.tombstones:
+        if (lanes := self._store.lanes) is not None and (lanes.tombstones or lanes.erased):
             self._work.add("lanes")
         self.name_expiry.drop_expired_names(now)
 

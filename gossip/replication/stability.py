@@ -5,9 +5,10 @@ everything those members wrote before they saw it. A member's causal context sho
 includes the member's own earlier writes, so it is enough for the local context to cover it.
 
 All live members are relevant. So are absent members that may return with writes: expected members,
-and members whose data directories may hold unsent writes (`absences.py`). An absent member stops
-being relevant when it has been away for longer than `Timing.horizon`, or when the log gets too
-long. If the member returns later, it catches up by range sync (`range_sync_client.py`).
+members that have failed recently (`failure_notices.py`), and members whose data directories may
+hold unsent writes (`absences.py`). An absent member stops being relevant when it has been away for
+longer than `Timing.horizon`, or when the log gets too long. If the member returns later, it catches
+up by range sync (`range_sync_client.py`).
 """
 
 from __future__ import annotations
@@ -17,14 +18,10 @@ from collections.abc import Callable, Collection
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.timing import MILLISECOND, SECOND
+from coterie.gossip.timing import MILLISECOND
 
 from .absences import Absences
-
-EXITED_MEMBER_WAIT_NS = 600 * SECOND
-"""How long to wait for a failed member without a data directory whose process appears to have
-exited. A firewall that rejects datagrams looks the same, and the member behind it may be alive.
-"""
+from .failure_notices import EXITED_MEMBER_WAIT_NS, FailureNotices
 
 TRUNCATION_INTERVAL_NS = 100 * MILLISECOND
 """Minimum interval between truncations. A longer interval would spread the log over more memory,
@@ -50,6 +47,7 @@ class Stability:
         reconnect: Reconnect,
         expected: Callable[[], Collection[str]],
         absences: Absences,
+        notices: FailureNotices,
         on_truncated: Callable[[int], None],
     ) -> None:
         self._membership = shared.membership
@@ -58,6 +56,7 @@ class Stability:
         self._store = store
         self._expected = expected
         self._absences = absences
+        self._notices = notices
         self._reconnect = reconnect
         self._on_truncated = on_truncated
         self._seen: dict[str, CausalContext] = {}
@@ -131,9 +130,7 @@ class Stability:
         stable, previous = self._store.context.copy(), None
         running = [claim.name for claim in self._membership.others()]
         for name in running:
-            if name in self._given_up:
-                del self._given_up[name]
-                self._store.batches.relist_truncated()
+            self._given_up.pop(name, None)
         away = self._absent_members({*running, self._membership.me.name}, now)
         if is_log_too_long:
             self._given_up |= dict.fromkeys(sorted(away))
@@ -154,6 +151,7 @@ class Stability:
         """Return the absent members that may still return with writes."""
         expected = {*self._expected()}.difference(present)
         failed = {claim.name for claim in self._membership.failed()}
+        failed.update(self._notices.unlisted())
         self._away_since = {
             name: self._away_since.get(name, now) for name in sorted(expected | failed)
         }

@@ -136,6 +136,9 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("replicas with inherited rights", len(peer._rights._inherited), replicas),
         ("absent directories", len(peer._absences._known), MAX_MEMBERS),
         ("counter lanes to check", len(peer._lanes._unchecked), len(peer.store.entries)),
+        ("lanes with erased parts", len(peer._lanes._writer.erased), len(peer.store.entries)),
+        ("failure notices", len(peer._failure_notices._names), len(peer.store.entries)),
+        ("failure notices to publish", len(peer._failure_notices.unpublished), members),
         ("absence start times", len(peer._absences._noticed), MAX_MEMBERS),
         ("absences to publish", len(peer._absences.unpublished), len(peer._absences._known)),
         ("members with a directory", len(peer._absences._present), members),
@@ -408,6 +411,7 @@ def _service_sizes(peer: Peer, members: int) -> list[Size]:
     """Return the sizes of the service catalog's collections, relative to the number of records."""
     services = peer.services
     records = sum([len(held) for held in services._records_by_provider.values()])
+    is_idle = "services" not in peer._work
     return [
         ("visible service providers", len(services._providers), members),
         ("failed service providers", len(services._failed), len(services._records_by_provider)),
@@ -415,7 +419,7 @@ def _service_sizes(peer: Peer, members: int) -> list[Size]:
         ("services", len(services._names), records),
         ("cached service names", len(services._cached_names), records),
         ("service change timestamps", len(services._stamps), len(services._names)),
-        ("pending service notifications", len(services._changed), 2 * records + 1),
+        ("unscheduled service notifications", len(services._changed) * is_idle, 0),
         (
             "local service records",
             len(services._local_records),

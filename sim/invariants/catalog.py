@@ -100,7 +100,7 @@ INVARIANT_DESCRIPTIONS: Mapping[str, str] = {
     "one-writer": "a counter lane has one owner, which has seen all earlier increments in it",
     "winner": "a map key or register has the latest value that was not deleted and has not expired",
     "elements": "a set, flag or multi-value register has exactly the writes unseen by any removal",
-    "rights": "once all members have returned, the rights of a bounded counter add up to its value",
+    "rights": "the rights of a bounded counter reach their heirs, and add up to its value",
     "overdrawn": "the decrements of a bounded counter never exceed its increments",
     "whole": "a ready member shows all changes of a batch, or none",
     "own-write": "applications read their own writes",

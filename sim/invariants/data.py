@@ -163,6 +163,10 @@ class DataChecker:
             dot, key = (store.replica, counter), log[counter]
             write = next((w for w in store.entries.get(key, ()) if w[1:3] == dot), None)
             seen = union(store.context, store.ahead(key))
+            if write is not None and len(entry := store.entries[key]) > 1:
+                # The write was added beside the live writes of its key.
+                beside = CausalContext((w[1], w[2], w[2]) for w in entry if w is not write)
+                seen = CausalContext(seen.beyond(beside))
             dots = self._by_key.setdefault(key, [])
             origin = self._exemptions.origin(host, dot, now)
             update = Update(
@@ -463,7 +467,9 @@ class BatchesChecker:
         self._incomplete: dict[tuple[int, int], tuple[int, list[RecordedBatch]]] = {}
         """For each process, the number of batches examined so far, and the incomplete batches."""
         self._cut_off: dict[tuple[int, int], None] = {}
-        """The processes that became ready with partial data because all sync partners failed."""
+        """The processes that became ready with partial data because all sync partners failed,
+        and have not caught up since.
+        """
         self._accounts: dict[str, None] = {}
         self._values: dict[tuple[int, int], tuple[dict[str, LWWMap], dict[str, PNCounter]]] = {}
         """The open ledger and accounts of each process, cached because opening a value is slow."""
@@ -484,27 +490,28 @@ class BatchesChecker:
         if not self._batches or not peer.readiness.ready:
             return
         store, process = peer.store, (host.index, host.boots)
-        if process in self._cut_off:
-            return
         known, waiting = self._incomplete.get(process, (0, []))
-        incomplete = []
-        self._report.checked("whole")
+        incomplete, detail = [], ""
         for batch in (*waiting, *self._batches[known:]):
             seen = sum(
                 dot in store.context or dot in store.ahead(key) for dot, key in batch.updates
             )
-            if 0 < seen < len(batch.updates) and peer.readiness.reason and not known:
-                # All other members failed in the middle of a range sync.
-                self._cut_off[process] = None
-                return
             if seen < len(batch.updates):
                 incomplete.append(batch)
             if 0 < seen < len(batch.updates):
                 detail = (
                     f"only {seen} of {len(batch.updates)} updates in a batch from {batch.author}"
                 )
-                self._report("whole", host.name, now, detail)
         self._incomplete[process] = len(self._batches), incomplete
+        if detail and peer.readiness.reason and not known:
+            self._cut_off[process] = None
+        if process in self._cut_off and (detail or is_syncing(store)):
+            self._report.exempt("the member became ready without the announced data")
+            return
+        self._cut_off.pop(process, None)
+        self._report.checked("whole")
+        if detail:
+            self._report("whole", host.name, now, detail)
         if not self._accounts:
             return
         ledger, accounts = self._values.setdefault(process, ({}, {}))

@@ -7,7 +7,7 @@ how often each exemption was granted.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import NamedTuple
@@ -17,11 +17,12 @@ from coterie.crdt.clock import MAX_DRIFT_NS
 from coterie.crdt.context import Dot
 from coterie.gossip import Peer
 from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, SUSPEND_THRESHOLD_NS, TRUSTED_AFTER_NS
-from coterie.gossip.member import State, has_disk
-from coterie.gossip.replication import stability
+from coterie.gossip.member import State, has_disk, replica_name
+from coterie.gossip.replication import failure_notices
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.clock_errors import ClockErrors
 
 SAMPLE_INTERVAL_NS = SECOND // 100
 """The base interval between cluster samples. It is scaled by the square of the cluster size."""
@@ -50,6 +51,15 @@ class Boot:
     """Whether the process has had a wrong wall clock, or has followed another member's clock."""
     exited: int | None = None
     has_left: bool = False
+    left_at: int = 0
+    """The time at which the process began to leave."""
+    heir: str = ""
+    """The replica that agreed to inherit the process's bounded-counter rights."""
+    names: set[str] = field(default_factory=set)
+    """The member names that the process has had."""
+    next_in_directory: Boot | None = None
+    may_be_unsaved: bool = False
+    """Whether the process has exited, and may not be recorded in any data directory."""
     lost_power: bool = False
     is_cut_off: bool = False
     """Whether the process is permanently partitioned from the members that are checked."""
@@ -89,12 +99,10 @@ class Exemptions:
         """The latest process of each host."""
         self._last_in: dict[object, Boot] = {}
         """The latest process in each data directory."""
-        self._former_names: dict[object, set[str]] = {}
-        """The member names of the processes that have exited, by data directory."""
+        self.processes: dict[str, Boot] = {}
+        """All processes, by replica."""
         self._peaks: list[int] = []
         """The last wall clock reading before each exit, backward step and large forward step."""
-        self._exits_without_disk = False
-        """Whether a process has exited that may not be recorded in any data directory."""
         self._samples: list[Sample] = []
         self._next_sample = 0
         self.updates = 0
@@ -105,12 +113,7 @@ class Exemptions:
         """The data directories for which a process has been started from a copy."""
         self._parked: list[tuple[int, set[object]]] = []
         """For each graceful stop, its time and the directories that guard the parked lanes."""
-        self._directories: dict[str, object | None] = {}
-        """The data directory of each replica."""
-        self._unreliable: set[object | None] = {None}
-        """The directories in which a process has left, or may have exited without being saved."""
-        self._left_at: dict[str, int] = {}
-        """The time at which each replica began to leave."""
+        self._clock_errors = ClockErrors()
         self.wrong_clocks: dict[int, int] = {}
         """The latest time at which the wall clock of each host was wrong."""
         self._most_clocks_wrong_until = -1
@@ -123,7 +126,10 @@ class Exemptions:
         directory = None if host.diskless else host.disk.identity
         boot = self.boots[host.index] = Boot(host, peer, directory, now)
         boot.has_faulty_disk = not host.disk.is_healthy
-        previous, self._directories[peer.store.replica] = self._last_in.get(directory), directory
+        previous, self.processes[peer.store.replica] = self._last_in.get(directory), boot
+        boot.names.add(peer.name)
+        if previous is not None:
+            previous.next_in_directory = boot
         if previous is None or host.disk.is_copy:
             if now:
                 self._blank_starts.append(now)
@@ -142,17 +148,16 @@ class Exemptions:
         if boot is not None and boot.exited is None:
             boot.exited, boot.lost_power = now, not host.powered
             self._peaks.append(boot.last_wall)
-            self._former_names.setdefault(boot.directory, set()).add(boot.peer.name)
             is_young = boot.lost_power and now - boot.started <= DURABLE_AFTER_NS
-            is_unsaved = boot.directory is None or boot.has_faulty_disk or is_young
-            self._exits_without_disk |= is_unsaved
-            if is_unsaved or boot.has_left:
-                self._unreliable.add(boot.directory)
+            boot.may_be_unsaved = boot.directory is None or boot.has_faulty_disk or is_young
+            peer, successor = boot.peer, boot.peer._succession.successor
+            if successor and peer._rights.has_handed_off and peer._rights.has_counters():
+                boot.heir = replica_name(successor.extensions)
 
     def on_leave(self, host: Host, now: int) -> None:
         """Record the start of a graceful leave, which may park the process's counter lanes."""
         boot = self.boots[host.index]
-        boot.has_left, self._left_at[boot.peer.store.replica] = True, now
+        boot.has_left, boot.left_at = True, now
         # A wrong clock can make a member think that another left more than an hour ago.
         keys = {
             claim.key
@@ -187,6 +192,7 @@ class Exemptions:
         if boot.has_paused_write and not host.paused:
             boot.has_paused_write, boot.resumed_at = False, now
         boot.stepped_at = now
+        boot.names.add(peer.name)
         self._record_clock(boot, now)
         if self.wrong_clocks and now > self._most_clocks_wrong_until and peer.readiness.ready:
             # A process keeps using a remote clock reading until it requests a new reading.
@@ -207,6 +213,7 @@ class Exemptions:
             self.wrong_clocks[boot.host.index] = now
         if self.wrong_clocks:
             boot.had_wrong_time |= _may_have_wrong_time(boot)
+            self._clock_errors.record(boot.host, boot.peer, now)
 
     def _sample(self, now: int) -> None:
         self._next_sample = now + SAMPLE_INTERVAL_NS * len(self._hosts) ** 2
@@ -235,6 +242,13 @@ class Exemptions:
         """The maximum time by which an entry may expire early because of clock drift."""
         drifted = sum(host.clocks.drifted for host in self._hosts)
         return 2 * MIN_CLOCK_STEP_NS + drifted + self._unnoticed_sleep
+
+    def clock_spread(self, since: int) -> int:
+        """Return how far wrong clocks may have moved the expiry of a write made at `since`."""
+        for boot in self.boots.values():
+            if boot.exited is None:
+                self._record_clock(boot, boot.host.clocks.elapsed)
+        return self._clock_errors.spread(since)
 
     def timestamp_range(self, host: Host) -> tuple[int, int]:
         """Return the bounds of the timestamp of a write that `host` makes now.
@@ -295,7 +309,7 @@ class Exemptions:
         absent = spread.at - listed[-1] + self._slept + self.slack
         has_exited = boot.exited is not None and boot.exited <= spread.at
         is_given_up = boot.was_forced_out or absent >= min(
-            stability.EXITED_MEMBER_WAIT_NS, timing.reap_after
+            failure_notices.EXITED_MEMBER_WAIT_NS, timing.reap_after
         )
         latest = self._last_in.get(boot.directory)
         is_lost = latest is not None and put.dot not in latest.peer.store.context
@@ -324,34 +338,6 @@ class Exemptions:
             at <= last_change and guards and guards <= self.copied for at, guards in self._parked
         )
         return self._grant("all directories were copied", shared)
-
-    def rights_need_an_operator(self, holders: Collection[str]) -> bool:
-        """Return whether the exited replicas `holders`, which still have rights, may have no heir.
-
-        Either no data directory remembers the process, or its member was renamed and waits for an
-        expected member that does not exist, or the record of its heir has expired.
-        """
-        members = {host.member for host in self._hosts}
-        is_waiting = any(
-            not members.issuperset(host.expected or ())
-            and self._former_names.get(host.disk.identity, set()) - {host.member}
-            for host in self._hosts
-        )
-        if self._grant("a renamed heir waits for an expected member", is_waiting):
-            return True
-        horizon = min(boot.peer._timing.horizon for boot in self.boots.values())
-        expired = self._hosts[0].clocks.elapsed + self.slack - horizon
-        is_late = any(at <= expired for replica, at in self._left_at.items() if replica in holders)
-        if self._grant("a transfer may have arrived after the horizon", is_late):
-            return True
-        current = {host.disk.identity for host in self._hosts}
-        is_any_lost = bool(
-            self.copied or self._last_in.keys() - current or self._exits_without_disk
-        )
-        # After a crash, the heir is in the same directory. Otherwise any member may be the heir.
-        intact = current - self.copied - self._unreliable
-        is_affected = any(self._directories.get(replica) not in intact for replica in holders)
-        return self._grant("rights were lost with a directory", is_any_lost and is_affected)
 
     def _grant(self, reason: str, applies: bool) -> bool:
         if applies:

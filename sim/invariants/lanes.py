@@ -11,8 +11,7 @@ from coterie.crdt import PNCounter, Store
 from coterie.crdt.counter import MAX_COUNTER_TOTAL
 from coterie.crdt.fragment import Write
 from coterie.crdt.lanes import lane_of
-from coterie.crdt.paths import walk
-from coterie.crdt.schema import TYPES
+from coterie.crdt.store import counter_part
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
@@ -34,16 +33,18 @@ class LanesChecker:
 
     def on_write(self, store: Store, key: bytes, write: Write | None, origin: Origin) -> None:
         """Check a write or a removal if `key` belongs to a part of a counter."""
-        if store.schema.leaf_type(key) is not PNCounter or (write and not store.shown(key)):
+        if store.schema.leaf_type(key) is not PNCounter or (
+            write and not PNCounter.visible((write,))
+        ):
             # Any member may reset a part, whether or not it owns the lane.
             return
-        *_, counter = walk(key, TYPES)
-        lane = lane_of(key[counter.end :])
+        lane = lane_of(counter_part(key))
         self._report.checked("one-writer")
         detail = "" if self.is_purging else self._other_owner(lane, store)
-        if write is None:
+        # The owner may not have seen an erased tombstone, and then continues the part.
+        if write is None and not self.is_purging:
             self._totals[key] = MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL
-        else:
+        elif write is not None:
             detail = self._unseen_increment(lane, store) or detail
             self._latest[lane] = origin
             if self._is_reused(key, *write[3][:4]):

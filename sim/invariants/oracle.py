@@ -9,7 +9,7 @@ the data types. This module records the operations and checks the members agains
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.exemptions import Boot, Exemptions, Origin
+from coterie.sim.invariants.heirs import why_stranded
 from coterie.sim.invariants.histories import ABSENT, Effect, History, Operation, Seen, Timeline
 from coterie.sim.value_paths import ValuePath, values_equal
 
@@ -228,33 +229,54 @@ class Oracle:
             for cell in self.histories:
                 self._check(host, receipts, cell, now, is_corrected=2 * wrong < len(core))
 
-    def stranded_rights(self, core: Sequence[Host]) -> Iterator[str]:
-        """Yield a description of each bounded counter whose rights do not add up to its value."""
-        for cell, history in self.histories.items():
-            if cell.place.kind != "bounded" or history.exemption:
-                continue
+    def check_heirs(self, core: Sequence[Host], now: int) -> bool:
+        """Check that no rights are stranded with an exited process, except as documented.
+
+        Return whether any rights are stranded, in which case an operator must reclaim them.
+        """
+        receipts, has_stranded = self.prepare(core[0]), False
+        running = {host.process.store.replica for host in core}
+        for cell in self._bounded_counters():
+            counter = self._open(receipts, cell.place)
+            for replica in () if counter is None else counter.replicas():
+                self._report.checked("rights")
+                if replica in running or not counter.rights_of(replica):
+                    continue
+                has_stranded, holder = True, self._exemptions.processes[replica]
+                if reason := why_stranded(self._exemptions, replica, core):
+                    self._report.exempt(reason)
+                else:
+                    detail = (
+                        f"{counter.rights_of(replica)} rights of {cell} are stranded with a process"
+                        f" of {holder.host.name} that started at {holder.started / SECOND:g} s"
+                    )
+                    self._report("rights", core[0].name, now, detail)
+        return has_stranded
+
+    def check_total_rights(self, hosts: Sequence[Host], now: int) -> None:
+        """Check that the rights of all members add up to the value of each bounded counter."""
+        for cell in self._bounded_counters():
             self._report.checked("rights")
-            counters = [self._open(self.prepare(host), cell.place) for host in core]
+            counters = [self._open(self.prepare(host), cell.place) for host in hosts]
             if None in counters:
                 continue
             rights, value = [counter.rights for counter in counters], counters[0].value
             may_exceed = self._duplications[cell.place] or self._spendable_again[cell.place]
-            if sum(rights) < value or (sum(rights) > value and not may_exceed):
-                yield f"{cell} is {value}, but the members hold the rights {rights}"
+            if sum(rights) > value and may_exceed:
+                self._report.exempt("rights were lost in a crash or given to two processes")
+            elif sum(rights) != value:
+                detail = f"{cell} is {value}, but the members hold the rights {rights}"
+                self._report("rights", hosts[0].name, now, detail)
+
+    def _bounded_counters(self) -> list[Cell]:
+        bounded = [cell for cell in self.histories if cell.place.kind == "bounded"]
+        return [cell for cell in bounded if not self.histories[cell].exemption]
 
     def may_have_debts(self, place: ValuePath) -> bool:
         """Return whether a process may have spent rights of `place` that went to another heir."""
         if self._duplications[place]:
             self._report.exempt("rights were lost in a crash or given to two processes")
         return bool(self._duplications[place])
-
-    def exited_rights_holders(self, core: Sequence[Host]) -> set[str]:
-        """Return the replicas that have rights, but belong to no running process."""
-        receipts = self.prepare(core[0])
-        places = [cell.place for cell in self.histories if cell.place.kind == "bounded"]
-        counters = [each for place in places if (each := self._open(receipts, place)) is not None]
-        holders = {replica for c in counters for replica in c.replicas() if c.rights_of(replica)}
-        return holders - {host.process.store.replica for host in core}
 
     def _check(
         self, host: Host, receipts: Receipts, cell: Cell, now: int, *, is_corrected: bool

@@ -272,11 +272,15 @@ class ShardingChecker:
         if not write.ttl or write.acked_at is None:
             return False
         # A second executor may have received the write later.
-        is_over = at > write.acked_at + write.ttl + MAX_WRITE_AGE_NS + self._exemptions.slack
-        if is_over and self._exemptions.wrong_clocks:
-            self._report.exempt("the time of an executor or a replica may have been wrong")
-            return False
-        return is_over
+        overdue = at - (write.acked_at + write.ttl + MAX_WRITE_AGE_NS + self._exemptions.slack)
+        return overdue > 0 and not self._is_within_clock_error(write, overdue)
+
+    def _is_within_clock_error(self, write: Write, error: int) -> bool:
+        """Return whether wrong clocks may have moved the expiry of `write` by `error`."""
+        is_within = error <= self._exemptions.clock_spread(write.started_at)
+        if is_within:
+            self._report.exempt("the time of an executor or a replica was wrong")
+        return is_within
 
     def _may_have_expired(self, write: Write, *, is_final: bool) -> bool:
         """Return whether `write` may be invisible by now.
@@ -287,11 +291,14 @@ class ShardingChecker:
         exemptions = self._exemptions
         if not write.ttl:
             return False
-        if self._hosts[0].clocks.elapsed >= write.started_at + write.ttl - exemptions.slack:
+        remaining = write.started_at + write.ttl - exemptions.slack - self._hosts[0].clocks.elapsed
+        if remaining <= 0:
             return True
-        if not exemptions.wrong_clocks or not is_final:
-            return bool(exemptions.wrong_clocks)
-        if exemptions.most_clocks_were_wrong(0) or exemptions.may_revive_expired_entries():
+        if not self._is_within_clock_error(write, remaining):
+            return False
+        if not is_final or exemptions.most_clocks_were_wrong(write.started_at):
+            return True
+        if exemptions.may_revive_expired_entries():
             return True
         has_executor = any(
             replica.shard.replica == write.dot[0] and not host.clocks.error

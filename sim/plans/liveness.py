@@ -59,8 +59,7 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
     check_quiescence(sim, core)
     hosts = [host for host in sim._driver.hosts if host.name in core and host.running]
     sim._driver.checkers.oracle.check_converged(hosts, sim._driver.queue.now)
-    if len(hosts) == len(sim.nodes):
-        check_rights(sim, hosts)
+    check_rights(sim, hosts)
     return core
 
 
@@ -106,26 +105,25 @@ def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
     )
 
 
-def check_rights(sim: Simulation, hosts: Sequence[Host]) -> None:
-    """Check that no bounded-counter rights are stranded once the cluster is complete again.
+def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
+    """Check that the bounded-counter rights of exited processes have reached their heirs.
 
-    In cases where the guarantees require an operator to reclaim rights, simulate the operator
-    first.
+    If no node is cut off, an operator then reclaims the rights that have no heir, after which the
+    members must hold all rights.
     """
-    checkers = sim._driver.checkers
-    stranded = next(checkers.oracle.stranded_rights(hosts), None)
-    holders = checkers.oracle.exited_rights_holders(hosts)
-    if stranded is not None and checkers.exemptions.rights_need_an_operator(holders):
-        host = hosts[0]
+    oracle, queue = sim._driver.checkers.oracle, sim._driver.queue
+    has_stranded = bool(core) and oracle.check_heirs(core, queue.now)
+    if len(core) < len(sim.nodes):
+        return
+    if has_stranded:
+        host = core[0]
         # A member that lost its disk and took a new name leaves its old name in the failed state.
         for name in host.process.failed():
             host.process.force_leave(name, host.clocks.monotonic())
         host.process.take_rights(host.clocks.monotonic())
         sim._driver.perform(host, host.process, host.clocks.monotonic())
         sim.run(QUIET_PROBE_INTERVALS)
-        stranded = next(checkers.oracle.stranded_rights(hosts), None)
-    if stranded is not None:
-        sim.broke(invariant_of("rights"), hosts[0].name, stranded)
+    oracle.check_total_rights(core, queue.now)
 
 
 def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
@@ -21,6 +22,9 @@ from coterie.sim.simulation import Simulation
 
 SLICE_SECONDS = 0.1
 """The virtual time between progress checks. Slicing a run does not affect its outcome."""
+
+CAPACITIES = frozenset((*OTHER_THRESHOLDS, *UPGRADE_THRESHOLDS))
+"""The thresholds that slow down a transfer by design, and are lifted for the throughput check."""
 
 Progress = Callable[[float], None]
 """Called periodically with the current virtual time."""
@@ -73,12 +77,18 @@ def run_plan(
         before(sim)
     marks: Counter[str] = Counter()
     core: Sequence[str] = ()
+    capacities = {name: value for name, value in plan.thresholds.items() if name in CAPACITIES}
+    others = {name: value for name, value in plan.thresholds.items() if name not in CAPACITIES}
     try:
-        with lowered_thresholds(plan.thresholds), exceptions_as_violations(sim):
+        with lowered_thresholds(others), ExitStack() as lowered, exceptions_as_violations(sim):
+            lowered.enter_context(lowered_thresholds(capacities))
             _start(sim, plan, marks)
             if begin is not None:
                 begin(sim)
             core = _run(sim, plan, marks, progress, to_end=to_end)
+            if core and plan.faults.bandwidth:
+                lowered.close()
+                check_throughput(sim, core, plan.faults)
             violations = sim.violations()
     except InvariantViolation as violation:
         violations = [violation]
@@ -120,9 +130,6 @@ def _run(
     sim.check()
     core = settle(sim, plan.settle)
     marks["settled"] += 1
-    # Fixed windows, lowered queue sizes and lowered retry limits slow down a transfer by design.
-    if not plan.thresholds.keys() & {*OTHER_THRESHOLDS, *UPGRADE_THRESHOLDS}:
-        check_throughput(sim, core, plan.faults)
     return core
 
 

@@ -62,7 +62,12 @@ REPLICATION_THRESHOLDS: Mapping[str, Threshold] = {
     "admission_requests": Threshold("gossip.readiness.MAX_ADMISSION_REQUESTS", 1, 3),
     "uncached_parts": Threshold("crdt.counter.MAX_UNCACHED_PARTS", 1, 3),
     "repair_after": Threshold("gossip.replication.push_pull.REPAIR_DELAY_NS", 1.0, 5.0),
-    "exited_member_wait": Threshold("gossip.replication.stability.EXITED_MEMBER_WAIT_NS", 0.5, 5.0),
+    "exited_member_wait": Threshold(
+        "gossip.replication.stability.EXITED_MEMBER_WAIT_NS"
+        " gossip.replication.failure_notices.EXITED_MEMBER_WAIT_NS",
+        0.5,
+        5.0,
+    ),
     "expired_retention": Threshold("gossip.replication.expiry.EXPIRED_RETENTION_NS", 5.0, 20.0),
     "clock_trusted_after": Threshold(
         "gossip.cluster_clock.TRUSTED_AFTER_NS gossip.cluster_clock.READING_INTERVAL_NS", 5.0, 20.0

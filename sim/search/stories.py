@@ -355,6 +355,36 @@ def late_transfer(random: Random, names: Sequence[str]) -> list[Step]:
     return story.steps
 
 
+def erased_counter(random: Random, names: Sequence[str]) -> list[Step]:
+    """Generate a counter that is erased while a member that nobody waits for keeps changing it."""
+    story = Story(random, names, ["counter"])
+    absent, *others = story.shuffled()
+    story.steps.append(Step(0.0, "configure", {"node": absent, "diskless": True}))
+    story.burst(story.names, 6)
+    story.supply(absent)
+    story.wait(0.3, 1.5)
+    story.isolate(absent)
+    story.supply(absent)
+    story.wait(6.0, 16.0)
+    story.do("force_leave", node=random.choice(others), who=absent)
+    for _ in range(random.randint(1, 2)):
+        story.do("erase", node=random.choice(others), name="visitors")
+        story.wait(2.0, 4.0)
+        for node in others:
+            story.do("purge", node=node, name="visitors")
+            story.wait(0.001, 0.5)
+        if story.maybe(0.4):
+            _restart(story, random.choice(others), lose_disk=story.maybe(0.3))
+        story.burst(others, 2)
+    story.heal()
+    for _ in range(2):
+        story.wait(0.5, 8.0)
+        story.burst(story.names)
+    if story.maybe(0.4):
+        story.stop(absent, graceful=0.5)
+    return story.steps
+
+
 def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a member whose clock is wrong at startup, or during restarts and partitions."""
     story = Story(random, names, ["sessions", "sessions", "limit"])
@@ -397,5 +427,6 @@ STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     rollback: 1,
     late_transfer: 2,
     failed_handoff: 1,
+    erased_counter: 1,
 }
 """Each story with its weight."""

@@ -9,6 +9,7 @@ from coterie.gossip.coordination.quota_grants import QuotaGrants
 from coterie.gossip.replication import absences, expiry
 from coterie.gossip.replication.absences import Absences
 from coterie.gossip.replication.counter_rights import CounterRights
+from coterie.gossip.replication.erased_parts import ErasedParts
 from coterie.gossip.replication.lanes import YES, Lanes
 from coterie.gossip.replication.stability import Stability
 
@@ -54,6 +55,11 @@ def collects_the_parts_of_other_lanes(patch):
         self._writer.tombstones.clear()
 
     patch.setattr(Lanes, "_collect", collect)
+
+
+def erases_tombstones_without_a_record(patch):
+    """Rule 4: ignore the totals of the erased tombstones in other lanes."""
+    patch.setattr(ErasedParts, "_check", lambda self, key: None)
 
 
 def reuses_the_key_of_a_reset_part(patch):

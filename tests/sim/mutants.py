@@ -142,6 +142,7 @@ MUTANTS = tuple(
         collection.keeps_a_lane_after_its_handoff,
         collection.takes_a_lane_without_catching_up,
         collection.collects_the_parts_of_other_lanes,
+        collection.erases_tombstones_without_a_record,
         collection.reuses_the_key_of_a_reset_part,
         collection.omits_acceptors_that_left,
         collection.claims_without_all_acceptors,

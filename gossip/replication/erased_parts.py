@@ -1,0 +1,100 @@
+"""Keeps counters exact after `erase` has removed the tombstones of their parts.
+
+A tombstone contains the name of its counter, so `erase` removes it even in a lane whose owner is
+unknown. That owner may still return with an unsent change, and its part would then count in full.
+`erase` therefore leaves an anonymous record in an internal map: the name of the part, which is
+unique in the cluster, and the totals that were reset. A member that has both a record and a later
+version of the part writes the tombstone again. Only the owner of the lane removes the record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.counter import MAX_COUNTER_TOTAL
+from coterie.crdt.erasure import ERASED_PARTS, restore_tombstone
+from coterie.crdt.lanes import SEPARATOR, LaneWriter, lane_of
+from coterie.crdt.store import counter_part
+from coterie.crdt.values import Value
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND
+
+MAX_CHECKED_KEYS_PER_SLICE = 2000
+"""Maximum number of keys to compare with the records in one slice."""
+
+
+class ErasedParts:
+    """Applies the records of erased counter parts, and removes those that are no longer needed."""
+
+    def __init__(
+        self, shared: PeerContext, store: Store, maps: InternalMaps, writer: LaneWriter
+    ) -> None:
+        self._timers = shared.timers.scope(ErasedParts)
+        self._work = shared.work
+        self._store = store
+        self._writer = writer
+        self._map = maps.open(ERASED_PARTS, self._on_record)
+        self._has_new_records = False
+        self._obsolete: list[str] = []
+        """The parts whose records can be removed once `_applied` is stable."""
+        self._applied = CausalContext()
+
+    def _on_record(self, part: str | bytes) -> None:
+        if not isinstance(part, str):
+            return
+        lane, erased = lane_of(part.encode()), self._writer.erased
+        known = erased.get(lane, {}).get(part)
+        totals = max(filter(None, (_parse(v) for _, v in self._map.versions(part))), default=None)
+        if totals is not None:
+            erased.setdefault(lane, {})[part] = totals
+            self._has_new_records |= totals != known
+        elif known is not None:
+            del erased[lane][part]
+            if not erased[lane]:
+                del erased[lane]
+        self._work.add("lanes")
+
+    def run_pending(self, owned: Collection[str], now: int) -> None:
+        """Check the next slice of keys, and remove the records in the `owned` lanes."""
+        store = self._store
+        if not self._writer.erased:
+            store.merged_keys, self._obsolete = None, []
+            return
+        if self._has_new_records or store.merged_keys is None:
+            store.merged_keys, self._has_new_records = dict.fromkeys(store.entries), False
+            self._obsolete = []
+        # The most recently merged keys come first, so that no reader sees a part that has returned.
+        for _ in range(min(len(store.merged_keys), MAX_CHECKED_KEYS_PER_SLICE)):
+            self._check(store.merged_keys.popitem()[0])
+        if store.merged_keys:
+            self._timers.set("check", now + MILLISECOND, lambda _: self._work.add("lanes"))
+        else:
+            self._remove_obsolete(owned)
+
+    def _check(self, key: bytes) -> None:
+        part = counter_part(key) if SEPARATOR in key and key in self._store.entries else b""
+        totals = self._writer.erased.get(lane_of(part), {}).get(part.decode())
+        if totals is not None:
+            restore_tombstone(self._store, key, *totals)
+
+    def _remove_obsolete(self, owned: Collection[str]) -> None:
+        """Remove the records in the `owned` lanes, once all members have the restored tombstones.
+
+        The owner has seen every increment in its lane, so no unknown version of a part can return.
+        """
+        if self._obsolete and self._store.stable.covers(self._applied):
+            self._store.remove([self._map.full(part) for part in self._obsolete])
+            self._obsolete = []
+        elif not self._obsolete:
+            self._obsolete = [part for lane in owned for part in self._writer.erased.get(lane, ())]
+            self._applied = self._store.context.copy() if self._obsolete else self._applied
+
+
+def _parse(value: Value) -> tuple[int, int] | None:
+    """Return the totals that a map value encodes, or None if it is malformed."""
+    match value:
+        case [int(up), int(down), *_] if 0 <= min(up, down) <= max(up, down) <= MAX_COUNTER_TOTAL:
+            return int(up), int(down)
+    return None

@@ -1,0 +1,82 @@
+"""Tells members that join later about the failed members that have no data directory.
+
+Such a member may only be partitioned, and may return with a put that is older than a delete. The
+members that saw it fail retain their tombstones, but a table sync does not include failed members.
+A new member would therefore collect the tombstones at once, and accept the put. Members with a data
+directory are covered by `absences.py` instead.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import Store
+from coterie.crdt.values import Value
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.member import FAILED, LEFT, has_disk
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import SECOND
+
+from .absences import is_publisher
+
+EXITED_MEMBER_WAIT_NS = 600 * SECOND
+"""How long to wait for a failed member without a data directory whose process appears to have
+exited, or that this member has never met. A firewall that rejects datagrams looks like an exit, and
+the member behind it may be alive.
+"""
+
+
+class FailureNotices:
+    """Publishes the failures of diskless members in an internal map, and reads that map."""
+
+    def __init__(self, shared: PeerContext, store: Store, maps: InternalMaps) -> None:
+        self._store = store
+        self._shared = shared
+        self._membership = shared.membership
+        self._maps = maps
+        self._map = maps.open("failed", self._on_notice)
+        self._names: dict[str, None] = {}
+        """The members that have a notice."""
+        self.unpublished: dict[str, None] = {}
+        """The members whose notices may have to be written or removed."""
+
+    def unlisted(self) -> list[str]:
+        """Return the failed members that this member knows only from their notices."""
+        return [name for name in self._names if self._membership.get(name) is None]
+
+    def _on_notice(self, name: str | bytes) -> None:
+        if isinstance(name, str) and self._map.kept(name) is not None:
+            self._names[name] = None
+            if (claim := self._membership.get(name)) is not None and claim.state is LEFT:
+                self.unpublished[name] = None
+        elif isinstance(name, str):
+            self._names.pop(name, None)
+
+    def member_changed(self, name: str) -> None:
+        """Schedule an update of the notice after the claim about a member has changed."""
+        claim = self._membership.get(name)
+        if claim is None or claim.state.running:
+            self.unpublished.pop(name, None)
+        elif name in self._names or (claim.state is FAILED and not has_disk(claim.extensions)):
+            self.unpublished[name] = None
+
+    def publish(self) -> None:
+        """Write the notices of failed members, and remove those of members that have left."""
+        if not self._shared.readiness.ready or not self._maps.may_write:
+            return
+        names, self.unpublished = self.unpublished, {}
+        ttl = min(EXITED_MEMBER_WAIT_NS, self._shared.timing.horizon) / SECOND
+        for claim in map(self._membership.get, names) if is_publisher(self._membership) else ():
+            if claim is None or claim.state.running:
+                continue
+            version, notice = [claim.epoch, claim.incarnation], self._map.kept(claim.name)
+            if claim.state is FAILED and notice != version:
+                self._map.keep(claim.name, [*version], ttl)
+            elif claim.state is LEFT and _is_at_most(notice, version):
+                self._store.remove([self._map.full(claim.name)])
+
+
+def _is_at_most(notice: Value, version: list[int]) -> bool:
+    """Return whether `notice` describes a failure that is not newer than `version`."""
+    match notice:
+        case [int(epoch), int(incarnation), *_]:
+            return [epoch, incarnation] <= version
+    return False

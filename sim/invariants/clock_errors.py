@@ -1,0 +1,44 @@
+"""Records when the time of a process was wrong, and by how much."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from coterie.gossip import Peer
+from coterie.sim.environment.event_queue import SECOND
+from coterie.sim.environment.host import Host
+
+
+@dataclass(slots=True)
+class ClockError:
+    """An error of a wall clock, or of the remote clock that a process followed."""
+
+    amount: int
+    """The error, rounded to whole seconds. Positive if the clock was ahead."""
+    until: int
+
+
+class ClockErrors:
+    """The clock errors of a run."""
+
+    def __init__(self) -> None:
+        self._errors: list[ClockError] = []
+        self._current: dict[tuple[int, int], ClockError] = {}
+        """The latest errors of the wall clock (0) and of the followed clock (1), by host."""
+
+    def record(self, host: Host, peer: Peer, now: int) -> None:
+        """Record the errors that the process `peer` has at the time `now`."""
+        clocks, followed = host.clocks, peer._clock._followed_offset
+        drift = 0 if followed is None else followed + clocks.monotonic() - clocks.wall()
+        for source, exact in enumerate((clocks.error, clocks.error + drift)):
+            amount, error = round(exact / SECOND) * SECOND, self._current.get((host.index, source))
+            if error is not None:
+                error.until = now
+            if error is None or error.amount != amount:
+                error = self._current[host.index, source] = ClockError(amount, now)
+                self._errors.append(error)
+
+    def spread(self, since: int) -> int:
+        """Return how far the times of any two processes may have differed at or after `since`."""
+        amounts = [0, *(error.amount for error in self._errors if error.until >= since)]
+        return max(amounts) - min(amounts)

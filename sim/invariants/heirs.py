@@ -1,0 +1,56 @@
+"""Decides whether the bounded-counter rights of an exited process must have reached an heir.
+
+`docs/guarantees.md` names the heir of each process. The heir may exit too, so the rights pass
+along a chain of processes. An exemption applies to one holder, and only if a documented exception
+affects a process in the chain of that holder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.exemptions import Boot, Exemptions
+
+
+def why_stranded(exemptions: Exemptions, replica: str, core: Sequence[Host]) -> str:
+    """Return why the rights of `replica` may not have reached `core`, or "" if they must have."""
+    return next(_obstacles(exemptions, exemptions.processes[replica], core), "")
+
+
+def _obstacles(exemptions: Exemptions, holder: Boot, core: Sequence[Host]) -> Iterator[str]:
+    """Yield the exceptions that apply to `holder`, and to the processes that inherit from it."""
+    pending, visited = [holder], set[Boot]()
+    while pending:
+        boot = pending.pop()
+        if boot in visited:
+            continue
+        visited.add(boot)
+        if boot.exited is None:
+            if boot.host not in core or not boot.peer.readiness.ready:
+                yield "the heir of the rights is cut off or not ready"
+            continue
+        if boot.heir:
+            yield from _handoff_obstacles(exemptions, boot, core)
+            pending.append(exemptions.processes[boot.heir])
+        # A process that leaves before it is ready does not hand off the rights of its predecessors.
+        if not boot.heir or boot is not holder:
+            yield from _directory_obstacles(exemptions, boot, core)
+            pending += [boot.next_in_directory] if boot.next_in_directory else []
+
+
+def _handoff_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host]) -> Iterator[str]:
+    if not core[0].process.context().covers(boot.peer.context()):
+        yield "the last writes of a leaving process were lost"
+    if boot.left_at + boot.peer._timing.horizon <= boot.host.clocks.elapsed + exemptions.slack:
+        yield "a transfer may have arrived after the horizon"
+
+
+def _directory_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host]) -> Iterator[str]:
+    successor = boot.next_in_directory
+    if successor is None or boot.may_be_unsaved or boot.directory in exemptions.copied:
+        yield "no directory remembers the holder of the rights"
+    elif successor.peer.name not in boot.names or len(successor.names) > 1:
+        members = {host.member for host in core}
+        if len(core) < len(exemptions.boots) or not members.issuperset(boot.host.expected or ()):
+            yield "a renamed heir waits for an expected member"

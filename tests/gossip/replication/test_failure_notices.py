@@ -1,0 +1,66 @@
+"""Tests that new members retain tombstones for a failed member that has no data directory."""
+
+import pytest
+
+from coterie.sim import Simulation
+from coterie.sim.plans.actions import configure
+
+
+def partition_with_unsent_put():
+    """Cut n2 off with an unreplicated put, and delete the same key at n0."""
+    sim = Simulation(nodes=3, seed=5, boot=False)
+    for node in sim.nodes:
+        configure(sim, node.name, diskless=True)
+    sim.boot()
+    sim.run(5.0)
+    sim["n0"].map("m")["k"] = "first"
+    sim.run(2.0)
+    sim.partition({"n2"})
+    sim["n2"].map("m")["k"] = "unsent"
+    sim.run(20.0)
+    del sim["n0"].map("m")["k"]
+    sim.run(2.0)
+    return sim
+
+
+def replace_members(sim, names):
+    for name in names:
+        sim[name].leave()
+        sim.run(5.0)
+        sim[name].restart()
+        sim.run(20.0)
+
+
+def has_tombstone(node):
+    return any(key.endswith(b"k") for key in node._peer().store.entries)
+
+
+@pytest.mark.parametrize("replaced", [["n1"], ["n1", "n0", "n1"]])
+def test_delete_wins_although_members_were_replaced_during_the_partition(replaced):
+    sim = partition_with_unsent_put()
+    replace_members(sim, replaced)
+    sim.heal()
+    sim.run_until(lambda sim: sim.converged(), timeout=120.0)
+    sim.run(30.0)
+    assert [node.map("m").get("k") for node in sim.nodes] == [None] * 3
+    assert not any(map(has_tombstone, sim.nodes))
+
+
+def test_force_leave_removes_the_notice():
+    sim = partition_with_unsent_put()
+    replace_members(sim, ["n1"])
+    assert has_tombstone(sim["n1"])
+    sim["n0"].force_leave("n2")
+    sim.run(10.0)
+    assert not has_tombstone(sim["n1"])
+    assert not sim["n1"]._peer()._failure_notices._names
+
+
+def test_new_members_stop_waiting_for_a_member_that_does_not_return():
+    sim = partition_with_unsent_put()
+    sim["n2"].crash()
+    replace_members(sim, ["n1", "n0"])
+    assert has_tombstone(sim["n0"])
+    sim.run(700.0)
+    assert not has_tombstone(sim["n0"])
+    assert not sim["n0"]._peer()._failure_notices._names
