@@ -382,7 +382,7 @@ class ClusterClock:
         elif self._outvoted and others and not differ:
             self._outvoted, self._stable_since = False, self._last_read_at
         if self._followed_offset is not None or differ:
-            clocks = [self._own_clock, *self._others.values()]
+            clocks = _without_outliers([self._own_clock, *self._others.values()])
             trusted = [
                 clock
                 for clock in clocks
@@ -394,3 +394,13 @@ class ClusterClock:
             is_ours = abs(middle.offset - own) <= MIN_CLOCK_STEP_NS
             self._followed_offset = None if is_ours else middle.offset
             self._record_step(before)
+
+
+def _without_outliers(clocks: list[Clock]) -> list[Clock]:
+    """Return the clocks that agree with the median if they are a majority, or else all clocks.
+
+    A reading is used for ten minutes, so it can show a clock as trusted that was outvoted since.
+    """
+    median = sorted(clocks)[len(clocks) // 2].offset
+    agreeing = [clock for clock in clocks if abs(clock.offset - median) <= MIN_CLOCK_STEP_NS]
+    return agreeing if 2 * len(agreeing) > len(clocks) else clocks

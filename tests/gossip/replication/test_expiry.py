@@ -5,6 +5,7 @@ from itertools import pairwise
 import pytest
 
 from coterie.crdt import LWWMap
+from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
 from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
 from coterie.gossip.effects import Trouble
 from coterie.gossip.replication.expiry import EXPIRED_RETENTION_NS, MAX_EXPIRED_KEYS_PER_SLICE
@@ -25,7 +26,10 @@ def form_cluster(talk, *offsets_s):
 
 
 def entry_counts(peers):
-    return [len(peer.store.entries) for peer in peers]
+    """Return the number of leaves at each peer, without those of internal maps."""
+    return [
+        sum(not key.startswith(INTERNAL_KEY_PREFIX) for key in peer.store.entries) for peer in peers
+    ]
 
 
 def test_expiry_drops_entries_without_extra_datagrams():
@@ -176,6 +180,21 @@ def test_corrected_expiry_does_not_overwrite_later_write():
     talk.blocked = lambda one, other: False
     talk.until(talk.agreed, 60)
     assert [peer.map("m")["k"] for peer in peers] == ["new", "new"]
+
+
+@pytest.mark.parametrize("error_s", [-3600, 3600])
+def test_newcomers_outvote_a_founder_whose_wrong_clock_is_trusted(error_s):
+    talk = VirtualNetwork()
+    peers = [talk.peer("n0", wall=WALL + error_s * SECOND)]
+    talk.run(TRUSTED_AFTER_NS / SECOND + 60)
+    for name in ("n1", "n2"):
+        peers.append(talk.peer(name, join=[where("n0")], wall=WALL))
+        talk.run(5)
+    talk.run(60)
+    peers[1].map("m").put("k", 1, ttl=1800)
+    talk.run(90)
+    assert [dict(peer.map("m")) for peer in peers] == [{"k": 1}] * 3
+    assert abs(peers[1].store.clock.present() - peers[1].store.clock.wall()) < SECOND
 
 
 def test_expired_entry_is_retained_for_absent_members():
