@@ -11,7 +11,7 @@ from __future__ import annotations
 from coterie.crdt import Store
 from coterie.crdt.values import Value
 from coterie.gossip.internal_maps import InternalMaps
-from coterie.gossip.member import FAILED, LEFT, has_disk
+from coterie.gossip.member import FAILED, LEFT, Claim, has_disk
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
@@ -45,38 +45,41 @@ class FailureNotices:
     def _on_notice(self, name: str | bytes) -> None:
         if isinstance(name, str) and self._map.kept(name) is not None:
             self._names[name] = None
-            if (claim := self._membership.get(name)) is not None and claim.state is LEFT:
-                self.unpublished[name] = None
+            self.member_changed(name)
         elif isinstance(name, str):
             self._names.pop(name, None)
 
     def member_changed(self, name: str) -> None:
         """Schedule an update of the notice after the claim about a member has changed."""
         claim = self._membership.get(name)
-        if claim is None or claim.state.running:
-            self.unpublished.pop(name, None)
-        elif name in self._names or (claim.state is FAILED and not has_disk(claim.extensions)):
+        if claim is not None and (name in self._names or _needs_notice(claim)):
             self.unpublished[name] = None
+        else:
+            self.unpublished.pop(name, None)
 
     def publish(self) -> None:
-        """Write the notices of failed members, and remove those of members that have left."""
+        """Write the notices of failed members, and remove those that are outdated."""
         if not self._shared.readiness.ready or not self._maps.may_write:
             return
         names, self.unpublished = self.unpublished, {}
         ttl = min(EXITED_MEMBER_WAIT_NS, self._shared.timing.horizon) / SECOND
         for claim in map(self._membership.get, names) if is_publisher(self._membership) else ():
-            if claim is None or claim.state.running:
+            if claim is None:
                 continue
-            version, notice = [claim.epoch, claim.incarnation], self._map.kept(claim.name)
-            if claim.state is FAILED and notice != version:
+            noticed, version = _parse(self._map.kept(claim.name)), (claim.epoch, claim.incarnation)
+            if _needs_notice(claim) and noticed < version:
                 self._map.keep(claim.name, [*version], ttl)
-            elif claim.state is LEFT and _is_at_most(notice, version):
+            elif noticed < version or (noticed == version and claim.state is LEFT):
                 self._store.remove([self._map.full(claim.name)])
 
 
-def _is_at_most(notice: Value, version: list[int]) -> bool:
-    """Return whether `notice` describes a failure that is not newer than `version`."""
+def _needs_notice(claim: Claim) -> bool:
+    return claim.state is FAILED and not has_disk(claim.extensions)
+
+
+def _parse(notice: Value) -> tuple[int, ...]:
+    """Return the epoch and the incarnation in `notice`, or an empty tuple if it is malformed."""
     match notice:
         case [int(epoch), int(incarnation), *_]:
-            return [epoch, incarnation] <= version
-    return False
+            return epoch, incarnation
+    return ()

@@ -164,7 +164,9 @@ def test_unresponsive_member_blocks_truncation():
     talk.run(10)
     peers[0].set("s").add("x")
     talk.run(20)
-    assert log_length(peers[0]) == 1
+    assert (
+        sum(key.endswith(b"x") for log in peers[0].store.log.values() for key in log.values()) == 1
+    )
 
 
 def test_range_sync_rejects_replays_and_non_members():
