@@ -805,7 +805,8 @@ class Peer(NamedValues):
         """Transfer the counter lanes and rights. Return whether a handoff record was written."""
         successor = self._succession.successor
         self._lanes.hand_off_all(successor, self._absences.recent_directories())
-        if self._rights.hand_off(successor, self._succession.unresponsive()):
+        former = self._rights_recovery.own_former_replicas(now)
+        if self._rights.hand_off(successor, self._succession.unresponsive(), former):
             self._persistence.forget_own_replica()
         needs_record = self._persistence.durable and not self._replication.is_held_by_all(now)
         if needs_record:

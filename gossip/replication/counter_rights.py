@@ -85,10 +85,17 @@ class CounterRights:
 
     def hand_off_to_any(self) -> None:
         """Transfer all rights to another member without its consent, and stop inheriting."""
-        self.hand_off(None, self._membership.others())
+        self.hand_off(None, self._membership.others(), ())
 
-    def hand_off(self, successor: Claim | None, others: Sequence[Claim]) -> bool:
+    def hand_off(
+        self, successor: Claim | None, others: Sequence[Claim], former: Sequence[str]
+    ) -> bool:
         """Transfer all rights to `successor`, or else to one of `others`, and stop inheriting.
+
+        Args:
+            successor: The member that has agreed to inherit, if any.
+            others: The members that can receive the rights otherwise.
+            former: The earlier replicas of this member, which it adopts only once it is ready.
 
         Returns:
             Whether the successor is now the heir of this replica.
@@ -101,7 +108,8 @@ class CounterRights:
             return False
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
         # The earlier replicas of this directory get a record too, in case it is not used again.
-        earlier = [r for r, key in self._adopted.items() if not key and r not in self._heirs]
+        adopted = dict.fromkeys(former, b"") | self._adopted
+        earlier = [r for r, key in adopted.items() if not key and r not in self._heirs]
         for replica in (self._store.replica, *earlier):
             self._map.keep(replica, replica_name(successor.extensions), ttl)
         return True

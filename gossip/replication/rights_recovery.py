@@ -44,6 +44,13 @@ class RightsRecovery:
         """Begin the recovery. Call this when the member becomes ready."""
         self._timers.set("take rights", 0, self._take_previous_rights)
 
+    def own_former_replicas(self, now: int) -> list[str]:
+        """Return the earlier replicas that had this member's name, unless this may be a clone."""
+        if now < self._clone_detector.undecided_until:
+            return []
+        previous = self._persistence.former_replicas()
+        return [replica for replica, name in previous.items() if name == self._membership.me.name]
+
     def _take_previous_rights(self, now: int) -> None:
         """Take the rights of the earlier processes of this data directory.
 

@@ -33,7 +33,7 @@ def _obstacles(exemptions: Exemptions, holder: Boot, core: Sequence[Host]) -> It
         if boot.heir:
             yield from _handoff_obstacles(exemptions, boot, core)
             pending.append(exemptions.processes[boot.heir])
-        # A process that leaves before it is ready does not hand off the rights of its predecessors.
+        # A process that may be a clone does not hand off the rights of its predecessors.
         if not boot.heir or boot is not holder:
             yield from _directory_obstacles(exemptions, boot, core)
             pending += [boot.next_in_directory] if boot.next_in_directory else []

@@ -31,6 +31,22 @@ def test_leaving_member_hands_off_its_rights():
     assert sim["n2"].bounded("stock").value == 0
 
 
+def test_member_that_leaves_before_it_is_ready_hands_off_the_rights_of_its_predecessor():
+    sim = cluster_with_stock()
+    sim["n0"].crash()
+    for other in ("n1", "n2"):
+        sim.link("n0", other, delay=0.02)
+        sim.link(other, "n0", delay=0.02)
+    sim["n1"].map("m").update({f"k{i}": 100 * "x" + str(i) for i in range(5000)})
+    sim.run(10.0)
+    sim["n0"].restart()
+    sim.run(0.1)
+    assert not sim["n0"]._peer().readiness.ready
+    sim["n0"].leave()
+    sim.run(20.0)
+    assert sum(rights(sim).values()) == 7
+
+
 def test_restarted_process_inherits_rights_of_its_predecessor():
     sim = cluster_with_stock()
     for _ in range(3):
@@ -61,7 +77,7 @@ def test_rights_survive_a_process_that_hands_off_before_it_recovers_them():
     sim = cluster_with_stock()
     sim["n0"].crash()
     sim["n0"].restart()
-    sim["n0"]._peer()._rights.hand_off(None, [])
+    sim["n0"]._peer()._rights.hand_off(None, [], [])
     sim.run(15.0)
     sim["n0"].crash()
     sim["n0"].restart()
