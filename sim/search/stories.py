@@ -419,6 +419,33 @@ def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
     return story.steps
 
 
+def restart_in_window(random: Random, names: Sequence[str]) -> list[Step]:
+    """Generate a member that spends its quota, and restarts with a wrong clock in the same window.
+
+    A minority misses the first request for the quota, and can vote for the new process.
+    """
+    story = Story(random, names, ["limit"])
+    node, *others = story.shuffled()
+    error = draw_probability(random, 20.0, 1e6) * (-1 if story.maybe(0.85) else 1)
+    story.at = round(random.uniform(20.0, 23.0), 3)
+    story.do(
+        "cut", name="mute", pairs=[[node, other] for other in others[: max(1, len(others) // 2)]]
+    )
+    story.burst([node])
+    story.stop(node, graceful=0.2)
+    story.wait(0.1, 0.5)
+    story.do("mend", name="mute")
+    story.do("jump", node=node, seconds=error)
+    story.do("restart", node=node)
+    story.wait(0.5, 4.0)
+    story.do("jump", node=node, seconds=-error)
+    for _ in range(2):
+        story.wait(0.1, 2.0)
+        for member in (node, *others):
+            story.burst([member], 2)
+    return story.steps
+
+
 STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     absence: 4,
     restarts: 2,
@@ -428,5 +455,6 @@ STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     late_transfer: 2,
     failed_handoff: 1,
     erased_counter: 1,
+    restart_in_window: 1,
 }
 """Each story with its weight."""
