@@ -290,10 +290,17 @@ def rollback(random: Random, names: Sequence[str]) -> list[Step]:
     story.do("restart", node=keeper, snapshot=f"stopped {keeper}")
     # A member stops waiting for the others after ten seconds.
     story.wait(*((10.0, 12.0) if story.maybe(0.7) else (0.1, 10.0)))
+    # On a narrow link, the keeper sees the acceptors before it learns of the earlier claim.
+    narrow = order[:-1] if story.maybe(0.7) else []
+    for other in narrow:
+        story.do("put", node=other, name="settings", key=CONTESTED[0], value="x" * NARROW_MTU)
+        story.do("link", a=other, b=keeper, mtu=NARROW_MTU)
     story.heal()
     for _ in range(3):
         story.wait(0.5, 3.0)
         story.burst(order)
+    for other in narrow:
+        story.do("link", a=other, b=keeper)
     return story.steps
 
 
@@ -451,7 +458,7 @@ STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     restarts: 2,
     full_stop: 3,
     wrong_clock: 2,
-    rollback: 1,
+    rollback: 2,
     late_transfer: 2,
     failed_handoff: 1,
     erased_counter: 1,
