@@ -394,15 +394,10 @@ def erased_counter(random: Random, names: Sequence[str]) -> list[Step]:
 
 def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a member whose clock is wrong at startup, or during restarts and partitions."""
-    story = Story(random, names, ["sessions", "sessions", "limit"])
+    story = Story(random, names, ["sessions"])
     node, *others = story.shuffled()
-    error = draw_probability(random, 3.0, 1e6) * random.choice([1, -1])
-    if story.subject == "limit":
-        # The rate limiter's first window is not usable.
-        story.at = round(random.uniform(20.0, 23.0), 3)
-        story.isolate(others[0])
+    error = draw_probability(random, 3.0, 1e6) * random.choice([1, 1, -1])
     story.burst([node], 8)
-    story.heal()
     story.burst(story.names)
     story.wait(0.1, 1.0)
     if story.maybe(0.8):
@@ -410,15 +405,14 @@ def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
         story.wait(0.1, 0.5)
     story.do("jump", node=node, seconds=error)
     story.do("restart", node=node, **({"lose_disk": True} if story.maybe(0.4) else {}))
-    for _ in range(1 if story.subject == "limit" else random.randint(1, 3)):
+    for _ in range(random.randint(1, 3)):
         story.wait(0.05, 1.0)
         story.burst(story.names)
-        if story.subject == "sessions":
-            story.wait(0.5, 8.0)
-            if story.maybe(0.4):
-                story.isolate(node)
-            elif story.maybe(0.5):
-                _restart(story, random.choice(others))
+        story.wait(0.5, 8.0)
+        if story.maybe(0.4):
+            story.isolate(node)
+        elif story.maybe(0.5):
+            _restart(story, random.choice(others))
     story.do("jump", node=node, seconds=-error)
     story.heal()
     story.wait(0.1, 2.0)
@@ -434,6 +428,7 @@ def restart_in_window(random: Random, names: Sequence[str]) -> list[Step]:
     story = Story(random, names, ["limit"])
     node, *others = story.shuffled()
     error = draw_probability(random, 20.0, 1e6) * (-1 if story.maybe(0.85) else 1)
+    # The rate limiter's first window is not usable.
     story.at = round(random.uniform(20.0, 23.0), 3)
     story.do(
         "cut", name="mute", pairs=[[node, other] for other in others[: max(1, len(others) // 2)]]
