@@ -377,12 +377,14 @@ class ClusterClock:
         against = sum(
             abs(offset - median) <= MIN_CLOCK_STEP_NS < abs(offset - own) for offset in others
         )
-        if 2 * against > len(others) + 1:
+        # The clocks of a minority may all be wrong, even if no other clock is reachable.
+        voters = max(len(others) + 1, self._expected() or 0)
+        if 2 * against > voters:
             self._outvoted = True
         elif self._outvoted and others and not differ:
             self._outvoted, self._stable_since = False, self._last_read_at
         if self._followed_offset is not None or differ:
-            clocks = _without_outliers([self._own_clock, *self._others.values()])
+            clocks = _without_outliers([self._own_clock, *self._others.values()], voters)
             trusted = [
                 clock
                 for clock in clocks
@@ -396,11 +398,11 @@ class ClusterClock:
             self._record_step(before)
 
 
-def _without_outliers(clocks: list[Clock]) -> list[Clock]:
-    """Return the clocks that agree with the median if they are a majority, or else all clocks.
+def _without_outliers(clocks: list[Clock], voters: int) -> list[Clock]:
+    """Return the clocks that agree with the median if they are most `voters`, or else all.
 
     A reading is used for ten minutes, so it can show a clock as trusted that was outvoted since.
     """
     median = sorted(clocks)[len(clocks) // 2].offset
     agreeing = [clock for clock in clocks if abs(clock.offset - median) <= MIN_CLOCK_STEP_NS]
-    return agreeing if 2 * len(agreeing) > len(clocks) else clocks
+    return agreeing if 2 * len(agreeing) > voters else clocks

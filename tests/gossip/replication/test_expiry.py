@@ -197,6 +197,19 @@ def test_newcomers_outvote_a_founder_whose_wrong_clock_is_trusted(error_s):
     assert abs(peers[1].store.clock.present() - peers[1].store.clock.wall()) < SECOND
 
 
+def test_minority_of_wrong_clocks_does_not_outvote_a_trusted_clock_in_a_partition():
+    talk = VirtualNetwork()
+    peers = form_cluster(talk, 0, 0, 0)
+    talk.run(TRUSTED_AFTER_NS / SECOND + 30)
+    for name in ("n3", "n4"):
+        talk.peer(name, join=[where("n0")], wall=WALL - 3600 * SECOND)
+    talk.run(30)
+    talk.cut(["n0", "n1"], ["n2", "n3", "n4"])
+    talk.run(TRUSTED_AFTER_NS / SECOND + 50)
+    clock = peers[2].store.clock
+    assert abs(clock.present() - clock.wall()) < SECOND
+
+
 def test_expired_entry_is_retained_for_absent_members():
     talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0, 0)
