@@ -387,7 +387,7 @@ class Peer(NamedValues):
         shared, store = self._shared, self.store
         self._maps = maps = InternalMaps(store)
         self._absences = Absences(shared, maps, self._clock, self._persistence)
-        self._failure_notices = FailureNotices(shared, store, maps)
+        self._failure_notices = FailureNotices(shared, store, maps, self._clock)
         self._replication = Replication(
             shared,
             store,
@@ -824,7 +824,7 @@ class Peer(NamedValues):
 
     def awaited(self) -> list[str]:
         """Return the names of the absent members for which tombstones are kept."""
-        return self._absences.awaited()
+        return sorted({*self._absences.awaited(), *self._failure_notices.unlisted()})
 
     def whole_state(self) -> BackupRestore:
         """Return a helper that merges a full state from a backup into the store."""
@@ -889,7 +889,8 @@ class Peer(NamedValues):
         If the member is still running, it refutes the claim. Otherwise this member takes over its
         bounded-counter rights. A member that is expected but no longer listed stops counting toward
         the quorum. An unknown name is accepted as long as some rights have no owner, and this
-        member then takes those rights. Shards stop waiting for `name`, even if it has left already.
+        member then takes those rights. Shards stop waiting for `name`, even if it has left already,
+        and the failure notice of an unlisted member is removed.
 
         Args:
             name: The member to remove.
@@ -918,6 +919,7 @@ class Peer(NamedValues):
                 self._rights.take_unlisted()
         if not told and name != self.name:
             known |= self.shards.placement.announcements.give_up(name)
+            known |= self._failure_notices.give_up(name)
         self._run_pending_work(now)
         return known
 

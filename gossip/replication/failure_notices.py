@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from coterie.crdt import Store
 from coterie.crdt.values import Value
+from coterie.gossip.cluster_clock import ClusterClock
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import FAILED, LEFT, Claim, has_disk
 from coterie.gossip.peer_context import PeerContext
@@ -27,7 +28,10 @@ the member behind it may be alive.
 class FailureNotices:
     """Publishes the failures of diskless members in an internal map, and reads that map."""
 
-    def __init__(self, shared: PeerContext, store: Store, maps: InternalMaps) -> None:
+    def __init__(
+        self, shared: PeerContext, store: Store, maps: InternalMaps, clock: ClusterClock
+    ) -> None:
+        self._clock = clock
         self._store = store
         self._shared = shared
         self._membership = shared.membership
@@ -40,7 +44,15 @@ class FailureNotices:
 
     def unlisted(self) -> list[str]:
         """Return the failed members that this member knows only from their notices."""
-        return [name for name in self._names if self._membership.get(name) is None]
+        names = [name for name in self._names if self._membership.get(name) is None]
+        # A notice that has expired still counts while the local clock may be wrong.
+        return [name for name in names if name in self._map or not self._clock.is_confirmed]
+
+    def give_up(self, name: str) -> bool:
+        """Remove the notice of an unlisted member, and return whether there was one."""
+        if name not in self._names or self._membership.get(name) is not None:
+            return False
+        return self._store.remove([self._map.full(name)])
 
     def _on_notice(self, name: str | bytes) -> None:
         if isinstance(name, str) and self._map.kept(name) is not None:

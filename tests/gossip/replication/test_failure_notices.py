@@ -56,6 +56,36 @@ def test_force_leave_removes_the_notice():
     assert not sim["n1"]._peer()._failure_notices._names
 
 
+def test_new_member_names_the_failed_member_and_can_force_it_to_leave():
+    sim = partition_with_unsent_put()
+    replace_members(sim, ["n1", "n0"])
+    assert "n2" not in sim["n0"].members()
+    assert sim["n0"]._peer().awaited() == ["n2"]
+    assert sim["n0"].force_leave("n2")
+    sim.run(10.0)
+    assert sim["n1"]._peer().awaited() == []
+    assert not has_tombstone(sim["n1"])
+
+
+def test_expired_notice_on_disk_does_not_retain_tombstones():
+    sim = Simulation(nodes=3, seed=5, boot=False)
+    configure(sim, "n2", diskless=True)
+    sim.boot()
+    sim["n0"].map("m")["k"] = "first"
+    sim.run(5.0)
+    sim["n2"].crash()
+    sim.run(20.0)
+    for name in ("n0", "n1"):
+        sim[name].crash()
+    sim.run(25 * 3600.0)
+    for name in ("n0", "n1"):
+        sim[name].restart()
+    sim.run(20.0)
+    del sim["n0"].map("m")["k"]
+    sim.run(10.0)
+    assert not has_tombstone(sim["n0"])
+
+
 def test_new_members_stop_waiting_for_a_member_that_does_not_return():
     sim = partition_with_unsent_put()
     sim["n2"].crash()
