@@ -19,6 +19,14 @@ from .values import DELETED, element_to_key
 ERASED_PARTS = "erased parts"
 """The internal map with the totals of each counter part whose tombstone was erased."""
 
+PROTOCOL_STATE = tuple(
+    section(b"", INTERNAL + name, LWWMap)
+    for name in (ERASED_PARTS, "lanes", "heirs", "absent", "failed")
+)
+"""The sections of the internal maps that keep the data exact. They contain no application data, so
+an empty prefix does not erase them.
+"""
+
 
 def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[bytes]:
     """Return the keys of the leaves to erase.
@@ -30,7 +38,8 @@ def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[by
         raise ValueError("cannot erase by key and by name prefix at the same time")
     start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
     if key is None:
-        return [*store.keys(start), *_expired_keys(store, start)]
+        leaves = (*store.keys(start), *_expired_keys(store, start))
+        return [leaf for leaf in leaves if not leaf.startswith(PROTOCOL_STATE)]
     found: list[bytes] = []
     for kind in kinds(store.order, start):
         section_prefix = start + bytes([kind.KIND])

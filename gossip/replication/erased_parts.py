@@ -62,7 +62,10 @@ class ErasedParts:
         if not self._writer.erased:
             store.merged_keys, self._obsolete = None, []
             return
-        if self._has_new_records or store.merged_keys is None:
+        # A scan of all keys begins only once the previous scan is about to end.
+        if store.merged_keys is None or (
+            self._has_new_records and len(store.merged_keys) <= MAX_CHECKED_KEYS_PER_SLICE
+        ):
             store.merged_keys, self._has_new_records = dict.fromkeys(store.entries), False
             self._obsolete = []
         # The most recently merged keys come first, so that no reader sees a part that has returned.

@@ -2,6 +2,7 @@
 
 import pytest
 
+from coterie.crdt.erasure import keys_to_erase
 from coterie.sim import Simulation, maintenance
 from coterie.sim.plans.actions import configure
 
@@ -75,6 +76,16 @@ def test_change_is_exact_if_another_member_brings_it_back():
     assert values_after_heal(sim) == {5}
     sim["n1"].counter("visits").reset()
     assert values_after_heal(sim) == {0}
+
+
+def test_erasing_everything_keeps_the_records():
+    sim = form_cluster()
+    sim.partition({"n2"})
+    sim["n2"].counter("visits").increment(5)
+    erase_without(sim, "n2")
+    store = sim["n0"]._peer().store
+    store.remove(keys_to_erase(store, "", None, prefix=True))
+    assert values_after_heal(sim) == {5}
 
 
 def test_erasure_with_all_owners_running_leaves_no_record():
