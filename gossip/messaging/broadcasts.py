@@ -396,19 +396,25 @@ class Broadcasts:
         """Return or create the stream for `epoch` of `origin`, or None if the epoch is not
         current.
         """
-        stream = self._streams.get(origin.name)
-        if origin.epoch != epoch or (stream is not None and stream.epoch > epoch):
+        if origin.epoch != epoch:
             return None
-        if stream is None or stream.epoch < epoch:
-            self._retained_bytes -= stream.retained_bytes if stream is not None else 0
-            self._repair.stop(origin.name)
-            self._reassembler.drop(origin.name)
-            previous, replica = stream, origin.extensions[:REPLICA_BYTES]
-            stream = self._streams[origin.name] = EventStream(epoch, replica=replica)
-            # A process that raises its epoch resends its events under the same sequence numbers.
-            if previous is not None and previous.next and replica and previous.replica == replica:
-                stream.next, stream.highest = previous.next, previous.next - 1
-            self._prune()
+        previous, replica = self._streams.get(origin.name), origin.extensions[:REPLICA_BYTES]
+        if previous is not None and previous.epoch == epoch:
+            return previous
+        # After a name conflict, the name can pass to a different process with a lower epoch.
+        if previous is not None and previous.epoch > epoch and previous.replica == replica:
+            return None
+        self._repair.stop(origin.name)
+        self._reassembler.drop(origin.name)
+        stream = self._streams[origin.name] = EventStream(epoch, replica=replica)
+        if previous is not None:
+            self._retained_bytes -= previous.retained_bytes
+            stream.replaced = previous.replica, previous.next
+            # A process keeps its sequence numbers if it raises its epoch, or gets its name back.
+            for known, position in (previous.replaced, stream.replaced):
+                if position and replica and known == replica:
+                    stream.next, stream.highest = position, position - 1
+        self._prune()
         return stream
 
     def _account_retained(self, origin: str, added_bytes: int) -> None:
