@@ -152,8 +152,9 @@ class MembersChecker:
         """Check and record a member's new claim about itself."""
         previous, observer.me = observer.me, me
         self._down_since.pop(me.name, None)
-        if previous is not None and previous.key != me.key:
-            # A clone takes a new key and gives the name back to the original member.
+        if previous is not None and (previous.key, previous.name) != (me.key, me.name):
+            # A clone or a renamed member gives its name up. Its own claim had replaced whatever it
+            # knew about another holder of that name.
             observer.beliefs.pop(previous.name, None)
         if previous is not None and _order(me) < _order(previous):
             new, old = _format_order(_order(me)), _format_order(_order(previous))
