@@ -28,6 +28,7 @@ from coterie.gossip.sharding.executor import MAX_WRITE_AGE_NS
 from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES, ShardKey, ShardReadResult
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.shard_numbers import bit_positions, shard_of
+from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.host import Host
@@ -558,5 +559,7 @@ def _is_healthy_link(faults: Faults) -> bool:
     harmless = replace(
         faults, loss=0.0, delay=0.0, duplicate=0.0, reorder=0.0, replay=0.0, silent=0.0, mtu=0.0
     )
+    if 0 < faults.mtu < MAX_DATAGRAM:
+        return False
     is_fast = nanoseconds(faults.delay, "delay") <= MAX_DELAY_NS
     return harmless == replace(Faults(), delay=0.0) and is_fast and faults.loss <= MAX_LOSS
