@@ -97,9 +97,8 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
             if tombstone.startswith(start)
             and all(write[1:3] in store.stable for write in store.entries.get(tombstone, ()))
         ]
-        _replace_with_records(
-            store, [k for k in erased if k in store.entries and not store.shown(k)]
-        )
+        reset = [leaf for leaf in erased if leaf in store.entries and not store.shown(leaf)]
+        _replace_with_records(store, reset)
         for tombstone in erased:
             del tombstones[tombstone]
 

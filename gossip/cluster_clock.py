@@ -399,9 +399,10 @@ class ClusterClock:
 
 
 def _without_outliers(clocks: list[Clock], voters: int) -> list[Clock]:
-    """Return the clocks that agree with the median if they are most `voters`, or else all.
+    """Return the clocks that agree with the median if they are a majority of `voters`.
 
-    A reading is used for ten minutes, so it can show a clock as trusted that was outvoted since.
+    Otherwise return all clocks. The filter is needed because a reading is used for ten minutes, and
+    can show a clock as trusted that has been outvoted since.
     """
     median = sorted(clocks)[len(clocks) // 2].offset
     agreeing = [clock for clock in clocks if abs(clock.offset - median) <= MIN_CLOCK_STEP_NS]
