@@ -121,7 +121,7 @@ class Driver:
             return self._secret
         boots = self.checkers.exemptions.boots.values()
         rings = [boot.peer.keys.ring for boot in boots]
-        valid = [*max(rings, key=lambda ring: ring.version).secrets] if rings else []
+        valid = [*max(rings, key=lambda ring: ring.order).secrets] if rings else []
         return self._secret if self._secret in valid or not valid else valid[0]
 
     def secret_of(self, text: str) -> bytes:

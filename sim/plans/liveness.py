@@ -67,14 +67,19 @@ def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
     """Restart the nodes that were configured with a secret which is no longer valid.
 
     An operator may have removed the secret just after the node started, or the secret was lost with
-    the disks of all members that had it. Return whether any node was restarted.
+    the disks of all members that had it, or it belongs to a keyring that lost against a concurrent
+    change. Return whether any node was restarted.
     """
     valid = sim._driver._configured_secret()
-    names = [
-        name
-        for name, peer in _peers(sim, core)
-        if not peer.keys.ring.version and peer.keys.secret != valid
-    ]
+    peers = _peers(sim, core)
+    winner = max((peer.keys.ring for _, peer in peers), key=lambda ring: ring.order, default=None)
+    names = []
+    for name, peer in peers:
+        ring = peer.keys.ring
+        is_listed = winner is not None and bytes.fromhex(peer.id) in winner.members
+        has_lost = valid not in ring.secrets and ring != winner and not is_listed
+        if has_lost if ring.version else peer.keys.secret != valid:
+            names.append(name)
     for name in names:
         sim[name].crash()
         sim[name].restart()

@@ -13,7 +13,7 @@ from coterie.sim import Simulation
 from coterie.sim.invariants import bounds
 
 DATA = frozenset(
-    "by_prefix _added_in_batch _awaited _kept _unloaded _unread "
+    "by_prefix _added_in_batch _awaited _kept _obsolete _unloaded _unread "
     "_by_key _deferred_keys _early _entries _expiry_heap _followers _hashes _index_slot "
     "_log _not_before _ranges _recovered _to_prune _unsaved_batches _vector at changed "
     "ended entries extra hidden history internal log noted pending removals taken "
