@@ -272,8 +272,8 @@ class Exemptions:
         """Return whether a member relied on a majority of wrong clocks at or after `since`."""
         return self._grant("most clocks were wrong", since <= self._most_clocks_wrong_until)
 
-    def may_revive_expired_entries(self) -> bool:
-        """Return whether so many clocks have been wrong that an expired entry may return."""
+    def half_of_the_clocks_were_wrong(self) -> bool:
+        """Return whether an expired entry may return, or an early expiry may stay uncorrected."""
         is_half = 2 * len(self.wrong_clocks) >= len(self._hosts)
         return self._grant("half of the clocks were wrong", is_half)
 

@@ -299,7 +299,7 @@ class ShardingChecker:
             return False
         if not is_final or exemptions.most_clocks_were_wrong(write.started_at):
             return True
-        if exemptions.may_revive_expired_entries():
+        if exemptions.half_of_the_clocks_were_wrong():
             return True
         has_executor = any(
             replica.shard.replica == write.dot[0] and not host.clocks.error
