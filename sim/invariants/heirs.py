@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from coterie.gossip.replication import failure_notices
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.exemptions import Boot, Exemptions
 
@@ -46,10 +47,23 @@ def _handoff_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host])
         yield "a transfer may have arrived after the horizon"
 
 
+def _may_have_stopped_waiting(exemptions: Exemptions, boot: Boot) -> bool:
+    """Return whether the directory of `boot` may have forgotten it while a sender was absent."""
+    timing = boot.peer._timing
+    waited = boot.host.clocks.elapsed + exemptions.slack - boot.started
+    if waited >= timing.horizon or exemptions.updates >= timing.horizon_events:
+        return True
+    is_overdue = waited >= min(failure_notices.EXITED_MEMBER_WAIT_NS, timing.reap_after)
+    diskless = (each for each in exemptions.processes.values() if each.directory is None)
+    return any(is_overdue or each.was_forced_out for each in diskless)
+
+
 def _directory_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host]) -> Iterator[str]:
     successor = boot.next_in_directory
     if successor is None or boot.may_be_unsaved or boot.directory in exemptions.copied:
         yield "no directory remembers the holder of the rights"
+    elif _may_have_stopped_waiting(exemptions, boot):
+        yield "a transfer may have arrived after the horizon"
     elif successor.peer.name not in boot.names or len(successor.names) > 1:
         members = {host.member for host in core}
         if len(core) < len(exemptions.boots) or not members.issuperset(boot.host.expected or ()):
