@@ -41,11 +41,11 @@ def partitioned_pair(count, size=8):
     return talk, *(peer.map("m") for peer in peers)
 
 
-def heal_and_sync(talk):
+def heal_and_sync(talk, after_s=5):
     """Truncate the log of n1, heal the partition, and return the messages sent until
     convergence.
     """
-    talk.run(5)
+    talk.run(after_s)
     store = talk.peers["n1"].store
     while store.cut(store.context.copy()):
         pass
@@ -165,7 +165,8 @@ def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
         original(self, *response)
 
     monkeypatch.setattr(RangeSyncClient, "on_compared", on_compared)
-    heal_and_sync(talk)
+    # A failure would cause writes, and a store with gaps rechecks its ranges in any case.
+    heal_and_sync(talk, after_s=1)
     assert talk.peers["n0"].store.comparer.compared == 1
     assert "ghost" not in ours
 
