@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from coterie.crdt import LWWMap
 from coterie.gossip import Peer
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -84,9 +85,25 @@ def _services(peer: Peer) -> Iterator[tuple[str, bool]]:
             yield found.record.name, found in services.find_instances(found.record.name)
 
 
+def _is_known_to_ends_at(entries: LWWMap, key: str) -> bool:
+    """Return whether `ends_at` knows `key`, with or without a TTL."""
+    try:
+        entries.ends_at(key)
+    except KeyError:
+        return False
+    return True
+
+
 def _data(peer: Peer, host: Host) -> Iterator[tuple[str, bool]]:
     store, names = peer.store, peer.names()
     yield "the names", peer.names("s") == {k: v for k, v in names.items() if k.startswith("s")}
+    for name in [name for name, kind in names.items() if kind == LWWMap.NAME]:
+        entries = peer.open_value(name, LWWMap)
+        for entry in ("visitor-0", "visitor-1", "cardamom-0", "cardamom-1"):
+            yield (
+                f"the expiry of {entry}",
+                _is_known_to_ends_at(entries, entry) == (entry in entries),
+            )
     peer.shards.check()
     view = peer.shards.view()
     yield "the shards", view.held == peer.shards.replicas.complete.bit_count()
