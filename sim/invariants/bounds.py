@@ -171,7 +171,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         (
             "keys ahead of the causal context",
             len(peer.store.extra),
-            updates + len(peer.store.entries),
+            updates + len(peer.store.entries) + len(peer.store.removals),
         ),
         ("baselines", len(peer.store.baselines), MAX_BASELINES + 1),
         ("messages without a baseline", len(replication.baselines._waiting), MAX_DEFERRED_MESSAGES),
