@@ -68,7 +68,8 @@ class ErasedParts:
         ):
             store.merged_keys, self._has_new_records = dict.fromkeys(store.entries), False
             self._obsolete = []
-        # The most recently merged keys come first, so that no reader sees a part that has returned.
+        # The most recently merged keys are checked first. A part that was here before its record
+        # arrived counts in full until the scan reaches it.
         for _ in range(min(len(store.merged_keys), MAX_CHECKED_KEYS_PER_SLICE)):
             self._check(store.merged_keys.popitem()[0])
         if store.merged_keys:
