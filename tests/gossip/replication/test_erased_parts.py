@@ -3,6 +3,7 @@
 import pytest
 
 from coterie.crdt.erasure import keys_to_erase
+from coterie.gossip.replication.erased_parts import MAX_CHECKED_KEYS_PER_SLICE
 from coterie.sim import Simulation, maintenance
 from coterie.sim.plans.actions import configure
 
@@ -91,4 +92,21 @@ def test_erasing_everything_keeps_the_records():
 def test_erasure_with_all_owners_running_leaves_no_record():
     sim = form_cluster()
     erase(sim, ["n0", "n1", "n2", "n3"])
+    assert not any(records(sim))
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_counter_is_exact_if_the_scan_takes_several_slices(restarts):
+    sim = form_cluster()
+    for first in range(0, 3 * MAX_CHECKED_KEYS_PER_SLICE, 1000):
+        sim["n0"].map("filler").update({f"key-{i}": i for i in range(first, first + 1000)})
+        sim.run(1.0)
+    sim.partition({"n2"})
+    sim["n2"].counter("visits").increment(5)
+    erase_without(sim, "n2")
+    for name in ("n0", "n1") * restarts:
+        sim[name].crash()
+        sim[name].restart()
+        sim.run(5.0)
+    assert values_after_heal(sim) == {5}
     assert not any(records(sim))
