@@ -60,6 +60,8 @@ class Boot:
     next_in_directory: Boot | None = None
     may_be_unsaved: bool = False
     """Whether the process has exited, and may not be recorded in any data directory."""
+    has_unsaved_updates: bool = False
+    """Whether the next process in the directory started without some updates of this process."""
     lost_power: bool = False
     is_cut_off: bool = False
     """Whether the process is permanently partitioned from the members that are checked."""
@@ -129,7 +131,9 @@ class Exemptions:
         previous, self.processes[peer.store.replica] = self._last_in.get(directory), boot
         boot.names.add(peer.name)
         if previous is not None:
-            previous.next_in_directory = boot
+            previous.next_in_directory, store = boot, previous.peer.store
+            saved = peer.store.context.last(store.replica)
+            previous.has_unsaved_updates = saved < store.context.last(store.replica)
         if previous is None or host.disk.is_copy:
             if now:
                 self._blank_starts.append(now)

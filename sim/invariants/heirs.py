@@ -9,14 +9,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from coterie.crdt import BoundedCounter
 from coterie.gossip.replication import failure_notices
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.exemptions import Boot, Exemptions
 
+LATE_RIGHTS = "rights may have arrived after the horizon"
 
-def why_stranded(exemptions: Exemptions, replica: str, core: Sequence[Host]) -> str:
+
+def why_stranded(
+    exemptions: Exemptions, counter: BoundedCounter, replica: str, core: Sequence[Host]
+) -> str:
     """Return why the rights of `replica` may not have reached `core`, or "" if they must have."""
-    return next(_obstacles(exemptions, exemptions.processes[replica], core), "")
+    holder = exemptions.processes[replica]
+    # An heir takes the saved increments of the holder at once, so only other rights can be late.
+    is_recipient = any(replica in dict(row.handed) for row in counter._rows().values())
+    may_be_late = is_recipient or holder.has_unsaved_updates
+    obstacles = _obstacles(exemptions, holder, core)
+    return next((each for each in obstacles if each != LATE_RIGHTS or may_be_late), "")
 
 
 def _obstacles(exemptions: Exemptions, holder: Boot, core: Sequence[Host]) -> Iterator[str]:
@@ -44,7 +54,7 @@ def _handoff_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host])
     if not core[0].process.context().covers(boot.peer.context()):
         yield "the last writes of a leaving process were lost"
     if boot.left_at + boot.peer._timing.horizon <= boot.host.clocks.elapsed + exemptions.slack:
-        yield "a transfer may have arrived after the horizon"
+        yield LATE_RIGHTS
 
 
 def _may_have_stopped_waiting(exemptions: Exemptions, boot: Boot) -> bool:
@@ -62,9 +72,10 @@ def _directory_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host
     successor = boot.next_in_directory
     if successor is None or boot.may_be_unsaved or boot.directory in exemptions.copied:
         yield "no directory remembers the holder of the rights"
-    elif _may_have_stopped_waiting(exemptions, boot):
-        yield "a transfer may have arrived after the horizon"
-    elif successor.peer.name not in boot.names or len(successor.names) > 1:
+        return
+    if _may_have_stopped_waiting(exemptions, boot):
+        yield LATE_RIGHTS
+    if successor.peer.name not in boot.names or len(successor.names) > 1:
         members = {host.member for host in core}
         if len(core) < len(exemptions.boots) or not members.issuperset(boot.host.expected or ()):
             yield "a renamed heir waits for an expected member"

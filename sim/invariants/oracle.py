@@ -243,7 +243,7 @@ class Oracle:
                 if replica in running or not counter.rights_of(replica):
                     continue
                 has_stranded, holder = True, self._exemptions.processes[replica]
-                if reason := why_stranded(self._exemptions, replica, core):
+                if reason := why_stranded(self._exemptions, counter, replica, core):
                     self._report.exempt(reason)
                 else:
                     detail = (

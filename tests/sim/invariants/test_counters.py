@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coterie.gossip.replication.counter_rights import CounterRights
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, run_plan
 from tests.sim import broken_data
@@ -102,3 +103,18 @@ def test_double_spent_rights_are_reported(monkeypatch: pytest.MonkeyPatch) -> No
     outcome = run_steps(*STOCK[:2], PARTITION, *STOCK[4:])
     assert invariants(outcome) == {"overdrawn"}
     assert "were taken from visitors, but only 5 added" in str(outcome.violations[0])
+
+
+def test_horizon_does_not_excuse_stranding_saved_increments(monkeypatch):
+    steps = (
+        Step(4.0, *change("increment", "n0", type="bounded", amount=5)),
+        Step(8.0, "crash", {"node": "n0"}),
+        Step(10.0, "restart", {"node": "n0"}),
+    )
+    # With this seed, the final check does not cut off the heir.
+    plan = Plan(nodes=3, seconds=60.0, seed=1, settle=30.0, timing={"horizon": 20}, steps=steps)
+    assert invariants(run_plan(plan)) == set()
+    monkeypatch.setattr(CounterRights, "adopt", lambda self, replicas: None)
+    outcome = run_plan(plan)
+    assert invariants(outcome) == {"rights"}
+    assert "5 rights of visitors are stranded" in str(outcome.violations[0])
