@@ -136,7 +136,10 @@ class CoordinationChecker:
         members = {host.member for host in hosts}
         for host in hosts:
             # The `expected` setting may list names that no member of the core has.
-            expected = host.expected or ()
+            expected: Collection[str] = host.expected or ()
+            if not expected and 2 * len(hosts) <= len(self._hosts):
+                # After expulsions, the core may be a minority of the members that it knows.
+                expected = host.process._quorum.known_names()
             is_minority = bool(expected) and 2 * len(members.intersection(expected)) <= len(
                 expected
             )
