@@ -136,6 +136,10 @@ class ShardingChecker:
         if self._writes:
             # A member that is leaving takes no replicas.
             others = [each.peer for each in self._hosts if each is not host]
+            if host.peer is not None and host.peer.phase == "left":
+                # A leaving member hands off its replicas on its own side of a partition only.
+                failed = host.peer.failed()
+                others = [peer for peer in others if peer is not None and peer.name not in failed]
             self._limit_copies(sum(peer is not None and peer.phase == "running" for peer in others))
 
     def update(self, network: Network, now: int) -> None:
