@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from .batch import MAX_BATCH_KEYS
-from .counter import PNCounter, lacks_reset
+from .counter import MAX_COUNTER_TOTAL, PNCounter, lacks_reset
 from .fragment import NewWrite
 from .keys import encode_component, encode_key, escape
 from .lanes import lane_of
@@ -14,7 +14,7 @@ from .orset import EWFlag, ORSet
 from .paths import kinds, section
 from .registers import LWWMap
 from .store import INTERNAL, Store, counter_part
-from .values import DELETED, element_to_key
+from .values import DELETED, Value, element_to_key
 
 ERASED_PARTS = "erased parts"
 """The internal map with the totals of each counter part whose tombstone was erased."""
@@ -112,21 +112,35 @@ def _replace_with_records(store: Store, tombstones: list[bytes]) -> None:
         if lane_of(part):
             key = section(b"", INTERNAL + ERASED_PARTS, LWWMap) + encode_key(part.decode())
             up, down, *_ = PNCounter.taken_back(store.entries[tombstone])
-            records.append((key, [up, down], store.clock.tick(0)))
+            # A returning member can bring back the tombstone of an earlier, smaller reset.
+            recorded = [parse_totals(write[3]) for write in store.entries.get(key, ())]
+            totals = max([(up, down), *filter(None, recorded)])
+            records.append((key, [*totals], store.clock.tick(0)))
     if tombstones:
         with store.unlimited():
             store.change(records, tombstones, whole=2 * len(tombstones) <= MAX_BATCH_KEYS)
 
 
-def restore_tombstone(store: Store, key: bytes, up: int, down: int) -> None:
+def parse_totals(value: Value) -> tuple[int, int] | None:
+    """Return the totals in a record of `ERASED_PARTS`, or None if the record is malformed."""
+    match value:
+        case [int(up), int(down), *_] if 0 <= min(up, down) <= max(up, down) <= MAX_COUNTER_TOTAL:
+            return int(up), int(down)
+    return None
+
+
+def restore_tombstone(store: Store, key: bytes, up: int, down: int) -> bool:
     """Reset the first `up` increments and `down` decrements of an erased part that has returned.
 
     The tombstone does not replace the part's live writes. Only the owner of a lane may write a
-    visible part, or a delayed copy of the part could outlive a later reset.
+    visible part, or a delayed copy of the part could outlive a later reset. Return whether the
+    part needed the tombstone.
     """
-    if lacks_reset(store.entries[key], up, down):
-        with store.unlimited():
-            store.change([(key, (up, down, up, down), 0)], (), concurrent=True)
+    if not lacks_reset(store.entries[key], up, down):
+        return False
+    with store.unlimited():
+        store.change([(key, (up, down, up, down), 0)], (), concurrent=True)
+    return True
 
 
 def write_barrier(store: Store) -> list[Any]:

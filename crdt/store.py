@@ -158,8 +158,8 @@ class Store(Kernel):
         """Changed keys under `INTERNAL` names that the node has not processed yet."""
         self.changed_rights: dict[bytes, None] | None = None
         """If not None, collects the prefixes of the bounded counters that merges have changed."""
-        self.merged_keys: dict[bytes, None] | None = None
-        """If not None, collects the keys that merges have written, with the latest key last."""
+        self.unchecked_keys: dict[bytes, None] | None = None
+        """If not None, collects the keys that merges and local updates write, oldest first."""
         self.limits: WriteLimits | None = None
         """The limits on local writes."""
         self.frozen = False
@@ -484,7 +484,8 @@ class Store(Kernel):
             if change.first:
                 add_spans(self.unsent, key, spans)
             self._append_to_log(key, spans)
-        if not change.first and (self.changed_rights is not None or self.merged_keys is not None):
+        is_collecting = self.changed_rights is not None or self.unchecked_keys is not None
+        if is_collecting and not change.first:
             self._collect_merged(change.leaves)
         for replica, first, last in change.batches:
             self.batches.add(replica, first, last)
@@ -507,8 +508,8 @@ class Store(Kernel):
         for key in keys:
             if self.changed_rights is not None and self.schema.leaf_type(key) is BoundedCounter:
                 self.changed_rights[parse_key(key)[2]] = None
-            if self.merged_keys is not None:
-                self.merged_keys[key] = self.merged_keys.pop(key, None)
+            if self.unchecked_keys is not None:
+                self.unchecked_keys[key] = self.unchecked_keys.pop(key, None)
 
     def _notify(self, change: Change) -> None:
         if change.first and change.new_dots:
@@ -590,6 +591,8 @@ class Store(Kernel):
         self.work()
         self.settle()
         unsent, self.unsent = self.unsent, {}
+        if self.unchecked_keys is not None:
+            self.unchecked_keys.update(dict.fromkeys(unsent))
         return {key: tuple(spans) for key, spans in unsent.items()}
 
     # Log truncation. A replica that is missing truncated updates falls back to range sync.

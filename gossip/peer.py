@@ -1281,7 +1281,7 @@ class Peer(NamedValues):
                 work.add("presence")
             if store.changed_rights:
                 work.add("rights")
-            if store.merged_keys:
+            if store.unchecked_keys:
                 work.add("lanes")
             if work:
                 for component, step in self._steps:

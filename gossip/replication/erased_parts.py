@@ -12,11 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from coterie.crdt import CausalContext, Store
-from coterie.crdt.counter import MAX_COUNTER_TOTAL
-from coterie.crdt.erasure import ERASED_PARTS, restore_tombstone
+from coterie.crdt.erasure import ERASED_PARTS, parse_totals, restore_tombstone
 from coterie.crdt.lanes import SEPARATOR, LaneWriter, lane_of
 from coterie.crdt.store import counter_part
-from coterie.crdt.values import Value
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
@@ -46,7 +44,8 @@ class ErasedParts:
             return
         lane, erased = lane_of(part.encode()), self._writer.erased
         known = erased.get(lane, {}).get(part)
-        totals = max(filter(None, (_parse(v) for _, v in self._map.versions(part))), default=None)
+        versions = (parse_totals(value) for _, value in self._map.versions(part))
+        totals = max(filter(None, versions), default=None)
         if totals is not None:
             erased.setdefault(lane, {})[part] = totals
             self._has_new_records |= totals != known
@@ -60,19 +59,19 @@ class ErasedParts:
         """Check the next slice of keys, and remove the records in the `owned` lanes."""
         store = self._store
         if not self._writer.erased:
-            store.merged_keys, self._obsolete = None, []
+            store.unchecked_keys, self._obsolete = None, []
             return
         # A scan of all keys begins only once the previous scan is about to end.
-        if store.merged_keys is None or (
-            self._has_new_records and len(store.merged_keys) <= MAX_CHECKED_KEYS_PER_SLICE
+        if store.unchecked_keys is None or (
+            self._has_new_records and len(store.unchecked_keys) <= MAX_CHECKED_KEYS_PER_SLICE
         ):
-            store.merged_keys, self._has_new_records = dict.fromkeys(store.entries), False
+            store.unchecked_keys, self._has_new_records = dict.fromkeys(store.entries), False
             self._obsolete = []
-        # The most recently merged keys are checked first. A part that was here before its record
+        # The most recently written keys are checked first. A part that was here before its record
         # arrived counts in full until the scan reaches it.
-        for _ in range(min(len(store.merged_keys), MAX_CHECKED_KEYS_PER_SLICE)):
-            self._check(store.merged_keys.popitem()[0])
-        if store.merged_keys:
+        for _ in range(min(len(store.unchecked_keys), MAX_CHECKED_KEYS_PER_SLICE)):
+            self._check(store.unchecked_keys.popitem()[0])
+        if store.unchecked_keys:
             self._timers.set("check", now + MILLISECOND, lambda _: self._work.add("lanes"))
         else:
             self._remove_obsolete(owned)
@@ -80,25 +79,21 @@ class ErasedParts:
     def _check(self, key: bytes) -> None:
         part = counter_part(key) if SEPARATOR in key and key in self._store.entries else b""
         totals = self._writer.erased.get(lane_of(part), {}).get(part.decode())
-        if totals is not None:
-            restore_tombstone(self._store, key, *totals)
+        if totals is not None and restore_tombstone(self._store, key, *totals):
+            # The record must stay until this tombstone is stable too.
+            self._obsolete = []
 
     def _remove_obsolete(self, owned: Collection[str]) -> None:
         """Remove the records in the `owned` lanes, once all members have the restored tombstones.
 
         The owner has seen every increment in its lane, so no unknown version of a part can return.
         """
+        if self._store.unsent:
+            # A local increment may continue an erased part, and its key has not been checked yet.
+            return
+        if not self._obsolete:
+            self._obsolete = [part for lane in owned for part in self._writer.erased.get(lane, ())]
+            self._applied = self._store.context.copy() if self._obsolete else self._applied
         if self._obsolete and self._store.stable.covers(self._applied):
             self._store.remove([self._map.full(part) for part in self._obsolete])
             self._obsolete = []
-        elif not self._obsolete:
-            self._obsolete = [part for lane in owned for part in self._writer.erased.get(lane, ())]
-            self._applied = self._store.context.copy() if self._obsolete else self._applied
-
-
-def _parse(value: Value) -> tuple[int, int] | None:
-    """Return the totals that a map value encodes, or None if it is malformed."""
-    match value:
-        case [int(up), int(down), *_] if 0 <= min(up, down) <= max(up, down) <= MAX_COUNTER_TOTAL:
-            return int(up), int(down)
-    return None

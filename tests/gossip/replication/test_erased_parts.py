@@ -110,3 +110,38 @@ def test_counter_is_exact_if_the_scan_takes_several_slices(restarts):
         sim.run(5.0)
     assert values_after_heal(sim) == {5}
     assert not any(records(sim))
+
+
+def test_second_erasure_does_not_lower_the_record():
+    sim = form_cluster()
+    sim.partition({"n3"})
+    sim["n3"].counter("visits").reset()
+    sim["n2"].counter("visits").increment(50)
+    sim.run(2.0)
+    sim.partition({"n3"}, {"n2"})
+    sim["n2"].counter("visits").increment(5)
+    erase_without(sim, "n2", "n3")
+    sim.heal()
+    sim.partition({"n2"})
+    sim.run(60.0)
+    # n3 has brought back the tombstone of its own reset, which had not seen the 50.
+    for name in ("n0", "n1", "n3"):
+        assert maintenance.purge(sim[name], "visits")
+    sim.run(5.0)
+    assert values_after_heal(sim) == {5}
+
+
+def test_owner_applies_the_record_to_its_own_later_increment():
+    sim = form_cluster()
+    sim.partition({"n2"})
+    erase_without(sim, "n2")
+    # A range sync can deliver the record before the removal of the part.
+    [parts] = records(sim)[0].values()
+    [(part, totals)] = parts.items()
+    sim["n2"]._peer()._lanes._erased_parts._map[part] = [*totals]
+    sim.run(1.0)
+    sim["n2"].counter("visits").increment(5)
+    sim.run(1.0)
+    assert sim["n2"].counter("visits").value == 5
+    assert values_after_heal(sim) == {5}
+    assert not any(records(sim))
