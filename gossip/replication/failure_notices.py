@@ -44,15 +44,24 @@ class FailureNotices:
 
     def unlisted(self) -> list[str]:
         """Return the failed members that this member knows only from their notices."""
-        names = [name for name in self._names if self._membership.get(name) is None]
+        names = [name for name in self._names if self._is_unlisted(name)]
         # A notice that has expired still counts while the local clock may be wrong.
         return [name for name in names if name in self._map or not self._clock.is_confirmed]
 
     def give_up(self, name: str) -> bool:
         """Remove the notice of an unlisted member, and return whether there was one."""
-        if name not in self._names or self._membership.get(name) is not None:
+        if name not in self._names or not self._is_unlisted(name):
             return False
         return self._store.remove([self._map.full(name)])
+
+    def _is_unlisted(self, name: str) -> bool:
+        """Return whether the member table lacks the process that the notice of `name` is about."""
+        claim = self._membership.get(name)
+        if claim is None:
+            return True
+        # The member may have left, and then restarted and failed unseen.
+        noticed = _parse(self._map.kept(name))
+        return claim.state is LEFT and noticed > (claim.epoch, claim.incarnation)
 
     def _on_notice(self, name: str | bytes) -> None:
         if isinstance(name, str) and self._map.kept(name) is not None:

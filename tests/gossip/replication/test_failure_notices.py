@@ -94,3 +94,31 @@ def test_new_members_stop_waiting_for_a_member_that_does_not_return():
     sim.run(700.0)
     assert not has_tombstone(sim["n0"])
     assert not sim["n0"]._peer()._failure_notices._names
+
+
+def test_notice_counts_on_a_member_that_lists_an_earlier_process_as_left():
+    sim = Simulation(nodes=4, seed=1, boot=False)
+    configure(sim, "n2", diskless=True)
+    sim.boot()
+    sim.run(5.0)
+    sim["n0"].map("m")["k"] = "first"
+    sim.run(2.0)
+    sim["n2"].leave()
+    sim.run(5.0)
+    sim.partition({"n1"})
+    sim.run(20.0)
+    sim["n2"].restart()
+    sim.run(20.0)
+    sim.partition({"n1"}, {"n2"})
+    sim["n2"].map("m")["k"] = "unsent"
+    sim.run(40.0)
+    sim.heal()
+    sim.partition({"n2"})
+    sim.run(30.0)
+    assert sim["n1"].members()["n2"] == "left"
+    del sim["n0"].map("m")["k"]
+    sim.run(10.0)
+    sim.heal()
+    sim.run(120.0)
+    assert [node.map("m").get("k") for node in sim.nodes] == [None] * 4
+    assert not any(map(has_tombstone, sim.nodes))
