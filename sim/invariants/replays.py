@@ -49,6 +49,11 @@ class ReplaysChecker:
         if datagram not in self._receivers or peer._replication.has_unpushed_writes:
             # Any step sends the unpushed writes, which would look like an effect of the replay.
             return None
+        if peer.readiness.ready and (
+            peer._absences.unpublished or peer._failure_notices.unpublished
+        ):
+            # An expulsion leaves these writes to the next step.
+            return None
         receiver, is_accepted = self._receivers[datagram]
         own_keys = [public for _, public in peer._channel.sessions._key_pairs]
         is_first = receiver in own_keys and not is_accepted
