@@ -808,6 +808,8 @@ class Peer(NamedValues):
         former = self._rights_recovery.own_former_replicas(now)
         if self._rights.hand_off(successor, self._succession.unresponsive(), former):
             self._persistence.forget_own_replica()
+            # The records of heirs expire, and this directory would then take the same rights again.
+            self._persistence.forget_replicas(former)
         needs_record = self._persistence.durable and not self._replication.is_held_by_all(now)
         if needs_record:
             self._absences.record_handoff()

@@ -53,6 +53,8 @@ class Boot:
     has_left: bool = False
     left_at: int = 0
     """The time at which the process began to leave."""
+    left_unready: bool = False
+    """Whether the process began to leave before it had taken the rights of its predecessors."""
     heir: str = ""
     """The replica that agreed to inherit the process's bounded-counter rights."""
     names: set[str] = field(default_factory=set)
@@ -162,6 +164,7 @@ class Exemptions:
         """Record the start of a graceful leave, which may park the process's counter lanes."""
         boot = self.boots[host.index]
         boot.has_left, boot.left_at = True, now
+        boot.left_unready = not boot.peer.readiness.ready or boot.peer._rights_recovery.is_pending
         # A wrong clock can make a member think that another left more than an hour ago.
         keys = {
             claim.key

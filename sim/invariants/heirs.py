@@ -54,7 +54,7 @@ def _handoff_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host])
     if not core[0].process.context().covers(boot.peer.context()):
         yield "the last writes of a leaving process were lost"
     if boot.left_at + boot.peer._timing.horizon <= boot.host.clocks.elapsed + exemptions.slack:
-        yield LATE_RIGHTS
+        yield "the record of the heir has expired" if boot.left_unready else LATE_RIGHTS
 
 
 def _may_have_stopped_waiting(exemptions: Exemptions, boot: Boot) -> bool:

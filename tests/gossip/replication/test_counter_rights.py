@@ -4,11 +4,12 @@ import pytest
 
 from coterie.crdt import BoundedCounter, CrdtError
 from coterie.sim import Simulation
+from coterie.sim.plans.timing_overrides import build_timing
 from tests.gossip.conversation import VirtualNetwork, where
 
 
-def cluster_with_stock(**kwargs):
-    sim = Simulation(nodes=3, seed=17, **kwargs)
+def cluster_with_stock(seed=17, **kwargs):
+    sim = Simulation(nodes=3, seed=seed, **kwargs)
     sim.run(12.0)
     sim["n0"].bounded("stock").increment(10)
     sim["n0"].bounded("stock").decrement(3)
@@ -31,8 +32,9 @@ def test_leaving_member_hands_off_its_rights():
     assert sim["n2"].bounded("stock").value == 0
 
 
-def test_member_that_leaves_before_it_is_ready_hands_off_the_rights_of_its_predecessor():
-    sim = cluster_with_stock()
+def leave_before_readiness(**kwargs):
+    """Crash and restart n0, which holds all rights, and let it leave while it catches up."""
+    sim = cluster_with_stock(**kwargs)
     sim["n0"].crash()
     for other in ("n1", "n2"):
         sim.link("n0", other, delay=0.02)
@@ -44,7 +46,24 @@ def test_member_that_leaves_before_it_is_ready_hands_off_the_rights_of_its_prede
     assert not sim["n0"]._peer().readiness.ready
     sim["n0"].leave()
     sim.run(20.0)
-    assert sum(rights(sim).values()) == 7
+    return sim
+
+
+def test_member_that_leaves_before_it_is_ready_hands_off_the_rights_of_its_predecessor():
+    assert sum(rights(leave_before_readiness()).values()) == 7
+
+
+def test_directory_does_not_take_rights_again_after_the_record_of_their_heir_has_expired():
+    # With this seed, n0 exits before it learns that its heir has taken the rights.
+    sim = leave_before_readiness(seed=3, timing=build_timing({"horizon": 100, "reap_after": 100}))
+    for name in ("n2", "n1"):
+        sim[name].leave()
+        sim.run(5.0)
+    sim.run(200.0)
+    sim["n0"].restart()
+    sim.run(1500.0)
+    assert not sim["n0"]._peer()._rights._heirs
+    assert rights(sim) == {"n0": 0}
 
 
 def test_restarted_process_inherits_rights_of_its_predecessor():
