@@ -38,6 +38,11 @@ class ClockErrors:
                 error = self._current[host.index, source] = ClockError(amount, now)
                 self._errors.append(error)
 
+    def lag(self, since: int) -> int:
+        """Return how far the time of any process may have been behind at or after `since`."""
+        lowest = min((error.amount for error in self._errors if error.until >= since), default=0)
+        return SECOND // 2 - lowest if lowest < 0 else 0
+
     def spread(self, since: int) -> int:
         """Return how far the times of any two processes may have differed at or after `since`."""
         amounts = [0, *(error.amount for error in self._errors if error.until >= since)]

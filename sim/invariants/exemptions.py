@@ -19,6 +19,7 @@ from coterie.gossip import Peer
 from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, SUSPEND_THRESHOLD_NS, TRUSTED_AFTER_NS
 from coterie.gossip.member import State, has_disk, replica_name
 from coterie.gossip.replication import failure_notices
+from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
@@ -256,6 +257,10 @@ class Exemptions:
             if boot.exited is None:
                 self._record_clock(boot, boot.host.clocks.elapsed)
         return self._clock_errors.spread(since)
+
+    def lowest_wall(self, since: int) -> int:
+        """Return the true time at `since`, less the largest lag of any clock since then."""
+        return WALL_CLOCK_START_NS + since - self._clock_errors.lag(since)
 
     def timestamp_range(self, host: Host) -> tuple[int, int]:
         """Return the bounds of the timestamp of a write that `host` makes now.

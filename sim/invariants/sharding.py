@@ -181,7 +181,9 @@ class ShardingChecker:
             write.follows = frozenset()
         # A write that finds a later timestamp on its key is retried with a timestamp above that.
         latest = max(self._timestamps()[1], *(each.timestamps[1] for each in self._writes[key]))
-        write.timestamps = write.timestamps[0], latest
+        # A clock may have gone back while the write waited for its executor.
+        earliest = min(write.timestamps[0], self._exemptions.lowest_wall(write.started_at))
+        write.timestamps = earliest, latest
         self._report.checked("confirmed")
         write.dot = _own_dot(peer, key) or write.dot
         required = min(write.copies, _required_replicas(peer, key))
