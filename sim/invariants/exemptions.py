@@ -50,6 +50,8 @@ class Boot:
     """The latest reading of the process's wall clock."""
     had_wrong_time: bool = False
     """Whether the process has had a wrong wall clock, or has followed another member's clock."""
+    had_tied_clocks_at: int = -1
+    """The latest time at which half of the members that the process expected had wrong clocks."""
     exited: int | None = None
     has_left: bool = False
     left_at: int = 0
@@ -207,8 +209,11 @@ class Exemptions:
             since = max(boot.started, now - TRUSTED_AFTER_NS)
             wrong = {self._hosts[i].member for i, at in self.wrong_clocks.items() if at >= since}
             expected = {*peer._quorum.known_names(), peer.name}
-            if 2 * len(wrong & expected) > max(len(expected), len(host.expected or ())):
+            surplus = 2 * len(wrong & expected) - max(len(expected), len(host.expected or ()))
+            if surplus > 0:
                 self._most_clocks_wrong_until = now + SAMPLE_INTERVAL_NS
+            elif surplus == 0 and wrong & expected:
+                boot.had_tied_clocks_at = now
         if now >= self._next_sample and self.updates:
             self._sample(now)
 
@@ -288,6 +293,11 @@ class Exemptions:
         """Return whether an expired entry may return, or an early expiry may stay uncorrected."""
         is_half = 2 * len(self.wrong_clocks) >= len(self._hosts)
         return self._grant("half of the clocks were wrong", is_half)
+
+    def may_have_shortened_ttl(self, write: Origin) -> bool:
+        """Return whether the writer may have corrected an expiry to a wrong time that won a tie."""
+        is_tied = write.boot.had_wrong_time and write.boot.had_tied_clocks_at >= write.at
+        return self._grant("half of the clocks were wrong", is_tied)
 
     def may_have_dropped_early(self, host: Host) -> bool:
         """Return whether `host` may have relied on clock readings from before a short sleep."""

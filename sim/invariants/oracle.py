@@ -319,6 +319,8 @@ class Oracle:
         is_early = any(each.assigned_expiry is not None for each in history.operations)
         if found is ABSENT and is_early and exemptions.half_of_the_clocks_were_wrong():
             return ""
+        if found is ABSENT and any(map(exemptions.may_have_shortened_ttl, expiring)):
+            return ""
         writers, slack = [origin.boot for origin in expiring], exemptions.slack
         is_wrong = bool(writers) and exemptions.may_show_wrong_expiry(reader, writers)
         latest = FOREVER if is_wrong and not is_corrected else now + slack
