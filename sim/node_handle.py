@@ -470,12 +470,8 @@ class Handle(NamedValues):
         claim = LIES[what](record, liar, accuser)
         # The accuser may be a clone of the liar, in which case the signature is valid.
         accuser_claim = peer._membership.get(accuser)
-        if (
-            claim.state is State.FAILED
-            and accuser_claim is not None
-            and accuser_claim.key == liar.key
-        ):
-            driver.checkers.suspicions.on_failure_declared(accuser, claim)
+        if accuser_claim is not None and accuser_claim.key == liar.key:
+            driver.checkers.suspicions.on_false_accusation(accuser, claim)
         for other in driver.hosts:
             if other is not self._host:
                 recipient = Recipient(other.address, other.member)

@@ -65,6 +65,8 @@ class SuspicionsChecker:
         """The last reported state of each member and the local time at which it joined, by the
         observer's host and boot and the member's name.
         """
+        self._false_accusations: set[tuple[str, str]] = set()
+        """The accuser and the subject of each lie that has a valid signature."""
         self._known_exits: set[tuple[int, str]] = set()
         """The exits that each host has been told of, as the host and the replica."""
         self.is_timer_step = False
@@ -74,6 +76,12 @@ class SuspicionsChecker:
         """Record a failure declaration by `accuser` about the subject of `about`."""
         key = about.name, about.epoch, about.incarnation
         self._failure_declarations.setdefault(key, {})[accuser] = None
+
+    def on_false_accusation(self, accuser: str, about: Claim) -> None:
+        """Record a lie about the subject of `about` that has a valid signature of `accuser`."""
+        self._false_accusations.add((accuser, about.name))
+        if about.state is State.FAILED:
+            self.on_failure_declared(accuser, about)
 
     def on_exit_reported(self, host: Host, about: Claim) -> None:
         """Record a process exit reported to `host` by the operating system."""
@@ -132,6 +140,9 @@ class SuspicionsChecker:
         timing, steps = peer._timing, self._step_histories[host.index]
         if claim.refused:
             # An ICMP port unreachable error justifies a suspicion immediately.
+            return
+        if not self.is_timer_step and (host.member, claim.name) in self._false_accusations:
+            # Another member has returned the accuser's own lie.
             return
         self._report.checked("past", "awake")
         known_for = steps.now - joined
