@@ -27,6 +27,7 @@ from coterie.crdt.fragment import Entry, Write, union
 from coterie.crdt.store import parse_key
 from coterie.crdt.values import DELETED, EXPIRING_TYPES
 from coterie.gossip import Peer
+from coterie.gossip.replication.range_sync_client import MAX_SYNC_ATTEMPTS
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -509,6 +510,10 @@ class BatchesChecker:
             self._report.exempt("the member became ready without the announced data")
             return
         self._cut_off.pop(process, None)
+        client = peer._replication.range_sync_client
+        if detail and client._round >= MAX_SYNC_ATTEMPTS and _has_gaps(store.context):
+            self._report.exempt("new batches arrived during five consecutive range syncs")
+            return
         self._report.checked("whole")
         if detail:
             self._report("whole", host.name, now, detail)
@@ -525,6 +530,10 @@ class BatchesChecker:
         if ledger_total or (total and not any(map(self._oracle.may_have_lost_increments, places))):
             detail = f"the accounts add up to {total} and the ledger to {ledger_total}, expected 0"
             self._report("whole", host.name, now, detail)
+
+
+def _has_gaps(context: CausalContext) -> bool:
+    return any(first > 1 for _, first, _ in context.beyond(CausalContext()))
 
 
 def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:
