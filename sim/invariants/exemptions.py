@@ -46,6 +46,8 @@ class Boot:
     stepped_at: int = 0
     peak_wall: int = 0
     """The highest reading of the process's wall clock."""
+    peak_followed: int = 0
+    """The highest time of another member's clock that the process has followed."""
     last_wall: int = 0
     """The latest reading of the process's wall clock."""
     had_wrong_time: bool = False
@@ -222,6 +224,8 @@ class Exemptions:
         if not 0 <= wall - boot.last_wall <= MAX_DRIFT_NS:
             self._peaks.append(boot.last_wall)
         boot.last_wall, boot.peak_wall = wall, max(boot.peak_wall, wall)
+        if (offset := boot.peer._clock._followed_offset) is not None:
+            boot.peak_followed = max(boot.peak_followed, boot.host.clocks.monotonic() + offset)
         if abs(boot.host.clocks.error) > MIN_CLOCK_STEP_NS // 2:
             self.wrong_clocks[boot.host.index] = now
         if self.wrong_clocks:
@@ -275,7 +279,9 @@ class Exemptions:
         wall = host.clocks.wall()
         peak = max(wall, self.boots[host.index].peak_wall if host.index in self.boots else 0)
         bound = peak + MAX_DRIFT_NS
-        peaks = (*self._peaks, *(boot.last_wall for boot in self.boots.values()))
+        # A sharded write takes its timestamp from the followed clock, and hybrid clocks observe it.
+        followed = (boot.peak_followed for boot in self.processes.values())
+        peaks = (*self._peaks, *followed, *(boot.last_wall for boot in self.boots.values()))
         # Ignore clocks that were too far ahead to be followed at any time during the run.
         near = [min(each, bound) for each in peaks if each <= bound + host.clocks.elapsed]
         return wall, max([peak, *near]) + SECOND // 1000
