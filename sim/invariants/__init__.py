@@ -24,6 +24,7 @@ from collections.abc import Collection, Iterator, Sequence
 from coterie.gossip import (
     MemberEvent,
     MemberFailed,
+    MemberJoined,
     MemberRecovered,
     MemberSuspected,
     MemberUpdated,
@@ -189,6 +190,8 @@ class Checkers:
             self.members.on_member_event(host, host.peer, member.name, now)
             self.member_events.on_member_event(host, host.peer, event, now)
             self.suspicions.on_member_event(host, host.peer, event, now)
+        if isinstance(event, MemberJoined):
+            self.broadcasts.on_member_joined(host, member.name, member.id, now)
 
     def on_user_effect(self, host: Host, effect: UserEffect, now: int, *, calm: bool) -> None:
         """Check a delivered broadcast, loss notification, query, response or query completion."""

@@ -80,6 +80,8 @@ class BroadcastsChecker:
         """The number of events reported as lost, by the receiver's host and boot and the origin's
         name.
         """
+        self._displaced_at: dict[tuple[Process, Process], int] = {}
+        """When an origin last listed another process under a receiver's name, by both processes."""
         self._sent_bytes = 0
         self._overflow_at: int | None = None
         """When the events first added up to half of a send queue, which a plan can shrink."""
@@ -124,6 +126,12 @@ class BroadcastsChecker:
         self._sent.setdefault(origin, {})[number] = SentEvent(
             now, topic, payload, receivers, only, tuple([each.member for each in self._hosts])
         )
+
+    def on_member_joined(self, host: Host, name: str, member_id: str, now: int) -> None:
+        """Record the running processes that `host` has replaced with another holder of `name`."""
+        for other in self._hosts:
+            if other.peer is not None and other.member == name and other.peer.id != member_id:
+                self._displaced_at[(host.index, host.boots), (other.index, other.boots)] = now
 
     def on_events_lost(self, host: Host, effect: UserEventsLost) -> None:
         """Record a notification about lost events."""
@@ -179,6 +187,9 @@ class BroadcastsChecker:
             return False
         if any(sent.names[index] != self._hosts[index].member for index, _ in (origin, receiver)):
             self._report.exempt("the origin or the receiver was renamed after the event")
+            return False
+        if self._displaced_at.get((origin, receiver), -1) >= sent.at:
+            self._report.exempt("another process took the receiver's name after the event")
             return False
         return True
 
