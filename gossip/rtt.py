@@ -70,10 +70,12 @@ class RttEstimator:
 
     def record(self, name: str, rtt: int) -> None:
         """Record that the member `name` acknowledged a probe after `rtt` nanoseconds."""
+        self.histogram.add(rtt)
+        recent = self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
+        if rtt > MAX_SAMPLE_NS:
+            rtt = max(MAX_SAMPLE_NS, _latency(recent))
         self._links[name] = _smoothed(self._links.get(name), rtt)
         self._aggregate = _smoothed(self._aggregate, rtt)
-        self.histogram.add(rtt)
-        self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
         self._exchanges[name] = _smoothed(self._exchanges.get(name), rtt)
 
     def record_late(self, name: str, rtt: int) -> None:
@@ -83,7 +85,7 @@ class RttEstimator:
         timeout.
         """
         recent = self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
-        self._exchanges[name] = _smoothed(self._exchanges.get(name), min(recent))
+        self._exchanges[name] = _smoothed(self._exchanges.get(name), _latency(recent))
 
     def record_exchange(self, name: str, rtt: int) -> None:
         """Record that the member `name` responded to data or a request after `rtt` nanoseconds."""
@@ -105,7 +107,7 @@ class RttEstimator:
     def distance(self, name: str) -> int | None:
         """Return the RTT to `name` with as little queueing delay as possible, or None."""
         recent = self._recent.get(name)
-        return min(recent) if recent else self.smoothed(name)
+        return _latency(recent) if recent else self.smoothed(name)
 
     def timeout(self, name: str, attempt: int = 0) -> int:
         """Return how long to wait for a response from `name` before retrying, in nanoseconds.
@@ -130,7 +132,7 @@ class RttEstimator:
 
     def round_timeout(self) -> int:
         """Return how long to wait for the responses to a request that went to several members."""
-        return max(MIN_ROUND_TIMEOUT_NS, 2 * max(map(min, self._recent.values()), default=0))
+        return max(MIN_ROUND_TIMEOUT_NS, 2 * max(map(_latency, self._recent.values()), default=0))
 
     def probe_timeout(self, name: str) -> int:
         """Return how long to wait for the ack of a probe of `name`, in nanoseconds.
@@ -160,6 +162,15 @@ class RttEstimator:
     def forget(self, name: str) -> None:
         for table in (self._links, self._exchanges, self._recent, self.latest):
             table.pop(name, None)
+
+
+def _latency(recent: tuple[int, ...]) -> int:
+    """Return the latency that the `recent` probes of a link show.
+
+    The RTT of a probe includes any time for which the local host was suspended, so a latency above
+    `MAX_SAMPLE_NS` counts only once several probes agree.
+    """
+    return min(recent) if len(recent) >= LATENCY_SAMPLES else min(*recent, MAX_SAMPLE_NS)
 
 
 def _timeout_for(estimate: Estimate) -> int:

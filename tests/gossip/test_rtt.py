@@ -130,3 +130,19 @@ def test_burst_of_acks_after_a_long_pause_keeps_the_timeout_bounded():
     for _ in range(30):
         estimator.record_exchange("a", 600 * SECOND)
         assert estimator.timeout("a") < 20 * SECOND
+
+
+@pytest.mark.parametrize("method", ["record", "record_late"])
+def test_probe_that_spans_a_host_suspend_does_not_stall_later_exchanges(method):
+    estimator = RttEstimator(Timing.lan())
+    getattr(estimator, method)("a", 3600 * SECOND)
+    assert estimator.timeout("a") == 15 * SECOND
+    assert estimator.round_timeout() == 10 * SECOND
+
+
+def test_link_that_is_slower_than_the_sample_limit_is_still_measured():
+    estimator = RttEstimator(Timing.lan())
+    for _ in range(6):
+        estimator.record_late("a", 8 * SECOND)
+    assert estimator.slow_link_timeout("a") == 10 * SECOND
+    assert estimator.distance("a") == 8 * SECOND
