@@ -26,7 +26,7 @@ the member behind it may be alive.
 
 
 class FailureNotices:
-    """Publishes the failures of diskless members in an internal map, and reads that map."""
+    """Publishes the failures of diskless members in an internal map, and reads the notices."""
 
     def __init__(
         self, shared: PeerContext, store: Store, maps: InternalMaps, clock: ClusterClock
@@ -43,19 +43,19 @@ class FailureNotices:
         """The members whose notices may have to be written or removed."""
 
     def unlisted(self) -> list[str]:
-        """Return the failed members that this member knows only from their notices."""
+        """Return the failed members that are known only from failure notices."""
         names = [name for name in self._names if self._is_unlisted(name)]
         # A notice that has expired still counts while the local clock may be wrong.
         return [name for name in names if name in self._map or not self._clock.is_confirmed]
 
     def give_up(self, name: str) -> bool:
-        """Remove the notice of an unlisted member, and return whether there was one."""
+        """Remove the notice of an unlisted member, and return whether a notice existed."""
         if name not in self._names or not self._is_unlisted(name):
             return False
         return self._store.remove([self._map.full(name)])
 
     def _is_unlisted(self, name: str) -> bool:
-        """Return whether the member table lacks the process that the notice of `name` is about."""
+        """Return whether the member table lacks the failed process in the notice of `name`."""
         claim = self._membership.get(name)
         if claim is None:
             return True
@@ -79,7 +79,7 @@ class FailureNotices:
             self.unpublished.pop(name, None)
 
     def publish(self) -> None:
-        """Write the notices of failed members, and remove those that are outdated."""
+        """Write the notices of failed members, and remove outdated notices."""
         if not self._shared.readiness.ready or not self._maps.may_write:
             return
         names, self.unpublished = self.unpublished, {}
