@@ -337,10 +337,8 @@ class Membership:
 
     def _update_member(self, claim: Claim, known: Claim, now: int, *, second_hand: bool) -> None:
         """Apply a claim that overrides the `known` claim about the same member."""
-        if known.key != claim.key:
-            tombstone = self._tombstones.last_version(claim) or (0, 0)
-            if self._has_new_name(claim) or claim.order[:2] < tombstone:
-                return
+        if known.key != claim.key and self._is_superseded(claim):
+            return
         if claim.state is State.LEFT and claim.accuser and known.state not in _FORCE_LEAVE_STATES:
             # A force-leave does not apply to a member that is alive in the local view.
             return
@@ -387,8 +385,11 @@ class Membership:
         """Replace `known` with `successor`, which has answered a probe at the address of `known`.
 
         Both arguments are the same claim when a reaped member turns out to be running. The call has
-        no effect if the table entry has changed since the probe was sent.
+        no effect if the table entry has changed since the probe was sent, or if a newer claim of
+        `successor` has been reaped or has another name.
         """
+        if self._is_superseded(successor):
+            return
         current = self._table.get(known.name)
         if current == known or (current is None and known == successor and self._ensure_capacity()):
             self._accept(successor, current, now, spread=True)
@@ -436,6 +437,11 @@ class Membership:
         """Return whether the process in `claim` is already known under a newer name."""
         known = self._table.get(self._name_by_key.get(claim.key, ""))
         return known is not None and _is_renamed(claim, known)
+
+    def _is_superseded(self, claim: Claim) -> bool:
+        """Return whether the member in `claim` was renamed, or reaped with a newer claim."""
+        tombstone = self._tombstones.last_version(claim) or (0, 0)
+        return self._has_new_name(claim) or claim.order[:2] < tombstone
 
     def _retire_name(self, previous: Claim, now: int) -> None:
         """Remove the `previous` name of a renamed process, and free the name immediately.

@@ -455,6 +455,14 @@ def test_reaped_member_must_answer_a_challenge_to_rejoin() -> None:
     assert table.state("bob") is LEFT
 
 
+def test_late_answer_to_a_challenge_does_not_restore_an_older_incarnation():
+    table = Table(timing=Timing(reap_after=60 * SECOND))
+    table.hear(bob(incarnation=5), bob(LEFT, 5))
+    table.wait(60 * SECOND)
+    table.replace_member(bob(incarnation=3), bob(incarnation=3), 0)
+    assert table.get("bob") is None
+
+
 # Force-leave.
 
 
