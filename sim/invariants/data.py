@@ -471,6 +471,10 @@ class BatchesChecker:
         """The processes that became ready with partial data because all sync partners failed,
         and have not caught up since.
         """
+        self._last_attempts: dict[tuple[int, int], tuple[object, list[RecordedBatch]]] = {}
+        """For each process whose range sync used all its attempts, the progress of that sync and
+        the batches that it merged in part.
+        """
         self._accounts: dict[str, None] = {}
         self._values: dict[tuple[int, int], tuple[dict[str, LWWMap], dict[str, PNCounter]]] = {}
         """The open ledger and accounts of each process, cached because opening a value is slow."""
@@ -492,7 +496,7 @@ class BatchesChecker:
             return
         store, process = peer.store, (host.index, host.boots)
         known, waiting = self._incomplete.get(process, (0, []))
-        incomplete, detail = [], ""
+        incomplete, partial, detail = [], [], ""
         for batch in (*waiting, *self._batches[known:]):
             seen = sum(
                 dot in store.context or dot in store.ahead(key) for dot, key in batch.updates
@@ -500,6 +504,7 @@ class BatchesChecker:
             if seen < len(batch.updates):
                 incomplete.append(batch)
             if 0 < seen < len(batch.updates):
+                partial.append(batch)
                 detail = (
                     f"only {seen} of {len(batch.updates)} updates in a batch from {batch.author}"
                 )
@@ -510,8 +515,8 @@ class BatchesChecker:
             self._report.exempt("the member became ready without the announced data")
             return
         self._cut_off.pop(process, None)
-        client = peer._replication.range_sync_client
-        if detail and client._round >= MAX_SYNC_ATTEMPTS and _has_gaps(store.context):
+        excused = self._split_by_range_sync(process, peer, partial)
+        if partial and all(batch in excused for batch in partial):
             self._report.exempt("new batches arrived during five consecutive range syncs")
             return
         self._report.checked("whole")
@@ -531,9 +536,17 @@ class BatchesChecker:
             detail = f"the accounts add up to {total} and the ledger to {ledger_total}, expected 0"
             self._report("whole", host.name, now, detail)
 
-
-def _has_gaps(context: CausalContext) -> bool:
-    return any(first > 1 for _, first, _ in context.beyond(CausalContext()))
+    def _split_by_range_sync(
+        self, process: tuple[int, int], peer: Peer, partial: list[RecordedBatch]
+    ) -> list[RecordedBatch]:
+        """Return the batches that were `partial` when a range sync merged its last attempt."""
+        client = peer._replication.range_sync_client
+        progress, batches = self._last_attempts.get(process, (None, []))
+        is_last_attempt = client._round >= MAX_SYNC_ATTEMPTS
+        if is_last_attempt and client._progress.is_complete and client._progress is not progress:
+            self._last_attempts[process] = client._progress, partial
+            return partial
+        return batches
 
 
 def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:

@@ -7,6 +7,8 @@ from itertools import permutations
 import pytest
 
 from coterie.crdt import Store
+from coterie.crdt.range_sync import RangeSyncProgress
+from coterie.gossip.replication.range_sync_client import MAX_SYNC_ATTEMPTS
 from coterie.sim import Simulation
 from tests.sim import broken_data
 
@@ -17,9 +19,13 @@ def set_loss(sim: Simulation, loss: float) -> None:
 
 
 def run_batches() -> set[str]:
-    """Write batches from three nodes under packet loss, and return the violated invariants."""
     sim = Simulation(nodes=3, seed=11)
     sim.run(5.0)
+    return write_batches(sim)
+
+
+def write_batches(sim: Simulation) -> set[str]:
+    """Write batches from three nodes under packet loss, and return the violated invariants."""
     set_loss(sim, 0.5)
     for number in range(20):
         with sim[f"n{number % 3}"].batch():
@@ -41,6 +47,24 @@ def test_partial_batch_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_data.batches_are_sent_in_parts(monkeypatch)
     monkeypatch.setattr(Store, "fragments", one_key_per_fragment(Store.fragments))
     assert "whole" in run_batches()
+
+
+def test_earlier_range_sync_does_not_excuse_a_partial_batch(monkeypatch):
+    """A range sync that used all its attempts excuses only the batches that it merged."""
+    sim = Simulation(nodes=3, seed=11)
+    sim.run(5.0)
+    for node in sim.nodes:
+        client = node._host.process._replication.range_sync_client
+        client._round = MAX_SYNC_ATTEMPTS
+        client._progress = RangeSyncProgress(done=((b"", None),))
+        assert client._progress.is_complete
+    with sim["n0"].batch():
+        sim["n0"].map("m").update(dict.fromkeys("abc", "small"))
+    sim.run(1.0)
+    broken_data.batches_are_sent_in_parts(monkeypatch)
+    monkeypatch.setattr(Store, "fragments", one_key_per_fragment(Store.fragments))
+    assert "whole" in write_batches(sim)
+    assert not sim._driver.checkers.report.exemptions
 
 
 def one_key_per_fragment(fragments):
