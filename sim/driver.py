@@ -176,7 +176,7 @@ class Driver:
             self.queue.now, kind, host.index, payload=payload, cause=self._cause
         )
         self.fault_counts[kind.name.lower()] += 1
-        self.checkers.on_exit(host, self.queue.now)
+        self.checkers.on_exit(host, self.network, self.queue.now)
         host.reset_process_state()
         host.exit_reason = reason
 
@@ -356,7 +356,7 @@ class Driver:
             self._abort_process(host, Kind.HALT, disk_error)
         elif not host.running and peer.phase == "left":
             self.trace.record(self.queue.now, Kind.LEFT, host.index, cause=self._cause)
-            self.checkers.on_exit(host, self.queue.now)
+            self.checkers.on_exit(host, self.network, self.queue.now)
             host.reset_process_state()
             host.departed = True
         else:

@@ -532,7 +532,7 @@ class Handle(NamedValues):
             delay = nanoseconds(driver.network.faults.delay, "delay")
             driver.checkers.departures.on_crash(host, now, delay)
         host.powered = not power
-        driver.checkers.on_exit(host, now)
+        driver.checkers.on_exit(host, driver.network, now)
         host.reset_process_state()
         if power:
             driver.fault_counts["writes lost"] += host.disk.lose_power(now)
@@ -562,7 +562,7 @@ class Handle(NamedValues):
             driver.calm = False
         driver.last_fault_at = driver.queue.now
         if host.peer is not None:  # The previous process is still leaving.
-            driver.checkers.on_exit(host, driver.queue.now)
+            driver.checkers.on_exit(host, driver.network, driver.queue.now)
         host.reset_process_state()
         if lose_disk or disk is not None:
             driver.checkers.data.allow_data_loss(host)

@@ -36,6 +36,7 @@ from coterie.gossip import (
     UserEventsLost,
 )
 from coterie.sim.environment.host import Host
+from coterie.sim.environment.network import Network
 from coterie.sim.invariants.broadcasts import BroadcastsChecker, QueriesChecker
 from coterie.sim.invariants.catalog import (
     INVARIANTS,
@@ -123,13 +124,13 @@ class Checkers:
         self.coordination.on_start(host, peer)
         self.sharding.on_start(peer)
 
-    def on_exit(self, host: Host, now: int) -> None:
+    def on_exit(self, host: Host, network: Network, now: int) -> None:
         """Record the exit of the process on `host`."""
         self.encryption.last_activity = now
         self.exemptions.on_exit(host, now)
         self.data.on_exit(host, now)
         self.members.on_exit(host, now)
-        self.sharding.on_exit(host, now)
+        self.sharding.on_exit(host, network, now)
 
     def on_forced_leave(self, member: str) -> None:
         """Record the forced leave or expulsion of `member` by an operator."""

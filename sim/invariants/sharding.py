@@ -127,7 +127,7 @@ class ShardingChecker:
         """Record a forced leave, after which the writes that only this member has are absent."""
         self._connected_since, self._has_forced_leave = None, True
 
-    def on_exit(self, host: Host, now: int) -> None:
+    def on_exit(self, host: Host, network: Network, now: int) -> None:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
         if self._writes and host.peer is not None and host.peer.shards.replicas.copies:
             self._forget_repaired_failures(now)
@@ -135,12 +135,17 @@ class ShardingChecker:
             self._failed_at = now
         if self._writes:
             # A member that is leaving takes no replicas.
-            others = [each.peer for each in self._hosts if each is not host]
+            others = [
+                each
+                for each in self._hosts
+                if each is not host and each.peer is not None and each.peer.phase == "running"
+            ]
             if host.peer is not None and host.peer.phase == "left":
-                # A leaving member hands off its replicas on its own side of a partition only.
-                failed = host.peer.failed()
-                others = [peer for peer in others if peer is not None and peer.name not in failed]
-            self._limit_copies(sum(peer is not None and peer.phase == "running" for peer in others))
+                reachable = [each for each in others if _can_hand_off(host, each, network, now)]
+                if len(reachable) < min(len(others), host.peer.shards.placement.copies):
+                    self._report.exempt("a member handed off its replicas in a partition")
+                others = reachable
+            self._limit_copies(len(others))
 
     def update(self, network: Network, now: int) -> None:
         """Mark the writes that must be visible everywhere by now, and check that none is lost."""
@@ -546,6 +551,13 @@ class ShardingChecker:
                 ):
                     return False
         return True
+
+
+def _can_hand_off(leaver: Host, other: Host, network: Network, now: int) -> bool:
+    """Return whether `other` is on the same side of every partition as `leaver`."""
+    directions = (leaver.index, other.index), (other.index, leaver.index)
+    is_cut = any(network._is_cut(source, destination, now) for source, destination in directions)
+    return not is_cut and other.member not in leaver.process.failed()
 
 
 def _own_dot(peer: Peer, key: str) -> tuple[str, int] | None:
