@@ -134,18 +134,22 @@ class ShardingChecker:
             self._failed.add((host.index, host.boots if host.diskless else 0))
             self._failed_at = now
         if self._writes:
-            # A member that is leaving takes no replicas.
-            others = [
-                each
-                for each in self._hosts
-                if each is not host and each.peer is not None and each.peer.phase == "running"
-            ]
-            if host.peer is not None and host.peer.phase == "left":
-                reachable = [each for each in others if _can_hand_off(host, each, network, now)]
-                if len(reachable) < min(len(others), host.peer.shards.placement.copies):
-                    self._report.exempt("a member handed off its replicas in a partition")
-                others = reachable
-            self._limit_copies(len(others))
+            self._limit_copies(self._count_recipients(host, network, now))
+
+    def _count_recipients(self, host: Host, network: Network, now: int) -> int:
+        """Return the number of members that can take over the replicas of `host`."""
+        # A member that is leaving takes no replicas.
+        others = [
+            each
+            for each in self._hosts
+            if each is not host and each.peer is not None and each.peer.phase == "running"
+        ]
+        if host.peer is None or host.peer.phase == "running":
+            return len(others)
+        reachable = sum(_can_hand_off(host, each, network, now) for each in others)
+        if reachable < min(len(others), host.peer.shards.placement.copies):
+            self._report.exempt("a member handed off its replicas in a partition")
+        return reachable
 
     def update(self, network: Network, now: int) -> None:
         """Mark the writes that must be visible everywhere by now, and check that none is lost."""
@@ -192,6 +196,11 @@ class ShardingChecker:
         self._report.checked("confirmed")
         write.dot = _own_dot(peer, key) or write.dot
         required = min(write.copies, _required_replicas(peer, key))
+        for leaver in self._hosts:
+            is_leaving = leaver.peer is not None and leaver.peer.phase == "leaving"
+            if is_leaving and _can_hand_off(leaver, host, network, now):
+                # The member may have confirmed the write, and handed off its replica since.
+                required = min(required, self._count_recipients(leaver, network, now))
         write.copies = self._count_replicas(key, write)
         if write.copies + self._failures < required:
             self._report_unconfirmed(
