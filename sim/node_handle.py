@@ -369,7 +369,8 @@ class Handle(NamedValues):
         if was_forced:
             self._driver.checkers.on_forced_leave(name)
             self._record_action(f"{name} is to be gone")
-            self._perform(peer)
+        # A rejected call also pushes the pending local writes.
+        self._perform(peer)
         return was_forced
 
     # Cluster secrets.
