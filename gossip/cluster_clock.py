@@ -163,7 +163,9 @@ class ClusterClock:
             self._confirm()
             previous, confirmed = self._offset, self._confirmed_offset
             was_confirmed = confirmed is not None and previous >= confirmed - MIN_CLOCK_STEP_NS
-            self._slept = self.is_trusted and was_confirmed and offset > own + MIN_CLOCK_STEP_NS
+            # A slow clock that steps up to the time it was following has only been corrected.
+            is_forward = offset > max(own, previous) + MIN_CLOCK_STEP_NS
+            self._slept = self.is_trusted and was_confirmed and is_forward
             self._own_offset, self._last_read_at, self._stable_since, self._followed_offset = (
                 offset,
                 uptime,

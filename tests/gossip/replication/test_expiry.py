@@ -167,6 +167,22 @@ def test_entry_written_under_trusted_but_wrong_clock_lives_for_its_ttl():
     assert [len(peer.map("m")) for peer in peers] == [0, 0]
 
 
+@pytest.mark.parametrize("wrong_for", [0.5, 1, 2, 3, 5])
+@pytest.mark.parametrize("error", [-7200, 7200])
+def test_entry_written_during_a_brief_clock_error_lives_for_its_ttl(error, wrong_for):
+    talk = VirtualNetwork()
+    peers = form_cluster(talk, 0, 0, 0)
+    talk.run(TRUSTED_AFTER_NS / SECOND)
+    talk.ahead["n2"] = error * SECOND
+    peers[2].map("m").put("k", 1, ttl=120)
+    talk.run(wrong_for)
+    talk.ahead.clear()
+    talk.run(110)
+    assert [peer.map("m").get("k") for peer in peers] == [1] * 3
+    talk.run(15)
+    assert [peer.map("m").get("k") for peer in peers] == [None] * 3
+
+
 def test_corrected_expiry_does_not_overwrite_later_write():
     talk = VirtualNetwork()
     peers = form_cluster(talk, 0, 0)
