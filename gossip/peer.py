@@ -1380,6 +1380,7 @@ class _HookDispatcher(PeerHooks):
         peer._messaging.on_member_event(event)
         peer._absences.member_changed(name)
         peer._failure_notices.member_changed(name)
+        peer._replication.stability.member_changed(name)
         peer._lanes.member_changed()
         peer._rights.member_changed(name)
         if isinstance(event, MemberJoined | MemberUpdated | MemberRecovered):

@@ -48,6 +48,10 @@ class FailureNotices:
         # A notice that has expired still counts while the local clock may be wrong.
         return [name for name in names if name in self._map or not self._clock.is_confirmed]
 
+    def version(self, name: str) -> tuple[int, ...]:
+        """Return the epoch and the incarnation in the notice of `name`, or an empty tuple."""
+        return _parse(self._map.kept(name)) if name in self._names else ()
+
     def give_up(self, name: str) -> bool:
         """Remove the notice of an unlisted member, and return whether a notice existed."""
         if name not in self._names or not self._is_unlisted(name):
@@ -60,8 +64,7 @@ class FailureNotices:
         if claim is None:
             return True
         # The member may have left, and then restarted and failed unseen.
-        noticed = _parse(self._map.kept(name))
-        return claim.state is LEFT and noticed > (claim.epoch, claim.incarnation)
+        return claim.state is LEFT and self.version(name) > (claim.epoch, claim.incarnation)
 
     def _on_notice(self, name: str | bytes) -> None:
         if isinstance(name, str) and self._map.kept(name) is not None:

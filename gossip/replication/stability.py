@@ -14,6 +14,7 @@ up by range sync (`range_sync_client.py`).
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.members.reconnect import Reconnect
@@ -30,6 +31,18 @@ which Python does not return to the operating system.
 
 TRUNCATION_INTERVAL_PER_MEMBER_NS = 10 * MILLISECOND
 """Added to the interval for every other member, because each member's context must be examined."""
+
+
+@dataclass(slots=True)
+class Wait:
+    """The wait for an absent member."""
+
+    version: tuple[int, ...]
+    """The epoch and the incarnation in which the member failed, if they are known."""
+    since: int
+    """When the member was first found to be absent."""
+    is_over: bool = False
+    """Whether the member no longer blocks truncation."""
 
 
 class Stability:
@@ -65,10 +78,8 @@ class Stability:
         """An earlier context of each member, retained until the local context covers it."""
         self._covered_contexts: dict[str, CausalContext] = {}
         """The latest context of each member that the local context has covered."""
-        self._away_since: dict[str, int] = {}
-        """When each absent member was first found to be absent."""
-        self._given_up: dict[str, None] = {}
-        """The failed members that no longer block truncation."""
+        self._waits: dict[str, Wait] = {}
+        """The wait for each absent member."""
 
     def record_context(self, name: str, context: CausalContext, now: int) -> None:
         """Record the latest causal context of member `name`."""
@@ -98,12 +109,15 @@ class Stability:
         for known in (self._seen, self._uncovered_contexts, self._covered_contexts):
             known.pop(name, None)
 
+    def member_changed(self, name: str) -> None:
+        """Discard the wait for a member that is running again."""
+        claim = self._membership.get(name)
+        if claim is not None and claim.state.running:
+            self._waits.pop(name, None)
+
     def is_waiting(self, now: int) -> bool:
         """Return whether a relevant member is absent."""
-        present = {claim.name for claim in (self._membership.me, *self._membership.others())}
-        return bool(
-            self._absent_members(present, now) - self._given_up.keys() or self._absences.awaited()
-        )
+        return bool(self._absent_members(now) or self._absences.awaited())
 
     def has_heard_from_all(self, now: int) -> bool:
         """Return whether this process has caught up with every member at least once."""
@@ -129,15 +143,14 @@ class Stability:
             return None
         stable, previous = self._store.context.copy(), None
         running = [claim.name for claim in self._membership.others()]
-        for name in running:
-            self._given_up.pop(name, None)
-        away = self._absent_members({*running, self._membership.me.name}, now)
+        away = self._absent_members(now)
         if is_log_too_long:
-            self._given_up |= dict.fromkeys(sorted(away))
+            while away:
+                self._waits[away.pop()].is_over = True
             self._absences.give_up()
         elif self._absences.awaited():
             return None
-        for name in (*running, *sorted(away - self._given_up.keys())):
+        for name in (*running, *away):
             seen = self._covered_context(name)
             if seen is None:
                 return None
@@ -147,21 +160,26 @@ class Stability:
                 stable, previous = stable.common(seen), seen
         return stable
 
-    def _absent_members(self, present: Collection[str], now: int) -> set[str]:
+    def _absent_members(self, now: int) -> list[str]:
         """Return the absent members that may still return with writes."""
+        present = (claim.name for claim in (self._membership.me, *self._membership.others()))
         expected = {*self._expected()}.difference(present)
         failed = {claim.name for claim in self._membership.failed()}
         failed.update(self._notices.unlisted())
-        self._away_since = {
-            name: self._away_since.get(name, now) for name in sorted(expected | failed)
-        }
-        away = set()
-        for name, since in self._away_since.items():
-            if now - since >= self._timing.horizon:
-                self._given_up[name] = None
-            if name in expected or now - since < EXITED_MEMBER_WAIT_NS:
-                away.add(name)
-        return away
+        self._waits = {name: self._wait_for(name, now) for name in sorted(expected | failed)}
+        return [
+            name
+            for name, wait in self._waits.items()
+            if not wait.is_over
+            and now - wait.since < self._timing.horizon
+            and (name in expected or now - wait.since < EXITED_MEMBER_WAIT_NS)
+        ]
+
+    def _wait_for(self, name: str, now: int) -> Wait:
+        """Return the wait for a member, which restarts after every newer failure."""
+        claim, wait = self._membership.get(name), self._waits.get(name)
+        version = max(self._notices.version(name), () if claim is None else claim.order[:2])
+        return Wait(version, now) if wait is None or version > wait.version else wait
 
     def _covered_context(self, name: str) -> CausalContext | None:
         """Return the latest context of member `name` that the local context covers.

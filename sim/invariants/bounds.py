@@ -131,7 +131,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("members to pull from", len(replication._pull_client._candidates), members),
         ("uncovered remote contexts", len(replication.stability._uncovered_contexts), members),
         ("covered remote contexts", len(replication.stability._covered_contexts), members),
-        ("absent members", len(replication.stability._away_since), members),
+        ("absent members", len(replication.stability._waits), members),
         ("replicas with recent batches", len(peer.store.batches._global_dependencies), replicas),
         ("replicas with inherited rights", len(peer._rights._inherited), replicas),
         ("absent directories", len(peer._absences._known), MAX_MEMBERS),
@@ -163,7 +163,6 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ),
         ("replicas of previous processes", len(peer._persistence._replicas), replicas),
         ("detected clones", len(peer._clone_detector._candidates), MAX_CONFLICTS),
-        ("members no longer awaited", len(replication.stability._given_up), members),
         ("queued range sync requests", len(replication.range_sync_server._waiting), members),
         ("remote state hashes", len(peer._anti_entropy._remote_hashes), members),
         # This may hold a few milliseconds of writes, but only while the push timer is set.

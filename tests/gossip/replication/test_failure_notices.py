@@ -96,15 +96,24 @@ def test_new_members_stop_waiting_for_a_member_that_does_not_return():
     assert not sim["n0"]._peer()._failure_notices._names
 
 
-def test_notice_counts_on_a_member_that_lists_an_earlier_process_as_left():
-    sim = Simulation(nodes=4, seed=1, boot=False)
+@pytest.mark.parametrize(("state", "seed"), [("left", 1), ("failed", 2)])
+def test_notice_counts_on_a_member_that_lists_an_earlier_process(state, seed):
+    sim = Simulation(nodes=4, seed=seed, boot=False)
     configure(sim, "n2", diskless=True)
     sim.boot()
     sim.run(5.0)
     sim["n0"].map("m")["k"] = "first"
     sim.run(2.0)
-    sim["n2"].leave()
-    sim.run(5.0)
+    if state == "left":
+        sim["n2"].leave()
+        sim.run(5.0)
+    else:
+        sim["n2"].crash()
+        # The members start and end their wait for the exited process when they truncate the log.
+        for seconds in (20.0, 650.0):
+            sim.run(seconds)
+            sim["n0"].map("m")["other"] = seconds
+        sim.run(2.0)
     sim.partition({"n1"})
     sim.run(20.0)
     sim["n2"].restart()
@@ -115,10 +124,31 @@ def test_notice_counts_on_a_member_that_lists_an_earlier_process_as_left():
     sim.heal()
     sim.partition({"n2"})
     sim.run(30.0)
-    assert sim["n1"].members()["n2"] == "left"
+    assert sim["n1"].members()["n2"] == state
     del sim["n0"].map("m")["k"]
     sim.run(10.0)
     sim.heal()
     sim.run(120.0)
     assert [node.map("m").get("k") for node in sim.nodes] == [None] * 4
     assert not any(map(has_tombstone, sim.nodes))
+
+
+def test_wait_restarts_for_the_second_absence_from_an_idle_cluster():
+    sim = Simulation(nodes=3, seed=1, boot=False)
+    configure(sim, "n2", diskless=True)
+    sim.boot()
+    sim.run(5.0)
+    sim["n0"].map("m")["k"] = "first"
+    sim.run(2.0)
+    sim["n2"].crash()
+    sim.run(700.0)
+    sim["n2"].restart()
+    sim.run(30.0)
+    sim.cut([("n0", "n2"), ("n1", "n2"), ("n2", "n0"), ("n2", "n1")], refuses=True)
+    sim["n2"].map("m")["k"] = "unsent"
+    sim.run(30.0)
+    del sim["n0"].map("m")["k"]
+    sim.run(10.0)
+    sim.heal()
+    sim.run(60.0)
+    assert [node.map("m").get("k") for node in sim.nodes] == [None] * 3
