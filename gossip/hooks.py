@@ -52,6 +52,9 @@ class PeerHooks(Protocol):
     def on_name_contested(self, known: Claim, claim: Claim, now: int) -> None:
         """Handle a `claim` that uses the name of the `known` member with a different key."""
 
+    def on_reaped_member_outranked(self, claim: Claim, last: Claim) -> None:
+        """Handle a `claim` of a reaped member that is older than the member's `last` claim."""
+
     def on_own_name_reported(self, rival: Claim, now: int) -> bool:
         """Handle a second-hand report that another process uses this member's name.
 

@@ -1411,6 +1411,9 @@ class _HookDispatcher(PeerHooks):
     def on_name_contested(self, known: Claim, claim: Claim, now: int) -> None:
         self._peer._prober.challenge(known, claim, now)
 
+    def on_reaped_member_outranked(self, claim: Claim, last: Claim) -> None:
+        self._peer._outbox.send_claim(claim, last)
+
     def on_own_name_reported(self, rival: Claim, now: int) -> bool:
         auto_namer = self._peer._auto_namer
         return auto_namer is not None and auto_namer.on_conflict_reported(rival, now)

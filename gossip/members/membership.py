@@ -321,12 +321,10 @@ class Membership:
         if restored is not None and claim.state is State.LEFT and claim.epoch < restored.epoch:
             # The member has rejoined since this leave.
             return
-        tombstone = self._tombstones.last_version(claim)
-        if tombstone is not None and claim.order[:2] <= tombstone:
-            # The claim is stale. However, a member that never learned of its accusation may still
-            # be running in the same incarnation, and can prove so by answering a probe.
-            if claim.order[:2] == tombstone and claim.state.running and not second_hand:
-                self._hooks.on_name_contested(claim, claim, now)
+        last = self._tombstones.last_claim(claim)
+        if last is not None and claim.order[:2] <= last.order[:2]:
+            if claim.state.running and not second_hand:
+                self._on_stale_claim(claim, last, now)
             return
         if not self._ensure_capacity():
             return
@@ -334,6 +332,16 @@ class Membership:
             self._apply_failed(claim, None, now)
         else:
             self._accept(claim, None, now, spread=not second_hand)
+
+    def _on_stale_claim(self, claim: Claim, last: Claim, now: int) -> None:
+        """Let a reaped member rejoin if it is running, although `claim` is no newer than `last`."""
+        if claim.order[:2] == last.order[:2]:
+            # The member may never have learned of its accusation, and can answer a probe.
+            self._hooks.on_name_contested(claim, claim, now)
+        else:
+            # The member may have started from an old disk with a slow clock, and must override
+            # its last claim.
+            self._hooks.on_reaped_member_outranked(claim, last)
 
     def _update_member(self, claim: Claim, known: Claim, now: int, *, second_hand: bool) -> None:
         """Apply a claim that overrides the `known` claim about the same member."""
@@ -440,8 +448,8 @@ class Membership:
 
     def _is_superseded(self, claim: Claim) -> bool:
         """Return whether the member in `claim` was renamed, or reaped with a newer claim."""
-        tombstone = self._tombstones.last_version(claim) or (0, 0)
-        return self._has_new_name(claim) or claim.order[:2] < tombstone
+        last = self._tombstones.last_claim(claim) or claim
+        return self._has_new_name(claim) or claim.order[:2] < last.order[:2]
 
     def _retire_name(self, previous: Claim, now: int) -> None:
         """Remove the `previous` name of a renamed process, and free the name immediately.
@@ -456,6 +464,8 @@ class Membership:
             self._emit_event(previous, gone)
         self._timers.stop(("member", gone.name))
         self._reap(gone)
+        # The tombstone may be sent to the member, so it needs a valid signature.
+        self._tombstones.add(previous)
 
     def _on_table_changed(self) -> None:
         self.version += 1

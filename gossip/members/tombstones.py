@@ -11,19 +11,19 @@ MAX_TOMBSTONES = 32768
 
 
 class Tombstones:
-    """The last epoch and incarnation of each reaped member, by name and key."""
+    """The last claim about each reaped member, by name and key."""
 
     def __init__(self) -> None:
-        self._last: OrderedDict[tuple[str, bytes], tuple[int, int]] = OrderedDict()
+        self._last: OrderedDict[tuple[str, bytes], Claim] = OrderedDict()
 
-    def last_version(self, claim: Claim) -> tuple[int, int] | None:
-        """Return the last epoch and incarnation of the member in `claim`, if it has been reaped."""
+    def last_claim(self, claim: Claim) -> Claim | None:
+        """Return the last claim about the member in `claim`, if it has been reaped."""
         return self._last.get((claim.name, claim.key))
 
     def add(self, gone: Claim) -> None:
         """Add a tombstone for a reaped member. `gone` is the member's last claim."""
         self._last.pop((gone.name, gone.key), None)
-        self._last[gone.name, gone.key] = gone.order[:2]
+        self._last[gone.name, gone.key] = gone
         if len(self._last) > MAX_TOMBSTONES:
             self._last.popitem(last=False)
 

@@ -224,7 +224,8 @@ def _was_reaped(peer: Peer, claim: Claim, belief: Belief) -> bool:
 
     A reaped member's last claim may be accepted again, as may any claim with a different key.
     """
-    floor = peer._membership._tombstones.last_version(claim._replace(key=belief.key))
+    last = peer._membership._tombstones.last_claim(claim._replace(key=belief.key))
+    floor = None if last is None else _order(last)[:2]
     same_key = claim.key == belief.key
     if not same_key and not belief.order[2].running:
         return True  # another member has taken a name that became free

@@ -37,6 +37,9 @@ class NullHooks(PeerHooks):
     def on_name_contested(self, known: Claim, claim: Claim, now: int) -> None:
         pass
 
+    def on_reaped_member_outranked(self, claim: Claim, last: Claim) -> None:
+        pass
+
     def on_own_name_reported(self, rival: Claim, now: int) -> bool:
         return False
 

@@ -162,4 +162,4 @@ def blames_new_epoch_for_missed_probe(patch: Any) -> None:
 
 def ignores_member_tombstones(patch: Any) -> None:
     """Accept any old claim about a reaped member."""
-    patch.setattr(Tombstones, "last_version", lambda self, claim: None)
+    patch.setattr(Tombstones, "last_claim", lambda self, claim: None)

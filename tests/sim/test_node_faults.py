@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from coterie.gossip import MemberFailed
+from coterie.gossip import MemberFailed, Timing
+from coterie.gossip.timing import SECOND
 from coterie.sim import Faults, SimError, Simulation
 from coterie.sim.environment.trace import NO_INDEX, Kind
 
@@ -130,6 +131,29 @@ def test_node_recovers_from_an_old_disk() -> None:
     sim.run_until(converged, timeout=60.0)
     assert sim["n0"].set("s").value == {"early", "late", "again"}
     assert Kind.RESTORE in kinds(sim)
+
+
+@pytest.mark.parametrize(("earlier_skew", "skew"), [(1e6, 0.0), (0.0, -1e6)])
+def test_reaped_node_rejoins_from_an_old_disk_with_a_lower_epoch(earlier_skew, skew):
+    sim = Simulation(nodes=3, seed=0, timing=Timing(reap_after=100 * SECOND))
+    sim.run(5.0)
+    node = sim["n2"]
+    snapshot = node.snapshot()
+    node.skew(earlier_skew)
+    node.leave()
+    sim.run(4.0)
+    node.restart()
+    sim.run(5.0)
+    node.skew(skew)
+    node.leave()
+    sim.run(200.0)
+    assert "n2" not in sim["n0"].members()
+    node.restart(disk=snapshot)
+    sim["n0"].counter("c").increment(8)
+    sim.run_until(converged, timeout=30.0)
+    assert sim["n0"].members()["n2"] == "alive"
+    assert node.counter("c").value == 8
+    assert sim.violations() == []
 
 
 def test_node_starts_from_a_cloned_disk() -> None:
