@@ -600,7 +600,8 @@ class Prober:
         self._challenges[sequence] = (known, successor)
         if len(self._challenges) > MAX_CHALLENGES:
             self._challenges.popitem(last=False)
-        self.send_probe(sequence, successor._replace(address=known.address))
+        # A probe of a suspect includes the claim, whose signature does not cover this address.
+        self.send_probe(sequence, successor._replace(address=known.address, state=ALIVE))
         # Send each process the conflicting claim, so that both detect the conflict.
         self._outbox.send_claim(known, successor)
         self._outbox.send_claim(successor, known)

@@ -156,6 +156,15 @@ def test_contested_name_goes_to_the_successor_that_answers_the_challenge() -> No
     assert script.membership.get("a") == successor
 
 
+def test_challenge_does_not_send_an_altered_accusation():
+    """A probe of a suspect includes the claim, whose signature is invalid at another address."""
+    script, targets = ProberHarness("a", "b"), []
+    script.prober.send_probe = lambda _, target: targets.append(target)
+    successor = claim("a", epoch=WALL + 5, holder="heir", address=where("elsewhere"))
+    script.prober.challenge(script.membership.get("a"), successor._replace(state=State.SUSPECT), 0)
+    assert [(each.address, each.state) for each in targets] == [(where("a"), State.ALIVE)]
+
+
 @pytest.mark.parametrize(
     ("sender", "epoch", "wrong"),
     [("a", WALL, 0), ("a", WALL + 5, 1), ("b", WALL + 5, 0), ("a", WALL + 6, 0)],
