@@ -196,11 +196,7 @@ class ShardingChecker:
         self._report.checked("confirmed")
         write.dot = _own_dot(peer, key) or write.dot
         required = min(write.copies, _required_replicas(peer, key))
-        for leaver in self._hosts:
-            is_leaving = leaver.peer is not None and leaver.peer.phase == "leaving"
-            if is_leaving and _can_hand_off(leaver, host, network, now):
-                # The member may have confirmed the write, and handed off its replica since.
-                required = min(required, self._count_recipients(leaver, network, now))
+        required = min([required, *self._limits_of_leavers(host, network, now)])
         write.copies = self._count_replicas(key, write)
         if write.copies + self._failures < required:
             self._report_unconfirmed(
@@ -212,6 +208,17 @@ class ShardingChecker:
         )
         # Replicas beyond the replication factor are handed off.
         write.copies = min(write.copies, peer.shards.placement.copies)
+
+    def _limits_of_leavers(self, writer: Host, network: Network, now: int) -> Iterator[int]:
+        """Yield, for each leaving member, how many replicas can remain after its handoff.
+
+        Such a member may have confirmed a write of `writer`, and handed off its replica since.
+        """
+        for leaver in self._hosts:
+            if leaver.peer is not None and leaver.peer.phase == "leaving":
+                yield sum(host.running for host in self._hosts)
+                if _can_hand_off(leaver, writer, network, now):
+                    yield self._count_recipients(leaver, network, now)
 
     def expected_writes(self, host: Host, key: str) -> list[Write]:
         """Return the writes that a read of `key` on `host` must not be older than."""
