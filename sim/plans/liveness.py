@@ -30,6 +30,9 @@ from coterie.sim.simulation import Simulation
 POLL_SECONDS = 0.5
 """The virtual time between convergence checks. Each check is quadratic in the cluster size."""
 
+DATAGRAMS_PER_ANSWERED_JOIN = 12
+"""The cost of a join exchange behind a NAT, with its share of the address tests that it causes."""
+
 QUIET_PROBE_INTERVALS = 12
 """The probe intervals allowed for the last updates to spread, and again for measuring traffic."""
 
@@ -149,8 +152,13 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
         is_idle &= not any(peer.services._local_records for peer in peers)
     sim._driver.checkers.report.checks["quiet"] += is_idle
     limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + period / interval)
+    rounds = 1 + period * SECOND / timing.reconnect_interval
     # In each reconnect round, an absent node may get a join request at its address and a beacon.
-    limit += 2 * (len(sim.nodes) - len(peers)) * (1 + period * SECOND / timing.reconnect_interval)
+    limit += 2 * (len(sim.nodes) - len(peers)) * rounds
+    # The join request to a failed member is answered if another member has taken its address.
+    addresses = {peer._membership.me.address for peer in peers}
+    if any(claim.address in addresses for peer in peers for claim in peer._membership.failed()):
+        limit += DATAGRAMS_PER_ANSWERED_JOIN * rounds
     for _ in range(3):
         if not is_idle or sent <= limit * len(peers):
             break
