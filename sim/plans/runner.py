@@ -127,6 +127,8 @@ def _run(
             progress(sim.now)
     if not plan.settle:
         return ()
+    # A plan of zero seconds has not performed its steps yet.
+    sim.run(0.0)
     sim.check()
     core = settle(sim, plan.settle)
     marks["settled"] += 1
