@@ -57,8 +57,15 @@ class KeysChecker:
         for host in self._hosts:
             if host.name in core and host.running and host.peer is not None:
                 name, ring = first = first or (host.name, host.peer.keys.ring)
-                if host.peer.keys.ring != ring:
+                if _expel_each_other(ring, host.peer.keys.ring):
+                    self._report.exempt("two members expelled each other")
+                elif host.peer.keys.ring != ring:
                     yield f"{host.name} has a different keyring from {name}"
+
+
+def _expel_each_other(a: Keyring, b: Keyring) -> bool:
+    """Return whether each of two keyrings expels the author of the other keyring."""
+    return member_id(a.author) in expelled_ids(b) and member_id(b.author) in expelled_ids(a)
 
 
 def expelled_ids(ring: Keyring) -> set[bytes]:

@@ -107,3 +107,21 @@ def test_keyrings_converge_after_a_partition(monkeypatch: pytest.MonkeyPatch) ->
         Plan(nodes=6, seconds=30.0, settle=60.0, seed=2, steps=tuple(added))
     ).violations
     assert "has a different keyring from" in str(violation)
+
+
+def test_third_member_resolves_a_mutual_expulsion():
+    sim = Simulation(nodes=4, seed=1)
+    sim.run(5.0)
+    sim.partition({"n0", "n1"})
+    assert sim["n0"].expel("n2", "left")
+    assert sim["n2"].expel("n0", "right")
+    sim.run(10.0)
+    sim.heal()
+    sim.run(60.0)
+    first, second = sim["n1"]._peer().keys, sim["n3"]._peer().keys
+    assert first.ring != second.ring
+    assert sim["n1"].expel("n0", "both")
+    sim.run(30.0)
+    assert first.ring == second.ring
+    assert first.are_expelled(["n0", "n2"])
+    assert sim["n3"].members() == {"n0": "left", "n1": "alive", "n2": "left", "n3": "alive"}
