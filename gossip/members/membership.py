@@ -323,7 +323,7 @@ class Membership:
             return
         last = self._tombstones.last_claim(claim)
         if last is not None and claim.order[:2] <= last.order[:2]:
-            if claim.state.running and not second_hand:
+            if claim.state.running:
                 self._on_stale_claim(claim, last, now)
             return
         if not self._ensure_capacity():

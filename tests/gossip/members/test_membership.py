@@ -438,13 +438,14 @@ def test_tombstone_blocks_stale_claims() -> None:
     assert table.get("bob") is None
 
 
-def test_reaped_member_must_answer_a_challenge_to_rejoin() -> None:
+@pytest.mark.parametrize("second_hand", [False, True])
+def test_reaped_member_must_answer_a_challenge_to_rejoin(second_hand) -> None:
     table = Table(timing=Timing(reap_after=60 * SECOND))
     challenges: list[tuple[Claim, Claim]] = []
     table.ear.on_name_contested = lambda known, successor, _: challenges.append((known, successor))
     table.hear(bob(incarnation=2), bob(LEFT, 2))
     table.wait(60 * SECOND)
-    table.hear(bob(incarnation=2))
+    table.hear(bob(incarnation=2), second_hand=second_hand)
     assert challenges == [(bob(incarnation=2), bob(incarnation=2))]
     assert table.get("bob") is None
     for _ in range(2):
