@@ -85,7 +85,9 @@ class Suspicion:
     def corroborates(self, accuser: str, timing: Timing, members: int) -> bool:
         """Return whether there are enough accusers to accept a failure claim from `accuser`."""
         accusers = dict.fromkeys([*self.accusers, accuser])
-        return len(accusers) >= min(timing.verdicts, members - 1)
+        # In a cluster of two, the claim comes from an outsider, such as a member that returns from
+        # a partition.
+        return len(accusers) >= min(timing.verdicts, max(2, members - 1))
 
 
 class Case(NamedTuple):

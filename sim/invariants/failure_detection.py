@@ -180,7 +180,7 @@ class SuspicionsChecker:
             return
         declarers = self._failure_declarations.get((claim.name, claim.epoch, claim.incarnation), {})
         if any(
-            len({**accusers, each: True}) >= min(timing.verdicts, min_size - 1)
+            len({**accusers, each: True}) >= min(timing.verdicts, max(2, min_size - 1))
             for each in declarers
         ):
             return

@@ -91,8 +91,9 @@ def test_failure_claim_needs_corroborating_accusers() -> None:
     suspicion = make_suspicion(*accusations_by("sue"))
     assert not suspicion.corroborates("sue", LAN, 50)
     assert suspicion.corroborates("ann", LAN, 50)
-    # A two-member cluster has no second accuser.
-    assert suspicion.corroborates("sue", LAN, 2)
+    # In a cluster of two, the local member must confirm the claim of an outsider.
+    assert not suspicion.corroborates("sue", LAN, 2)
+    assert suspicion.corroborates("ann", Timing(verdicts=3), 2)
     assert suspicion.corroborates("sue", Timing(verdicts=1), 50)
     assert not suspicion.corroborates("ann", Timing(verdicts=3), 50)
 
