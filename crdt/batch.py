@@ -228,10 +228,15 @@ class BatchIndex:
                     _unite(groups, key, first_key_of.setdefault((replica, first, last), key))
         return [group for key, group in groups.items() if group[0] == key], listed
 
-    def global_dependencies(self) -> list[Span]:
-        """Return the dependencies that every message must list, because their keys are unknown."""
+    def global_dependencies(self, context: CausalContext) -> list[Span]:
+        """Return the dependencies that every message must list, because their keys are unknown.
+
+        `context` is the local causal context.
+        """
         return [
-            (replica, last, last) for replica, last in sorted(self._global_dependencies.items())
+            span
+            for replica, last in sorted(self._global_dependencies.items())
+            for span in _dependencies_up_to(replica, last, context)
         ]
 
     # What a peer is missing.
@@ -312,11 +317,25 @@ class BatchIndex:
         if self._settled:
             self.learn((replica, last, last) for replica, last in self._settled.items())
 
-    def settle(self, stable: CausalContext) -> None:
+    def settle(self, stable: CausalContext, context: CausalContext) -> None:
         """Stop listing the batches in `stable`, which every replica has."""
         for replica, last in [*self._global_dependencies.items()]:
-            if stable.holds(replica, 1, last):
+            if stable.covers(required_dots(_dependencies_up_to(replica, last, context))):
                 self._remember_settled(replica, self._global_dependencies.pop(replica))
+
+
+def _dependencies_up_to(replica: str, last: int, context: CausalContext) -> list[Span]:
+    """Return the list entries that require the dots of `replica` up to the counter `last`.
+
+    The gaps in `context` are left out, because a lost update would block every message forever.
+    """
+    if (replica, last) not in context or context.holds(replica, 1, last):
+        return [(replica, last, last)]
+    held = context.common(CausalContext([(replica, 1, last)]))
+    # An entry with equal ends stands for all earlier dots. A single dot is not a batch.
+    return [
+        (replica, high if low == 1 else low, high) for _, low, high in held.spans() if low < high
+    ]
 
 
 def _unite(groups: dict[bytes, list[bytes]], first_key: bytes, second_key: bytes) -> None:

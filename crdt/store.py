@@ -613,7 +613,7 @@ class Store(Kernel):
             # `stable` may contain uncommitted dots of the batch.
             return False
         self.settle()
-        self.batches.settle(stable)
+        self.batches.settle(stable, self.context)
         budget = TRUNCATE_SLICE_DOTS
         for replica, low, high in CausalContext(stable.beyond(self._floor)).spans():
             if high > stable.seen(replica):
@@ -876,7 +876,8 @@ class Store(Kernel):
                 groups = [[key] for key in keys if key not in touched]
                 batch_groups, listed = self.batches.group_keys(touched)
                 groups += batch_groups
-        always = self.batches.latest() if compared else self.batches.global_dependencies()
+        index = self.batches
+        always = index.latest() if compared else index.global_dependencies(self.context)
         start, count = 0, 16
         while start < len(groups):
             selected = groups[start : start + count]

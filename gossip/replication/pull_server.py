@@ -111,7 +111,8 @@ class PullServer:
         )
         has_more = missing.more or len(included) < len(missing.keys)
         is_split = has_more or len(fragments) > 1
-        if is_split and not context.covers(required_dots(store.batches.global_dependencies())):
+        dependencies = store.batches.global_dependencies(store.context) if is_split else []
+        if dependencies and not context.covers(required_dots(dependencies)):
             # The receiver would reject every fragment, because each depends on batches in the rest.
             return [store.summary()], DeltaEnd.NEEDS_RANGE_SYNC
         for key in included:

@@ -464,6 +464,4 @@ class RangeSyncClient:
         # Record the batches even after running out of attempts, because other members may be
         # missing them.
         if done and known is not None:
-            self._store.batches.learn(
-                batch for batch in latest.batches if known.covers(required_dots((batch,)))
-            )
+            self._store.batches.learn(known.common(required).spans())

@@ -440,7 +440,7 @@ def test_unknown_replica_rejects_updates_that_depend_on_truncated_batch():
     assert balance(unknown_replica) == (0, 0)
     while store.cut(store.context.copy()):
         pass
-    assert store.batches.global_dependencies() == []
+    assert store.batches.global_dependencies(store.context) == []
 
 
 def test_list_of_truncated_batches_is_bounded_across_restarts(monkeypatch):
@@ -454,4 +454,8 @@ def test_list_of_truncated_batches_is_bounded_across_restarts(monkeypatch):
     while store.cut(store.context.copy()):
         pass
     store.batches.relist_truncated()
-    assert [replica for replica, _, _ in store.batches.global_dependencies()] == ["d", "e", "f"]
+    assert [replica for replica, _, _ in store.batches.global_dependencies(store.context)] == [
+        "d",
+        "e",
+        "f",
+    ]

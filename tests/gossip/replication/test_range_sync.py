@@ -223,19 +223,25 @@ def test_range_sync_records_batches_after_running_out_of_attempts():
         friend.sends(peer, RangeData(fetch.session, 0, 0, b"", b"m", b"", old))
         friend.sends(peer, RangeData(fetch.session, 1, 0, b"m", b"", b"", new))
     assert peer.store.comparer.compared == 1
-    assert peer.store.batches.global_dependencies() == [("a", 4, 4)]
+    assert peer.store.batches.global_dependencies(peer.store.context) == [("a", 4, 4), ("b", 5, 5)]
 
 
 def test_range_sync_does_not_restart_for_updates_that_the_server_is_missing():
     talk, peer, friend = syncing_peer()
-    # The first update of replica b is permanently lost.
-    known = CausalContext([("a", 1, 4), ("b", 2, 9)])
+    # The fourth update of replica b is permanently lost.
+    known = CausalContext([("a", 1, 4), ("b", 1, 3), ("b", 5, 9)])
     seen = encode(STORE, Fragment({}, known, batches=[("a", 4, 4), ("b", 9, 9)]))
     talk.run(0.001)
     (fetch,) = friend.take_received(RangeRequest)
     friend.sends(peer, RangeData(fetch.session, 1, 0, b"", b"", b"", seen))
     assert peer.store.comparer.compared == 1
-    assert peer.store.batches.global_dependencies() == [("a", 4, 4)]
+    assert peer.store.batches.global_dependencies(peer.store.context) == [
+        ("a", 4, 4),
+        ("b", 3, 3),
+        ("b", 5, 9),
+    ]
+    peer.store.cut(peer.store.context.copy())
+    assert peer.store.batches.global_dependencies(peer.store.context) == []
 
 
 @pytest.mark.parametrize(
