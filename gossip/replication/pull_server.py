@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.batch import Missing, required_dots
@@ -17,6 +18,13 @@ from .flow_control import MAX_WINDOW_DATAGRAMS, STREAM_FRAGMENT_DATAGRAMS, wants
 from .fragments import encode_fragments
 
 
+class Slice(NamedTuple):
+    """A part of a response."""
+
+    transfer: Transfer
+    updates: CausalContext
+
+
 @dataclass(slots=True)
 class PullStream:
     """A response that is sent in slices."""
@@ -28,8 +36,11 @@ class PullStream:
     """The local updates at the time of the request. The stream ends when they have been sent, so
     that a busy writer does not occupy the client forever.
     """
-    transfer: Transfer | None = None
-    """The latest slice."""
+    slices: list[Slice]
+    """The slices that the client may not have acknowledged yet, oldest first."""
+
+    def unacknowledged(self) -> list[Slice]:
+        return [each for each in self.slices if each.transfer.is_active]
 
 
 class PullServer:
@@ -67,15 +78,16 @@ class PullServer:
 
     def _start_stream(self, session: int, name: str, context: CausalContext, now: int) -> None:
         previous = self._streams.get(name)
-        stream = self._streams[name] = PullStream(session, context, self._store.context.copy())
-        if previous is not None and previous.transfer is not None and previous.transfer.is_active:
-            # The client has repeated its request before the response could reach it.
-            context.merge(previous.sent)
-            stream.transfer = previous.transfer
-            if not previous.transfer.is_sent:
-                previous.transfer.on_sent = partial(self._schedule_slice, name)
-                return
-        self._send_slice(name, now)
+        # The client may have repeated its request before the response could reach it. Acknowledged
+        # slices do not count, because the client may have rejected their fragments.
+        in_flight = [] if previous is None else previous.unacknowledged()
+        for each in in_flight:
+            context.merge(each.updates)
+        self._streams[name] = PullStream(session, context, self._store.context.copy(), in_flight)
+        if in_flight and not in_flight[-1].transfer.is_sent:
+            in_flight[-1].transfer.on_sent = partial(self._schedule_slice, name)
+        else:
+            self._send_slice(name, now)
 
     def _schedule_slice(self, name: str, now: int) -> None:
         self._timers.set(name, now + MILLISECOND, partial(self._send_slice, name))
@@ -85,6 +97,7 @@ class PullServer:
         stream, client = self._streams.get(name), self._membership.get(name)
         if stream is None or client is None:
             return
+        before = stream.sent.copy()
         fragments, end = self._next_slice(
             stream.sent, MAX_WINDOW_DATAGRAMS, STREAM_FRAGMENT_DATAGRAMS
         )
@@ -92,7 +105,9 @@ class PullServer:
         if end is DeltaEnd.MORE_AVAILABLE and not stream.sent.covers(stream.goal):
             end, on_sent = DeltaEnd.PARTIAL, partial(self._schedule_slice, name)
         frames = _encode_deltas(stream.session, fragments, end)
-        stream.transfer = self._transport.transfer(client, frames, on_sent)
+        transfer = self._transport.transfer(client, frames, on_sent)
+        updates = CausalContext(stream.sent.beyond(before))
+        stream.slices = [*stream.unacknowledged(), Slice(transfer, updates)]
 
     def _next_slice(
         self, context: CausalContext, window: int, datagrams_each: int

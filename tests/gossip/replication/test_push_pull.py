@@ -477,3 +477,17 @@ def test_delta_is_buffered_until_preceding_batch_arrives() -> None:
     friend.sends(peer, Delta(0, DeltaEnd.PARTIAL, messages[0]))
     assert peer.map("m").value == {"a": 2, "b": -2}
     assert not peer._replication._waiting
+
+
+def test_rejected_fragment_is_sent_again_although_each_pull_precedes_the_ack(monkeypatch) -> None:
+    """A pull that overtakes the ack of the previous response looks like a repeated pull."""
+    talk = VirtualNetwork()
+    writer, reader = talk.cluster(2)
+    talk.run(5)
+    monkeypatch.setattr(reader.store, "lacks_batches", lambda each: bool(each.entries))
+    writer.set("s").add("news" * 1000)
+    talk.run(1.5)
+    assert holders(talk, "news" * 1000) == ["n0"]
+    monkeypatch.undo()
+    talk.run(0.1)
+    assert holders(talk, "news" * 1000) == ["n0", "n1"]
