@@ -374,6 +374,8 @@ class Broadcasts:
         if over_capacity or not stream.add(event, frame):
             # The buffer is full. Gap repair requests the event again later.
             self.counts["out of turn"] += 1
+            stream.observe(event.sequence)
+            self._repair.request_missing(event.origin, stream, sender, now)
             return
         self._account_retained(event.origin, stream.retained_bytes - before)
         repaired = self._repair.was_requested(event.origin, event.sequence)
@@ -450,7 +452,6 @@ class Broadcasts:
             stream = self._stream(known, epoch)
             if stream is None:
                 continue
-            # A gap is not tracked if the repair table was full when the gap appeared.
             if sequence > stream.highest or (stream.has_gaps and origin not in self._repair):
                 stream.observe(sequence)
                 self._repair.request_missing(origin, stream, sender, now)

@@ -69,6 +69,8 @@ class GapRepair:
         self._streams = streams
         self._on_timeout = on_timeout
         self._gaps: dict[str, Gap] = {}
+        self._queued: dict[str, str] = {}
+        """The origins that wait for a free slot, each with the member that revealed the gap."""
 
     def __contains__(self, origin: str) -> bool:
         return origin in self._gaps
@@ -87,7 +89,9 @@ class GapRepair:
         interval = self._timing.gossip_interval
         if gap is None:
             if len(self._gaps) >= MAX_GAPS:
+                self._queued[origin] = source
                 return
+            self._queued.pop(origin, None)
             # The origin sends the start of the stream only on request, so waiting cannot help.
             delay = interval // 4 if lowest_missing else min(self._timing.push_delay, interval)
             self._gaps[origin] = Gap(source, now, now + delay, lowest_missing)
@@ -103,6 +107,7 @@ class GapRepair:
     def stop(self, origin: str) -> None:
         """Stop repairing the stream of `origin`."""
         self._gaps.pop(origin, None)
+        self._queued.pop(origin, None)
 
     def _schedule(self) -> None:
         if self._gaps:
@@ -129,6 +134,9 @@ class GapRepair:
                 self._outbox.send(target, frame)
             gap.attempts += 1
             gap.due = now + timeout
+        while self._queued and len(self._gaps) < MAX_GAPS:
+            origin, source = next(iter(self._queued.items()))
+            self.request_missing(origin, self._streams[origin], source, now)
         self._schedule()
 
     def _choose_target(self, origin: str, stream: EventStream, gap: Gap) -> Claim | None:

@@ -413,6 +413,17 @@ def test_out_of_order_buffers_are_bounded_across_many_origins() -> None:
     assert net.received("n0") == []
 
 
+def test_gap_is_repaired_once_the_repair_table_has_a_free_slot(monkeypatch) -> None:
+    monkeypatch.setattr("coterie.gossip.messaging.gap_repair.MAX_GAPS", 1)
+    net, peer, first = peer_with_friend()
+    second = net.friend(peer, "second")
+    first.sends(peer, make_event(first, 1), make_event(first, 3))
+    second.sends(peer, make_event(second, 1), make_event(second, 3))
+    first.sends(peer, make_event(first, 2))
+    net.run(GOSSIP_INTERVAL_S)
+    assert second.take_received(EventNack)[0] == EventNack("second", WALL, (2, 3))
+
+
 def with_sequence(event: Broadcast, sequence: int) -> Broadcast:
     return event._replace(sequence=sequence, payload=b"\x01")
 
