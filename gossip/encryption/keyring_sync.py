@@ -136,9 +136,10 @@ class KeyringSync:
         # In a session datagram, the recipient field carries the fingerprint.
         mark = datagram.recipient
         self._fingerprints[datagram.sender] = mark
-        if mark == self._channel.fingerprint:
+        is_same = mark == self._channel.fingerprint
+        if is_same and not self.ring.expulsions:
             return datagram
-        if self.ring.version and ("keyring", datagram.sender) not in self._timers:
+        if not is_same and self.ring.version and ("keyring", datagram.sender) not in self._timers:
             self._timers.set(("keyring", datagram.sender), now + RETRY_INTERVAL_NS, lambda _: None)
             self._outbox.send_message(reply_to, KeyringUpdate(self.ring.encode()))
         accepted = [self.filter_claims(message, *datagram[:2]) for message in datagram.messages]
@@ -148,19 +149,29 @@ class KeyringSync:
         """Return `message` without the claims that `sender` is not trusted to make."""
         if not isinstance(message, Claims | Table) or not self.ring.version:
             return message
-        if self._fingerprints.get(sender) == self._channel.fingerprint:
-            return message
         claims = tuple(c for c in message.claims if self._accepts_claim(c, sender, epoch))
         return message._replace(claims=claims)
 
     def _accepts_claim(self, claim: Claim, sender: str, epoch: int) -> bool:
-        """Return whether to accept `claim` from a sender that has a different keyring.
+        """Return whether to accept `claim` from `sender`.
 
         A claim about the sender itself is accepted, because the sender was admitted and may be the
-        author of a newer keyring.
+        author of a newer keyring. Only a sender with the same keyring can introduce other members.
         """
         is_about_sender = (claim.name, claim.epoch) == (sender, epoch) and not claim.accuser
-        return is_about_sender or member_id(claim.key) in self.ring.members
+        if is_about_sender or member_id(claim.key) in self.ring.members:
+            return True
+        is_same = self._fingerprints.get(sender) == self._channel.fingerprint
+        return is_same and not self._revives_expelled(claim)
+
+    def _revives_expelled(self, claim: Claim) -> bool:
+        """Return whether `claim` would list an expelled process again and reopen its session."""
+        if claim.state is State.LEFT or not is_expelled(claim.key, self.ring.expulsions):
+            return False
+        known = self._membership.get(claim.name)
+        is_same_process = known is not None and (known.key, known.epoch) == (claim.key, claim.epoch)
+        was_removed = known is not None and is_same_process and known.state is State.LEFT
+        return was_removed or self.has_expelled(claim)
 
     def on_keyring(self, message: KeyringUpdate, reply_to: Recipient, now: int) -> None:
         """Merge a keyring received from another member."""

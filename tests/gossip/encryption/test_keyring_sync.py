@@ -110,6 +110,18 @@ def test_chunked_claims_cannot_reintroduce_an_expelled_member() -> None:
     assert net.views()["n0"]["n2"] == "left"
 
 
+def test_member_with_the_same_keyring_cannot_reintroduce_an_expelled_member() -> None:
+    net = members(3)
+    peer, friend, attacker = net.peers.values()
+    expel(net, peer, "n2")
+    net.until(lambda: friend.keys.ring == peer.keys.ring, 5)
+    later = attacker._membership.me._replace(incarnation=9)
+    friend._outbox.send_claim(peer._membership.me, attacker._membership.identity.signed(later))
+    net._perform(friend)
+    net.run(0.1)
+    assert net.views()["n0"]["n2"] == "left"
+
+
 def test_sending_to_an_expelled_member_does_not_reopen_its_session(monkeypatch) -> None:
     net = members(3)
     peer, attacker = net.peers["n0"], net.peers["n2"]
