@@ -185,12 +185,20 @@ class Announcements:
             is_awaited = not self._is_expelled(claim)
         elif not has_data and status is not None and not status.weight:
             return None
-        elif claim is not None and claim.state is LEFT:
+        elif claim is not None and (claim.state is LEFT or self._has_returned_renamed(claim)):
             is_awaited = False
         else:
             listed = self._membership.get(name)
             is_awaited = name in expected or (listed is not None and has_disk(listed.extensions))
         return AbsentMember(inventory.epoch, inventory.shards, is_awaited and status is not None)
+
+    def _has_returned_renamed(self, claim: Claim) -> bool:
+        """Return whether a later process in the directory of `claim` runs under another name."""
+        listed = self._membership.get(claim.name)
+        return (listed is None or not listed.state.running) and any(
+            other.key == claim.key and other.epoch > claim.epoch
+            for other in self.running().values()
+        )
 
     def _claim_of(self, name: str) -> Claim | None:
         return self._membership.get(name) or self._membership.restored_claims.get(name)
