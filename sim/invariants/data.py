@@ -104,6 +104,8 @@ class DataChecker:
         self._by_digest: dict[str, tuple[bytes, str]] = {}
         self.damaged_keys: dict[bytes, str] = {}
         """The keys that a process may be missing until the next repair, each with the reason."""
+        self._removed_early: set[bytes] = set()
+        """The keys from which a range sync removed a write without the dot of the removal."""
         self.lanes = LanesChecker(exemptions, report)
         self.batches = BatchesChecker(oracle, report)
 
@@ -197,6 +199,9 @@ class DataChecker:
             return
         if store.comparer.progress is not None and store.comparer.progress.known is not None:
             replica.range_sync_context.merge(store.comparer.progress.known)
+        # The server may have removed a write between two responses of the same sync.
+        if (server_context := peer._replication.range_sync_client._server_context) is not None:
+            replica.range_sync_context.merge(server_context)
         context = store.context.copy()
         self._check_changed_keys(host, replica, context, now)
         replica.version = store.version
@@ -280,12 +285,20 @@ class DataChecker:
             ):
                 continue
             kind = replica.store.schema.leaf_type(update.key)
-            if dot in replica.store._floor and not kind.visible((update.write,)):
-                # The tombstone was garbage-collected after all members had seen it.
+            # A tombstone is garbage-collected after all members have seen it, together with the
+            # concurrent writes that it hides.
+            leaf, floor = before if dot in removed else (), replica.store._floor
+            is_collectible = any(
+                each and not kind.visible(each) and all(at in floor for at in dots_of(each))
+                for each in ((update.write,), leaf)
+            )
+            if is_collectible:
                 continue
-            if self._replaced_by(update, dot, known_removals) is None and self._would_be_visible(
-                replica, key, known, now
-            ):
+            if self._replaced_by(update, dot, known) is not None:
+                continue
+            if self._replaced_by(update, dot, known_removals) is not None:
+                self._removed_early.add(key)
+            elif self._would_be_visible(replica, key, known, now):
                 has_ttl = update.expires_at is not None
                 if self._is_exempt(key, now) or (
                     has_ttl and self._exemptions.most_clocks_were_wrong(update.origin.at)
@@ -323,7 +336,10 @@ class DataChecker:
         differing = [
             k for k in keys if not values_equal(visible(store.entries, k), visible(other, k))
         ]
-        return bool(differing) and all(self._is_exempt(key, now) for key in differing)
+        if self._removed_early.intersection(differing):
+            self._report.exempt("a range sync applied a delete before its member had seen it")
+        unexplained = (key for key in differing if key not in self._removed_early)
+        return bool(differing) and all(self._is_exempt(key, now) for key in unexplained)
 
     def _would_be_visible(
         self, replica: Replica, key: bytes, context: CausalContext, now: int
@@ -457,6 +473,10 @@ class RecordedBatch(NamedTuple):
     author: str
     updates: tuple[tuple[Dot, bytes], ...]
 
+    def count_seen(self, store: Store) -> int:
+        """Return the number of updates of this batch that `store` has seen."""
+        return sum(dot in store.context or dot in store.ahead(key) for dot, key in self.updates)
+
 
 class BatchesChecker:
     """Checks that batches are atomic at every ready member."""
@@ -492,15 +512,17 @@ class BatchesChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Report partial batches and unbalanced accounts at a ready member."""
-        if not self._batches or not peer.readiness.ready:
+        if not self._batches:
             return
         store, process = peer.store, (host.index, host.boots)
+        # A range sync can use up its attempts before the member is ready.
+        excused = self._split_by_range_sync(process, peer)
+        if not peer.readiness.ready:
+            return
         known, waiting = self._incomplete.get(process, (0, []))
         incomplete, partial, detail = [], [], ""
         for batch in (*waiting, *self._batches[known:]):
-            seen = sum(
-                dot in store.context or dot in store.ahead(key) for dot, key in batch.updates
-            )
+            seen = batch.count_seen(store)
             if seen < len(batch.updates):
                 incomplete.append(batch)
             if 0 < seen < len(batch.updates):
@@ -515,7 +537,6 @@ class BatchesChecker:
             self._report.exempt("the member became ready without the announced data")
             return
         self._cut_off.pop(process, None)
-        excused = self._split_by_range_sync(process, peer, partial)
         if partial and all(batch in excused for batch in partial):
             self._report.exempt("new batches arrived during five consecutive range syncs")
             return
@@ -536,16 +557,14 @@ class BatchesChecker:
             detail = f"the accounts add up to {total} and the ledger to {ledger_total}, expected 0"
             self._report("whole", host.name, now, detail)
 
-    def _split_by_range_sync(
-        self, process: tuple[int, int], peer: Peer, partial: list[RecordedBatch]
-    ) -> list[RecordedBatch]:
-        """Return the batches that were `partial` when a range sync merged its last attempt."""
+    def _split_by_range_sync(self, process: tuple[int, int], peer: Peer) -> list[RecordedBatch]:
+        """Return the batches that were partial when a range sync merged its last attempt."""
         client = peer._replication.range_sync_client
         progress, batches = self._last_attempts.get(process, (None, []))
         is_last_attempt = client._round >= MAX_SYNC_ATTEMPTS
         if is_last_attempt and client._progress.is_complete and client._progress is not progress:
-            self._last_attempts[process] = client._progress, partial
-            return partial
+            batches = [b for b in self._batches if 0 < b.count_seen(peer.store) < len(b.updates)]
+            self._last_attempts[process] = client._progress, batches
         return batches
 
 
