@@ -22,6 +22,7 @@ from coterie.crdt.keys import encode_key
 from coterie.crdt.shard import Shard, encoded_value, expiry_of
 from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Peer
+from coterie.gossip.member import ALIVE
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.executor import MAX_WRITE_AGE_NS
@@ -41,7 +42,7 @@ MAX_PROPAGATION_NS = 5 * SECOND
 """How long all members must be connected before every read must reflect an acknowledged write."""
 
 FAILURE_DETECTION_NS = 2 * SECOND
-"""The time after a failure by which `Placement.under_replicated` accounts for the lost replicas."""
+"""The minimum time after a failure before `Placement.under_replicated` is taken into account."""
 
 MAX_LOSS, MAX_DELAY_NS = 0.1, SECOND // 50
 """Maximum packet loss and latency at which members still count as connected."""
@@ -525,11 +526,19 @@ class ShardingChecker:
         if (
             peers
             and is_known
+            and not self._has_undetected_failure(peers)
             and not any(peer.shards.placement.under_replicated() for peer in peers)
             and not any(map(self._is_only_on_disks, self._writes))
         ):
             self._failed.clear()
             self._limit_copies(len(peers))
+
+    def _has_undetected_failure(self, peers: Sequence[Peer]) -> bool:
+        """Return whether one of `peers` still lists the member of a stopped host as alive."""
+        stopped = {host.member for host in self._hosts if not host.running}
+        stopped -= {peer.name for peer in peers}
+        claims = (peer._membership.get(name) for peer in peers for name in stopped)
+        return any(claim is not None and claim.state is ALIVE for claim in claims)
 
     def _is_only_on_disks(self, key: str) -> bool:
         """Return whether only stopped members have the latest acknowledged write of `key`.
