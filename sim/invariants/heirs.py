@@ -76,6 +76,6 @@ def _directory_obstacles(exemptions: Exemptions, boot: Boot, core: Sequence[Host
     if _may_have_stopped_waiting(exemptions, boot):
         yield LATE_RIGHTS
     if successor.peer.name not in boot.names or len(successor.names) > 1:
-        members = {host.member for host in core}
-        if len(core) < len(exemptions.boots) or not members.issuperset(boot.host.expected or ()):
+        members, expected = {host.member for host in core}, successor.host.expected or ()
+        if len(core) < len(exemptions.boots) or not members.issuperset(expected):
             yield "a renamed heir waits for an expected member"

@@ -61,6 +61,8 @@ class Observer:
     """The start time, on the process's own clock."""
     is_waiting: bool = True
     """Whether the process is still waiting for its seeds, and therefore not ready."""
+    listed_addresses: set[Address] = field(default_factory=set)
+    """The addresses of the members that the process has listed while it was waiting."""
 
 
 class MembersChecker:
@@ -93,6 +95,8 @@ class MembersChecker:
         if clock - observer.last_step > timing.probe_interval + timing.probe_timeout // 2:
             self._restart_detection(observer)
         observer.last_step = clock
+        if observer.is_waiting:
+            observer.listed_addresses.update(membership.addresses())
         if observer.is_waiting and (peer.readiness.ready or not peer._readiness_check._is_waiting):
             observer.is_waiting = False
             self._check_stopped_waiting(host, peer, clock - observer.started_at, now)
@@ -136,7 +140,7 @@ class MembersChecker:
         if waited < JOIN_TIMEOUT_NS and not any(
             known(name) for name in self._done_waiting - {peer.name}
         ):
-            responded = peer._membership.addresses() | reconnect._responders.keys()
+            responded = self._observers[host.index].listed_addresses | reconnect._responders.keys()
             for address, name in reconnect._join_addresses.items():
                 if address not in responded and known(name) is None:
                     detail = f"stopped waiting for {address} after only {waited / SECOND:.3f} s"
