@@ -54,11 +54,14 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
         problem = wait_for_convergence(sim, core, HOLDER_TIMEOUT_NS / SECOND)
     if problem is not None and restart_misconfigured(sim, core):
         problem = wait_for_convergence(sim, core, seconds)
+    if problem is not None and remove_lost_shard_holders(sim, core):
+        problem = wait_for_convergence(sim, core, seconds)
     sim._driver.checkers.report.checked("live")
     if problem is not None:
         sim.broke(
             invariant_of("live"), problem.partition(" ")[0], describe_problems(sim, core, seconds)
         )
+    wait_for_clock_readings(sim, core, seconds)
     check_quiescence(sim, core)
     hosts = [host for host in sim._driver.hosts if host.name in core and host.running]
     sim._driver.checkers.oracle.check_converged(hosts, sim._driver.queue.now)
@@ -89,6 +92,26 @@ def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
     return bool(names)
 
 
+def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
+    """Force the members to leave that shards wait for, although their identity no longer exists.
+
+    This concerns a member without a configured name that lost its data and came back under another
+    name. Return whether there was such a member.
+    """
+    peers = _peers(sim, core)
+    keys, lost = {peer._membership.me.key for _, peer in peers}, []
+    for node, peer in peers if len(core) == len(sim.nodes) else ():
+        placement = peer.shards.placement
+        for name in placement.awaited():
+            claim = placement.announcements._claim_of(name)
+            if claim is not None and claim.key not in keys:
+                lost.append((node, name))
+    for node, name in lost:
+        sim._driver.checkers.report.exempt("shards waited for a member that had lost its identity")
+        sim[node].force_leave(name)
+    return bool(lost)
+
+
 def wait_for_convergence(sim: Simulation, core: Collection[str], seconds: float) -> str | None:
     """Run until the core converges or `seconds` have passed, and return a remaining problem."""
     deadline = sim.now + seconds
@@ -99,6 +122,22 @@ def wait_for_convergence(sim: Simulation, core: Collection[str], seconds: float)
         if sim.found():
             raise sim.found()[0]
     return problem
+
+
+def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: float) -> None:
+    """Run until every member with a wrong clock has compared it, for at most `seconds`.
+
+    Readings travel with probes, and a member that has slept probes slowly for about a minute.
+    """
+    deadline = sim.now + seconds
+    members = {sim._driver.member_of(name) for name in core}
+    for name, peer in _peers(sim, core):
+        clock, others = peer._clock, members - {peer.name}
+        is_affected = clock.step_count or sim._hosts[name].clocks.error
+        while is_affected and not clock.is_confirmed and not others <= clock._others.keys():
+            if sim.now >= deadline:
+                sim.broke(invariant_of("live"), name, f"{name} has not compared its clock")
+            sim.run(POLL_SECONDS)
 
 
 def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
