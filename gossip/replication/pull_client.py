@@ -235,7 +235,13 @@ class PullClient:
             self._range_sync.begin(sender, now)
         elif delta.end == DeltaEnd.MORE_AVAILABLE and not has_transport(sender):
             self._pull_from(name, now, lossless=True)
-        else:
-            if delta.end == DeltaEnd.DONE:
-                self._on_complete(now)
+        elif delta.end != DeltaEnd.DONE:
             self._choose_source(now)
+        else:
+            self._on_complete(now)
+            if self._is_ahead(context):
+                # Some fragments were rejected or are still in flight. An immediate pull would
+                # overtake the ack of this response, and the source would skip those fragments.
+                self._timers.set("choose", now + self._timing.pull_delay, self._choose_source)
+            else:
+                self._choose_source(now)

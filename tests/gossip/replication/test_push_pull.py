@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 from typing import Any
 from unittest.mock import ANY
 
@@ -491,3 +492,22 @@ def test_rejected_fragment_is_sent_again_although_each_pull_precedes_the_ack(mon
     monkeypatch.undo()
     talk.run(0.1)
     assert holders(talk, "news" * 1000) == ["n0", "n1"]
+
+
+@pytest.mark.parametrize("offset", [0, 0.0005, 0.001, 0.0015])
+def test_overlapping_batches_arrive_after_their_fragments_were_rejected(
+    monkeypatch, offset
+) -> None:
+    """Each batch depends on the other, so a response must contain both."""
+    talk = VirtualNetwork()
+    writer, reader = talk.cluster(2)
+    talk.run(5)
+    random = Random(1)
+    monkeypatch.setattr(reader.store, "lacks_batches", lambda each: bool(each.entries))
+    for keys, seconds in ((("a", "shared"), 1.5 + offset), (("shared", "b"), 0.02)):
+        with writer.store.batch():
+            for key in keys:
+                writer.map("m")[key] = random.randbytes(2000)
+        talk.run(seconds)
+    monkeypatch.undo()
+    talk.until(talk.agreed, 1)
