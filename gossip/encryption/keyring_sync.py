@@ -59,6 +59,10 @@ class KeyringSync:
         self._persist = persist
         self.secret = channel.secret
         """The configured secret, which the next run will start with."""
+        self._expelled_epochs: dict[bytes, int] = {}
+        """The epoch that each expelled key had here when its expulsion arrived. The author of the
+        expulsion may have known only an earlier epoch.
+        """
         self._fingerprints: dict[str, int] = {}
         """The keyring fingerprint each member sent most recently."""
         self.settings: dict[str, bytes] = {}
@@ -166,12 +170,8 @@ class KeyringSync:
 
     def _revives_expelled(self, claim: Claim) -> bool:
         """Return whether `claim` would list an expelled process again and reopen its session."""
-        if claim.state is State.LEFT or not is_expelled(claim.key, self.ring.expulsions):
-            return False
-        known = self._membership.get(claim.name)
-        is_same_process = known is not None and (known.key, known.epoch) == (claim.key, claim.epoch)
-        was_removed = known is not None and is_same_process and known.state is State.LEFT
-        return was_removed or self.has_expelled(claim)
+        was_removed = self._expelled_epochs.get(claim.key) == claim.epoch
+        return claim.state is not State.LEFT and (was_removed or self.has_expelled(claim))
 
     def on_keyring(self, message: KeyringUpdate, reply_to: Recipient, now: int) -> None:
         """Merge a keyring received from another member."""
@@ -219,6 +219,8 @@ class KeyringSync:
             {public_key(c.extensions) for c in claims if c not in gone}
         )
         for claim in gone:
+            if is_expelled(claim.key, ring.expulsions - own.expulsions):
+                self._expelled_epochs[claim.key] = claim.epoch
             self._membership.expel(claim, now)
 
     def _is_still_admitted(self, claim: Claim) -> bool:

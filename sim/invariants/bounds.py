@@ -212,6 +212,11 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
             MAX_UNKNOWN_ORIGIN_EVENTS,
         ),
         ("origins with missing events", len(broadcasts._repair._gaps), MAX_GAPS),
+        (
+            "epochs of expelled members",
+            len(peer.keys._expelled_epochs),
+            len(peer.keys.ring.expulsions) + members,
+        ),
         ("origins that wait for repair", len(broadcasts._repair._queued), 2 * members + 16),
         ("event stream starts", len(broadcasts._stream_starts), 2 * members + 17),
         ("open queries", len(queries._open), MAX_OPEN_QUERIES),

@@ -122,6 +122,23 @@ def test_member_with_the_same_keyring_cannot_reintroduce_an_expelled_member() ->
     assert net.views()["n0"]["n2"] == "left"
 
 
+def test_readmitted_member_can_refute_a_forced_leave_through_other_members() -> None:
+    net = members(5)
+    expel(net, net.peers["n0"], "n2")
+    net.run(3)
+    net.kill("n2")
+    net.peer("n2", join=[where("n0")], secret=NEW, recovered=dict(net.disks["n2"]))
+    net.until(net.settled, 60)
+    net.cut(["n0", "n1", "n3", "n4"], ["n2"])
+    net.until(lambda: net.views()["n0"]["n2"] == "failed", 30)
+    assert net.peers["n0"].force_leave("n2", net.now)
+    net._perform(net.peers["n0"])
+    net.until(lambda: net.views()["n4"]["n2"] == "left", 5)
+    net.heal()
+    net.blocked = lambda source, destination: {source, destination} == {where("n2"), where("n4")}
+    net.until(lambda: net.views()["n4"]["n2"] == "alive", 20)
+
+
 def test_sending_to_an_expelled_member_does_not_reopen_its_session(monkeypatch) -> None:
     net = members(3)
     peer, attacker = net.peers["n0"], net.peers["n2"]
