@@ -157,7 +157,7 @@ class Announcements:
         claims = (membership.me, *membership.claims(), *membership.restored_claims.values())
         replicas = [replica_name(claim.extensions) for claim in claims]
         for name in self.statuses:
-            replicas += [replica for (replica, _), _ in self._status_map.versions(name)]
+            replicas += self.authors_of(name)
         return any(map(context.last, replicas))
 
     # Absent members.
@@ -185,20 +185,30 @@ class Announcements:
             is_awaited = not self._is_expelled(claim)
         elif not has_data and status is not None and not status.weight:
             return None
-        elif claim is not None and (claim.state is LEFT or self._has_returned_renamed(claim)):
+        elif claim is not None and (claim.state is LEFT or self._was_renamed(claim)):
             is_awaited = False
         else:
             listed = self._membership.get(name)
             is_awaited = name in expected or (listed is not None and has_disk(listed.extensions))
         return AbsentMember(inventory.epoch, inventory.shards, is_awaited and status is not None)
 
-    def _has_returned_renamed(self, claim: Claim) -> bool:
-        """Return whether a later process in the directory of `claim` runs under another name."""
+    def _was_renamed(self, claim: Claim) -> bool:
+        """Return whether the process that announced as `claim` now runs under another name.
+
+        The same key alone proves nothing, because an older copy of the directory has that key too.
+        """
         listed = self._membership.get(claim.name)
-        return (listed is None or not listed.state.running) and any(
-            other.key == claim.key and other.epoch > claim.epoch
-            for other in self.running().values()
-        )
+        if listed is not None and listed.state.running:
+            return False
+        running = (self._membership.me, *self._membership.others())
+        keys = {replica_name(other.extensions): other.key for other in running}
+        # Several processes may have announced under the name before they learned of the conflict.
+        author_keys = [keys.get(replica) for replica in self.authors_of(claim.name)]
+        return claim.key in author_keys and None not in author_keys
+
+    def authors_of(self, name: str) -> set[str]:
+        """Return the replicas that wrote the current versions of the status of `name`."""
+        return {replica for (replica, _), _ in self._status_map.versions(name)}
 
     def _claim_of(self, name: str) -> Claim | None:
         return self._membership.get(name) or self._membership.restored_claims.get(name)
@@ -243,6 +253,7 @@ class Announcements:
             if name in expected or self._claim_of(name) is not None:
                 self._known.add(name)
             is_gone = name not in expected and (claim is None or claim.state is LEFT)
+            is_gone |= claim is not None and self._was_renamed(claim)
             if not is_gone or name not in self._known or name == self._membership.me.name:
                 continue
             member = self._describe_absence(name, expected)

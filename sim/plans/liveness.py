@@ -93,21 +93,24 @@ def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
 
 
 def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
-    """Force the members to leave that shards wait for, although their identity no longer exists.
+    """Force the members to leave that shards wait for, although no host runs under their name.
 
-    This concerns a member without a configured name that lost its data and came back under another
-    name. Return whether there was such a member.
+    This concerns a member without a configured name that has restarted and taken another name.
+    Return whether there was such a member.
     """
     peers = _peers(sim, core)
-    keys, lost = {peer._membership.me.key for _, peer in peers}, []
-    for node, peer in peers if len(core) == len(sim.nodes) else ():
-        placement = peer.shards.placement
-        for name in placement.awaited():
-            claim = placement.announcements._claim_of(name)
-            if claim is not None and claim.key not in keys:
-                lost.append((node, name))
+    running = {peer.store.replica for _, peer in peers}
+    lost = [
+        (node, name)
+        for node, peer in (peers if len(core) == len(sim.nodes) else ())
+        for name in peer.shards.placement.awaited()
+        if all(name != other.name for _, other in peers)
+        and not peer.shards.placement.announcements.authors_of(name) <= running
+    ]
     for node, name in lost:
-        sim._driver.checkers.report.exempt("shards waited for a member that had lost its identity")
+        sim._driver.checkers.report.exempt(
+            "shards waited for the former name of a restarted member"
+        )
         sim[node].force_leave(name)
     return bool(lost)
 

@@ -213,3 +213,17 @@ def test_replicas_blocked_on_missing_member_back_off(monkeypatch):
     cluster.talk.peer("n2", join=[where("n0")], recovered=dict(cluster.talk.disks["n2"]))
     cluster.talk.until(cluster.is_balanced, 10)
     assert cluster.get("n0", "k", "absent") == [1, None]
+
+
+def test_older_copy_under_a_new_name_does_not_end_the_wait_for_the_original() -> None:
+    cluster = ShardedCluster(3, disks=True)
+    talk, older_copy = cluster.talk, dict(cluster.talk.disks["n1"])
+    assert cluster.put("n0", "key", 1) is None
+    talk.until(cluster.is_balanced, 30)
+    talk.run(3)
+    talk.kill("n1")
+    talk.until(lambda: talk.views()["n0"]["n1"] == "failed", 30)
+    talk.peer("n9", join=[where("n0")], recovered=older_copy)
+    placement = cluster["n0"].shards.placement
+    talk.until(lambda: "n9" in placement.running, 30)
+    assert "n1" in placement.awaited()
