@@ -104,8 +104,8 @@ class DataChecker:
         self._by_digest: dict[str, tuple[bytes, str]] = {}
         self.damaged_keys: dict[bytes, str] = {}
         """The keys that a process may be missing until the next repair, each with the reason."""
-        self._removed_early: set[bytes] = set()
-        """The keys from which a range sync removed a write without the dot of the removal."""
+        self._early_deletes: set[Dot] = set()
+        """The updates whose effect a range sync applied before its member had seen their dots."""
         self.lanes = LanesChecker(exemptions, report)
         self.batches = BatchesChecker(oracle, report)
 
@@ -266,6 +266,9 @@ class DataChecker:
                 )
                 # A repair may copy back a tombstone that another member has not collected yet.
                 may_return |= write[3] is DELETED
+                may_return |= write is not entry[0] and self._lost_to_a_tombstone(
+                    key, write, context
+                )
                 if not may_return and not self._is_exempt(key, now):
                     self._report("gone", host.name, now, detail)
         ahead = replica.store.ahead(key)
@@ -285,23 +288,19 @@ class DataChecker:
             ):
                 continue
             kind = replica.store.schema.leaf_type(update.key)
-            # A tombstone is garbage-collected after all members have seen it, together with the
-            # concurrent writes that it hides.
-            leaf, floor = before if dot in removed else (), replica.store._floor
-            is_collectible = any(
-                each and not kind.visible(each) and all(at in floor for at in dots_of(each))
-                for each in ((update.write,), leaf)
-            )
-            if is_collectible:
+            if dot in replica.store._floor and not kind.visible((update.write,)):
+                # The tombstone was garbage-collected after all members had seen it.
                 continue
             if self._replaced_by(update, dot, known) is not None:
                 continue
-            if self._replaced_by(update, dot, known_removals) is not None:
-                self._removed_early.add(key)
+            if (delete := self._replaced_by(update, dot, known_removals)) is not None:
+                self._early_deletes.add(delete)
             elif self._would_be_visible(replica, key, known, now):
                 has_ttl = update.expires_at is not None
-                if self._is_exempt(key, now) or (
-                    has_ttl and self._exemptions.most_clocks_were_wrong(update.origin.at)
+                if (
+                    self._is_exempt(key, now)
+                    or (has_ttl and self._exemptions.most_clocks_were_wrong(update.origin.at))
+                    or self._lost_to_a_tombstone(key, update.write, context)
                 ):
                     continue
                 detail = (
@@ -323,6 +322,22 @@ class DataChecker:
             if put.write is not None and written not in delete.seen and deleted not in put.seen
         )
 
+    def _lost_to_a_tombstone(self, key: bytes, write: Write, seen: CausalContext) -> bool:
+        """Return whether a concurrent delete in `seen` won against `write`.
+
+        Some members may have collected both. A later put by a member that had seen only the
+        tombstone replaces the tombstone on the other members, where `write` stays, still hidden.
+        """
+        updates = (self._updates[dot] for dot in self._by_key[key] if dot in seen)
+        has_lost = any(
+            each.write[3] is DELETED and each.write[:3] > write[:3] and write[1:3] not in each.seen
+            for each in updates
+            if each.write is not None
+        )
+        if has_lost:
+            self._report.exempt("a hidden put was collected together with a tombstone")
+        return has_lost
+
     def may_differ(self, store: Store, other: Store, now: int) -> bool:
         """Return whether two stores that have seen the same updates differ only in exempt keys."""
         return self._differs_in_exempt_keys(store, other.entries, now)
@@ -336,10 +351,28 @@ class DataChecker:
         differing = [
             k for k in keys if not values_equal(visible(store.entries, k), visible(other, k))
         ]
-        if self._removed_early.intersection(differing):
+        is_different = bool(differing)
+        differing = [
+            key
+            for key in differing
+            if not self._differ_in_losers(
+                store, key, visible(store.entries, key), visible(other, key)
+            )
+        ]
+        early = {self._updates[dot].key for dot in self._early_deletes if dot not in store.context}
+        if early.intersection(differing):
             self._report.exempt("a range sync applied a delete before its member had seen it")
-        unexplained = (key for key in differing if key not in self._removed_early)
-        return bool(differing) and all(self._is_exempt(key, now) for key in unexplained)
+        unexplained = (key for key in differing if key not in early)
+        return is_different and all(self._is_exempt(key, now) for key in unexplained)
+
+    def _differ_in_losers(self, store: Store, key: bytes, entry: Entry, other: Entry) -> bool:
+        """Return whether two leaves have the same winner, and differ only in deleted puts."""
+        shared = {*dots_of(entry)} & {*dots_of(other)}
+        rest = [write for write in (*entry, *other) if write[1:3] not in shared]
+        is_same_winner = bool(entry and other and rest) and values_equal(entry[0], other[0])
+        return is_same_winner and all(
+            self._lost_to_a_tombstone(key, write, store.context) for write in rest
+        )
 
     def _would_be_visible(
         self, replica: Replica, key: bytes, context: CausalContext, now: int
