@@ -43,6 +43,9 @@ class PeerHooks(Protocol):
     def on_member_left(self, gone: Claim) -> None:
         """Handle a member that left or was forced to leave, even if no event is emitted for it."""
 
+    def on_departed_member_restarted(self, name: str) -> None:
+        """Handle a later process of a member that had left, which is no longer running either."""
+
     def on_member_reaped(self, name: str) -> None:
         """Handle the removal of the member `name` from the member table."""
 

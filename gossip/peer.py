@@ -1400,6 +1400,9 @@ class _HookDispatcher(PeerHooks):
         self._peer._failure_notices.member_changed(gone.name)
         self._peer._quorum.forget(gone.name)
 
+    def on_departed_member_restarted(self, name: str) -> None:
+        self._peer._forget_epoch(name)
+
     def on_member_reaped(self, name: str) -> None:
         self._peer._forget_epoch(name)
         self._peer._persistence.forget(name)

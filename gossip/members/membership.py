@@ -496,6 +496,8 @@ class Membership:
             self._unannounced[claim.name] = None
         if kind is not None:
             self._hooks.on_member_event(kind(self.to_member(claim)))
+        elif known is not None and known.epoch != claim.epoch:
+            self._hooks.on_departed_member_restarted(claim.name)
 
     def learn_tags(self, name: str, tags: TagPairs) -> None:
         """Store the fetched large `tags` of member `name`, if they match the advertised hash."""

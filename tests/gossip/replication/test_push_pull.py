@@ -16,11 +16,12 @@ from coterie.crdt.fragment import EMPTY_CONTEXT, Fragment, KeyContext, Write
 from coterie.crdt.keys import encode_component, encode_key
 from coterie.crdt.store_format import MAX_FRAGMENT_DOTS, STORE
 from coterie.gossip import Peer, Timing
+from coterie.gossip.member import State
 from coterie.gossip.replication import push_pull
-from coterie.gossip.wire.messages import Delta, DeltaEnd, Pull
+from coterie.gossip.wire.messages import Claims, Delta, DeltaEnd, Pull
 from coterie.sim import Simulation
 from tests.crdt.messages import encode_message
-from tests.gossip.conversation import SECOND, Puppet, VirtualNetwork, where
+from tests.gossip.conversation import SECOND, Puppet, VirtualNetwork, claim, where
 from tests.gossip.frames import frame
 
 
@@ -511,3 +512,14 @@ def test_overlapping_batches_arrive_after_their_fragments_were_rejected(
         talk.run(seconds)
     monkeypatch.undo()
     talk.until(talk.agreed, 1)
+
+
+def test_context_of_a_departed_process_does_not_count_for_its_successor() -> None:
+    talk, peer, friend = peer_with_scripted_member()
+    peer.set("s").add("news")
+    friend.sends(peer, Claims((claim(friend.name, state=State.LEFT),)))
+    friend.sends(peer, Delta(0, DeltaEnd.DONE, peer.store.summary()))
+    assert peer._replication.seen_by(friend.name) == peer.store.context
+    successor = claim(friend.name, state=State.LEFT, epoch=friend.epoch + SECOND)
+    talk.friend(peer, "other").sends(peer, Claims((successor,)))
+    assert peer._replication.seen_by(friend.name) is None
