@@ -328,7 +328,7 @@ class DataChecker:
         Some members may have collected both. A later put by a member that had seen only the
         tombstone replaces the tombstone on the other members, where `write` stays, still hidden.
         """
-        updates = (self._updates[dot] for dot in self._by_key[key] if dot in seen)
+        updates = (self._updates[dot] for dot in self._by_key.get(key, ()) if dot in seen)
         has_lost = any(
             each.write[3] is DELETED and each.write[:3] > write[:3] and write[1:3] not in each.seen
             for each in updates
