@@ -141,7 +141,7 @@ class KeyringSync:
         mark = datagram.recipient
         self._fingerprints[datagram.sender] = mark
         is_same = mark == self._channel.fingerprint
-        if is_same and not self.ring.expulsions:
+        if is_same and not self._channel.ring.expulsions:
             return datagram
         if not is_same and self.ring.version and ("keyring", datagram.sender) not in self._timers:
             self._timers.set(("keyring", datagram.sender), now + RETRY_INTERVAL_NS, lambda _: None)
