@@ -49,7 +49,12 @@ def lead(term: Term) -> None:
 
     scheduler.add_job(run_due, trigger, next_run_time=datetime.now(UTC), misfire_grace_time=None)
     scheduler.add_job(stop_if_term_lost, "interval", seconds=1)
-    scheduler.start()
+    try:
+        scheduler.start()
+    finally:
+        # On SIGTERM, let a running job finish before this process gives up its leadership.
+        if scheduler.running:
+            scheduler.shutdown()
 
 
 if __name__ == "__main__":
