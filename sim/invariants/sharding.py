@@ -262,7 +262,26 @@ class ShardingChecker:
 
     def _is_out_of_reach(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` may report the state before `write`, which absent members have."""
-        return self._was_given_up(key, write) or self._is_separate(peer, key, write)
+        return (
+            self._was_given_up(key, write)
+            or self._is_separate(peer, key, write)
+            or self._was_displaced(peer, key, write)
+        )
+
+    def _was_displaced(self, peer: Peer, key: str, write: Write) -> bool:
+        """Return whether `peer` lists a different member under the name of a holder of `write`."""
+        shard = shard_key_of(key)[0]
+        for holder in (host.peer for host in self._hosts if host.peer is not None):
+            replica, listed = (
+                holder.shards.replicas.copies.get(shard),
+                peer._membership.get(holder.name),
+            )
+            if replica is None or write.dot not in replica.shard.seen or listed is None:
+                continue
+            if listed.state.running and listed.key != holder._membership.me.key:
+                self._report.exempt("another member took the name of an absent shard holder")
+                return True
+        return False
 
     def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` started a new cluster, and never met a member that has `write`."""
