@@ -44,7 +44,7 @@ class PeerHooks(Protocol):
         """Handle a member that left or was forced to leave, even if no event is emitted for it."""
 
     def on_departed_member_restarted(self, name: str) -> None:
-        """Handle a later process of a member that had left, which is no longer running either."""
+        """Handle a new epoch of a departed member, if the new process has also left or failed."""
 
     def on_member_reaped(self, name: str) -> None:
         """Handle the removal of the member `name` from the member table."""

@@ -193,7 +193,7 @@ class Announcements:
         return AbsentMember(inventory.epoch, inventory.shards, is_awaited and status is not None)
 
     def _was_renamed(self, claim: Claim) -> bool:
-        """Return whether the process that announced as `claim` now runs under another name.
+        """Return whether the process that published a status as `claim.name` was renamed since.
 
         The same key alone proves nothing, because an older copy of the directory has that key too.
         """

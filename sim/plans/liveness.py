@@ -130,7 +130,7 @@ def wait_for_convergence(sim: Simulation, core: Collection[str], seconds: float)
 def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: float) -> None:
     """Run until every member with a wrong clock has compared it, for at most `seconds`.
 
-    Readings travel with probes, and a member that has slept probes slowly for about a minute.
+    Readings travel with probes. After a suspend, a member sends fewer probes for about a minute.
     """
     deadline = sim.now + seconds
     members = {sim._driver.member_of(name) for name in core}
