@@ -1039,6 +1039,11 @@ class Peer(NamedValues):
         return self._shared.readiness.ready
 
     @property
+    def lacks_initial_data(self) -> bool:
+        """Whether this member is starting, and may read existing replicated data as absent."""
+        return not self.has_caught_up
+
+    @property
     def quorum(self) -> QuorumView:
         """This member's view of whether a majority of the expected members is running.
 
