@@ -138,6 +138,10 @@ class ShardedMap(Handle, ShardedValues[V]):
         """Delete an entry, if it exists. The call waits and fails like `put`."""
         await self._write(key, DELETED, None, timeout)
 
+    async def remove(self, key: Key, timeout: float = SHARD_TIMEOUT_SECONDS) -> None:
+        """Delete an entry like `delete`, but accept `timeout` as a positional argument."""
+        await self.delete(key, timeout=timeout)
+
     @overload
     async def get(self, key: Key, *, timeout: float = ...) -> V | None: ...
     @overload

@@ -47,6 +47,17 @@ def test_all_members_can_use_entries_stored_on_two(three):
     until(lambda: three[2].sharded("m").get("short") is None)
 
 
+async def test_remove_deletes_an_entry_and_takes_a_positional_timeout():
+    async with Node(config("a")) as node:
+        entries = node.sharded("m")
+        await entries.put("k", 1)
+        with pytest.raises(TypeError):
+            await entries.remove("k", "soon")
+        assert await entries.get("k") == 1
+        await entries.remove("k", 30)
+        assert await entries.get("k") is None
+
+
 def test_value_can_be_several_megabytes(three):
     film = bytes(range(256)) * 2**13
     three[2].sharded("films").put("k", film, timeout=60)

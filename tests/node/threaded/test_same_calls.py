@@ -16,7 +16,9 @@ TRIO_ONLY = {"subscribe_all", "also_tell"}
 """Methods for the agent, whose subscriptions run under trio."""
 
 SHARDED_MAP_INTERNALS = {"write", "remove", "fetch", "listed", "here"}
-"""Methods of `ShardedMap` on which the threaded maps and the agent are built."""
+"""Methods of `ShardedMap` on which the threaded maps and the agent are built, and an alias of
+`delete` that only the trio version has ever had.
+"""
 
 HANDLES = {
     "node": (lambda node: node, TRIO_ONLY),
