@@ -71,18 +71,24 @@ def later(tmp_path: Path) -> Path:
     return tmp_path
 
 
-PREVIOUS_RELEASE = "93845ed"
+PREVIOUS_RELEASES = {
+    "0.3.0": ("93845ed", "coterie.cli.tethered"),
+    "0.4.0": ("d5f0271", None),
+}
+"""The commit of each release that can join this one, and its name for `coterie.cli.child_agent`."""
 
 
 RELEASE_WITHOUT_KEYRING = "f59b494"
 """Release 0.2.0, whose members cannot rotate the cluster secret."""
 
 
-def extract_release(commit: str, packages: list[str], directory: Path, entry_point: str) -> None:
+def extract_release(
+    commit: str, packages: list[str], directory: Path, entry_point: str | None
+) -> None:
     """Extract `packages` as of `commit` into `directory`, or skip the test without Git history.
 
     `Agent` runs `coterie.cli.child_agent`, which had another name in earlier releases. That module
-    is therefore added as an alias for the release's `entry_point`.
+    is therefore added as an alias for the release's `entry_point`, unless that is None.
     """
     command = ["git", "archive", commit, *packages]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
@@ -90,16 +96,19 @@ def extract_release(commit: str, packages: list[str], directory: Path, entry_poi
         pytest.skip("the Git history is not available")
     with tarfile.open(fileobj=BytesIO(result.stdout)) as archive:
         archive.extractall(directory, filter="data")
+    if entry_point is None:
+        return
     (directory / "coterie/cli").mkdir(exist_ok=True)
     program = f"import runpy\nrunpy.run_module({entry_point!r}, run_name='__main__')\n"
     (directory / "coterie/cli/child_agent.py").write_text(program)
 
 
-@pytest.fixture
-def previous_release(tmp_path: Path) -> Path:
-    """Return a directory that contains the previous release."""
+@pytest.fixture(params=PREVIOUS_RELEASES)
+def previous_release(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """Return a directory that contains a previous release."""
+    commit, entry_point = PREVIOUS_RELEASES[request.param]
     packages = ["coterie", "crdt", "gossip", "node", "agent", "cli"]
-    extract_release(PREVIOUS_RELEASE, packages, tmp_path, "coterie.cli.tethered")
+    extract_release(commit, packages, tmp_path, entry_point)
     return tmp_path
 
 
