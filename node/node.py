@@ -789,7 +789,9 @@ class Node(TypedValues):
 
     # Backups.
 
-    async def backup(self, path: str | os.PathLike[str], *, sharded: bool = True) -> None:
+    async def backup(
+        self, path: str | os.PathLike[str], *, sharded: bool = True, allow_unready: bool = False
+    ) -> None:
         """Write a snapshot of all data to `path`, while the node keeps running.
 
         The replicated values are one consistent snapshot, and each shard is a snapshot of its own.
@@ -798,11 +800,16 @@ class Node(TypedValues):
         Args:
             path: The file to write.
             sharded: Whether to include the sharded maps.
+            allow_unready: Save the data that the node has, even if it is not ready. By default, the
+                call waits up to ten seconds for readiness.
 
         Raises:
+            CallTimeout: The node is not ready, for the reason in the message. No file was written.
             CopiesUnreachable: A shard has no reachable complete replica. No file was written.
             OSError: The file cannot be written.
         """
+        if not allow_unready:
+            await backup.require_ready(self.wait_ready, None)
         await backup.save(path, self._runtime.backup_contents(sharded=sharded))
 
     async def restore(

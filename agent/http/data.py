@@ -38,9 +38,9 @@ from coterie.agent.http.values import TypeRoutes, Values
 from coterie.agent.http.watching import WatchRoutes
 from coterie.crdt.errors import StoreFull
 from coterie.node import internal_api
-from coterie.node.errors import BackupError, CopiesUnreachable
+from coterie.node.errors import BackupError, CallTimeout, CopiesUnreachable
 from coterie.node.node import Node
-from coterie.node.storage.backup import TRUSTED_RESTORE_HINT
+from coterie.node.storage.backup import TRUSTED_RESTORE_HINT, require_ready
 from coterie.node.worker_threads import run_in_thread_or_inline
 
 COLLECTION_ROUTES = {"set": SetRoutes, "map": MapRoutes, "ormap": OrMapRoutes}
@@ -102,17 +102,24 @@ class BackupRoutes(Resource):
     """
 
     @route("GET /v1/backup", "admin")
-    @described(query={"sharded": bool}, media_type="application/octet-stream")
+    @described(
+        query={"sharded": bool, "allow_unready": bool, "timeout": DURATION},
+        media_type="application/octet-stream",
+    )
     async def backup(self, request: Request) -> Response:
         """Download a point-in-time backup of all data. The response starts once the snapshot has
         been taken. If a shard is unreachable, the response is 503 or is aborted.
-        ``?sharded=false`` omits the sharded maps.
+        ``?sharded=false`` omits the sharded maps. An agent that is not ready waits for up to
+        ``?timeout=`` and then responds with 503, unless ``?allow_unready=true`` is given.
         """
         sharded = "sharded" not in request.query_params or query_flag(request, "sharded")
-        blocks = internal_api.backup(self.node, sharded=sharded)
+        timeout = query_duration(request, "timeout", None)
         try:
+            if not query_flag(request, "allow_unready"):
+                await require_ready(self.node.wait_ready, timeout)
+            blocks = internal_api.backup(self.node, sharded=sharded)
             first = await anext(blocks)
-        except CopiesUnreachable as error:
+        except (CallTimeout, CopiesUnreachable) as error:
             raise Problem(503, str(error)) from None
 
         async def contents() -> AsyncGenerator[bytes, None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import closing
 
 from coterie.agent.client import AgentUnreachableError, Client
@@ -18,6 +18,8 @@ BACKUP_TIMEOUT_SECONDS = 600.0
 backup of the same size.
 """
 
+RESPONSE_MARGIN_SECONDS = 1.0
+
 SHARDED_HEADER = b"coterie backup 2\n"
 """The start of a backup with sharded maps. Importing it from the node would slow down startup."""
 
@@ -26,6 +28,13 @@ def add(subparsers: Subparsers) -> None:
     backup = add_subcommand(subparsers, "backup", run_backup, timeout=BACKUP_TIMEOUT_SECONDS)
     backup.add_argument("file", metavar="FILE", help="local file to write, or - for stdout")
     backup.add_argument("--skip-sharded", action="store_true", help="omit the sharded maps")
+    text = (
+        "save the data that the agent has, even if it is not ready (default: wait for readiness"
+        " for 10s, or for --timeout if that is given, and then fail)"
+    )
+    backup.add_argument("--allow-unready", action="store_true", help=text)
+    # `run_backup` must be able to tell whether `--timeout` was given.
+    backup.set_defaults(defaults={"output": "table"})
     restore = add_subcommand(subparsers, "restore", run_restore, timeout=BACKUP_TIMEOUT_SECONDS)
     restore.add_argument("file", metavar="FILE", help="local file to read, or - for stdin")
     text = "also restore entries that were deleted after the backup was taken"
@@ -42,7 +51,16 @@ def run_backup(args: argparse.Namespace) -> int:
 
     The file is written under a temporary name and renamed when it is complete.
     """
-    with client(args) as agent, closing(_download(agent, skip_sharded=args.skip_sharded)) as blocks:
+    query = {
+        "sharded": "false" if args.skip_sharded else None,
+        "allow_unready": "true" if args.allow_unready else None,
+    }
+    timeout = BACKUP_TIMEOUT_SECONDS if args.timeout is None else args.timeout
+    if args.timeout and not args.allow_unready:
+        # Wait a little longer than the agent, so that its reason for not being ready can arrive.
+        query["timeout"] = f"{args.timeout:f}s"
+        timeout += RESPONSE_MARGIN_SECONDS
+    with client(args, timeout) as agent, closing(_download(agent, query)) as blocks:
         if args.file == "-":
             with require_complete_output("the backup"):
                 for block in blocks:
@@ -59,13 +77,11 @@ def run_backup(args: argparse.Namespace) -> int:
     return show(args, {"bytes": size}, "")
 
 
-def _download(agent: Client, *, skip_sharded: bool) -> Generator[bytes, None, None]:
+def _download(agent: Client, query: Mapping[str, str | None]) -> Generator[bytes, None, None]:
     """Yield the blocks of a backup. The agent aborts them if a shard becomes unreachable."""
     has_shards = None
     try:
-        with closing(
-            agent.download("v1", "backup", sharded="false" if skip_sharded else None)
-        ) as blocks:
+        with closing(agent.download("v1", "backup", **query)) as blocks:
             for block in blocks:
                 has_shards = block.startswith(SHARDED_HEADER) if has_shards is None else has_shards
                 yield block

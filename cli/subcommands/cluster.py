@@ -10,15 +10,17 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
+from coterie.agent.client import AgentUnreachableError, Client
 from coterie.cli.output import format_value, natural_sort_key, print_json, printable
 from coterie.cli.subcommands.common import (
+    POLL_INTERVAL_SECONDS,
     REQUEST_TIMEOUT_SECONDS,
     Subparsers,
     add_subcommand,
     client,
     read,
     show,
+    unready_reason,
     write,
 )
 from coterie.cli.subcommands.parser import did_you_mean
@@ -27,7 +29,6 @@ from coterie.node.errors import NodeError
 MAX_INLINE_OBJECT_CHARS = 66
 """`coterie info` prints a longer object with one field per line."""
 
-POLL_INTERVAL_SECONDS = 0.1
 STATES = ("alive", "suspect", "failed", "left")
 
 LEAVE_TIMEOUT_SECONDS = 15.0
@@ -44,8 +45,8 @@ def add(subparsers: Subparsers) -> None:
     wait = add_subcommand(subparsers, "wait", run_wait, timeout=30.0)
     text = (
         "members=N (exactly N members are alive), members=N+ (at least N are alive), converged"
-        " (all members have the same data), ready (the agent passes /readyz), shards (no shard is"
-        " under-replicated), or"
+        " (all members have the same data), ready (the agent passes /readyz), shards (the agent"
+        " is ready and no shard is under-replicated), or"
         " state:NAME=STATE (the member NAME is alive, suspect, failed or left)"
     )
     wait.add_argument(
@@ -117,7 +118,7 @@ def parse_condition(text: str) -> tuple[str, Callable[[Client], str]]:
     if word == "converged":
         return text, _check_converged
     if word == "ready":
-        return text, _check_ready
+        return text, unready_reason
     if word == "shards":
         return text, _check_shards
     if subject.strip().lower() == "members" and re.fullmatch("[0-9]+[+]?", value):
@@ -128,16 +129,6 @@ def parse_condition(text: str) -> tuple[str, Callable[[Client], str]]:
     raise argparse.ArgumentTypeError(f"invalid condition {text!r}: expected {form}")
 
 
-def _check_ready(agent: Client) -> str:
-    try:
-        agent.get("readyz")
-    except AgentProblemError as problem:
-        if problem.status != 503:
-            raise
-        return str(problem)
-    return ""
-
-
 def _check_converged(agent: Client) -> str:
     if agent.get("v1", "status")["converged"] is True:
         return ""
@@ -145,6 +136,9 @@ def _check_converged(agent: Client) -> str:
 
 
 def _check_shards(agent: Client) -> str:
+    # An agent that is not ready may not know yet that the cluster has sharded maps.
+    if reason := unready_reason(agent):
+        return f"the agent is not ready ({reason})"
     shards = agent.get("v1", "shards")
     if not shards["lacking"] and (shards["held"] or agent.get("v1", "sharded")["names"]):
         # The replicas of a member that has just crashed count until the member is suspected.

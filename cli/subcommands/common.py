@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from coterie.agent.client import DEFAULT_AGENT, Client
+from coterie.agent.client import DEFAULT_AGENT, AgentProblemError, Client
 from coterie.cli.output import COLOR_MODES, is_terminal, print_json, print_table, printable
 from coterie.node.durations import duration_seconds
 from coterie.node.errors import NodeError
@@ -19,6 +19,8 @@ Subparsers = Any
 Run = Callable[[argparse.Namespace], int]
 
 REQUEST_TIMEOUT_SECONDS = 5.0
+
+POLL_INTERVAL_SECONDS = 0.1
 
 MAX_DURATION_SECONDS = 365 * 86400.0
 """The maximum for `--timeout`. On some systems, timeouts overflow at a few centuries."""
@@ -187,6 +189,17 @@ def read(args: argparse.Namespace, *path: str, **query: str | None) -> dict[str,
     """Send a GET request to the agent and return the decoded response."""
     with client(args) as agent:
         return agent.get(*path, **query)
+
+
+def unready_reason(agent: Client) -> str:
+    """Return why `agent` is not ready, or an empty string if it is ready."""
+    try:
+        agent.get("readyz")
+    except AgentProblemError as problem:
+        if problem.status != 503:
+            raise
+        return str(problem)
+    return ""
 
 
 def write(

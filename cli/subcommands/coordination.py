@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import time
 
+from coterie.agent.client import Client
 from coterie.cli.output import format_json, format_value, printable
 from coterie.cli.subcommands.common import (
+    POLL_INTERVAL_SECONDS,
     Subparsers,
     add_group,
     add_subcommand,
@@ -13,6 +16,7 @@ from coterie.cli.subcommands.common import (
     read,
     show,
     show_table,
+    unready_reason,
 )
 from coterie.cli.subcommands.data import parse_value
 from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
@@ -30,7 +34,7 @@ def add(subparsers: Subparsers) -> None:
     owner = add_subcommand(subparsers, "owner", run_owner)
     owner.add_argument("key")
     owner.add_argument("-n", type=int, metavar="N", help="print the first N owners")
-    text = "print nothing; exit with 0 if the agent is an owner, and with 1 otherwise"
+    text = "wait until the agent is ready; exit with 0 if it is an owner, and with 1 otherwise"
     owner.add_argument("--mine", action="store_true", help=text)
     add_where_option(owner, _validate_filter, "consider only members")
     owner.add_argument("--weights", metavar="TAG", help="tag that holds each member's weight")
@@ -119,11 +123,23 @@ def run_owner(args: argparse.Namespace) -> int:
     number = None if args.n is None else str(args.n)
     query = {"n": number, "where": args.where, "weights": args.weights, "zones": args.zones}
     with client(args) as agent:
+        if args.mine:
+            _require_ready(agent, args.key, args.timeout)
         content = agent.request("GET", "v1", "owners", args.key, query=query)
     if args.mine:
         return 0 if content["mine"] else 1
     names = [printable(owner["name"]) for owner in content["owners"]]
     return show(args, content, "\n".join(names))
+
+
+def _require_ready(agent: Client, key: str, timeout: float) -> None:
+    """Wait until `agent` is ready, because an agent that has not met its cluster owns every key."""
+    deadline = time.monotonic() + timeout
+    while reason := unready_reason(agent):
+        if time.monotonic() >= deadline:
+            what = f"cannot claim {key!r}, because the agent is not ready after {timeout:g} s"
+            raise NodeError(what, why=reason)
+        time.sleep(POLL_INTERVAL_SECONDS)
 
 
 def run_leader(args: argparse.Namespace) -> int:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
 from contextlib import aclosing
 from functools import partial
 from hashlib import blake2b
@@ -40,7 +40,7 @@ from coterie.gossip.peer import Peer
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX, registered_name
 from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG
 from coterie.gossip.sharding.snapshots import excluded_sections
-from coterie.node.errors import BackupError
+from coterie.node.errors import BackupError, CallTimeout
 from coterie.node.pickle_policy import is_unpickled
 from coterie.node.storage.atomic_file import AtomicFile
 from coterie.node.storage.shard_calls import ShardCalls
@@ -63,6 +63,9 @@ HASH_BYTES = 32
 
 BLOCK_BYTES = 2**18
 """The size of each read and write."""
+
+READY_TIMEOUT_SECONDS = 10.0
+"""How long a backup waits for the member to become ready, unless the caller gives a timeout."""
 
 RANGE_SYNC_POLL_SECONDS = 0.05
 """How often a restore checks whether a range sync in progress has finished."""
@@ -175,6 +178,25 @@ def _damaged(why: str) -> BackupError:
     return BackupError("the backup is damaged", why=why, remedy="use another backup")
 
 
+async def require_ready(wait_ready: Callable[..., Awaitable[None]], timeout: float | None) -> None:
+    """Wait until the member is ready for a backup, by calling its `wait_ready` method.
+
+    Raises:
+        CallTimeout: The member is not ready after `timeout` seconds, which defaults to
+            `READY_TIMEOUT_SECONDS`.
+    """
+    timeout = READY_TIMEOUT_SECONDS if timeout is None else timeout
+    try:
+        await wait_ready(timeout=timeout)
+    except CallTimeout as error:
+        raise CallTimeout(
+            f"cannot back up a member that is not ready after {timeout:g} s",
+            why=error.why,
+            remedy="use a ready member, or pass --allow-unready (allow_unready=True) to save the"
+            " data that this member has",
+        ) from None
+
+
 async def stream_backup(
     peer: Peer, observers: set[Any], key: bytes, shards: ShardCalls | None = None
 ) -> AsyncGenerator[bytes, None]:
@@ -187,7 +209,7 @@ async def stream_backup(
     Sharded maps are included if `shards` is given.
 
     Raises:
-        CopiesUnreachable: A shard has no reachable complete replica.
+        CopiesUnreachable: The member is ready, and a shard has no reachable complete replica.
     """
     reader = None if shards is None else SnapshotReader(shards)
     header = SHARDED_HEADER if reader is not None and await reader.survey() else HEADER

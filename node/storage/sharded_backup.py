@@ -3,6 +3,9 @@
 A *survey* first asks the members for the causal contexts of their complete replicas. A snapshot is
 finished once it covers these contexts. Replicas almost always match, so one of them is fetched, but
 a write that only one replica has received is included too.
+
+A member that is not ready cannot tell which shards should exist. Its backup is *partial*: it has
+the local replicas, even incomplete ones, and the complete replicas that respond.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ class SnapshotReader:
 
     def __init__(self, calls: ShardCalls) -> None:
         self._calls = calls
+        self._is_partial = not calls.active_peer().readiness.ready
         self._sources: dict[int, list[Source]] = {}
         """The unfinished shards, each with the replicas that its snapshot does not cover yet."""
         self._started: dict[int, Shard] = {}
@@ -55,9 +59,6 @@ class SnapshotReader:
         Raises:
             CopiesUnreachable: Some shard has no reachable complete replica.
         """
-        # A new member does not know yet whether the cluster has sharded maps.
-        await self._calls.wait_for_catch_up()
-        self._progressed_at = trio.current_time()
         if self._calls.placement().is_used or self._calls.active_peer().shards.replicas.copies:
             await self._locate(range(shard_numbers.SHARDS))
         return bool(self._sources)
@@ -70,11 +71,9 @@ class SnapshotReader:
                 self._sources[shard_id] = sources
                 if self._is_finished(shard_id) and shard_id not in self._started:
                     del self._sources[shard_id]
-            if not missing or self._has_no_storage():
+            if not missing or self._is_partial or self._has_no_storage():
                 return
-            # A member that is still starting takes the other members for absent.
-            has_caught_up = self._calls.active_peer().has_caught_up
-            unreachable = self._calls.placement().unreachable() if has_caught_up else 0
+            unreachable = self._calls.placement().unreachable()
             self._check_progress(missing, is_lost=any(unreachable >> n & 1 for n in missing))
             await trio.sleep(RETRY_INTERVAL_SECONDS)
 
@@ -92,6 +91,8 @@ class SnapshotReader:
         """Return the complete replicas that respond, by shard. A local replica comes first."""
         peer, placement = self._calls.active_peer(), self._calls.placement()
         summaries: dict[str, dict[int, bytes]] = {peer.name: {}}
+        if self._is_partial:
+            summaries[peer.name] = dict.fromkeys(peer.shards.replicas.copies, UNSEEN_SUMMARY)
         for shard_id in shard_ids if peer.has_caught_up else ():
             for name in placement.complete_replica_members(shard_id):
                 summaries.setdefault(name, {})[shard_id] = UNSEEN_SUMMARY
@@ -102,7 +103,8 @@ class SnapshotReader:
         found: dict[int, list[Source]] = {}
         for name, states in zip(summaries, responses, strict=True):
             for shard_id, state in (states or {}).items():
-                if state.is_complete and state.seen is not None:
+                is_usable = state.is_complete or (self._is_partial and name == peer.name)
+                if is_usable and state.seen is not None:
                     found.setdefault(shard_id, []).append(Source(name, state.seen))
         return found
 
@@ -136,7 +138,7 @@ class SnapshotReader:
             shard_id = next(iter(self._started or self._sources))
             if not self._is_finished(shard_id):
                 await self._fetch(shard_id)
-            elif shard_id not in self._has_base:
+            elif shard_id not in self._has_base and not self._is_partial:
                 # The members that had the shard have failed or handed it off.
                 lost = [n for n, s in self._sources.items() if not s and n not in self._has_base]
                 self._check_progress(lost)

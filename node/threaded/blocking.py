@@ -43,6 +43,7 @@ from coterie.node.messaging import Answerer, Broadcast, Question, Selection
 from coterie.node.node import Node
 from coterie.node.node_lock import SharedNodeLock, nested_call_error
 from coterie.node.real_clock import monotonic
+from coterie.node.storage.backup import require_ready
 from coterie.node.subscriptions import NO_ITEM, Change, Lagged, NoItem, Reader
 from coterie.node.threaded import fork_server
 from coterie.node.threaded.base import AnswersMixin, ThreadedNodeBase, WatchMixin, try_broadcast
@@ -264,10 +265,24 @@ class BlockingNode(ThreadedNodeBase):
         self._wait(partial(self._node.join, addresses), timeout)
 
     def backup(
-        self, path: str | os.PathLike[str], *, sharded: bool = True, timeout: float | None = None
+        self,
+        path: str | os.PathLike[str],
+        *,
+        sharded: bool = True,
+        allow_unready: bool = False,
+        timeout: float | None = None,
     ) -> None:
-        """Write a snapshot of all data to `path`. See `Node.backup`."""
-        self._wait(partial(self._node.backup, path, sharded=sharded), timeout)
+        """Write a snapshot of all data to `path`. See `Node.backup`.
+
+        If `timeout` is given, it also replaces the limit on the wait for readiness.
+        """
+        if timeout is not None and timeout > 0 and not allow_unready:
+            # Wait in a separate call, because a cancelled call cannot report the reason.
+            deadline = monotonic() + timeout
+            self._wait(partial(require_ready, self._node.wait_ready, timeout))
+            timeout = round(max(0.0, deadline - monotonic()), 3)
+        save = partial(self._node.backup, path, sharded=sharded, allow_unready=allow_unready)
+        self._wait(save, timeout)
 
     def restore(
         self,
