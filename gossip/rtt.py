@@ -58,6 +58,10 @@ class RttEstimator:
         self._exchanges: dict[str, Estimate] = {}
         self._recent: dict[str, tuple[int, ...]] = {}
         """The RTTs of the latest probes of each member."""
+        self._late: dict[str, int] = {}
+        """The RTTs of the late acks since the latest fast ack, by member."""
+        self._min_probe_timeout = 0
+        """A lower bound for all probe timeouts, while the acks of several members are slow."""
         self.histogram = Histogram()
         """A histogram of the RTTs of all probes."""
         self.latest: dict[str, int] = {}
@@ -71,6 +75,10 @@ class RttEstimator:
     def record(self, name: str, rtt: int) -> None:
         """Record that the member `name` acknowledged a probe after `rtt` nanoseconds."""
         self.histogram.add(rtt)
+        if self._late and 2 * rtt < min(self._late.values()):
+            self._late = {}
+        if 2 * rtt < self._min_probe_timeout:
+            self._min_probe_timeout = 0
         recent = self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
         if rtt > MAX_SAMPLE_NS:
             rtt = max(MAX_SAMPLE_NS, _latency(recent))
@@ -82,8 +90,12 @@ class RttEstimator:
         """Record an ack that arrived after its probe had been concluded.
 
         The member may only have been paused, so a single late ack does not lengthen any
-        timeout.
+        timeout. Consecutive late acks of several members show that the network has become slower.
         """
+        self._late[name] = rtt
+        if len(self._late) >= LATENCY_SAMPLES:
+            latency, self._late = min(self._late.values()), {}
+            self._min_probe_timeout = min(latency * 5 // 4, self._timing.probe_timeout)
         recent = self._recent[name] = (*self._recent.get(name, ())[1 - LATENCY_SAMPLES :], rtt)
         self._exchanges[name] = _smoothed(self._exchanges.get(name), _latency(recent))
 
@@ -148,16 +160,20 @@ class RttEstimator:
                 timeout = timing.probe_timeout_min
             elif adaptive < timeout:
                 timeout = adaptive
-        # A slow link timeout always exceeds `Timing.probe_timeout`.
-        return self.slow_link_timeout(name) or timeout
+        # Late acks do not update the estimate, so it cannot follow a sudden rise in latency alone.
+        if self._min_probe_timeout:
+            timeout = max(timeout, self._min_probe_timeout)
+        return self.slow_link_timeout(name, timeout) or timeout
 
-    def slow_link_timeout(self, name: str) -> int:
-        """Return the minimum probe timeout if recent acks were all too late, and otherwise 0."""
-        recent = self._recent.get(name, ())
-        limit = self._timing.probe_timeout
-        if not recent or recent[-1] < limit or len(recent) < LATENCY_SAMPLES or min(recent) < limit:
+    def slow_link_timeout(self, name: str, limit: int = 0) -> int:
+        """Return the minimum probe timeout if recent acks were all too late, and otherwise 0.
+
+        An ack is too late after `limit` nanoseconds, which defaults to `Timing.probe_timeout`.
+        """
+        recent, limit = self._recent.get(name, ()), limit or self._timing.probe_timeout
+        if not recent or recent[-1] <= limit or len(recent) < LATENCY_SAMPLES:
             return 0
-        return min(recent) * 5 // 4
+        return min(recent) * 5 // 4 if min(recent) > limit else 0
 
     def forget(self, name: str) -> None:
         for table in (self._links, self._exchanges, self._recent, self.latest):

@@ -99,6 +99,8 @@ class PendingProbe:
     """Sequence number and send time of the direct retry that accompanies the indirect probes."""
     extra: bool = False
     """Whether the probe is outside the periodic schedule. Its ack does not improve local health."""
+    is_sent: bool = True
+    """Whether the first attempt was sent. It is skipped for a target that is known to be silent."""
 
 
 @dataclass(slots=True)
@@ -296,7 +298,11 @@ class Prober:
         if outcome in ("indirect", "unanswered") or (
             outcome == "void" and not self._health.lagging_at
         ):
-            self._late[pending.sequence] = pending
+            sequence = pending.sequence
+            if not pending.is_sent:
+                # Only the retry went to the target directly.
+                sequence, pending.sent = pending.retry
+            self._late[sequence] = pending
             if len(self._late) > MAX_LATE_PROBES:
                 self._late.popitem(last=False)
 
@@ -472,7 +478,7 @@ class Prober:
         due = max(due, now + self._membership.rtt.probe_timeout(target.name))
         pending = PendingProbe(self.next_sequence(), target, sent, timeout, due=due, extra=True)
         if unresponsive:
-            self._pending[pending.sequence] = pending
+            self._pending[pending.sequence], pending.is_sent = pending, False
             self._probe_indirectly(pending, now)
         else:
             self._begin_probe(pending)

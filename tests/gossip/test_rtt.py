@@ -125,6 +125,24 @@ def test_probe_timeout_exceeds_its_limit_only_while_every_recent_ack_is_late():
     assert estimator.probe_timeout("a") == 100 * MILLISECOND
 
 
+def test_probe_timeout_follows_a_link_whose_acks_are_late_but_below_the_limit():
+    estimator = RttEstimator(Timing.lan())
+    estimator.record("a", MILLISECOND)
+    for expected in (100, 100, 575):
+        estimator.record_late("a", 460 * MILLISECOND)
+        assert estimator.probe_timeout("a") == expected * MILLISECOND
+
+
+def test_late_acks_of_three_members_raise_every_probe_timeout_until_an_ack_is_fast():
+    estimator = RttEstimator(Timing.lan())
+    estimator.record("d", MILLISECOND)
+    for name, expected in (("a", 100), ("b", 100), ("c", 500)):
+        estimator.record_late(name, 460 * MILLISECOND)
+        assert estimator.probe_timeout("d") == expected * MILLISECOND
+    estimator.record("a", MILLISECOND)
+    assert estimator.probe_timeout("d") == 100 * MILLISECOND
+
+
 def test_burst_of_acks_after_a_long_pause_keeps_the_timeout_bounded():
     estimator = RttEstimator(Timing.lan())
     for _ in range(30):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 
-from coterie.gossip import MemberFailed, MemberLeft
+from coterie.gossip import MemberFailed, MemberLeft, MemberSuspected
 from coterie.sim import Faults, Simulation
 
 
@@ -39,6 +41,17 @@ def test_fault_free_cluster_reports_only_joins() -> None:
     assert sim.converged()
     assert len(sim.events) == joined == 90
     sim.check()
+
+
+def test_suspicions_end_after_a_sudden_rise_in_latency() -> None:
+    """The new round trip outlasts a whole probe, but is below `Timing.probe_timeout`."""
+    sim = Simulation(nodes=12, seed=1)
+    sim.run(30.0)
+    for a, b in permutations(sim.nodes, 2):
+        sim.link(a.name, b.name, delay=0.23)
+    sim.run(30.0)
+    suspected_at = [at for at, _, event in sim.events if isinstance(event, MemberSuspected)]
+    assert max(suspected_at, default=0.0) < 45.0
 
 
 def test_both_sides_of_a_partition_accept_writes_and_converge_after_healing() -> None:
