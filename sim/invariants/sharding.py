@@ -184,8 +184,7 @@ class ShardingChecker:
     ) -> None:
         """Check that an acknowledged write has enough replicas."""
         write.acked_at, peer = now, host.process
-        participants = peer.shards.placement.announcements.participants()
-        write.known_hosts = frozenset(h.index for h in self._hosts if h.member in participants)
+        write.known_hosts = frozenset(h.index for h in self._hosts if self._knows(peer, h))
         is_connected = self._connected_since == write.connected_since and not self._failures
         if not is_connected or not self._is_fully_connected(network):
             write.follows = frozenset()
@@ -209,6 +208,19 @@ class ShardingChecker:
         )
         # Replicas beyond the replication factor are handed off.
         write.copies = min(write.copies, peer.shards.placement.copies)
+
+    def _knows(self, peer: Peer, host: Host) -> bool:
+        """Return whether `peer` knows the member of `host` as a participant.
+
+        The name alone proves nothing, because members that have never met may have the same name.
+        """
+        announcements = peer.shards.placement.announcements
+        if host.member not in announcements.participants():
+            return False
+        authors = [self._exemptions.processes[r] for r in announcements.authors_of(host.member)]
+        return not authors or any(
+            author.host is host or author.directory is host.disk.identity for author in authors
+        )
 
     def _limits_of_leavers(self, writer: Host, network: Network, now: int) -> Iterator[int]:
         """Yield, for each leaving member, how many replicas can remain after its handoff.
