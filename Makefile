@@ -15,7 +15,7 @@ TESTS = $(BIN)/python -m pytest -n auto --dist loadfile
 # If this variable were set, every test process would compile the same files again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-slow test-all test-matrix long soak lint types check docs sim seeds sweep sim-coverage bench mutants fuzz release lock clean $(VENV)
+.PHONY: help demo test test-slow test-all test-matrix long deployments soak lint types check docs sim seeds sweep sim-coverage bench mutants fuzz release lock clean $(VENV)
 
 help:                ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' Makefile | expand -t 22
@@ -38,6 +38,11 @@ test-matrix: $(VENV) ## run the fast tier on every supported Python, and with th
 long: $(VENV)        ## run the tests that take too long for CI
 	@$(TESTS) -m long --timeout 1200
 	@HYPOTHESIS_PROFILE=many $(TESTS) -m "not long" --timeout 1200 tests/crdt
+
+SEEDS ?= 0:200
+
+deployments: $(VENV) ## simulate restarts, rollouts and outages with default settings (SEEDS=0:200)
+	@$(BIN)/python -m tests.deployments --seeds $(SEEDS)
 
 soak: $(VENV)        ## restart, kill and partition real agents under load for ten minutes
 	@$(BIN)/python -m tests.soak

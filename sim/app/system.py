@@ -43,6 +43,7 @@ class AppHost:
         self.trace = trace
         self.boots = 0
         self.skew = 0
+        self.flush_seconds = FLUSH_SECONDS
         self.files: dict[Path, Records] = {}
         self.machine: SimulatedMachine | None = None
         self.node: Node | None = None
@@ -148,7 +149,7 @@ class SimulatedDisk(Disk):
 
     async def write(self, records: dict[bytes, bytes | None]) -> None:
         """Commit `records` atomically after a simulated delay."""
-        with trio.move_on_after(FLUSH_SECONDS):
+        with trio.move_on_after(self._host.flush_seconds):
             await self._machine.ended.wait()
         if self._machine.over:
             return

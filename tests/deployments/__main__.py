@@ -1,0 +1,47 @@
+"""The deployment suite (`make deployments`): ordinary operations on simulated clusters.
+
+Each seed determines a setup (`setups.py`) and a series of operations (`operations.py`). Whole nodes
+run with default settings on simulated hosts (`fleet.py`), while clients write and check what they
+read (`clients.py`, `ledger.py`). The program prints each history, and exits with 1 if any failed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from multiprocessing import Pool
+
+from tests.deployments.history import run_history
+
+
+def parse_seeds(text: str) -> range:
+    first, _, end = text.partition(":")
+    return range(int(first), int(end or int(first) + 1))
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the histories, and return the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m tests.deployments", description=__doc__)
+    parser.add_argument("--seeds", type=parse_seeds, default=range(200), metavar="FIRST[:END]")
+    parser.add_argument("--jobs", type=int, default=os.cpu_count())
+    parser.add_argument("--keep-going", action="store_true", help="continue after a failure")
+    parser.add_argument("--log", action="store_true", help="print the log of all nodes")
+    args = parser.parse_args(arguments)
+    totals: Counter[str] = Counter(failed=0)
+    with Pool(args.jobs) as pool:
+        for history in pool.imap_unordered(run_history, args.seeds):
+            print(*history.log * args.log, history, sep="\n", flush=True)
+            totals.update(history.counts, histories=1, failed=int(bool(history.failure)))
+            totals["CPU seconds"] += history.cpu_seconds
+            if history.failure and not args.keep_going:
+                print(f"To see its log: {parser.prog} --seeds {history.seed} --log")
+                break
+    print(", ".join(f"{name}: {count:,.0f}" for name, count in totals.items()))
+    return 1 if totals["failed"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,271 @@
+"""The application that runs in every process, and the checks of everything that it observes.
+
+The application uses only the public API. Like the example in the README, it starts to work as soon
+as its node has started.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from random import Random
+
+import trio
+from trio import current_time
+
+from coterie.node import CopiesUnreachable, NodeError, SyncTimeout
+from tests.deployments.fleet import Process
+from tests.deployments.ledger import CALL_TIMEOUT_SECONDS, Ledger, Write
+from tests.deployments.setups import Setup
+
+CALLS_PER_SECOND = 4.0
+"""The rate at which the whole cluster writes to each kind of map."""
+
+HOT_KEYS = 60
+
+READY_TIMEOUT_SECONDS = 10.0
+"""The default of the setting `ready_timeout`."""
+
+SHARDED_LAG_SECONDS = 5.0
+"""How long a sharded write may stay invisible to other members, according to the guarantees."""
+
+TTLS_SECONDS = (8, 20, 40, 3000)
+
+
+class Violation(AssertionError):
+    """A client has observed something that the guarantees exclude."""
+
+
+@dataclass
+class Partition:
+    """A partition in progress."""
+
+    began: float
+    hosts: set[int]
+    """The hosts of one side."""
+    majorities: dict[bool, str] = field(default_factory=dict)
+    """For each side, a member at which a majority acknowledged a write."""
+
+
+class Clients:
+    """The clients in all processes, and what the operator has told them about the cluster."""
+
+    def __init__(self, setup: Setup, random: Random) -> None:
+        self._setup, self._random = setup, random
+        self.plain, self.sharded = Ledger(), Ledger()
+        self.increments: dict[int, Write] = {}
+        """Each increment of the counter, by the ID that the same batch adds to a set."""
+        self.counts: Counter[str] = Counter()
+        self._serial = 0
+        self._busy_keys: set[str] = set()
+        self.healthy_since = math.inf
+        """Since when all members have been ready and no fault has been in effect."""
+        self.synced_at = -math.inf
+        """Every running member has all replicated writes that were acknowledged before then."""
+        self.split_at = math.inf
+        """When the members stopped being able to reach each other, if they have not synced since."""
+        self.partition: Partition | None = None
+        self.pauses_plain_writes = False
+
+    async def run(self, process: Process) -> None:
+        """Serve requests until the process is asked to stop, and then make some last writes."""
+        self._check_start(process)
+        async with trio.open_nursery() as nursery:
+            for request in (self._plain_request, self.sharded_request):
+                nursery.start_soon(self._repeat, request, process)
+            await process.stop_requested.wait()
+            nursery.cancel_scope.cancel()
+        for _ in range(self._random.choice([0, 1, 30])):
+            self._write_plain(process, self._new_key("last"), size=2000)
+
+    async def _repeat(self, request, process: Process) -> None:
+        while True:
+            await trio.sleep(self._random.expovariate(CALLS_PER_SECOND / self._setup.size))
+            if process.node is not None:
+                await request(process)
+
+    async def fill(self, process: Process) -> None:
+        """Write the data that exists before the first operation."""
+        size = 3000 if self._setup.is_large else 10
+        for number in range(100):
+            self._write_plain(process, f"old {number}", size=size)
+        await self.sync(process, "all", timeout=60)
+        for number in range(100):
+            await self._write_sharded(process, f"old {number}", self._new_value(2 * size))
+
+    def on_left(self, process: Process) -> None:
+        """Count all replicated writes of a process that has left gracefully as acknowledged."""
+        self._acknowledge(process, current_time())
+
+    def _new_key(self, prefix: str) -> str:
+        self._serial += 1
+        return f"{prefix} {self._serial}"
+
+    def _new_value(self, size: int = 0) -> str:
+        return self._new_key("value").ljust(size)
+
+    def _draw_write(self) -> tuple[str, bool, float | None]:
+        """Return a key, whether to delete the key, and a TTL."""
+        draw = self._random.random()
+        if draw < 0.2:
+            return self._new_key("expiring"), False, self._random.choice(TTLS_SECONDS)
+        if draw < 0.4:
+            return self._new_key("new"), False, None
+        return f"hot {self._random.randrange(HOT_KEYS)}", draw < 0.6, None
+
+    def _on_failed_call(self, process: Process, began: float, error: NodeError) -> None:
+        self.counts["failed calls"] += 1
+        if began >= self.healthy_since:
+            raise Violation(f"a call at {process.name} failed in a healthy cluster: {error}")
+
+    # Replicated values.
+
+    def _check_start(self, process: Process) -> None:
+        """Check that a node that has just started does not take old data for absent."""
+        took = current_time() - process.spawned_at
+        if took > READY_TIMEOUT_SECONDS + 1:
+            raise Violation(f"the start of {process.name} took {took:.1f} s")
+        if self.synced_at == -math.inf:
+            return
+        key, table = f"old {self._random.randrange(100)}", process.node.map("plain")
+        try:
+            self._check_plain(process, key, table.setdefault(key, "default"), "setdefault")
+        except NodeError as error:
+            if took < READY_TIMEOUT_SECONDS:
+                raise Violation(f"{process.name} started without the data: {error}") from None
+
+    async def _plain_request(self, process: Process) -> None:
+        if process.is_ready:
+            keys = [*self.plain.writes]
+            self.check_plain(process, self._random.sample(keys, min(10, len(keys))))
+        if self.pauses_plain_writes:
+            return
+        key, is_delete, ttl = self._draw_write()
+        if not is_delete:
+            self._write_plain(process, key, ttl)
+        elif key in process.node.map("plain"):
+            del process.node.map("plain")[key]
+            self.plain.record(key, Write(process, None, current_time()))
+        self._serial += 1
+        with process.node.batch():
+            process.node.counter("total").increment()
+            process.node.set("increments").add(self._serial)
+        self.increments[self._serial] = Write(process, 1, current_time())
+        await self.sync(process, self._random.choice(["majority", self._setup.workers + 1]))
+
+    def _write_plain(self, process, key: str, ttl: float | None = None, size: int = 0) -> None:
+        value = self._new_value(size)
+        process.node.map("plain").put(key, value, ttl=ttl)
+        self.plain.record(key, Write(process, value, current_time(), ttl))
+
+    async def sync(self, process: Process, acks, timeout: float = CALL_TIMEOUT_SECONDS) -> None:
+        """Wait for the writes of `process`, and record the acknowledgment."""
+        began, partition = current_time(), self.partition
+        try:
+            await process.node.sync(acks=acks, timeout=timeout)
+        except SyncTimeout as error:
+            self._on_failed_call(process, began, error)
+            return
+        if process.is_killed:
+            return
+        self.counts["acknowledged syncs"] += 1
+        self._acknowledge(process, began)
+        if acks == "majority" and partition is not None and partition is self.partition:
+            partition.majorities[process.host in partition.hosts] = process.name
+            if len(partition.majorities) == 2:
+                names = " and ".join(partition.majorities.values())
+                raise Violation(f"{names} both reached a majority, on two sides of a partition")
+
+    def _acknowledge(self, process: Process, until: float) -> None:
+        for writes in (*self.plain.writes.values(), self.increments.values()):
+            for write in writes:
+                if write.writer is process and write.began <= until:
+                    write.acknowledged_at = min(write.acknowledged_at, current_time())
+
+    def check_plain(self, process: Process, keys) -> None:
+        """Read `keys` and the counter at a ready member."""
+        node = process.node
+        for key in keys:
+            self._check_plain(process, key, node.map("plain").get(key), "get")
+        total, ids = node.counter("total").value, len(node.set("increments"))
+        if total != ids:
+            raise Violation(f"the counter is {total} at {process.name}, after {ids} increments")
+
+    def check_increments(self, process: Process) -> None:
+        """Check that a member that has just synced counts every acknowledged increment."""
+        counted = process.node.set("increments").value
+        for number, write in self.increments.items():
+            if write.acknowledged_at <= self.synced_at and number not in counted:
+                raise Violation(
+                    f"{process.name} lacks the increment that {write.writer.name} made at"
+                    f" {write.began:.3f}, which was acknowledged at {write.acknowledged_at:.3f}"
+                )
+
+    def _check_plain(self, process: Process, key: str, found: object, call: str) -> None:
+        known_until = self.synced_at
+        if call == "get":
+            # A ready member has what the members that it reached had when it started.
+            known_until = max(known_until, min(process.spawned_at, self._last_synced_if_split()))
+        self._check(self.plain, key, found, process, call, known_until, process, current_time())
+
+    def _last_synced_if_split(self) -> float:
+        return math.inf if self.split_at == math.inf else self.synced_at
+
+    def _check(self, ledger, key, found, process, call, known_until, reader, began) -> None:
+        self.counts["checked reads"] += 1
+        allowed = ledger.allowed(
+            key, known_until=known_until, reader=reader, began=began, ended=current_time()
+        )
+        if found not in allowed:
+            raise Violation(
+                f"{call} of {key!r} returned {found!r:.20} at {process.name}: "
+                + ledger.describe(key)
+            )
+
+    # Sharded maps.
+
+    async def sharded_request(self, process: Process) -> None:
+        """Write an entry of the sharded map, and read that entry and a few others."""
+        key, is_delete, ttl = self._draw_write()
+        if key in self._busy_keys:
+            return
+        self._busy_keys.add(key)
+        try:
+            await self._write_sharded(process, key, None if is_delete else self._new_value(), ttl)
+        finally:
+            self._busy_keys.remove(key)
+        keys = [*self.sharded.writes]
+        await self.check_sharded(process, [key, *self._random.sample(keys, min(2, len(keys)))])
+
+    async def _write_sharded(self, process, key: str, value, ttl: float | None = None) -> None:
+        table = process.node.sharded("sharded")
+        write = self.sharded.record(key, Write(process, value, current_time(), ttl))
+        try:
+            await (table.delete(key) if value is None else table.put(key, value, ttl=ttl))
+        except CopiesUnreachable as error:
+            self._on_failed_call(process, write.began, error)
+        else:
+            if not process.is_killed:
+                write.acknowledged_at = current_time()
+                self.counts["acknowledged sharded writes"] += 1
+
+    async def check_sharded(self, process: Process, keys, timeout=CALL_TIMEOUT_SECONDS) -> None:
+        """Read `keys` from the sharded map."""
+        if process.node is None:
+            return
+        began, split_at = current_time(), self.split_at
+        try:
+            found = await process.node.sharded("sharded").get_many(keys, timeout=timeout)
+        except CopiesUnreachable as error:
+            self._on_failed_call(process, began, error)
+            return
+        split_at = min(split_at, self.split_at)
+        known_until = min(began, split_at) - SHARDED_LAG_SECONDS
+        # In a partition, the replicas that have the reader's own write may be unreachable.
+        reader = process if split_at == math.inf else None
+        for key in () if process.is_killed else keys:
+            value = found.get(key)
+            self._check(
+                self.sharded, key, value, process, "sharded get", known_until, reader, began
+            )
