@@ -15,6 +15,7 @@ replica can accept a write without having seen the previous value, and that valu
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 import msgpack
 
@@ -26,7 +27,7 @@ from .expiry import EXPIRY_UNIT_NS
 from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, dots
 from .registers import LWWMap
 from .replicated import stamps
-from .values import DELETED, EXPIRING_TYPES, EXPIRY_BYTES, Expired, pack
+from .values import DELETED, EXPIRING_TYPES, EXPIRY_BYTES, Expired, pack, unpack
 
 CONTEXT_RECORD_KEY = b""
 """The key of the record that holds the causal context. The keys of leaves are never empty."""
@@ -34,6 +35,14 @@ CONTEXT_RECORD_KEY = b""
 
 MAX_SHARD_TRANSFER_BYTES = 4 * 1024 * 1024
 """Approximate maximum size of the entries sent in one transfer."""
+
+
+class MissingWrites(NamedTuple):
+    """The decoded output of `Shard.encode_missing`."""
+
+    fragment: Fragment
+    live: CausalContext | None
+    """The dots of all the sender's live writes, if `fragment` omits those that the receiver has."""
 
 
 class Shard(LWWMap):
@@ -151,22 +160,15 @@ class Shard(LWWMap):
         fragment = Fragment(fresh, state.known, state.key_contexts)
         return _pack_fragments(fragment, Fragment({}, live))
 
-    def merge_missing(self, data: bytes) -> list[bytes]:
-        """Merge the output of a peer's `encode_missing`, and return the keys that changed.
-
-        Raises `CrdtError` if `data` is malformed.
-        """
-        try:
-            fragment, *rest = map(_decode_fragment, msgpack.unpackb(data))
-        except (ValueError, TypeError, msgpack.UnpackException):
-            raise CrdtError("malformed shard") from None
-        if not rest and not fragment.complete:
+    def merge_missing(self, missing: MissingWrites) -> list[bytes]:
+        """Merge the result of `decode_missing`, and return the keys that changed."""
+        fragment, live = missing
+        if live is None and not fragment.complete:
             # The transfer was cut off, so it describes only the keys that it contains.
-            return self._merge_leaves(fragment)
+            return self.merge_write(fragment)
         kernel, entries = self._kernel, dict(fragment.entries)
         before = dict(kernel.entries)
-        if rest:
-            live = rest[0].known
+        if live is not None:
             for key, entry in before.items():
                 if key not in entries:
                     same = tuple(write for write in entry if write[1:3] in live)
@@ -179,11 +181,8 @@ class Shard(LWWMap):
         self._track_tombstones(changed)
         return changed
 
-    def merge_write(self, data: bytes) -> list[bytes]:
-        """Merge the output of a peer's `leaf`, and return the keys that it contains."""
-        return self._merge_leaves(_decode_fragment(data))
-
-    def _merge_leaves(self, fragment: Fragment) -> list[bytes]:
+    def merge_write(self, fragment: Fragment) -> list[bytes]:
+        """Merge the decoded output of a peer's `leaf`, and return the keys that it contains."""
         self.clock.observe(stamps(fragment))
         self._kernel.join(fragment)
         self._track_tombstones(fragment.entries)
@@ -281,7 +280,7 @@ class Shard(LWWMap):
         """Restore the records of an earlier process. Raises `CrdtError` if they are malformed."""
         seen, entries = CausalContext(), dict[bytes, Entry]()
         for record in records.values():
-            fragment = _decode_fragment(record)
+            fragment = decode_fragment(record)
             entries.update(fragment.entries)
             seen.merge(fragment.known)
         self.load_state(entries, seen)
@@ -314,11 +313,20 @@ def _pack_fragments(*fragments: Fragment) -> bytes:
     return data
 
 
-def _decode_fragment(data: bytes) -> Fragment:
+def decode_fragment(data: bytes) -> Fragment:
     """Decode an untrusted shard fragment. Raises `CrdtError` if it is malformed."""
     return decode(data, {Shard.KIND: Shard})[1]
 
 
 def decode_summary(data: bytes) -> CausalContext:
     """Decode the output of `Shard.summary` into a causal context."""
-    return _decode_fragment(data).known if data else EMPTY_CONTEXT
+    return decode_fragment(data).known if data else EMPTY_CONTEXT
+
+
+def decode_missing(data: bytes) -> MissingWrites:
+    """Decode the output of `Shard.encode_missing`. Raises `CrdtError` if it is malformed."""
+    parts = unpack(data)
+    if type(parts) is not list or not parts:
+        raise CrdtError("malformed shard")
+    fragment, *rest = map(decode_fragment, parts)
+    return MissingWrites(fragment, rest[0].known if rest else None)

@@ -145,12 +145,13 @@ class Presences:
     def has(self, topic: str, entry: Value) -> bool:
         self.refresh()
         try:
-            if self._store.in_batch:
-                return bool(self._occurrences(topic, element_to_key(entry)))
-            return element_to_key(entry) in self._topics.get(topic, {})
+            key = element_to_key(entry)
         # A value that cannot be encoded is never an entry.
         except (TypeError, ValueError):
             return False
+        if self._store.in_batch:
+            return bool(self._occurrences(topic, key))
+        return key in self._topics.get(topic, {})
 
     def count(self, topic: str) -> int:
         """Return the number of distinct entries in `topic`."""

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from coterie.crdt import CrdtError, LWWMap, Store
 from coterie.crdt.context import Dot
-from coterie.crdt.keys import encode_key
+from coterie.crdt.keys import encode_component, encode_key
 from coterie.crdt.store import INTERNAL
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
@@ -100,8 +100,9 @@ class NameExpiry:
                 wait = min(wait, remaining if remaining > 0 else SECOND)
                 continue
             with store.unlimited():
-                with suppress(KeyError, CrdtError):
-                    store.drop(str(name))
+                # Unlike `Store.drop`, this accepts a name that no longer exists.
+                with suppress(CrdtError):
+                    store.remove([*store.keys(encode_component(encode_key(str(name))))])
                 del deadlines[name]
         self._timers.set("check", now + wait, self.drop_expired_names)
 

@@ -3,7 +3,7 @@
 * `announcements`: what each member publishes about its replicas, and which members are absent.
 * `placement` and `host_spreading`: which members should store each shard.
 * `replicas`: the replicas on this member, in memory and on disk.
-* `requests`: the RPCs between members.
+* `requests` and `fields`: the RPCs between members, and the parsers for their fields.
 * `rebalancing` and `comparison`: catch-up, repair and handoff.
 * `expiry`: expired entries, tombstones and clock corrections.
 * `readiness`: how long a starting member waits for shards.

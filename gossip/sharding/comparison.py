@@ -8,13 +8,13 @@ release 0.3.0 sends and expects the contexts themselves.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext
 from coterie.crdt.fragment import EMPTY_CONTEXT
-from coterie.crdt.shard import decode_summary
-from coterie.gossip.member import Claim
 
+from .fields import parse_array, parse_as, parse_contexts, parse_int, parse_summary
 from .placement import Placement, union
 from .replicas import ShardReplicas
 from .requests import RequestType, Respond, ShardRequests
@@ -45,6 +45,41 @@ class ReplicaReport(NamedTuple):
     """The replica's causal context. A member of 0.3.0 sends it only if `HAS_ALL` is not set."""
 
 
+class ComparisonResponse(NamedTuple):
+    """The response to either type of comparison. The field order is part of the wire format."""
+
+    awaits_members: bool
+    table: bytes
+    reports: list[ReplicaReport]
+    """The reports in the order of the request, with only the flags that the responder has set."""
+
+
+def parse_comparison(
+    hashed: Sequence[CausalContext | None], response: Sequence[Any]
+) -> ComparisonResponse:
+    """Parse the response to a comparison.
+
+    `hashed` has an item for each shard in the request: the context whose hash was sent, which the
+    response may omit, or None if the request had the context itself.
+    """
+    awaits_members, table, states = response
+    reports = []
+    for own, state in zip(hashed, parse_array(states), strict=True):
+        flags, summary = parse_array(state)
+        seen = own if summary is None and own is not None else parse_summary(summary)
+        reports.append(ReplicaReport(parse_int(flags), seen))
+    return ComparisonResponse(parse_as(bool, awaits_members), parse_as(bytes, table), reports)
+
+
+def _parse_hashes(arguments: Sequence[Any]) -> list[tuple[int, bytes]]:
+    """Parse the arguments of `RequestType.COMPARE_HASHES` into shard numbers and their hashes."""
+    shard_ids, hashes = map(parse_array, arguments)
+    return [
+        (check_shard_id(shard_id), parse_as(bytes, context_hash))
+        for shard_id, context_hash in zip(shard_ids, hashes, strict=True)
+    ]
+
+
 ReportsCallback = Callable[[dict[int, ReplicaReport], bytes | None, int], None]
 """Receives a member's reports by shard, its `Placement.table`, and the current time. After a
 timeout there are no reports, and the table is None.
@@ -60,8 +95,8 @@ class Comparison:
         self._placement = placement
         self._replicas = replicas
         self._requests = requests
-        requests.handlers[RequestType.COMPARE_CONTEXTS] = self._on_compare_contexts
-        requests.handlers[RequestType.COMPARE_HASHES] = self._on_compare_hashes
+        requests.serve(RequestType.COMPARE_CONTEXTS, parse_contexts, self._on_compare_contexts)
+        requests.serve(RequestType.COMPARE_HASHES, _parse_hashes, self._on_compare_hashes)
 
     def request(
         self,
@@ -75,17 +110,16 @@ class Comparison:
         """Ask the member `name` about `shard_ids`. `contexts` has copies of the local contexts."""
         is_old = self._requests.is_old_release(name)
 
-        def on_response(response: list[Any] | None, now: int) -> None:
+        def on_response(response: ComparisonResponse | None, now: int) -> None:
             if response is None:
                 done({}, None, now)
                 return
             awaits_members, table, states = response
             reports = {}
-            for shard_id, (remote_flags, summary) in zip(shard_ids, states, strict=True):
+            for shard_id, (remote_flags, seen) in zip(shard_ids, states, strict=True):
                 own = contexts[shard_id]
-                seen = own if summary is None else decode_summary(summary)
                 if is_old:
-                    flags = remote_flags | AWAITED * bool(awaits_members)
+                    flags = remote_flags | AWAITED * awaits_members
                 else:
                     # Use the current context, so that writes in flight do not count as missing.
                     replica = self._replicas.copies.get(shard_id)
@@ -101,34 +135,35 @@ class Comparison:
         else:
             hashes = [_hash(contexts[number]) for number in shard_ids]
             request = [RequestType.COMPARE_HASHES, shard_ids, hashes]
-        self._requests.send(name, request, deadline, on_response, now)
+        parse = partial(parse_comparison, [None if is_old else contexts[n] for n in shard_ids])
+        self._requests.send(name, request, parse, deadline, on_response, now)
 
     def _on_compare_hashes(
-        self, _: Claim, request: list[Any], __: int, respond: Respond, now: int
+        self, hashes: list[tuple[int, bytes]], _: int, respond: Respond, now: int
     ) -> None:
         self._placement.refresh()
         awaited, states = union(self._placement.awaited().values()), []
-        for shard_id, remote_hash in zip(*request, strict=True):
+        for shard_id, remote_hash in hashes:
             flags = self._flags(shard_id) | AWAITED * (awaited >> shard_id & 1)
             is_same = _hash(self._context(shard_id)) == remote_hash
             states.append([flags, None if is_same else self._summary(shard_id)])
         respond([bool(awaited), self._placement.table, states], now)
 
     def _on_compare_contexts(
-        self, _: Claim, request: list[Any], __: int, respond: Respond, now: int
+        self, contexts: list[tuple[int, CausalContext]], _: int, respond: Respond, now: int
     ) -> None:
         self._placement.refresh()
         states = []
-        for shard_id, summary in zip(*request, strict=True):
+        for shard_id, seen in contexts:
             flags = self._flags(shard_id)
-            flags |= _relation(self._context(shard_id), decode_summary(summary))
+            flags |= _relation(self._context(shard_id), seen)
             states.append([flags, b"" if flags & HAS_ALL else self._summary(shard_id)])
         respond([bool(self._placement.awaited()), self._placement.table, states], now)
 
     def _flags(self, shard_id: int) -> int:
         """Return the flags of the local replica that do not depend on the requester."""
         replicas = self._replicas
-        replica = replicas.copies.get(check_shard_id(shard_id))
+        replica = replicas.copies.get(shard_id)
         if replica is None:
             return 0
         if replicas.unverified >> shard_id & 1:

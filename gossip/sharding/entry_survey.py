@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from coterie.crdt import HybridClock
 from coterie.crdt.context import Dot
@@ -25,6 +24,7 @@ from .reads import (
     ShardKey,
     ShardReader,
     ShardReadResult,
+    parse_read_results,
 )
 from .replicas import ShardReplicas
 from .requests import MIN_HEDGE_DELAY_NS, RequestType, ShardRequests
@@ -112,12 +112,20 @@ class EntrySurveys:
             request += [] if self._requests.is_old_release(name) else [self._clock.present()]
             on_response = partial(self._on_response, survey, name)
             survey.pending[name] = self._requests.send(
-                name, request, deadline, on_response, now, survey.until
+                name,
+                request,
+                partial(parse_read_results, 1),
+                deadline,
+                on_response,
+                now,
+                survey.until,
             )
 
-    def _on_response(self, survey: Survey, name: str, response: list[Any] | None, now: int) -> None:
+    def _on_response(
+        self, survey: Survey, name: str, response: list[ShardReadResult] | None, now: int
+    ) -> None:
         if response is not None:
-            found = ShardReadResult(*response[0])
+            found = response[0]
             survey.latest = max(survey.latest, found, key=lambda result: result.stamp)
             survey.has_authority |= found.kind >= AUTHORITATIVE
             survey.is_removed |= found.kind == HAS_OWN_WRITES and not found.stamp

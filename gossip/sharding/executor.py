@@ -23,24 +23,27 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import Store
+from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.context import Dot
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
-from coterie.crdt.fragment import Payload
-from coterie.crdt.shard import encoded_value, expiry_of, is_visible
+from coterie.crdt.fragment import Fragment, Payload
+from coterie.crdt.keys import decode_key
+from coterie.crdt.shard import decode_fragment, encoded_value, expiry_of, is_visible
 from coterie.crdt.values import DELETED, Expiring, unpack
 from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
-from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
 from .entry_survey import EntrySurveys
 from .expiry import ShardExpiry
+from .fields import MAX_EXPIRY, parse_array, parse_as, parse_int, parse_result, parse_value
 from .operation_history import AppliedOperation, OperationHistory, next_stamp
 from .operations import Operation, apply
 from .placement import Placement
 from .reads import ShardReader, ShardReadResult
 from .replicas import ShardReplicas
 from .requests import MIN_HEDGE_DELAY_NS, RequestType, Respond, ShardRequests
+from .shard_numbers import check_shard_id
 
 STORED, SUPERSEDED, STORE_FULL, UNCERTAIN = 1, 2, 3, 4
 """The outcomes of a write. `UNCERTAIN` means that the executor has not applied an atomic operation,
@@ -84,7 +87,7 @@ class WriteRequest(NamedTuple):
     """The TTL in nanoseconds, or 0 if `end` is to be used as it is."""
     id: str = ""
     """Identifies the write across retries."""
-    operation: int = Operation.PUT
+    operation: int = Operation.PUT.value
     expected: bytes = b""
     """The encoded value that `Operation.REPLACE` requires."""
 
@@ -94,7 +97,62 @@ class WriteRequest(NamedTuple):
     """For an atomic operation, the holders that the originator considers alive."""
 
 
-FIELD_TYPES = int, bytes, bytes | None, int, int, int, int, str, int, bytes, int, list | tuple
+class ReplicateRequest(NamedTuple):
+    """The arguments of a `RequestType.REPLICATE` request."""
+
+    shard: int
+    leaf: Fragment
+    applied: AppliedOperation | None = None
+    """The record of the write if it is an atomic operation."""
+    remaining: int = 0
+    """For an atomic operation, the time until the originator's deadline."""
+
+
+def _parse_write(fields: Sequence[Any]) -> WriteRequest:
+    if not OLD_PUT_FIELDS <= len(fields) <= len(WriteRequest._fields):
+        raise ValueError(f"a write cannot have {len(fields)} fields")
+    raw = WriteRequest(*fields)
+    decode_key(parse_as(bytes, raw.key))
+    operation = Operation(parse_int(raw.operation))
+    if raw.value == b"" and operation == Operation.INCREMENT:
+        raise ValueError("an increment must have a value")
+    return WriteRequest(
+        shard=check_shard_id(raw.shard),
+        key=raw.key,
+        value=raw.value if raw.value in (None, b"") else parse_value(raw.value),
+        end=parse_int(raw.end, 0, MAX_EXPIRY),
+        stamp=parse_int(raw.stamp, 1),
+        need=parse_int(raw.need),
+        ttl=parse_int(raw.ttl),
+        id=parse_as(str, raw.id),
+        operation=operation,
+        expected=parse_as(bytes, raw.expected),
+        fence=parse_int(raw.fence),
+        holders=[parse_as(str, name) for name in parse_array(raw.holders)],
+    )
+
+
+def _parse_replicate(arguments: Sequence[Any]) -> ReplicateRequest:
+    shard_id, data, *operation = arguments
+    shard_id, leaf = check_shard_id(shard_id), decode_fragment(parse_as(bytes, data))
+    if not operation:
+        return ReplicateRequest(shard_id, leaf)
+    if len(leaf.entries) != 1:
+        raise ValueError(f"an atomic operation must have one key, got {len(leaf.entries)}")
+    record, remaining = operation
+    write_id, result, stamp, previous = parse_array(record)
+    applied = AppliedOperation(
+        parse_as(str, write_id), parse_result(result), parse_int(stamp, 1), parse_int(previous)
+    )
+    return ReplicateRequest(shard_id, leaf, applied, parse_as(int, remaining))
+
+
+def parse_confirmation(response: Sequence[Any]) -> int:
+    """Parse the response to `RequestType.REPLICATE` into the latest timestamp of the key.
+
+    The result is 0 if the request had no key, or if the responder runs release 0.3.0.
+    """
+    return parse_int(response[0]) if response else 0
 
 
 @dataclass(slots=True, eq=False)
@@ -149,8 +207,8 @@ class WriteExecutor:
         self.history = OperationHistory()
         self._erased_at = 0
         """The cluster time of the latest erasure."""
-        requests.handlers[RequestType.PUT] = self._on_put
-        requests.handlers[RequestType.REPLICATE] = self._on_replicate
+        requests.serve(RequestType.PUT, _parse_write, self._on_put, lambda own: WriteRequest(*own))
+        requests.serve(RequestType.REPLICATE, _parse_replicate, self._on_replicate)
 
     def discard_delayed_writes(self, now: int) -> None:
         """Make the originators resend all earlier writes, which may be copies of erased writes."""
@@ -166,10 +224,7 @@ class WriteExecutor:
 
     # Execution.
 
-    def _on_put(self, _: Claim, fields: list[Any], until: int, respond: Respond, now: int) -> None:
-        request = WriteRequest(*fields)
-        if not all(map(isinstance, request, FIELD_TYPES)):
-            raise TypeError("a field of the write has the wrong type")
+    def _on_put(self, request: WriteRequest, until: int, respond: Respond, now: int) -> None:
         if request.value is None:
             request = request._replace(value=self._unpark(request.id))
         self._placement.refresh()
@@ -240,6 +295,9 @@ class WriteExecutor:
         else:
             end, is_fixed = self._expiry_time(request, present)
         stamp = next_stamp(request.id, request.stamp, last)
+        if stamp > MAX_TIMESTAMP:
+            self._supersede(request, MAX_TIMESTAMP, until, respond, now)
+            return
         applied = AppliedOperation(request.id, outcome.result, stamp, last)
         request = request._replace(value=outcome.value, stamp=stamp)
         self._write(request, end, applied, until, respond, now, is_expiry_fixed=is_fixed)
@@ -355,7 +413,9 @@ class WriteExecutor:
             if job.applied is not None and not self._requests.is_old_release(name):
                 request += [job.applied, job.until - now]
             on_response = partial(self._on_confirmation, job, name)
-            number = self._requests.send(name, request, job.until, on_response, now)
+            number = self._requests.send(
+                name, request, parse_confirmation, job.until, on_response, now
+            )
             job.asked[name] = self._placement.running[name].epoch, number
 
     def _hedge(self, job: ReplicationJob, now: int) -> None:
@@ -371,11 +431,11 @@ class WriteExecutor:
             self._replicate(job, names, now)
 
     def _on_confirmation(
-        self, job: ReplicationJob, name: str, response: list[Any] | None, now: int
+        self, job: ReplicationJob, name: str, latest: int | None, now: int
     ) -> None:
-        if response is None:
+        if latest is None:
             return
-        request, latest = job.request, int(response[0]) if response else 0
+        request = job.request
         if job.respond is not None and latest > request.stamp and self._is_outranked(job):
             respond, job.respond = job.respond, None
             self._timers.stop(job)
@@ -409,16 +469,12 @@ class WriteExecutor:
             self._timers.stop(job)
             respond([STORED, *job.dot, job.applied and job.applied.result], now)
 
-    def _on_replicate(
-        self, _: Claim, request: list[Any], __: int, respond: Respond, now: int
-    ) -> None:
+    def _on_replicate(self, request: ReplicateRequest, _: int, respond: Respond, now: int) -> None:
         """Store an entry from another executor, and confirm it once it is on disk."""
-        shard_id, leaf, *operation = request
+        shard_id, leaf, applied, remaining = request
         keys = self._replicas.merge_write(shard_id, leaf)
-        if operation:
-            (write_id, result, stamp, previous_stamp), remaining = operation
-            applied = AppliedOperation(str(write_id), result, int(stamp), int(previous_stamp))
-            self.history.add(keys[0], applied, now + int(remaining) + MAX_WRITE_AGE_NS, now)
+        if applied is not None:
+            self.history.add(keys[0], applied, now + remaining + MAX_WRITE_AGE_NS, now)
         shard = self._replicas.copies[shard_id].shard
         self._when_saved(partial(respond, [shard.latest(key)[0] for key in keys]), now)
 

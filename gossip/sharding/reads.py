@@ -11,21 +11,23 @@ have failed, and otherwise at the caller's deadline.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import HybridClock
 from coterie.crdt.context import Dot
+from coterie.crdt.keys import decode_key
 from coterie.crdt.shard import encoded_value, expiry_of, is_visible
 from coterie.crdt.values import Value
-from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 
+from .fields import MAX_EXPIRY, parse_array, parse_as, parse_dot, parse_int, parse_value
 from .placement import Placement
 from .replicas import ShardReplicas
-from .requests import MIN_HEDGE_DELAY_NS, Cancel, RequestType, Respond, ShardRequests
+from .requests import MIN_HEDGE_DELAY_NS, Cancel, Parser, RequestType, Respond, ShardRequests
+from .shard_numbers import check_shard_id
 
 INCOMPLETE_ABSENT, INCOMPLETE_FOUND, AUTHORITATIVE, HAS_OWN_WRITES = 0, 1, 2, 3
 """How authoritative a read response is, in increasing order.
@@ -68,6 +70,87 @@ class ShardListing(NamedTuple):
     """Keys and encoded values, in key order."""
     has_more: bool
     """Whether further entries may follow, which did not fit in the response."""
+
+
+class ReadRequest(NamedTuple):
+    """The arguments of a `RequestType.READ` request."""
+
+    locations: list[ShardKey]
+    own_dots: list[list[Dot]]
+    """For each location, the reader's own writes."""
+    present: int | None
+    """The reader's cluster time. Release 0.3.0 does not send it."""
+
+
+class ListRequest(NamedTuple):
+    """The arguments of a `RequestType.LIST` request."""
+
+    locations: list[ShardKey]
+    after: list[bytes]
+    """For each location, the key after which to start."""
+    present: int | None
+    """The reader's cluster time. Release 0.3.0 does not send it."""
+
+
+def _parse_read(arguments: Sequence[Any]) -> ReadRequest:
+    pairs, own, *rest = arguments
+    locations = [
+        (check_shard_id(shard), parse_as(bytes, key))
+        for shard, key in map(parse_array, parse_array(pairs))
+    ]
+    own_dots = [[*map(parse_dot, parse_array(dots))] for dots in parse_array(own)]
+    if len(own_dots) != len(locations):
+        raise ValueError(f"expected {len(locations)} lists of dots, got {len(own_dots)}")
+    return ReadRequest(locations, own_dots, parse_as(int, rest[0]) if rest else None)
+
+
+def _parse_list(arguments: Sequence[Any]) -> ListRequest:
+    locations, _, present = _parse_read(arguments)
+    if present is None:
+        return ListRequest(locations, [b""] * len(locations), None)
+    keys, *_ = arguments[3:]
+    after = [parse_as(bytes, key) for key in parse_array(keys)]
+    if len(after) != len(locations):
+        raise ValueError(f"expected {len(locations)} keys, got {len(after)}")
+    return ListRequest(locations, after, present)
+
+
+def parse_read_results(count: int, response: Sequence[Any]) -> list[ShardReadResult]:
+    """Parse the response to a read of `count` keys. It omits the last keys if they do not fit."""
+    if not 0 < len(response) <= count:
+        raise ValueError(f"expected 1 to {count} results, got {len(response)}")
+    return [
+        ShardReadResult(
+            parse_int(kind, INCOMPLETE_ABSENT, HAS_OWN_WRITES),
+            parse_int(stamp),
+            None if value is None else parse_value(value),
+            parse_int(end, 0, MAX_EXPIRY),
+        )
+        for kind, stamp, value, end in map(parse_array, response)
+    ]
+
+
+def _parse_listings(
+    locations: list[ShardKey], response: Sequence[Any], *, is_old: bool
+) -> list[ShardListing | None]:
+    """Parse the response to a listing of `locations`. Release 0.3.0 sends only the entries."""
+    if len(response) > len(locations):
+        raise ValueError(f"expected at most {len(locations)} listings, got {len(response)}")
+    return [
+        None if listing is None else _parse_listing(prefix, [listing, False] if is_old else listing)
+        for (_, prefix), listing in zip(locations, response, strict=False)
+    ]
+
+
+def _parse_listing(prefix: bytes, listing: object) -> ShardListing:
+    pairs, has_more, *_ = parse_array(listing)
+    entries = []
+    for key, value in map(parse_array, parse_array(pairs)):
+        if not parse_as(bytes, key).startswith(prefix):
+            raise ValueError("the listing contains a key of another map")
+        decode_key(key[len(prefix) :])
+        entries.append((key, parse_value(value)))
+    return ShardListing(entries, parse_as(bool, has_more))
 
 
 @dataclass(slots=True, eq=False)
@@ -121,8 +204,8 @@ class ShardReader:
         self._is_ready = is_ready
         self.own_writes: dict[int, dict[bytes, Dot]] = {}
         """The dots of the local application's latest acknowledged writes, by shard and key."""
-        requests.handlers[RequestType.READ] = self._on_read
-        requests.handlers[RequestType.LIST] = self._on_list
+        requests.serve(RequestType.READ, _parse_read, self._on_read)
+        requests.serve(RequestType.LIST, _parse_list, self._on_list)
 
     def record_own_write(self, shard: int, key: bytes, dot: Dot) -> None:
         """Make later reads of `key` look for a replica that has the write `dot`."""
@@ -196,9 +279,15 @@ class ShardReader:
             for location in locations:
                 read.unresolved[location][name] = query
             read.in_flight[query] = None
-            request = self._request(read, locations, is_old=self._requests.is_old_release(name))
+            is_old = self._requests.is_old_release(name)
+            request = self._request(read, locations, is_old=is_old)
+            parse: Parser[list[Any]] = (
+                partial(_parse_listings, locations, is_old=is_old)
+                if read.request_type == RequestType.LIST
+                else partial(parse_read_results, len(locations))
+            )
             on_response = partial(self._on_response, read, query, locations)
-            query.number = self._requests.send(name, request, read.until, on_response, now)
+            query.number = self._requests.send(name, request, parse, read.until, on_response, now)
 
     def _poll(self, read: PendingRead, now: int) -> None:
         for query in read.in_flight:
@@ -318,34 +407,32 @@ class ShardReader:
         query.is_answered = True
         read.in_flight.pop(query, None)
         if response is not None and read.request_type == RequestType.LIST:
-            if self._requests.is_old_release(query.name):
-                response = [None if each is None else [each, False] for each in response]
             self._record_listings(read, locations, response)
         elif response:
             for location, result in zip(locations, response, strict=False):
-                _record_result(read, location, ShardReadResult(*result))
+                _record_result(read, location, result)
             # These keys did not fit in the response, so the same member must be queried again.
             for location in locations[len(response) :]:
                 read.unresolved.get(location, {}).pop(query.name, None)
         self._advance(read, now)
 
     def _record_listings(
-        self, read: PendingRead, locations: list[ShardKey], listings: list[Any]
+        self, read: PendingRead, locations: list[ShardKey], listings: list[ShardListing | None]
     ) -> None:
         for index, location in enumerate(locations):
             # A response omits the shards that did not fit.
-            listing = listings[index] if index < len(listings) else ([], True)
+            listing = listings[index] if index < len(listings) else ShardListing([], has_more=True)
             if listing is not None and location in read.unresolved:
                 after = read.after[location[0]]
-                entries = [(key, value) for key, value in listing[0] if key > after]
-                read.best[location] = ShardListing(entries, bool(listing[1]))
+                entries = [(key, value) for key, value in listing.entries if key > after]
+                read.best[location] = ShardListing(entries, listing.has_more)
                 del read.unresolved[location]
 
     # Serving reads.
 
-    def _on_read(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
-        locations, own, *rest = request
-        present = rest[0] if rest else self._clock.present()
+    def _on_read(self, request: ReadRequest, _: int, respond: Respond, now: int) -> None:
+        locations, own, present = request
+        present = self._clock.present() if present is None else present
         found, size = list[ShardReadResult](), 0
         for (shard, key), dots in zip(locations, own, strict=True):
             result = self._read_key(
@@ -372,14 +459,14 @@ class ShardReader:
             kind = AUTHORITATIVE
         return ShardReadResult(kind, stamp, data, expiry_of(payload))
 
-    def _on_list(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
-        locations, _, *rest = request
+    def _on_list(self, request: ListRequest, _: int, respond: Respond, now: int) -> None:
+        locations, after, present = request
         is_complete = self._replicas.is_authoritative
-        if rest:
-            respond(self._list_page(locations, rest[1], rest[0], is_complete), now)
+        if present is not None:
+            respond(self._list_page(locations, after, present, is_complete), now)
             return
         # A member of 0.3.0 expects whole shards.
-        after, present = [b""] * len(locations), self._clock.present()
+        present = self._clock.present()
         listings = self._list_page(locations, after, present, is_complete, splits_shards=False)
         respond([None if each is None else each[0] for each in listings], now)
 

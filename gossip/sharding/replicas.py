@@ -13,8 +13,8 @@ from typing import NamedTuple
 from coterie.crdt import HybridClock
 from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
-from coterie.crdt.fragment import Entry, Payload
-from coterie.crdt.shard import CONTEXT_RECORD_KEY, Shard, encoded_value, expiry_of
+from coterie.crdt.fragment import Entry, Fragment, Payload
+from coterie.crdt.shard import CONTEXT_RECORD_KEY, MissingWrites, Shard, encoded_value, expiry_of
 
 from . import shard_numbers
 from .shard_numbers import bit_positions, check_shard_id
@@ -125,15 +125,15 @@ class ShardReplicas:
         self._on_leaf_changed(shard_id, key)
         return replaced
 
-    def merge_write(self, shard_id: int, data: bytes) -> list[bytes]:
-        """Merge the output of `Shard.leaf`, and return the keys that it contains."""
+    def merge_write(self, shard_id: int, data: Fragment) -> list[bytes]:
+        """Merge the decoded output of `Shard.leaf`, and return the keys that it contains."""
         keys = self.copy(shard_id).shard.merge_write(data)
         for key in keys:
             self._on_leaf_changed(shard_id, key)
         return keys
 
-    def merge_missing(self, shard_id: int, data: bytes) -> None:
-        """Merge the output of `Shard.encode_missing`."""
+    def merge_missing(self, shard_id: int, data: MissingWrites) -> None:
+        """Merge the decoded output of `Shard.encode_missing`."""
         shard = self.copy(shard_id).shard
         before = shard.seen.copy()
         keys = shard.merge_missing(data)

@@ -1,24 +1,30 @@
 """The RPCs of sharded maps: request types, encoding, and dispatch to the handlers.
 
 A request is a msgpack array that starts with its type, and a response is an array too.
+
+A message is parsed completely before its handler or callback runs. Each parser is in the module
+that handles the message, and is built from `fields.py`. Only a parser's error counts as malformed
+input, so a malformed message has no effect, and an error in a handler propagates.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
-from coterie.crdt import CrdtError
 from coterie.gossip.member import SHARDING_PROTOCOL, Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND
 
+from .fields import PARSE_ERRORS, parse_body, parse_int
 from .placement import Placement
+
+T = TypeVar("T")
 
 SHARD_RPC_KIND = 2
 """The RPC kind of all sharding requests."""
@@ -27,9 +33,6 @@ MIN_HEDGE_DELAY_NS = 120 * MILLISECOND
 """Minimum time to wait for a response before also trying the next member. It is also the interval
 at which a waiting request checks for changes in the placement.
 """
-
-MALFORMED_ERRORS = ValueError, TypeError, KeyError, IndexError, AttributeError, CrdtError
-"""The exceptions that handling a malformed message can raise."""
 
 
 class RequestType(IntEnum):
@@ -56,14 +59,25 @@ class RequestType(IntEnum):
 Respond = Callable[[list[Any], int], None]
 """Sends a response. The second argument is the current time."""
 
-ResponseCallback = Callable[[list[Any] | None, int], None]
-"""Receives a response, or None if it is missing or malformed, and the current time."""
+Parser = Callable[[Sequence[Any]], T]
+"""Parses the arguments of a request, or a response. Raises one of `PARSE_ERRORS` to reject them."""
+
+ResponseCallback = Callable[[T | None, int], None]
+"""Receives a parsed response, or None if it is missing or malformed, and the current time."""
 
 Cancel = Callable[[int], None]
 """Ends a read or a write at the given time, unless it has finished already."""
 
-RequestHandler = Callable[[Claim, list[Any], int, Respond, int], None]
-"""Receives the caller, the arguments, the caller's deadline, a `Respond` and the current time."""
+RequestHandler = Callable[[T, int, Respond, int], None]
+"""Receives the parsed arguments, the caller's deadline, a `Respond` and the current time."""
+
+
+class Route(NamedTuple):
+    """The arguments of `ShardRequests.serve` for one request type."""
+
+    parse: Parser[Any]
+    parse_local: Parser[Any]
+    handle: RequestHandler[Any]
 
 
 class ShardRequests:
@@ -76,9 +90,25 @@ class ShardRequests:
         self._placement = placement
         self._rpc = rpc
         self._drops = drops
-        self.handlers: dict[int, RequestHandler] = {}
-        """The handler for each request type."""
+        self._routes: dict[int, Route] = {}
         rpc.handlers[SHARD_RPC_KIND] = self._on_request
+
+    def serve(
+        self,
+        request_type: RequestType,
+        parse: Parser[T],
+        handle: RequestHandler[T],
+        parse_local: Parser[T] | None = None,
+    ) -> None:
+        """Register the parser and the handler for `request_type`.
+
+        `parse_local` replaces `parse` for this member's own requests, which need no validation.
+        """
+        self._routes[request_type] = Route(parse, parse_local or parse, handle)
+
+    def count_malformed(self) -> None:
+        """Count a message that a parser has rejected."""
+        self._drops["malformed"] += 1
 
     def is_old_release(self, name: str) -> bool:
         """Return whether the participant `name` runs 0.3.0, which rejects additional arguments."""
@@ -93,18 +123,25 @@ class ShardRequests:
         self,
         name: str,
         request: list[Any],
+        parse: Parser[T],
         deadline: int,
-        on_response: ResponseCallback,
+        on_response: ResponseCallback[T],
         now: int,
         latest: int = 0,
     ) -> int:
         """Send `request` to the participant `name`, and return a number for `cancel`.
 
-        If `name` is this member, the request has no timeout, and `on_response` may be called before
-        this method returns. See `Rpc.call` for `latest`.
+        `on_response` receives the result of `parse` for the response. If `name` is this member, the
+        request has no timeout, and `on_response` may be called before this method returns. See
+        `Rpc.call` for `latest`.
         """
         if name == self._membership.me.name:
-            self.handlers[request[0]](self._membership.me, request[1:], deadline, on_response, now)
+
+            def respond(response: list[Any], now: int) -> None:
+                on_response(parse(response), now)
+
+            route = self._routes[request[0]]
+            route.handle(route.parse_local(request[1:]), deadline, respond, now)
             return 0
         recipient = self._placement.running.get(name)
         if recipient is None:
@@ -113,10 +150,11 @@ class ShardRequests:
 
         def on_body(body: bytes | None, now: int) -> None:
             try:
-                on_response(None if body is None else _unpack_list(body), now)
-            except MALFORMED_ERRORS:
-                self._drops["malformed"] += 1
-                on_response(None, now)
+                response = None if body is None else parse(parse_body(body))
+            except PARSE_ERRORS:
+                self.count_malformed()
+                response = None
+            on_response(response, now)
 
         body = msgpack.packb(request)
         return self._rpc.call(recipient, SHARD_RPC_KIND, body, deadline, now, on_body, latest)
@@ -140,20 +178,21 @@ class ShardRequests:
         self._rpc.forget_responses(SHARD_RPC_KIND, lambda head: any(b in types for b in head[1:]))
 
     def _on_request(
-        self, caller: Claim, body: bytes, deadline: int, send_body: Responder, now: int
+        self, _: Claim, body: bytes, deadline: int, send_body: Responder, now: int
     ) -> None:
         def respond(response: list[Any], now: int) -> None:
             send_body(msgpack.packb(response), now)
 
         try:
-            request_type, *arguments = _unpack_list(body)
-            self.handlers[request_type](caller, arguments, deadline, respond, now)
-        except MALFORMED_ERRORS:
-            self._drops["malformed"] += 1
+            route, request = self._parse_request(body)
+        except PARSE_ERRORS:
+            self.count_malformed()
+        else:
+            route.handle(request, deadline, respond, now)
 
-
-def _unpack_list(body: bytes) -> list[Any]:
-    found = msgpack.unpackb(body)
-    if type(found) is not list:
-        raise ValueError("expected an array")
-    return found
+    def _parse_request(self, body: bytes) -> tuple[Route, Any]:
+        request_type, *arguments = parse_body(body)
+        route = self._routes.get(parse_int(request_type))
+        if route is None:
+            raise ValueError(f"unknown request type {request_type}")
+        return route, route.parse(arguments)

@@ -11,24 +11,33 @@ Only requests that release 0.3.0 knows are used, so its members take part too.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from coterie.crdt import CausalContext, LWWMap
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment
 from coterie.crdt.paths import section
-from coterie.crdt.shard import Shard, decode_summary
+from coterie.crdt.shard import Shard
 from coterie.crdt.store import INTERNAL
 from coterie.gossip.peer_context import PeerContext
 
 from .announcements import INVENTORY_MAP, STATUS_MAP, Announcements
-from .comparison import COMPLETE, HAS_ALL
+from .comparison import COMPLETE, HAS_ALL, ComparisonResponse, parse_comparison
 from .erasure import ORDERS_SECTION
+from .executor import parse_confirmation
 from .replicas import ShardReplicas
-from .requests import RequestType, ShardRequests
-from .transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_NS, SHARD_RPC_TIMEOUT_NS
+from .requests import Parser, RequestType, ShardRequests
+from .transfers import (
+    MAX_TRANSFER_BYTES,
+    MAX_TRANSFER_NS,
+    SHARD_RPC_TIMEOUT_NS,
+    ShardParts,
+    parse_fetched,
+)
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 Callback = Callable[[T | None], None]
 """Receives the result of a request, or None if the member did not respond."""
@@ -91,18 +100,19 @@ class SnapshotRequests:
         """Compare the replicas of the member `name` with the contexts in `summaries`, by shard."""
         is_local = name == self._membership.me.name
 
-        def parse(response: list[Any]) -> dict[int, ReplicaState]:
+        def to_states(response: ComparisonResponse) -> dict[int, ReplicaState]:
             return {
                 shard_id: ReplicaState(
                     # As for reads, an unverified replica counts only on its own member.
                     self._replicas.is_complete(shard_id) if is_local else bool(flags & COMPLETE),
-                    None if flags & HAS_ALL else decode_summary(summary),
+                    None if flags & HAS_ALL else seen,
                 )
-                for shard_id, (flags, summary) in zip(summaries, response[2], strict=True)
+                for shard_id, (flags, seen) in zip(summaries, response.reports, strict=True)
             }
 
         request = [RequestType.COMPARE_CONTEXTS, [*summaries], [*summaries.values()]]
-        self._send(name, request, parse, done, now)
+        parse = partial(parse_comparison, [None] * len(summaries))
+        self._send(name, request, parse, to_states, done, now)
 
     def fetch(
         self, name: str, snapshots: Mapping[int, Shard], done: Callback[list[int]], now: int
@@ -112,7 +122,7 @@ class SnapshotRequests:
         The result lists the shards whose snapshots have advanced.
         """
 
-        def merge(response: list[Any]) -> list[int]:
+        def merge(response: ShardParts) -> list[int]:
             advanced = []
             for shard_id, data in response:
                 snapshot = snapshots[shard_id]
@@ -123,7 +133,8 @@ class SnapshotRequests:
             return advanced
 
         summaries = [snapshot.summary() for snapshot in snapshots.values()]
-        self._send(name, [RequestType.FETCH, [*snapshots], summaries], merge, done, now)
+        request = [RequestType.FETCH, [*snapshots], summaries]
+        self._send(name, request, partial(parse_fetched, snapshots), merge, done, now)
 
     def push(
         self,
@@ -142,23 +153,26 @@ class SnapshotRequests:
             if size <= MAX_TRANSFER_BYTES:
                 parts.append([shard_id, snapshot.encode_missing(seen)])
                 size += len(parts[-1][1])
-        self._send(name, [RequestType.PUSH, parts], lambda _: True, done, now)
+        parse = partial(parse_fetched, ())
+        self._send(name, [RequestType.PUSH, parts], parse, lambda _: True, done, now)
 
     def flush(self, name: str, shard_id: int, done: Callback[bool], now: int) -> None:
         """Wait until the member `name`, which stores `shard_id`, has saved all its changes."""
         # A member confirms a write, even an empty one, once all earlier changes are on its disk.
-        self._send(name, [RequestType.REPLICATE, shard_id, EMPTY_LEAF], lambda _: True, done, now)
+        request = [RequestType.REPLICATE, shard_id, EMPTY_LEAF]
+        self._send(name, request, parse_confirmation, lambda _: True, done, now)
 
     def _send(
         self,
         name: str,
         request: list[Any],
-        parse: Callable[[list[Any]], T],
+        parse: Parser[R],
+        to_result: Callable[[R], T],
         done: Callback[T],
         now: int,
     ) -> None:
-        def on_response(response: list[Any] | None, _: int) -> None:
-            done(None if response is None else parse(response))
+        def on_response(response: R | None, _: int) -> None:
+            done(None if response is None else to_result(response))
 
         deadline = now + max(SHARD_RPC_TIMEOUT_NS, 2 * self._membership.rtt.round_timeout())
-        self._requests.send(name, request, deadline, on_response, now, now + MAX_TRANSFER_NS)
+        self._requests.send(name, request, parse, deadline, on_response, now, now + MAX_TRANSFER_NS)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext
-from coterie.crdt.shard import decode_summary
-from coterie.gossip.member import Claim
+from coterie.crdt.shard import MissingWrites, decode_missing
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
+from .fields import parse_array, parse_as, parse_contexts
 from .placement import Placement
 from .replicas import ShardReplicas
 from .requests import RequestType, Respond, ShardRequests
@@ -37,6 +37,30 @@ class Move(NamedTuple):
     shard: int
     seen: CausalContext | None
     """The member's causal context for a push, or None for a fetch."""
+
+
+ShardParts = list[tuple[int, MissingWrites]]
+"""The data of a transfer: shard numbers, each with the writes that the receiver is missing."""
+
+
+def parse_fetched(requested: Container[int], response: Sequence[Any]) -> ShardParts:
+    """Parse the response to a fetch of the shards `requested`. A push requests no shards."""
+    parts = _parse_parts(response)
+    if not all(shard_id in requested for shard_id, _ in parts):
+        raise ValueError("the response contains a shard that was not requested")
+    return parts
+
+
+def _parse_push(arguments: Sequence[Any]) -> ShardParts:
+    parts, *_ = arguments
+    return _parse_parts(parse_array(parts))
+
+
+def _parse_parts(parts: Sequence[Any]) -> ShardParts:
+    return [
+        (check_shard_id(shard_id), decode_missing(parse_as(bytes, data)))
+        for shard_id, data in map(parse_array, parts)
+    ]
 
 
 class Transfers:
@@ -64,8 +88,8 @@ class Transfers:
         self.progressed_at = 0
         """When the latest transfer moved data."""
         self._started_at = 0
-        requests.handlers[RequestType.FETCH] = self._on_fetch
-        requests.handlers[RequestType.PUSH] = self._on_push
+        requests.serve(RequestType.FETCH, parse_contexts, self._on_fetch)
+        requests.serve(RequestType.PUSH, _parse_push, self._on_push)
 
     def rpc_timeout(self) -> int:
         """Return the timeout for a request that makes no progress."""
@@ -95,12 +119,13 @@ class Transfers:
             found = self._encode([(move.shard, move.seen or CausalContext()) for move in batch])
             moves.extendleft(reversed(batch[len(found) :]))
             request, batch = [RequestType.PUSH, found], []
+        parse = partial(parse_fetched, {move.shard for move in batch})
         on_response = partial(self._on_response, name, batch)
         deadline, latest = now + self.rpc_timeout(), now + MAX_TRANSFER_NS
-        self._requests.send(name, request, deadline, on_response, now, latest)
+        self._requests.send(name, request, parse, deadline, on_response, now, latest)
 
     def _on_response(
-        self, name: str, fetched: list[Move], response: list[Any] | None, now: int
+        self, name: str, fetched: list[Move], response: ShardParts | None, now: int
     ) -> None:
         """Merge the response to the moves in `fetched`, or to a push, and send the next request."""
         if response is None:
@@ -108,11 +133,11 @@ class Transfers:
             self.moves = deque(move for move in self.moves if move.name != name)
         else:
             version = self._replicas.version
-            self._merge(response if fetched else [])
+            self._merge(response)
             if not fetched or self._replicas.version != version:
                 self.progressed_at = now
             # Fetch the shards that did not fit in the response.
-            received = {shard_id for shard_id, _ in response} if fetched else set()
+            received = {shard_id for shard_id, _ in response}
             remaining = [move for move in fetched if move.shard not in received]
             self.moves.extendleft(reversed(remaining if len(remaining) < len(fetched) else []))
         self._send_next(now)
@@ -123,22 +148,23 @@ class Transfers:
         """Encode what the given contexts are missing, up to the size limit of a transfer."""
         found, size = list[Any](), 0
         for shard_id, seen in wanted:
-            replica = self._replicas.copies.get(check_shard_id(shard_id))
+            replica = self._replicas.copies.get(shard_id)
             if replica is not None and size <= MAX_TRANSFER_BYTES:
                 found.append([shard_id, replica.shard.encode_missing(seen)])
                 size += len(found[-1][1])
         return found
 
-    def _merge(self, shards: list[Any]) -> None:
+    def _merge(self, parts: ShardParts) -> None:
         held = self._placement.held_by(self._membership.me.name)
-        for shard_id, data in shards:
-            if held >> check_shard_id(shard_id) & 1 or shard_id in self._replicas.copies:
+        for shard_id, data in parts:
+            if held >> shard_id & 1 or shard_id in self._replicas.copies:
                 self._replicas.merge_missing(shard_id, data)
 
-    def _on_fetch(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
-        shard_ids, summaries = request
-        respond(self._encode([*zip(shard_ids, map(decode_summary, summaries), strict=True)]), now)
+    def _on_fetch(
+        self, wanted: list[tuple[int, CausalContext]], _: int, respond: Respond, now: int
+    ) -> None:
+        respond(self._encode(wanted), now)
 
-    def _on_push(self, _: Claim, request: list[Any], __: int, respond: Respond, now: int) -> None:
-        self._merge(request[0])
+    def _on_push(self, parts: ShardParts, _: int, respond: Respond, now: int) -> None:
+        self._merge(parts)
         respond([], now)

@@ -9,17 +9,20 @@ later write.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import HybridClock
+from coterie.crdt.clock import MAX_TIMESTAMP
+from coterie.crdt.context import Dot
 from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .executor import OLD_PUT_FIELDS, STORED, SUPERSEDED, UNCERTAIN, WriteRequest
+from .executor import OLD_PUT_FIELDS, STORE_FULL, STORED, SUPERSEDED, UNCERTAIN, WriteRequest
+from .fields import parse_as, parse_dot, parse_int, parse_result
 from .operations import Operation
 from .placement import Placement
 from .reads import ShardReader
@@ -50,6 +53,37 @@ WriteCallback = Callable[[Any, int], None]
 """Receives the outcome of a write and the current time. The outcome is an exception, the result of
 an atomic operation, or None after a put.
 """
+
+
+class Stored(NamedTuple):
+    """The response `STORED`."""
+
+    dot: Dot
+    """The dot of the write. Its counter is 0 if an atomic operation has written nothing."""
+    result: int | None
+
+
+class Rejected(NamedTuple):
+    """The response `SUPERSEDED` or `UNCERTAIN`, after which the write needs a later timestamp."""
+
+    is_uncertain: bool
+    latest: int
+    is_parked: bool
+    """Whether the executor has kept the value for the retry."""
+
+
+WriteResponse = Stored | Rejected | ShardStoreFull
+
+
+def _parse_response(response: Sequence[Any]) -> WriteResponse:
+    """Parse the response to `RequestType.PUT`. Release 0.3.0 omits `result` and `is_parked`."""
+    outcome, first, *rest = response
+    if parse_int(outcome, STORED, UNCERTAIN) == STORED:
+        counter, *result = rest
+        return Stored(parse_dot((first, counter)), parse_result(result[0]) if result else None)
+    if outcome == STORE_FULL:
+        return ShardStoreFull(parse_as(str, first))
+    return Rejected(outcome != SUPERSEDED, parse_int(first), bool(rest) and parse_as(bool, rest[0]))
 
 
 class Attempt(NamedTuple):
@@ -185,7 +219,7 @@ class ShardWriter:
         write.unanswered += 1
         on_response = partial(self._on_response, write, name, request.stamp)
         number = self._requests.send(
-            name, [RequestType.PUT, *fields[:count]], write.until, on_response, now
+            name, [RequestType.PUT, *fields[:count]], _parse_response, write.until, on_response, now
         )
         # A local executor may have responded already.
         if write.attempts.get(name) is attempt:
@@ -196,7 +230,7 @@ class ShardWriter:
         write: PendingWrite,
         name: str,
         stamp: int,
-        response: list[Any] | None,
+        response: WriteResponse | None,
         now: int,
     ) -> None:
         request = write.request
@@ -205,31 +239,30 @@ class ShardWriter:
         if response is None:
             # The next poll tries again, or fails the write.
             write.attempts.pop(name, None)
-        elif response[0] == STORED:
-            _, replica, counter, *result = response
-            if counter:
-                self._reader.record_own_write(
-                    request.shard, request.key, (str(replica), int(counter))
-                )
-            self._finish(write, result[0] if result else None, now)
-        elif response[0] in (SUPERSEDED, UNCERTAIN):
+        elif isinstance(response, Stored):
+            if response.dot[1]:
+                self._reader.record_own_write(request.shard, request.key, response.dot)
+            self._finish(write, response.result, now)
+        elif isinstance(response, Rejected):
             write.unanswered -= 1
-            if response[0] == UNCERTAIN and write.unanswered:
+            if response.is_uncertain and write.unanswered:
                 # Only the response of another executor, or its record, can settle the outcome.
                 write.attempts.pop(name, None)
                 return
-            _, latest, *has_value = response
             # A busy key has later writes by the time the retry arrives, so aim for that time.
             rtt = self._membership.rtt.smoothed(name) or MILLISECOND
             lead = min(rtt << min(write.rejections, 16), MAX_TIMESTAMP_LEAD_NS)
             write.rejections += 1
-            stamp = max(self._timestamp() + lead, max(stamp, int(latest)) + 1 + lead // 8)
+            stamp = max(self._timestamp() + lead, max(stamp, response.latest) + 1 + lead // 8)
+            if stamp > MAX_TIMESTAMP:
+                self._finish(write, Unreachable("the entry's timestamp is at the maximum"), now)
+                return
             fence = request.fence if write.unanswered else stamp
             write.request = request._replace(stamp=stamp, fence=fence)
             self._cancel_attempts(write)
-            self._send(write, name, now, omits_value=has_value == [True])
+            self._send(write, name, now, omits_value=response.is_parked)
         else:
-            self._finish(write, ShardStoreFull(str(response[1])), now)
+            self._finish(write, response, now)
 
     def _cancel_attempts(self, write: PendingWrite) -> None:
         for attempt in write.attempts.values():

@@ -9,19 +9,24 @@ while the application keeps writing. `erasure.py` then wipes the database files.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import trio
 
 from coterie.crdt.clock import MAX_TIMESTAMP
+from coterie.crdt.keys import encode_key
 from coterie.gossip import Peer
 from coterie.gossip.sharding.erasure import EVERYTHING, Selection, selector_for
+from coterie.gossip.sharding.fields import PARSE_ERRORS, parse_array, parse_as, parse_int
 from coterie.node.log_events import log_event
 from coterie.node.messaging import Messaging
 from coterie.node.storage.disk import Disk
 from coterie.node.storage.shard_calls import ShardCalls
+
+T = TypeVar("T")
 
 log = logging.getLogger("coterie")
 
@@ -74,9 +79,47 @@ def _hash(selectors: list[bytes]) -> bytes:
     return blake2b(b"".join(selectors), digest_size=8).digest()
 
 
-async def erase_local_entries(calls: ShardCalls, disk: Disk | None, request: Any) -> list[Any]:
-    """Handle a `SHARDED_ERASURE_TOPIC` query, and return the fields of a `PassReport`."""
-    peer, target, until = calls.active_peer(), ErasureTarget(*request[:3]), int(request[3])
+def _parse_request(payload: object) -> tuple[ErasureTarget, int]:
+    """Parse the payload of a query into the target and the latest timestamp to erase."""
+    name, key, is_prefix, until, *_ = parse_array(payload)
+    if key is not None:
+        encode_key(key if type(key) is bytes else parse_as(str, key))
+    if is_prefix not in (None, False, True):
+        raise ValueError(f"expected a bool, got {type(is_prefix).__name__}")
+    return ErasureTarget(parse_as(str, name), key, bool(is_prefix)), parse_int(until)
+
+
+def _parse_report(payload: object) -> PassReport:
+    erased_keys, latest, selectors_hash, has_unnamed = parse_array(payload)
+    return PassReport(
+        parse_int(erased_keys),
+        parse_int(latest),
+        parse_as(bytes, selectors_hash),
+        parse_as(bool, has_unnamed),
+    )
+
+
+def _parse_or_count(calls: ShardCalls, parse: Callable[[object], T], payload: object) -> T | None:
+    """Return the parsed `payload`, or count it as malformed and return None."""
+    try:
+        return parse(payload)
+    except PARSE_ERRORS:
+        calls.run(lambda _: calls.active_peer().shard_eraser.requests.count_malformed())
+        return None
+
+
+async def erase_local_entries(
+    calls: ShardCalls, disk: Disk | None, payload: object
+) -> list[Any] | None:
+    """Handle a `SHARDED_ERASURE_TOPIC` query.
+
+    Returns:
+        The fields of a `PassReport`, or None if `payload` is malformed.
+    """
+    request = _parse_or_count(calls, _parse_request, payload)
+    if request is None:
+        return None
+    peer, (target, until) = calls.active_peer(), request
     eraser, selectors = peer.shard_eraser, target.selectors(peer)
     selection, erased_keys, latest, prefixes = Selection(selectors), 0, 0, set[bytes]()
 
@@ -140,11 +183,12 @@ class ShardedErasure:
     async def _run_passes(self, timeout: float) -> None:
         deadline = trio.current_time() + timeout
         names_due_at = trio.current_time() + min(NAME_REPLICATION_SECONDS, timeout / 2)
+        name, key, is_prefix = self._target
         until: int | None = None
         recipients: list[str] | None = None
         while (remaining := deadline - trio.current_time()) > 0:
             # An unresponsive member must leave time for the next pass, which then omits it.
-            request = [*self._target, MAX_TIMESTAMP if until is None else until]
+            request = [name, key, bool(is_prefix), MAX_TIMESTAMP if until is None else until]
             answers = await self._messaging.query(
                 SHARDED_ERASURE_TOPIC,
                 request,
@@ -152,7 +196,11 @@ class ShardedErasure:
                 recipients,
                 0,
             )
-            reports = {answer.responder: PassReport(*answer.payload) async for answer in answers}
+            reports = {
+                answer.responder: report
+                async for answer in answers
+                if (report := _parse_or_count(self._calls, _parse_report, answer.payload))
+            }
             if answers.silent:
                 recipients = [*reports]
             if not reports:
@@ -163,7 +211,7 @@ class ShardedErasure:
             expected = _hash(self._target.selectors(self._active_peer()))
             if not any(r.erased_keys or r.selectors_hash != expected for r in reports.values()):
                 self._cleared = {*reports}
-                self._unnamed = sorted(name for name in reports if reports[name].has_unnamed)
+                self._unnamed = sorted(each for each in reports if reports[each].has_unnamed)
                 if not self._unnamed or trio.current_time() >= names_due_at:
                     return
             await trio.sleep(POLL_INTERVAL_SECONDS)

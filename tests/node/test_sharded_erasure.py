@@ -163,3 +163,30 @@ def test_name_is_registered_by_the_first_write_only():
         digest = a.digest()
         a.sharded("people").put("bob", 1)
         assert (map_names(a), a.digest(), a.names()) == (["people"], digest, {})
+
+
+def malformed(node):
+    return on_peer(node, lambda peer: peer.statistics().dropped.get("malformed", 0))
+
+
+def test_malformed_erasure_request_is_counted_and_erases_nothing(caplog):
+    valid = ["m", None, False, 2**63 - 1]
+    requests = [None, valid[:3], ["m", "k" * 5000, *valid[2:]], [*valid[:3], 2**63]]
+    requests += [[*valid[:at], [1], *valid[at + 1 :]] for at in range(len(valid))]
+    with cluster("ab") as nodes:
+        fill(nodes, "m", {"k": 1})
+        for request in requests:
+            answers = nodes[0].query(SHARDED_ERASURE_TOPIC, request, where=["b"])
+            assert [answer.payload for answer in answers] == [None]
+        assert malformed(nodes[1]) == len(requests)
+        assert nodes[1].sharded("m").get("k") == 1
+    assert not [record for record in caplog.records if record.exc_info]
+
+
+@pytest.mark.parametrize("report", [None, [0, 0], [0, "late", b"", False], [0, 2**63, b"", False]])
+def test_malformed_erasure_report_is_counted_and_confirms_nothing(report):
+    with cluster("ab") as (a, b):
+        fill([a, b], "m", {"k": 1})
+        b.answer(SHARDED_ERASURE_TOPIC, lambda _: report)
+        assert "b" in a.erase("m", timeout=1).waiting
+        assert malformed(a) > 0
