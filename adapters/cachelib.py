@@ -39,7 +39,8 @@ class CoterieCache(BaseCache):
             threshold: Maximum number of values. When the cache is full, the least recently written
                 third is evicted.
             wait: Block each write until the other processes have received it. Sessions need this,
-                because the next request may go to another process.
+                because the next request may go to another process. A key that a starting process
+                cannot find yet then raises `NodeError` instead of counting as missing.
             agent: Address of a local agent, such as ``unix:/run/coterie/agent.sock``. The agent
                 then stores the values, and this process starts no node.
             secret: A key shared by all workers, used to sign pickles stored in the agent. Without a
@@ -58,9 +59,8 @@ class CoterieCache(BaseCache):
         if agent is not None:
             serializer = SignedPickles(name, lambda: [secret]) if secret else PlainData()
         self._values = SharedValues(
-            name, threshold, agent=agent, serializer=serializer, sharded=sharded
+            name, threshold, agent=agent, serializer=serializer, sharded=sharded, wait=wait
         )
-        self._wait = wait
 
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None if it is missing."""
@@ -72,26 +72,24 @@ class CoterieCache(BaseCache):
 
     def set(self, key: str, value: Any, timeout: int | dt.timedelta | None = None) -> bool:
         """Store `value` under `key` for `timeout` seconds."""
-        self._values.put(key, value, self._ttl(timeout))
-        self._wait_if_configured()
+        with self._values.writing():
+            self._values.put(key, value, self._ttl(timeout))
         return True
 
     def add(self, key: str, value: Any, timeout: int | dt.timedelta | None = None) -> bool:
         """Store `value` unless `key` exists locally, and return whether it was stored."""
-        added = self._values.add(key, value, self._ttl(timeout))
-        self._wait_if_configured()
-        return added
+        with self._values.writing():
+            return self._values.add(key, value, self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
         """Delete `key` and return whether it existed."""
-        deleted = self._values.delete(key)
-        self._wait_if_configured()
-        return deleted
+        with self._values.writing():
+            return self._values.delete(key)
 
     def clear(self) -> bool:
         """Delete all values."""
-        self._values.clear()
-        self._wait_if_configured()
+        with self._values.writing():
+            self._values.clear()
         return True
 
     def inc(self, key: str, delta: int = 1) -> int:
@@ -100,14 +98,14 @@ class CoterieCache(BaseCache):
         A missing counter starts at 0. Concurrent increments by other processes are not lost.
         """
         total: int | None = None
-        while total is None:
-            try:
-                total = self._values.increase(key, delta)
-            except KeyError:
-                # If another thread created the counter first, retry the increment.
-                if self._values.begin(key, delta, self._ttl(None)):
-                    total = delta
-        self._wait_if_configured()
+        with self._values.writing():
+            while total is None:
+                try:
+                    total = self._values.increase(key, delta)
+                except KeyError:
+                    # If another thread created the counter first, retry the increment.
+                    if self._values.begin(key, delta, self._ttl(None)):
+                        total = delta
         return total
 
     def dec(self, key: str, delta: int = 1) -> int:
@@ -116,10 +114,6 @@ class CoterieCache(BaseCache):
         A missing counter starts at 0.
         """
         return self.inc(key, -delta)
-
-    def _wait_if_configured(self) -> None:
-        if self._wait:
-            self._values.pass_on()
 
     def _ttl(self, timeout: float | dt.timedelta | None) -> float | None:
         """Convert a cachelib timeout to a TTL in seconds. A timeout of 0 means no expiry."""

@@ -12,19 +12,29 @@ which keeps different sites or caches separate. `MAX_ENTRIES` defaults to 10,000
   start no node. Pickles are signed with `SECRET_KEY`.
 * `"SHARDED": True` stores each value on a few processes instead of on all of them. `MAX_ENTRIES`
   does not apply to a sharded cache.
+
+While a starting process still lacks the cluster's data, a session that it cannot find raises
+`NodeError`. With `WAIT`, so does every other key.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import re
+from collections.abc import Mapping, MutableMapping
+from typing import Any, NoReturn
 
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from coterie.adapters.serialization import SignedPickles
 from coterie.adapters.shared_values import DEFAULT_MAX_VALUES, SharedValues
+from coterie.node.initial_data import InitialDataMissing
 from coterie.node.pickle_policy import DJANGO
+
+SESSION_KEY_PATTERN = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
+"""Matches the keys of Django's `cache` session engine, but not those of `cached_db`, which falls
+back to the database.
+"""
 
 
 class CoterieCache(BaseCache):
@@ -34,7 +44,6 @@ class CoterieCache(BaseCache):
         super().__init__(params)
         options, name = params.get("OPTIONS", {}), f"{DJANGO} {location}".strip()
         agent = options.get("AGENT")
-        self._wait = bool(options.get("WAIT", False))
         has_max_entries = "MAX_ENTRIES" in options or "max_entries" in params
         self._values = SharedValues(
             name,
@@ -43,15 +52,22 @@ class CoterieCache(BaseCache):
             agent=agent,
             serializer=None if agent is None else SignedPickles(name, _secrets),
             sharded=bool(options.get("SHARDED", False)),
+            wait=bool(options.get("WAIT", False)),
         )
+        self._sessions = self._values.as_sessions()
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        return self._values.get(self.make_and_validate_key(key, version), default)
+        try:
+            return self._values_for(key).get(self.make_and_validate_key(key, version), default)
+        except InitialDataMissing as error:
+            if not _is_session(key):
+                raise
+            return _UnavailableSession(error)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether `key` has a value."""
-        return self._values.has(self.make_and_validate_key(key, version))
+        return self._values_for(key).has(self.make_and_validate_key(key, version))
 
     def set(
         self,
@@ -61,8 +77,12 @@ class CoterieCache(BaseCache):
         version: int | None = None,
     ) -> None:
         """Store `value` under `key` for `timeout` seconds."""
-        self._values.put(self.make_and_validate_key(key, version), value, self._ttl(timeout))
-        self._wait_if_configured()
+        full_key = self.make_and_validate_key(key, version)
+        if _is_session(key):
+            # The session engine calls `set` if `get` returned anything, even a placeholder.
+            self._sessions.require_known(full_key)
+        with self._values.writing():
+            self._values.put(full_key, value, self._ttl(timeout))
 
     def add(
         self,
@@ -72,18 +92,16 @@ class CoterieCache(BaseCache):
         version: int | None = None,
     ) -> bool:
         """Store `value` unless `key` exists locally, and return whether it was stored."""
-        key = self.make_and_validate_key(key, version)
-        added = self._values.add(key, value, self._ttl(timeout))
-        self._wait_if_configured()
-        return added
+        full_key = self.make_and_validate_key(key, version)
+        with self._values.writing():
+            return self._values_for(key).add(full_key, value, self._ttl(timeout))
 
     def touch(
         self, key: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Reset the TTL of `key` to `timeout` seconds, and return whether the key exists."""
-        touched = self._values.touch(self.make_and_validate_key(key, version), self._ttl(timeout))
-        self._wait_if_configured()
-        return touched
+        with self._values.writing():
+            return self._values.touch(self.make_and_validate_key(key, version), self._ttl(timeout))
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Add `delta` to the value of `key` and return the new value.
@@ -92,30 +110,47 @@ class CoterieCache(BaseCache):
             ValueError: The key does not exist.
         """
         try:
-            total = self._values.increase(self.make_and_validate_key(key, version), delta)
+            with self._values.writing():
+                return self._values.increase(self.make_and_validate_key(key, version), delta)
         except KeyError:
             raise ValueError(f"Key {key!r} not found") from None
-        self._wait_if_configured()
-        return total
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete `key` and return whether it existed."""
-        deleted = self._values.delete(self.make_and_validate_key(key, version))
-        self._wait_if_configured()
-        return deleted
+        with self._values.writing():
+            return self._values_for(key).delete(self.make_and_validate_key(key, version))
 
     def clear(self) -> None:
         """Delete all values, regardless of version and key prefix."""
-        self._values.clear()
-        self._wait_if_configured()
+        with self._values.writing():
+            self._values.clear()
 
-    def _wait_if_configured(self) -> None:
-        if self._wait:
-            self._values.pass_on()
+    def _values_for(self, key: Any) -> SharedValues:
+        return self._sessions if _is_session(key) else self._values
 
     def _ttl(self, timeout: float | None) -> float | None:
         """Convert a Django timeout to a TTL in seconds. None means no expiry."""
         return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+
+
+class _UnavailableSession(MutableMapping[str, Any]):
+    """A placeholder for a session that may still arrive. Any use of it raises `error`.
+
+    Django's session engine treats every exception from `get` as a missing session, and would log
+    the user out.
+    """
+
+    def __init__(self, error: InitialDataMissing) -> None:
+        self._error = error
+
+    def _raise_error(self, *_: object) -> NoReturn:
+        raise self._error
+
+    __getitem__ = __setitem__ = __delitem__ = __iter__ = __len__ = __reduce__ = _raise_error
+
+
+def _is_session(key: Any) -> bool:
+    return isinstance(key, str) and SESSION_KEY_PATTERN.match(key) is not None
 
 
 def _secrets() -> list[str | bytes]:

@@ -7,15 +7,24 @@ may go to any of them.
 
 A deleted session, for example after a logout, is not resurrected. This holds even if another
 process saves the session concurrently or was partitioned for up to a day.
+
+While a starting process still lacks the cluster's data, a session that it cannot find raises
+`NodeError`, because an empty session would log the user out.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+from django.contrib.sessions.backends.base import (
+    VALID_KEY_CHARS,
+    CreateError,
+    SessionBase,
+    UpdateError,
+)
+from django.utils.crypto import get_random_string
 
-from coterie.adapters.shared_node import shared_node, wait_for_replication
+from coterie.adapters.shared_node import find_entry, replicated_writes, started_node
 from coterie.crdt import LWWMap
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 
@@ -33,6 +42,9 @@ automatically.
 
 class SessionStore(SessionBase):
     """The session of one user."""
+
+    _session_key: str | None
+    _generated_key: str | None = None
 
     def exists(self, session_key: str | None) -> bool:
         """Return whether a session with `session_key` exists."""
@@ -61,6 +73,13 @@ class SessionStore(SessionBase):
             self.modified = True
             return
 
+    def _get_new_session_key(self) -> str:
+        # Unlike Django's version, this does not call `exists`, which a starting node cannot answer.
+        # A random key of 165 bits does not collide with a session that has yet to arrive.
+        key: str = get_random_string(32, VALID_KEY_CHARS)
+        self._generated_key = key
+        return key
+
     def save(self, must_create: bool = False) -> None:
         """Save the session data and wait for it to replicate.
 
@@ -72,22 +91,30 @@ class SessionStore(SessionBase):
             self.create()
             return
         data = self.encode(self._get_session(no_load=must_create))
-        if self.exists(self.session_key) is must_create:
+        key = self.session_key
+        is_new = key == self._generated_key and must_create and key not in _sessions()
+        if not is_new and self.exists(key) is must_create:
             raise CreateError if must_create else UpdateError
         ttl = min(self.get_expiry_age(), MAX_TTL_SECONDS)
-        if ttl > 0:
-            _sessions().put(self.session_key, data, ttl=ttl)
-        else:
-            self.delete()
-        wait_for_replication()
+        if ttl <= 0:
+            if not is_new:
+                self.delete()
+            return
+        with replicated_writes():
+            _sessions().put(key, data, ttl=ttl)
+        if key in _deleted():
+            # This save has overwritten a concurrent logout. A starting node could receive the
+            # session before its tombstone, so remove the session again.
+            with replicated_writes():
+                _sessions().pop(key, None)
 
     def delete(self, session_key: str | None = None) -> None:
         """Delete the session with `session_key`, which defaults to the current session."""
         key = session_key or self.session_key
-        if key and key in _sessions():
-            _deleted().put(key, None, ttl=DELETED_SECONDS)
-            _sessions().delete(key)
-            wait_for_replication()
+        if key and (key in _sessions() or _find(key) is not None):
+            with replicated_writes():
+                _deleted().put(key, None, ttl=DELETED_SECONDS)
+                _sessions().pop(key, None)
 
     @classmethod
     def clear_expired(cls) -> None:
@@ -95,18 +122,30 @@ class SessionStore(SessionBase):
 
 
 def _sessions() -> LWWMap:
-    return shared_node().map(SESSIONS)
+    return started_node().map(SESSIONS)
 
 
 def _deleted() -> LWWMap:
-    return shared_node().map(DELETED)
+    return started_node().map(DELETED)
 
 
 def _find(key: str | None) -> str | None:
-    """Return the encoded data of a session, or None if it is missing, expired or deleted."""
-    data = _sessions().get(key) if key else None
-    return data if type(data) is str and key not in _deleted() else None
+    """Return the encoded data of a session, or None if it is missing, expired or deleted.
+
+    Raises:
+        NodeError: The session was not found, and the starting node may still receive it.
+    """
+    if not key:
+        return None
+
+    def look_up() -> Any:
+        data = _sessions().get(key)
+        # A tombstone is conclusive even on a starting node.
+        return False if key in _deleted() else data
+
+    data = find_entry(look_up)
+    return data if type(data) is str else None
 
 
 # Start the node when Django starts, so that even a worker with no requests holds a replica.
-shared_node()
+started_node()

@@ -7,11 +7,15 @@ and processes while membership is stable.
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
-from coterie.adapters.shared_node import shared_node
+from coterie.adapters.shared_node import started_node, wait_during_start
+from coterie.node.errors import CopiesUnreachable
+from coterie.node.initial_data import InitialDataMissing
 
 if TYPE_CHECKING:
+    from coterie.node import BlockingNode
     from coterie.node.threaded.blocking import BlockingShardedMap
 
 TTL_MAX = 10 * 366 * 24 * 3600
@@ -23,25 +27,51 @@ class ShardedValues:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        shared_node()
+        started_node()
 
     def __call__(self, method: str, *arguments: Any) -> Any:
         """Call the method named `method` with `arguments`."""
         return getattr(self, method)(*arguments)
 
     @property
-    def _map(self) -> BlockingShardedMap:
+    def _node(self) -> BlockingNode:
         from coterie.node import BlockingNode
 
-        node = shared_node()
+        node = started_node()
         if not isinstance(node, BlockingNode):
             raise TypeError(f"a sharded cache needs a BlockingNode, not an {type(node).__name__}")
-        return node.sharded(self._name)
+        return node
+
+    @property
+    def _has_caught_up(self) -> bool:
+        from coterie.node import internal_api
+
+        return internal_api.has_caught_up(self._node)
+
+    @property
+    def _map(self) -> BlockingShardedMap:
+        """The map, once a starting node can locate the shards or has had its time to."""
+        wait_during_start(self._node, lambda: self._has_caught_up)
+        return self._node.sharded(self._name)
+
+    def find(self, key: str) -> Any:
+        """Return the value of `key` like `get`, but never mistake a start for a missing key.
+
+        Raises:
+            InitialDataMissing: The node is starting, and cannot locate the key yet.
+        """
+        if not self._has_caught_up:
+            # A replica from the node's disk may have the key.
+            with suppress(CopiesUnreachable):
+                if (found := self._node.sharded(self._name).get(key, timeout=0)) is not None:
+                    return found
+            wait_during_start(self._node, lambda: self._has_caught_up)
+            if not self._has_caught_up:
+                raise InitialDataMissing("the entry", self._node.readiness.reason, may_wait=False)
+        return self.get(key)
 
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None if it is missing or no replica responds."""
-        from coterie.node.errors import CopiesUnreachable
-
         try:
             return self._map.get(key)
         except CopiesUnreachable:
@@ -101,8 +131,9 @@ class ShardedValues:
         for entry in self._map.items():
             self._map.delete(entry[0])
 
-    def pass_on(self) -> None:
+    def replicated_writes(self) -> AbstractContextManager[None]:
         """Do nothing, because every sharded write already waits for enough replicas."""
+        return nullcontext()
 
 
 def _limited(ttl: float | None) -> float | None:

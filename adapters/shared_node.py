@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import suppress
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
 
 from coterie.crdt.locks import RLock
-from coterie.node.errors import NodeClosed, SyncTimeout
+from coterie.node.errors import NodeClosed
+from coterie.node.initial_data import may_block, retry_while_starting
 
 # Nodes are imported lazily, because a worker that caches in an agent never needs one.
 if TYPE_CHECKING:
     from coterie.node import AsyncioNode, BlockingNode
-
-READY_TIMEOUT_SECONDS = 15.0
-"""Maximum time that the first call waits for the node's initial sync. Without this wait, a new
-worker would not find existing sessions.
-"""
 
 READY_POLL_SECONDS = 0.002
 
@@ -26,8 +23,7 @@ REPLICATION_TIMEOUT_SECONDS = 3.0
 suspected, and a busy member until it acks.
 """
 
-MEMBERS_POLL_SECONDS = 0.1
-"""Interval at which a waiting write recounts the live members."""
+T = TypeVar("T")
 
 SharedNode: TypeAlias = "BlockingNode | AsyncioNode"
 
@@ -36,6 +32,8 @@ class _Shared:
     """Process-wide state: the shared node, once it has been set or created."""
 
     node: SharedNode | None = None
+    started: SharedNode | None = None
+    """The same object as `node`, once it has been started in this process."""
     ready: SharedNode | None = None
     """The same object as `node`, once the wait for its initial sync is over."""
     lock = RLock()
@@ -69,34 +67,77 @@ def shared_node() -> SharedNode:
 
     The default node reads its settings from the environment. If `COTERIE_APPLICATION` is not set,
     processes started in the same directory form a cluster. A forked process gets its own node.
+
+    Outside of event loops and batches, the call waits for the node to become ready, for at most 15
+    seconds from the beginning of the node's start.
     """
-    if _Shared.ready is None or _Shared.ready is not _Shared.node:
+    if _Shared.ready is not None and _Shared.ready is _Shared.node:
+        return _Shared.ready
+    node = started_node()
+    if wait_during_start(node, lambda: node.readiness.ready):
+        _Shared.ready = node
+    return node
+
+
+def started_node() -> SharedNode:
+    """Return the same node as `shared_node`, without waiting for it to become ready."""
+    if _Shared.started is None or _Shared.started is not _Shared.node:
         with _Shared.lock:
-            _Shared.ready = _start_node()
-    return _Shared.ready
+            _Shared.started = _start_node()
+    return _Shared.started
 
 
-def wait_for_replication() -> None:
-    """Wait until all live members have this node's writes.
+def wait_during_start(node: SharedNode, is_done: Callable[[], bool]) -> bool:
+    """Wait until `is_done` returns True, or until the time for the start of `node` is over.
+
+    Returns:
+        False if the call would have to wait, but the calling thread must not block.
+    """
+    from coterie.node import internal_api
+
+    while not is_done() and internal_api.may_wait_for_start(node):
+        if not may_block():
+            return False
+        time.sleep(READY_POLL_SECONDS)
+    return True
+
+
+def find_entry(look_up: Callable[[], T | None]) -> T | None:
+    """Return the result of `look_up`, which is None only if the entry does not exist.
+
+    Raises:
+        InitialDataMissing: The entry was not found, and the starting node may still receive it.
+    """
+    from coterie.node import internal_api
+
+    def attempt() -> T | None:
+        if (found := look_up()) is not None:
+            return found
+        internal_api.require_initial_data(started_node())
+        # The entry may have arrived since the first lookup.
+        return look_up()
+
+    return retry_while_starting(attempt)
+
+
+@contextmanager
+def replicated_writes() -> Iterator[None]:
+    """Wait at the end of a `with` block until all live members have the writes of the block.
 
     A client's next request may go to any member. The wait is limited to
-    `REPLICATION_TIMEOUT_SECONDS`. With an `AsyncioNode`, this returns immediately.
+    `REPLICATION_TIMEOUT_SECONDS`. With an `AsyncioNode`, there is no wait.
     """
-    from coterie.node import BlockingNode
-    from coterie.node.real_clock import monotonic
+    from coterie.node import BlockingNode, internal_api
 
-    node = shared_node()
-    deadline = monotonic() + REPLICATION_TIMEOUT_SECONDS
-    while isinstance(node, BlockingNode) and monotonic() < deadline:
-        running = sum(member.state == "alive" for member in node.members())
-        with suppress(SyncTimeout):
-            node.sync(acks=max(1, running), timeout=MEMBERS_POLL_SECONDS)
-            return
+    node = started_node()
+    before = internal_api.latest_local_dot(node)
+    yield
+    if isinstance(node, BlockingNode):
+        internal_api.block_for_acks(node, before, REPLICATION_TIMEOUT_SECONDS)
 
 
 def _start_node() -> SharedNode:
     from coterie.node import BlockingNode, Config
-    from coterie.node.real_clock import monotonic
 
     node = _Shared.node
     if node is None:
@@ -108,9 +149,8 @@ def _start_node() -> SharedNode:
             node.members()
         except NodeClosed:
             node.start()
-    deadline = monotonic() + READY_TIMEOUT_SECONDS
-    while not node.readiness.ready and monotonic() < deadline:
-        time.sleep(READY_POLL_SECONDS)
+    # In a forked child, taking the node's lock starts the child's own node.
+    node.members()
     return node
 
 
@@ -119,7 +159,7 @@ def _after_fork() -> None:
 
     The child's node must sync again, and the lock may be held by a thread that no longer exists.
     """
-    _Shared.lock, _Shared.ready = RLock(), None
+    _Shared.lock, _Shared.started, _Shared.ready = RLock(), None, None
 
 
 # A cache that uses an agent also works on Windows.

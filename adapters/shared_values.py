@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from copy import copy
 from typing import Any
 
 import msgpack
 
 from coterie.adapters.serialization import ABSENT, Pickles, Serializer
 from coterie.adapters.sharded_values import ShardedValues
-from coterie.adapters.shared_node import shared_node, wait_for_replication
-from coterie.agent.client import Client
+from coterie.adapters.shared_node import find_entry, replicated_writes, started_node
+from coterie.agent.client import AgentProblemError, Client
+from coterie.node.initial_data import InitialDataMissing, retry_while_starting
 
 DEFAULT_MAX_VALUES = 10_000
 """Default maximum number of values in a cache."""
@@ -38,6 +40,7 @@ class SharedValues:
         agent: str | None = None,
         serializer: Serializer | None = None,
         sharded: bool = False,
+        wait: bool = False,
     ) -> None:
         """Open the cache called `name`.
 
@@ -50,10 +53,12 @@ class SharedValues:
             objects: Serializer for the values. An agent cache must not use the default, which is
                 unsigned pickle.
             sharded: Store each value on only a few processes.
+            wait: Make `writing` wait for the other members, and treat the values as sessions; see
+                `as_sessions`.
         """
         if sharded and agent is not None:
             raise ValueError("a cache cannot be both sharded and stored in an agent")
-        self._storage: Callable[..., Any] = (
+        self._storage: ShardedValues | _LocalStorage | _AgentStorage = (
             ShardedValues(name)
             if sharded
             else _LocalStorage(name, size, cull)
@@ -61,15 +66,36 @@ class SharedValues:
             else _AgentStorage(agent, name, size, cull)
         )
         self._serializer = serializer or Pickles(name)
+        self._wait = self._holds_sessions = wait
+
+    def as_sessions(self) -> SharedValues:
+        """Return a view of this cache that never reports a key as missing while it may arrive.
+
+        If a starting node cannot find a key, the methods that depend on its value raise
+        `NodeError`.
+        """
+        view = copy(self)
+        view._holds_sessions = True
+        return view
+
+    def writing(self) -> AbstractContextManager[None]:
+        """Return a context manager for writes. With `wait`, it waits for their replication."""
+        return self._storage.replicated_writes() if self._wait else nullcontext()
+
+    def require_known(self, key: str) -> None:
+        """Raise `NodeError` if `key` is a session that a starting node may still receive."""
+        if self._holds_sessions:
+            self._storage("find", key)
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is missing."""
-        found = self._deserialize(key, self._storage("get", key))
+        method = "find" if self._holds_sessions else "get"
+        found = self._deserialize(key, self._storage(method, key))
         return default if found is ABSENT else found
 
     def has(self, key: str) -> bool:
         """Return whether `key` has a value."""
-        return self._deserialize(key, self._storage("get", key)) is not ABSENT
+        return self.get(key, ABSENT) is not ABSENT
 
     def put(self, key: str, value: Any, ttl: float | None) -> None:
         """Store `value` for `ttl` seconds. A `ttl` of 0 or less deletes the key."""
@@ -78,6 +104,7 @@ class SharedValues:
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store `value` unless `key` exists, and return whether it was stored."""
         packed = self._serialize(key, value)
+        self.require_known(key)
         if self._storage("add", key, packed, ttl):
             return True
         stored = None if type(self._serializer) is Pickles else self._storage("get", key)
@@ -88,6 +115,7 @@ class SharedValues:
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Reset the TTL of `key` to `ttl` seconds, and return whether the key exists."""
+        self.require_known(key)
         touched: bool = self._storage("touch", key, ttl)
         return touched
 
@@ -102,6 +130,7 @@ class SharedValues:
         Raises:
             KeyError: The key does not exist.
         """
+        self.require_known(key)
         total = self._storage("increase", key, by) if type(by) is int and by in INTEGERS else None
         while total is None:
             stored = self._storage("get", key)
@@ -114,16 +143,13 @@ class SharedValues:
 
     def delete(self, key: str) -> bool:
         """Delete `key` and return whether it existed."""
+        self.require_known(key)
         deleted: bool = self._storage("delete", key)
         return deleted
 
     def clear(self) -> None:
         """Delete all values that this replica has seen."""
         self._storage("clear")
-
-    def pass_on(self) -> None:
-        """Wait until the other members have received the writes made so far."""
-        self._storage("pass_on")
 
     def _serialize(self, key: str, value: Any) -> bytes | int:
         if type(value) is int and value in INTEGERS:
@@ -142,16 +168,17 @@ class _LocalStorage:
     def __init__(self, name: str, size: int, cull: int) -> None:
         from coterie.node.coordination.replicated_cache import ReplicatedCache
 
-        self._values = ReplicatedCache(shared_node, name, size, cull)
+        self._values = ReplicatedCache(started_node, name, size, cull)
         # Start the node now, so that even a worker with no requests holds a replica.
-        shared_node()
+        started_node()
 
     def __call__(self, method: str, *arguments: Any) -> Any:
-        return (
-            wait_for_replication()
-            if method == "pass_on"
-            else getattr(self._values, method)(*arguments)
-        )
+        if method == "find":
+            return find_entry(lambda: self._values.get(*arguments))
+        return getattr(self._values, method)(*arguments)
+
+    def replicated_writes(self) -> AbstractContextManager[None]:
+        return replicated_writes()
 
 
 class _Client(Client):
@@ -180,5 +207,27 @@ class _AgentStorage:
         return client
 
     def __call__(self, method: str, *arguments: Any) -> Any:
+        if method == "find":
+            return retry_while_starting(lambda: self._find(*arguments))
+        return self._request(method, *arguments)
+
+    @contextmanager
+    def replicated_writes(self) -> Iterator[None]:
+        yield
+        self._request("pass_on")
+
+    def _find(self, key: str) -> Any:
+        try:
+            return self._request("find", key)
+        except AgentProblemError as error:
+            if "may_wait" in error.problem:
+                reason, may_wait = error.problem["reason"], error.problem["may_wait"]
+                raise InitialDataMissing("the entry", reason, may_wait=may_wait) from None
+            if error.status != 400:
+                raise
+        # Agents before release 0.5 do not know the method.
+        return self._request("get", key)
+
+    def _request(self, method: str, *arguments: Any) -> Any:
         request = msgpack.packb([method, *self._options, *arguments])
         return msgpack.unpackb(self._client().exchange(request, "v1", "caches", self._name))

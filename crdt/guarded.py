@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABCMeta
 from collections.abc import Callable, Iterator
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from itertools import islice
 from types import FunctionType
 from typing import Any, TypeVar
@@ -49,7 +49,8 @@ class Guarded:
     def __init__(self, lock: Any) -> None:
         """Use `lock` as the lock.
 
-        It must be a `MutationLock` that also provides `shared` and `read`.
+        It must be a `MutationLock` that also provides `shared`, `read` and, if it is shared,
+        `retry_while_starting`.
         """
         self.lock = lock
         self._opened: dict[tuple[str, type[Replicated]], Any] = {}
@@ -123,6 +124,12 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
     def open_nested(self: Any, key: Any, inner: type[Replicated]) -> Any:
         return self._guarded.twin(kind._open(self, key, inner))  # type: ignore[attr-defined]
 
+    def setdefault(self: Any, *args: Any, **kwargs: Any) -> Any:
+        call = partial(kind.setdefault, self, *args, **kwargs)  # type: ignore[attr-defined]
+        return self._lock.retry_while_starting(call)
+
+    if hasattr(kind, "setdefault"):
+        methods["setdefault"] = wraps(kind.setdefault)(setdefault)
     methods["fork"] = _locked(wraps(kind.fork)(fork))
     if hasattr(kind, "_open"):
         methods["_open"] = open_nested

@@ -134,6 +134,8 @@ class Kernel:
         self.order = KeyIndex(self.shown, self.entries.keys, self._path_steps, self.ends.hide)
         self.replica_of: Callable[[str], str] = lambda name: name
         """Resolves a name to a replica. In a cluster, applications refer to members by name."""
+        self.confirm_absence: Callable[[str | bytes], None] = lambda _: None
+        """Called with a missing key before a default is written. A starting node raises."""
         self.lanes: LaneWriter | None = None
         """In a cluster, the lane in which this replica increments counters."""
         self.joined = 0

@@ -231,12 +231,17 @@ class LWWMap(Replicated, Mapping[Key, Value]):
         """Set the entry at `key` to `default` if it is missing, and return a copy of its value.
 
         This is not atomic across replicas: several can set the entry, and the latest write wins.
+
+        Raises:
+            NodeError: The entry is missing, and the map belongs to a starting node that has not
+                received its cluster's data yet.
         """
         encoded = encode_key(key)
         entry = self._entry(encoded)
         value = latest_value(entry, self.clock)
         if value is DELETED:
             value = normalise(default)
+            self._kernel.confirm_absence(key)
             self._write(self._prefix + encoded, value, self.clock.tick(entry[0][0] if entry else 0))
         return detached(value)
 

@@ -856,7 +856,12 @@ class Store(Kernel):
         return beyond
 
     def fragments(
-        self, keys: Mapping[bytes, tuple[Span, ...]], size: int, *, compared: bool = False
+        self,
+        keys: Mapping[bytes, tuple[Span, ...]],
+        size: int,
+        *,
+        compared: bool = False,
+        is_recent: bool = False,
     ) -> Iterator[tuple[list[bytes], bytes]]:
         """Encode `keys` into messages, and yield each message with the keys it contains.
 
@@ -865,6 +870,8 @@ class Store(Kernel):
             size: The target size of a message in bytes. The keys of a batch share a message even if
                 that exceeds `size`.
             compared: The messages are for a range sync, so batches need not be kept together.
+            is_recent: The keys have just been overwritten, so they cannot expose part of a batch
+                that has been truncated from the log, and do not depend on such batches.
         """
         self.work()
         groups, listed = [[key] for key in keys], dict[bytes, list[Span]]()
@@ -877,7 +884,8 @@ class Store(Kernel):
                 batch_groups, listed = self.batches.group_keys(touched)
                 groups += batch_groups
         index = self.batches
-        always = index.latest() if compared else index.global_dependencies(self.context)
+        truncated = [] if is_recent or compared else index.global_dependencies(self.context)
+        always = index.latest() if compared else truncated
         start, count = 0, 16
         while start < len(groups):
             selected = groups[start : start + count]

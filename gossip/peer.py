@@ -1153,6 +1153,18 @@ class Peer(NamedValues):
         self._replication.request_acks(now)
         self._run_pending_work(now)
 
+    def resend(
+        self, dots: CausalContext, names: Sequence[str], now: int, *, only_congested: bool
+    ) -> list[str]:
+        """Send the updates `dots` reliably to the members `names`, ahead of any bulk transfer.
+
+        Returns:
+            The recipients. With `only_congested`, these are the members that a push would skip.
+        """
+        recipients = self._replication.resend(dots, names, only_congested=only_congested)
+        self._run_pending_work(now)
+        return recipients
+
     def statistics(self) -> Statistics:
         """Return a snapshot of the traffic and protocol counters."""
         return Statistics(

@@ -9,21 +9,24 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any, BinaryIO
 
 import trio
 
+from coterie.crdt.context import Dot
 from coterie.gossip import Member, Peer
+from coterie.node import write_acks
 from coterie.node.config import checked_tags
 from coterie.node.coordination.handles import runtime_of
 from coterie.node.key_derivation import cluster_key
 from coterie.node.node import Node
-from coterie.node.runtime import AnyReader
+from coterie.node.runtime import AnyReader, Runtime
 from coterie.node.secret_file import set_configured_key
 from coterie.node.storage.backup import Restored
 from coterie.node.storage.capacity import build_write_limits
 from coterie.node.storage.disk import Disk
-from coterie.node.threaded.base import ThreadedNodeBase, call_in_node_thread
+from coterie.node.threaded.base import ThreadedNodeBase, call_in_node_thread, run_in_node_thread
 
 
 def peer(node: Node) -> Peer:
@@ -167,6 +170,41 @@ def topics(node: Node) -> tuple[set[str], set[str]]:
 
 
 # Data.
+
+
+def require_initial_data(node: Node | ThreadedNodeBase) -> None:
+    """Raise `InitialDataMissing` if `node` is starting, and a missing entry may still arrive."""
+    runtime: Runtime = runtime_of(node)
+    runtime.lock.read(Runtime.require_initial_data, runtime, ("the entry",))
+
+
+def may_wait_for_start(node: ThreadedNodeBase) -> bool:
+    """Return whether the start of `node` began so recently that a call may still wait for it."""
+    return runtime_of(node).may_wait_for_start
+
+
+def has_caught_up(node: ThreadedNodeBase) -> bool:
+    """Return whether `node` is ready apart from shards."""
+    runtime = runtime_of(node)
+    with runtime.lock.held():
+        return runtime.started_peer().has_caught_up
+
+
+def latest_local_dot(node: Node | ThreadedNodeBase) -> Dot:
+    """Return the dot of the latest local write, for a later wait for acknowledgements."""
+    runtime: Runtime = runtime_of(node)
+    dot: Dot = runtime.lock.read(lambda r: write_acks.latest_local_dot(r.active_peer()), runtime)
+    return dot
+
+
+async def wait_for_acks(node: Node, after: Dot, timeout: float) -> None:
+    """Wait up to `timeout` seconds until all alive members have the local writes since `after`."""
+    await write_acks.wait_for_acks(runtime_of(node), after, timeout)
+
+
+def block_for_acks(node: ThreadedNodeBase, after: Dot, timeout: float) -> None:
+    """Block the calling thread like `wait_for_acks`."""
+    run_in_node_thread(node, partial(write_acks.wait_for_acks, runtime_of(node), after, timeout))
 
 
 async def sort_new_keys(node: Node) -> None:

@@ -42,6 +42,7 @@ from coterie.crdt import CrdtError
 from coterie.crdt.locks import RLock, acquire
 from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, DeferredCall, MutationLock
 from coterie.node.errors import ForkedError, NodeClosed, NodeError
+from coterie.node.initial_data import retry_while_starting
 from coterie.node.interrupts import interrupt_safe_contextmanager
 from coterie.node.private_apis import is_owned, protect_weakref_callbacks
 from coterie.node.real_clock import monotonic
@@ -333,6 +334,10 @@ class SharedNodeLock(NodeLock, trio.abc.Instrument):
     ) -> Any:
         """Run a read-only call in a critical section, while holding the mutex."""
         return self.call(NodeLock.read, self, method, value, args, kwargs)
+
+    def retry_while_starting(self, call: Callable[[], R]) -> R:
+        """Return the result of `call`, which may first have to wait for the node's initial data."""
+        return retry_while_starting(call)
 
     def wait_for_node_thread(self) -> bool:
         """Register as a waiter, and wait until the node's thread has acquired the mutex.

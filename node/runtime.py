@@ -49,6 +49,7 @@ from coterie.node.discovery.registry import Services
 from coterie.node.driver import Driver, clock
 from coterie.node.durations import NS
 from coterie.node.errors import NodeClosed, NotStarted, StartError, unwrap_single_exception
+from coterie.node.initial_data import MAX_START_WAIT_SECONDS, InitialDataMissing
 from coterie.node.key_derivation import as_key, cluster_key
 from coterie.node.local_group.group import LocalGroup
 from coterie.node.local_group.recovery import HandOff, recover_orphans
@@ -174,6 +175,7 @@ class Runtime:
         self._original_config = config
         self._exit_stack = AsyncExitStack()
         self._is_stopped = False
+        self._start_began_at = 0
         self._socket: Socket | None = None
         self._group: LocalGroup | None = None
         self._fork_directories: SharedDataDir | None = None
@@ -248,6 +250,7 @@ class Runtime:
         The same task must call `stop` afterwards, even if this method raises.
         """
         self._recover_directory = recover_directory
+        self._start_began_at = self.now()
         with unwrap_single_exception():
             self._exit_stack.callback(self._release_resources)
             self.is_running = True
@@ -431,6 +434,7 @@ class Runtime:
         self._exit_stack.callback(self._stop_requested.set)
         self._nursery.start_soon(self._run)
         peer.store.guard, peer.store.refusal = self.lock.check, ValueClosed
+        peer.store.confirm_absence = lambda key: self.require_initial_data(f"the key {key!r}")
         peer.store.limits = build_write_limits(
             self.config, peer.store, self.disk, peer.shards.replicas.measure
         )
@@ -710,6 +714,18 @@ class Runtime:
         )
 
     # Data.
+
+    @property
+    def may_wait_for_start(self) -> bool:
+        """Whether the start began so recently that a call may still wait for its progress."""
+        return self.now() - self._start_began_at < MAX_START_WAIT_SECONDS * NS
+
+    def require_initial_data(self, subject: str) -> None:
+        """Raise `InitialDataMissing` if the missing entry `subject` may still arrive."""
+        peer = self.started_peer()
+        if peer.lacks_initial_data and not self._is_stopped:
+            reason = peer.readiness.reason
+            raise InitialDataMissing(subject, reason, may_wait=self.may_wait_for_start)
 
     def wake_peer(self) -> None:
         """Pass pending writes to the disk and to the other members immediately."""

@@ -3,6 +3,9 @@
 The request body is a msgpack list: the name of a `ReplicatedCache` method, the cache options `size`
 and `cull`, and the method's arguments. The response is the msgpack-encoded return value. Cached
 bytes are opaque to the agent.
+
+Two further methods serve sessions. `find` is like `get`, but responds with 503 if a missing key may
+still arrive. `pass_on` waits until the other members have the cache's recent writes.
 """
 
 from __future__ import annotations
@@ -11,17 +14,18 @@ from types import NoneType
 from typing import Any
 
 import msgpack
-import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
 from coterie.agent.http.requests.problems import Problem, translate_errors
 from coterie.agent.http.requests.routing import Resource, route
 from coterie.agent.http.requests.schemas import described
+from coterie.crdt.context import Dot
 from coterie.crdt.values import normalise, pack
 from coterie.node import internal_api
 from coterie.node.coordination.replicated_cache import ReplicatedCache
-from coterie.node.errors import SyncTimeout
+from coterie.node.initial_data import InitialDataMissing
+from coterie.node.node import Node
 
 OCTET_STREAM = "application/octet-stream"
 
@@ -29,6 +33,7 @@ KEY, VALUE, TTL, ANY = (str,), (bytes, int), (int, float, NoneType), (object,)
 
 METHODS: dict[str, tuple[tuple[type, ...], ...]] = {
     "get": (KEY,),
+    "find": (KEY,),
     "put": (KEY, VALUE, TTL),
     "add": (KEY, VALUE, TTL),
     "replace": (KEY, ANY, VALUE),
@@ -42,13 +47,17 @@ METHODS: dict[str, tuple[tuple[type, ...], ...]] = {
 """The methods that clients may call, with the allowed types of each argument."""
 
 REPLICATION_TIMEOUT_SECONDS = 3.0
-"""Maximum time that `wait_for_replication` waits for earlier writes to reach the other members."""
-
-MEMBER_POLL_SECONDS = 0.1
-"""Interval at which `wait_for_replication` recounts the live members while it waits."""
+"""Maximum time that `pass_on` waits for earlier writes to reach the other members."""
 
 
 class CacheRoutes(Resource):
+    def __init__(self, node: Node) -> None:
+        super().__init__(node)
+        self._unconfirmed: dict[str, tuple[Dot, Dot]] = {}
+        """For each cache with writes that no `pass_on` has waited for, the dot before the first of
+        these writes and the dot of the last.
+        """
+
     @route("POST /v1/caches/{name:text}", "write", "name")
     @described(body={}, body_media_type=OCTET_STREAM, media_type=OCTET_STREAM)
     async def call(self, request: Request) -> Response:
@@ -59,22 +68,37 @@ class CacheRoutes(Resource):
         name = f"agent {request.path_params['name']}"
         await internal_api.sort_new_keys(self.node)
         with translate_errors():
-            if method == "pass_on":
-                await self._wait_for_replication()
-                return Response(pack(None), media_type=OCTET_STREAM)
             cache = ReplicatedCache(lambda: self.node, name, size, cull)
-            result = getattr(cache, method)(*arguments)
+            if method == "pass_on":
+                await self._wait_for_replication(name)
+                result = None
+            elif method in ("get", "find"):
+                result = cache.get(*arguments)
+                if result is None and method == "find":
+                    self._confirm_absence()
+            else:
+                before = internal_api.latest_local_dot(self.node)
+                result = getattr(cache, method)(*arguments)
+                if (last := internal_api.latest_local_dot(self.node)) != before:
+                    self._unconfirmed[name] = self._unconfirmed.get(name, (before,))[0], last
         return Response(pack(normalise(result)), media_type=OCTET_STREAM)
 
-    async def _wait_for_replication(self) -> None:
-        with trio.move_on_after(REPLICATION_TIMEOUT_SECONDS):
-            while True:
-                alive = sum(member.state == "alive" for member in self.node.members())
-                try:
-                    await self.node.sync(acks=max(1, alive), timeout=MEMBER_POLL_SECONDS)
-                except SyncTimeout:
-                    continue
-                return
+    def _confirm_absence(self) -> None:
+        # The client does the waiting, because only the client knows whether it may block.
+        try:
+            internal_api.require_initial_data(self.node)
+        except InitialDataMissing as error:
+            raise Problem(503, str(error), reason=error.why, may_wait=error.may_wait) from None
+
+    async def _wait_for_replication(self, name: str) -> None:
+        if name not in self._unconfirmed:
+            return
+        after, covered = self._unconfirmed[name]
+        await internal_api.wait_for_acks(self.node, after, REPLICATION_TIMEOUT_SECONDS)
+        # Other clients may have written or finished waiting in the meantime.
+        after, last = self._unconfirmed.pop(name, (after, covered))
+        if last != covered:
+            self._unconfirmed[name] = max(after, covered), last
 
 
 def _parse_call(body: bytes) -> tuple[str, int, int, list[Any]]:

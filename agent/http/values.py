@@ -42,6 +42,7 @@ from coterie.crdt.schema import TYPES as CRDT_TYPES
 from coterie.crdt.store import DROP_SLICE_LEAVES, INTERNAL
 from coterie.node import internal_api
 from coterie.node.errors import SyncTimeout
+from coterie.node.initial_data import InitialDataMissing
 from coterie.node.node import Node
 
 DEFAULT_ACK_TIMEOUT_SECONDS = 5.0
@@ -146,7 +147,12 @@ class Values(Resource):
 
         async def execute() -> Mapping[str, Any] | None:
             publish, name = await self.idempotency_cache.publisher(request), path_name(request)
-            check_preconditions(request, read, lambda: type_of(self.node, name) is not None)
+            check_preconditions(
+                request,
+                read,
+                lambda: type_of(self.node, name) is not None,
+                partial(confirm_absence, self.node),
+            )
             with translate_errors(not_found):
                 for change, next_change in pairwise(chain(changes, [None])):
                     assert change is not None, "only the final lookahead is None"
@@ -181,6 +187,14 @@ class Values(Resource):
         if "return=minimal" in preferences:
             return Response(status_code=204, headers={"Preference-Applied": "return=minimal"})
         return json_response(written or content() or {}) if respond is None else respond()
+
+
+def confirm_absence(node: Node) -> None:
+    """Raise a 503 `Problem` if `node` is starting, and a missing entry may still arrive."""
+    try:
+        internal_api.require_initial_data(node)
+    except InitialDataMissing as error:
+        raise Problem(503, str(error)) from None
 
 
 def type_of(node: Node, name: str) -> type[Replicated] | None:

@@ -50,6 +50,7 @@ from .pull_client import PullClient
 from .pull_server import PullServer
 from .range_sync_client import RangeSyncClient
 from .range_sync_server import RangeSyncServer
+from .resend import resend_updates
 from .stability import Stability
 
 CONTEXT_HASH_BYTES = 6
@@ -447,6 +448,18 @@ class Replication:
                 request = encode(Pull(0, 1, self._store.summary()))
                 self._transport.send(member, request, key="context request")
         self._transport.flush(now)
+
+    def resend(
+        self, dots: CausalContext, names: Collection[str], *, only_congested: bool
+    ) -> list[str]:
+        """Queue the updates `dots` for the members `names`, and return the recipients."""
+        recipients = []
+        for name in names:
+            member = self._membership.get(name)
+            if member is not None and (not only_congested or self._transport.is_congested(name)):
+                resend_updates(self._store, self._outbox, member, dots)
+                recipients.append(name)
+        return recipients
 
     def forget(self, name: str) -> None:
         """Discard all state about a member that is gone or has restarted."""

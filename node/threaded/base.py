@@ -5,7 +5,7 @@ They run in the calling thread and access the node's memory while holding its lo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from functools import wraps
@@ -270,6 +270,11 @@ def try_broadcast(node: Node, topic: str, payload: Any) -> bool:
 def call_in_node_thread(node: ThreadedNodeBase, function: Callable[[Node], None]) -> None:
     """Call `function` in the node's thread, with the underlying `Node`."""
     node._require_thread().call(function, node._node)
+
+
+def run_in_node_thread(node: ThreadedNodeBase, function: Callable[[], Awaitable[None]]) -> None:
+    """Run the async `function` in the node's thread, and block until it returns."""
+    node._require_thread().submit(function).result()
 
 
 def listen(

@@ -88,9 +88,7 @@ def test_timeouts_names_and_threshold_are_honored(node):
 
 def test_writes_wait_for_replication_only_when_configured(monkeypatch):
     passed = []
-    monkeypatch.setattr(
-        "coterie.adapters.shared_values.wait_for_replication", lambda: passed.append(1)
-    )
+    monkeypatch.setattr("coterie.node.internal_api.block_for_acks", lambda *_: passed.append(1))
     for cache, each in ((CoterieCache("waits", wait=True), 1), (CoterieCache("does not"), 0)):
         for write, *arguments in (
             ("set", "a", 1), ("add", "b", 1), ("inc", "a"), ("dec", "new"), ("delete", "a"),

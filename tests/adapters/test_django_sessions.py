@@ -99,7 +99,7 @@ def test_logout_during_partition_is_final(store, node, monkeypatch):
         node.sync(acks="all", timeout=20)
         other.block([node.address])
         session.delete()
-        monkeypatch.setattr(django_sessions, "shared_node", lambda: other)
+        monkeypatch.setattr(django_sessions, "started_node", lambda: other)
         theirs = store(session.session_key)
         theirs["a"] = 2
         theirs.save()

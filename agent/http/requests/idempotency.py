@@ -216,7 +216,10 @@ def with_etag(request: Request, response: Response) -> Response:
 
 
 def check_preconditions(
-    request: Request, read: Callable[[], Response], exists: Callable[[], bool] = lambda: True
+    request: Request,
+    read: Callable[[], Response],
+    exists: Callable[[], bool],
+    confirm_absence: Callable[[], None],
 ) -> None:
     """Evaluate ``If-Match`` and ``If-None-Match``, and raise a 412 `Problem` if either fails.
 
@@ -225,6 +228,8 @@ def check_preconditions(
         read: Returns the current representation, or raises a 404 `Problem`.
         exists: Returns whether the name is in use. `read` cannot determine this, because an unused
             name reads as an empty value and has an ETag.
+        confirm_absence: Raises if a target that was not found may still arrive. The outcome of both
+            conditions is then unknown.
     """
     if_match, if_none_match = (request.headers.get(name) for name in ("if-match", "if-none-match"))
     if if_match is None and if_none_match is None:
@@ -241,6 +246,8 @@ def check_preconditions(
         # A streamed response has no ETag.
         if not isinstance(response, StreamingResponse):
             tag = etag(bytes(response.body))
+    if not found:
+        confirm_absence()
     if if_match is not None and not _matches(if_match, tag, found=found):
         raise Problem(412, "If-Match failed: the value has changed or does not exist")
     if if_none_match is not None and _matches(if_none_match.replace("W/", ""), tag, found=found):

@@ -3,13 +3,15 @@
 import asyncio
 import sys
 import time
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
 from coterie import AsyncioNode, BlockingNode
 from coterie.adapters import shared_node, use
-from coterie.adapters.shared_node import _Shared, wait_for_replication
+from coterie.adapters.shared_node import _Shared, replicated_writes
+from coterie.gossip import Peer
 from coterie.node import SyncTimeout
 from tests.node.test_node import config
 
@@ -61,16 +63,16 @@ def test_asyncio_node_times_out_with_frozen_clocks():
 
 @pytest.mark.usefixtures("frozen")
 def test_adapters_time_out_with_frozen_clocks(monkeypatch):
-    module = sys.modules[wait_for_replication.__module__]
+    module = sys.modules[replicated_writes.__module__]
     monkeypatch.setattr(module, "REPLICATION_TIMEOUT_SECONDS", 0.05)
-    monkeypatch.setattr(module, "MEMBERS_POLL_SECONDS", 0.01)
     with BlockingNode(config("a")) as node:
         use(node)
         try:
             assert shared_node() is node
-            # The duplicate stands for a member that never acknowledges.
-            members = node.members() * 2
-            monkeypatch.setattr(node, "members", lambda: members)
-            wait_for_replication()
+            # The copy stands for a member that never acknowledges.
+            members = (replace(node.members()[0], name="b"),)
+            monkeypatch.setattr(Peer, "members", lambda _: members)
+            with replicated_writes():
+                node.map("m")["k"] = 1
         finally:
             _Shared.node = _Shared.ready = None

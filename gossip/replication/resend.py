@@ -1,0 +1,40 @@
+"""Sends a few updates to a member ahead of the other data that is queued for it.
+
+A push skips a congested member, and a pull returns the newest updates last. Without this shortcut,
+a starting member would receive a new write only at the end of its download.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.context import Span
+from coterie.gossip.member import Claim
+from coterie.gossip.outbox import Outbox
+from coterie.gossip.transport.send_queue import EXPRESS_LANE
+from coterie.gossip.transport.transport import has_transport
+from coterie.gossip.wire.messages import Delta, DeltaEnd, Pull, encode
+
+MAX_RESENT_DOTS = 256
+"""Maximum number of dots to resend, starting with the newest. The member pulls the rest."""
+
+
+def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalContext) -> None:
+    """Queue the keys that `dots` changed for `member`, followed by a request for its context."""
+    newest_first = (
+        (replica, counter)
+        for replica, low, high in reversed([*dots.spans()])
+        for counter in range(high, low - 1, -1)
+    )
+    keys: dict[bytes, tuple[Span, ...]] = {}
+    for replica, counter in reversed([*islice(newest_first, MAX_RESENT_DOTS)]):
+        if (key := store.log.get(replica, {}).get(counter)) is not None:
+            keys[key] = (*keys.get(key, ()), (replica, counter, counter))
+    fragments = store.fragments(keys, outbox.room, is_recent=True)
+    frames = [encode(Delta(0, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
+    frames.append(encode(Pull(0, 1, store.summary())))
+    if has_transport(member):
+        outbox.transport.transfer(member, frames, lane=EXPRESS_LANE)
+    else:
+        outbox.transport.send(member, *frames)
