@@ -235,6 +235,7 @@ async def serve(
     # Subscribe before the node starts, so that the first events are logged too.
     events = node.events()
     internal_api.disable_member_log(node)
+    internal_api.start_without_data(node)
     async with node, trio.open_nursery() as nursery:
         if started is not None:
             started.set()

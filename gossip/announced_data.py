@@ -199,6 +199,13 @@ class AnnouncedData:
                 return True
         return False
 
+    def has_data_of_ready_member(self) -> bool:
+        """Return whether a ready member has announced its data, and all of that data is here."""
+        return any(
+            known.state is not ResponderState.STARTING and not self._is_missing(known.context)
+            for known in self._announcements.values()
+        )
+
     def members_to_poll(self) -> list[str]:
         """Return the members whose next response may end the wait, because their data is here."""
         if not self.wait_reason():

@@ -19,6 +19,8 @@ ComponentName = Literal[
     "rights",
     "admission",
     "quorum",
+    "seeds",
+    "losses",
     "shards",
 ]
 """The name of a component that can defer work to the end of the current `Peer` call."""

@@ -113,6 +113,8 @@ class Inbox:
                 )
         except Dropped as dropped:
             reason = dropped.reason
+            if reason == "unpaired":
+                self._readiness_check.on_unknown_session(now)
             undecrypted = reason in DECRYPT_FAILURE_REASONS
             if not undecrypted or not self._on_decrypt_failure(
                 datagram, reason, source, now, elsewhere

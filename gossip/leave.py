@@ -1,9 +1,13 @@
 """Graceful leave: hands off the member's data, and announces the leave so that it is not a failure.
 
-First the member finds a successor, and waits until another member has its data. Then it transfers
-its counter lanes and rights, stops accepting writes, and waits until these final updates have been
-replicated too. Finally it announces the leave, and notifies members directly until enough of them
-have acknowledged it. Every step has a timeout, so an isolated member still leaves.
+A member that knows of no other member first asks its join addresses, in case a seed has restarted.
+The member then hands off its shards, finds a successor, and waits until another member has its
+data. Then it transfers its counter lanes and rights, stops accepting writes, and waits until these
+final updates have been replicated too. Finally it announces the leave, and notifies members
+directly until enough of them have acknowledged it.
+
+Every step has a short timeout, so an isolated member still leaves. The handoff continues beyond its
+timeout while data would otherwise be lost, and a member that stays is taking it (`handoff.py`).
 
 An ack from a member that is also leaving does not count. Otherwise, when most of a cluster leaves
 at the same time, the remaining members might never be notified.
@@ -12,19 +16,25 @@ at the same time, the remaining members might never be notified.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
-from coterie.crdt import Store
+from coterie.crdt import CausalContext, Store
 
-from .member import Claim, State
+from .handoff import Handoff
+from .member import Claim, State, has_disk
 from .members.reconnect import Reconnect
 from .messaging.broadcasts import Broadcasts
 from .peer_context import PeerContext
 from .probing.prober import Prober
 from .replication.push_pull import Replication
 from .replication.succession import Succession
-from .timing import MILLISECOND
+from .sharding.rebalancing import Rebalancer
+from .timing import MILLISECOND, SECOND
 from .wire.claims import encode_claim
 from .wire.messages import encode_claims
+
+MIN_SHARD_HANDOFF_NS = 3 * SECOND // 2
+"""Minimum time a leaving member allows for handing off its shards."""
 
 NOTIFY_FANOUT = 8
 """Maximum number of members that are notified directly in one round."""
@@ -53,10 +63,14 @@ class Leave:
         prober: Prober,
         broadcasts: Broadcasts,
         succession: Succession,
+        handoff: Handoff,
+        shards: Rebalancer,
         make_final_writes: Callable[[int], bool],
     ) -> None:
         """Store the components. `make_final_writes` returns whether it wrote a handoff record."""
         self._succession = succession
+        self._handoff = handoff
+        self._shards = shards
         self._make_final_writes = make_final_writes
         self._has_handoff_record = False
         self._is_frozen = False
@@ -78,17 +92,159 @@ class Leave:
         attempt.
         """
         self._handover_until = 0
+        self._goal = CausalContext()
+        """The updates that a member that stays must have: those that this member had when the leave
+        began, and later those that it had after its final writes.
+        """
+        self._is_overdue = False
+        """Whether the handoff has continued beyond its timeout."""
+        self._has_begun_plain_handoff = False
         self._pending_probes: dict[int, str] = {}
         self._acknowledged: dict[str, None] = {}
 
     def begin(self, now: int, handover: int = 0) -> None:
-        """Start the leave, waiting up to `handover` ns for another member to have all the data."""
-        timeout = self._timing.leave_timeout
+        """Start the leave. A `handover` in ns replaces the default limits of the handoff."""
         self._handover_until = now + handover
-        announce_by = now + max(handover, timeout // 2)
-        self._timers.set("left", announce_by + timeout - timeout // 2, lambda _: self._done())
-        self._timers.set("handed over", announce_by, self._announce)
+        self._handoff.begin(now, may_extend=not handover)
+        self._goal = self._store.context.copy()
+        has_data = self._goal or self._shards.replicas.has_data()
+        if has_data and not self._membership.others() and self._reconnect.ask_vacant_addresses():
+            # Ask twice, in case a datagram is lost.
+            wait = self._timing.pull_delay
+            self._timers.set("ask", now + wait, self._ask_again)
+            self._timers.set("retry", now + 2 * wait, self._hand_off_shards)
+        else:
+            self._hand_off_shards(now)
+
+    def _ask_again(self, _: int) -> None:
+        self._reconnect.ask_vacant_addresses()
+
+    # The handoff of shards.
+
+    def _hand_off_shards(self, now: int) -> None:
+        self._shards.placement.refresh()
+        if (
+            self._membership.others()
+            or self._shards.placement.awaited()
+            or now < self._handover_until
+        ):
+            deadline = max(self._handover_until, now + MIN_SHARD_HANDOFF_NS)
+            self._timers.set("retry", now + 1, partial(self._check_shards, deadline))
+            self._shards.leave(now, self._hand_off_plain_data)
+        else:
+            self._hand_off_plain_data(now)
+
+    def _check_shards(self, deadline: int, now: int) -> None:
+        """Move on after `deadline`, unless endangered shards are still being taken."""
+        if now >= deadline:
+            if not self._may_shards_be_taken() or not self._handoff.should_continue(now):
+                self._hand_off_plain_data(now)
+                return
+            self._is_overdue = True
+        self._handoff.poll(self._goal, now)
+        at = now + self._timing.pull_delay
+        at = min(at, deadline) if now < deadline else at
+        self._timers.set("retry", at, partial(self._check_shards, deadline))
+
+    def _may_shards_be_taken(self) -> bool:
+        """Return whether shards are endangered, and a member that stays may store shards."""
+        placement = self._shards.placement
+        placement.refresh()
+        # A starting member announces its status only once it has caught up.
+        has_taker = any(
+            taker.name in placement.sites or taker.name not in placement.statuses
+            for taker in self._handoff.takers()
+        )
+        return has_taker and bool(self._shards.endangered())
+
+    # The handoff of replicated data.
+
+    def _hand_off_plain_data(self, now: int) -> None:
+        if self._has_begun_plain_handoff:
+            return
+        self._has_begun_plain_handoff = True
+        self._handoff.on_response = self._hand_off
+        # If no member has responded in all that time, waiting again is futile.
+        is_isolated = self._is_overdue and not self._handoff.has_response
+        wait = 0 if is_isolated else self._timing.leave_timeout // 2
+        self._is_overdue = False
+        self._timers.set("handed over", max(self._handover_until, now + wait), self._on_timeout)
         self._hand_off(now)
+
+    def _on_timeout(self, now: int) -> None:
+        """Announce the leave, unless a member that stays is still receiving the data."""
+        if self._handoff.is_safe(self._goal):
+            self._freeze(now)
+        if not self._handoff.is_safe(self._goal) and self._handoff.should_continue(now):
+            self._is_overdue = True
+            self._timers.set("handed over", now + self._timing.pull_delay, self._on_timeout)
+            self._hand_off(now)
+        else:
+            self._announce(now)
+
+    def _hand_off(self, now: int) -> None:
+        """Advance the handoff, and announce the leave or schedule another attempt."""
+        if self._membership.me.state is not State.ALIVE:
+            return
+        if not self._broadcasts.all_sent:
+            self._timers.set("retry", now + RETRY_INTERVAL_NS, self._hand_off)
+            return
+        alone = not self._membership.others()
+        if not alone and not self._succession.find(now, on_progress=self._hand_off):
+            return
+        replicated = self._is_replicated() and self._handoff.is_safe(self._goal)
+        expects_others = self._reconnect.expects_responses(now) or (
+            not replicated and now < self._handover_until
+        )
+        if (replicated or alone) and not (alone and expects_others):
+            self._freeze(now)
+            if alone or (self._is_replicated() and self._handoff.is_safe(self._goal)):
+                self._announce(now)
+                return
+        self._replication.request_acks(now)
+        if not self._handoff.is_safe(self._goal):
+            self._handoff.poll(self._goal, now)
+        delay = self._timing.pull_delay
+        if self._is_frozen:
+            delay, self._backoff = self._backoff, min(delay, 2 * self._backoff)
+        self._timers.set("retry", now + delay, self._hand_off)
+
+    def _freeze(self, now: int) -> None:
+        """Make the final writes and reject all later writes, which would never be replicated."""
+        if self._is_frozen:
+            return
+        self._is_frozen = True
+        self._succession.stop()
+        self._store.abandon_batch()
+        self._has_handoff_record = self._make_final_writes(now)
+        self._store.frozen = True
+        self._goal = self._store.context.copy()
+        if self._replication.has_unpushed_writes:
+            self._replication.flush(now)
+
+    def _is_replicated(self) -> bool:
+        """Return whether another member has all of this member's data."""
+        context = self._store.context
+        return not context or bool(self._replication.held_by(context))
+
+    # The announcement.
+
+    def _mark_as_left(self, now: int) -> None:
+        """Report any data that no other member has, and change this member's claim to left."""
+        self._freeze(now)
+        is_unique = self._handoff.has_unique_data(self._goal) or self._shards.has_unique_entries()
+        is_lost = is_unique and not has_disk(self._membership.me.extensions)
+        has_takers = bool(self._handoff.takers())
+        if is_lost:
+            is_last = not has_takers and not self._membership.failed()
+            self._warnings.warn("last copy" if is_last else "data lost", now)
+        elif is_unique:
+            self._warnings.warn("last holder", now)
+        has_unsent = self._has_handoff_record and not self._replication.is_held_by_all(now)
+        self._membership.leave(has_unsent=has_unsent, has_lost_data=is_lost and has_takers)
+        is_isolated = self._is_overdue and not self._handoff.has_response
+        wait = RETRY_INTERVAL_NS if is_isolated else self._timing.leave_timeout // 2
+        self._timers.set("left", now + wait, lambda _: self._done())
 
     def on_ack(self, sequence: int, now: int) -> None:
         """Count an `Ack` if it responds to a probe that announced the leave."""
@@ -109,55 +265,11 @@ class Leave:
         others = self._membership.others()
         return [other for other in others if other.name not in self._acknowledged]
 
-    def _hand_off(self, now: int) -> None:
-        """Advance the handoff, and announce the leave or schedule another attempt."""
-        if not self._broadcasts.all_sent:
-            self._timers.set("retry", now + RETRY_INTERVAL_NS, self._hand_off)
-            return
-        alone = not self._membership.others()
-        if not alone and not self._succession.find(now, on_progress=self._hand_off):
-            return
-        replicated = self._is_replicated()
-        expects_others = self._reconnect.expects_responses(now) or (
-            not replicated and now < self._handover_until
-        )
-        if (replicated or alone) and not (alone and expects_others):
-            self._freeze(now)
-            if alone or self._is_replicated():
-                self._announce(now)
-                return
-        self._replication.request_acks(now)
-        delay = self._timing.pull_delay
-        if self._is_frozen:
-            delay, self._backoff = self._backoff, min(delay, 2 * self._backoff)
-        self._timers.set("retry", now + delay, self._hand_off)
-
-    def _freeze(self, now: int) -> None:
-        """Make the final writes and reject all later writes, which would never be replicated."""
-        if self._is_frozen:
-            return
-        self._is_frozen = True
-        if not self._is_replicated():
-            self._warnings.warn("last holder", now)
-        self._succession.stop()
-        self._store.abandon_batch()
-        self._has_handoff_record = self._make_final_writes(now)
-        self._store.frozen = True
-        if self._replication.has_unpushed_writes:
-            self._replication.flush(now)
-
-    def _is_replicated(self) -> bool:
-        """Return whether another member has all of this member's data."""
-        context = self._store.context
-        return not context or bool(self._replication.held_by(context))
-
     def _announce(self, now: int) -> None:
         """Mark this member as left, and send the claim to members that have not acknowledged it."""
         self._timers.stop("handed over")
         if self._membership.me.state is State.ALIVE:
-            self._freeze(now)
-            has_unsent = self._has_handoff_record and not self._replication.is_held_by_all(now)
-            self._membership.leave(has_unsent=has_unsent)
+            self._mark_as_left(now)
         others = self._unacknowledged()
         staying = {other.name: None for other in others}
         self._pending_probes = {s: n for s, n in self._pending_probes.items() if n in staying}

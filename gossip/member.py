@@ -25,10 +25,13 @@ from functools import lru_cache, partial
 from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
 
-PROTOCOL = 4
+PROTOCOL = 5
 """The newest protocol version this release speaks. A release that adds messages or fields
 increments it. Adjacent versions interoperate, because members ignore unknown messages and fields.
 """
+
+HANDOFF_PROTOCOL = 5
+"""The first protocol version in which a leaving member can ask another member whether it stays."""
 
 TRANSPORT_PROTOCOL = 4
 """The first protocol version with the congestion-controlled transport."""
@@ -161,6 +164,15 @@ UNSENT = b"u"
 def has_unsent(extensions: bytes) -> bool:
     """Return whether the member left with data another member may be missing."""
     return extensions.endswith(encode_session_key(public_key(extensions)) + UNSENT)
+
+
+LOST = b"l"
+"""Follows the public key if the member left without a data directory, and data was lost."""
+
+
+def has_lost_data(extensions: bytes) -> bool:
+    """Return whether the member left with data that no remaining member had."""
+    return extensions.endswith(encode_session_key(public_key(extensions)) + LOST)
 
 
 @lru_cache(MEMBER_CACHE_SIZE)

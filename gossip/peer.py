@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from random import Random
 from typing import Any, TypeVar
 
@@ -55,12 +54,14 @@ from .effects import (
 from .encryption.key_rotation import KeyRotation
 from .encryption.keyring_sync import KeyringSync
 from .encryption.secure_channel import SecureChannel
+from .handoff import Handoff
 from .hooks import ComponentName, PeerHooks, PendingWork
 from .identity import Identity, member_id
 from .identity_changes import IdentityChanges
 from .inbox import Inbox
 from .internal_maps import InternalMaps
 from .leave import Leave
+from .losses import Losses
 from .member import (
     DURABLE_FLAG,
     REPLICA_BYTES,
@@ -71,7 +72,7 @@ from .member import (
     State,
     encode_second_address,
     encode_session_key,
-    has_disk,
+    has_lost_data,
     is_name,
     replica_name,
 )
@@ -81,9 +82,11 @@ from .members.dissemination import Dissemination
 from .members.membership import Membership
 from .members.quorum import ExpectedMembers, Quorum
 from .members.reconnect import Reconnect, WellKnownPorts
+from .members.seed_watch import SeedWatch
 from .members.suspicion import Case
 from .members.tag_sync import TagSync, encode_tags
 from .messaging.api import Messaging
+from .missing_members import MissingMembers
 from .operator_warnings import OperatorWarnings
 from .outbox import Outbox
 from .peer_context import PeerContext
@@ -103,6 +106,7 @@ from .replication.push_pull import Replication
 from .replication.restore import BackupRestore
 from .replication.rights_recovery import RightsRecovery
 from .replication.succession import Succession
+from .roster import Roster
 from .sharding.announcements import Announcements
 from .sharding.coordinator import ShardCoordinator
 from .sharding.erasure import ShardEraser
@@ -114,14 +118,11 @@ from .sharding.requests import ShardRequests
 from .sharding.snapshots import SnapshotRequests
 from .statistics import Histogram, Statistics
 from .timers import Timers
-from .timing import SECOND, Timing
+from .timing import Timing
 from .wire.query_filter import Where
 from .wire.version_1 import Version1
 
 T = TypeVar("T", bound=Replicated)
-
-MIN_SHARD_HANDOFF_NS = 3 * SECOND // 2
-"""Minimum time a leaving member allows for handing off its shards."""
 
 
 class Peer(NamedValues):
@@ -168,6 +169,8 @@ class Peer(NamedValues):
         phase: "new", "running", "leaving" or "left".
         on_write: Called after each local write, so the driver can schedule a `wake`.
         store: The replicated data.
+        roster: Answers who belongs to the cluster.
+        losses: The members with which data was lost recently.
 
     Raises:
         ValueError: `name` is invalid, or `tags` exceeds the size limits.
@@ -257,6 +260,8 @@ class Peer(NamedValues):
             ("admission", self._readiness_check.settle),
             ("quorum", self._quorum.update),
             ("shards", self.shards.run_pending),
+            ("seeds", self._seed_watch.run_pending),
+            ("losses", self.losses.run_pending),
         )
         """The deferred work of each component, in execution order."""
 
@@ -366,6 +371,7 @@ class Peer(NamedValues):
         self.keys = KeyringSync(shared, self._channel, self._persistence.keep_keyring)
         self._key_rotation = KeyRotation(shared, self._channel)
         self._reconnect = Reconnect(shared, self._version_1, common_ports)
+        self._seed_watch = SeedWatch(shared, self._reconnect)
         self._anti_entropy = AntiEntropy(shared)
         self._dissemination = Dissemination(shared)
         self._messaging = Messaging(shared)
@@ -388,6 +394,7 @@ class Peer(NamedValues):
         self._maps = maps = InternalMaps(store)
         self._absences = Absences(shared, maps, self._clock, self._persistence)
         self._failure_notices = FailureNotices(shared, store, maps, self._clock)
+        self.losses = Losses(shared, store, maps)
         self._replication = Replication(
             shared,
             store,
@@ -429,11 +436,18 @@ class Peer(NamedValues):
         self.quotas = QuotaGrants(shared, store, expected, uptime)
         self.shares = ExactRateLimits(shared, store, self.quotas)
         self.services = ServiceCatalog(shared, store, maps, keep=self._persistence.keep_failure)
+        self.roster = Roster(
+            shared, self._quorum, self._absences, self._failure_notices, self.services
+        )
 
     def _init_sharding(self) -> None:
         shared, store, persistence = self._shared, self.store, self._persistence
         announcements = Announcements(
-            shared, self._maps, lambda: self._quorum.view.missing, self.keys.has_expelled
+            shared,
+            self._maps,
+            lambda: self._quorum.view.missing,
+            self._absences.awaited,
+            self.keys.has_expelled,
         )
         placement = Placement(shared, announcements)
         requests = ShardRequests(shared, placement, self._rpc, self._drops)
@@ -441,7 +455,9 @@ class Peer(NamedValues):
             store.replica, store.clock, persistence.keep_shard if persistence.durable else None
         )
         replicas.load(persistence.take_shards())
-        self.shards = Rebalancer(shared, placement, replicas, requests, self._clock)
+        self.shards = Rebalancer(
+            shared, placement, replicas, requests, self._clock, self.losses.report
+        )
         self.sharded = ShardCoordinator(
             shared, self.shards, requests, store, self._clock, self._after_persist
         )
@@ -466,12 +482,21 @@ class Peer(NamedValues):
 
     def _init_join_and_leave(self, min_members: int, *, spare_names: bool) -> None:
         shared, store = self._shared, self.store
+        self._missing_members = MissingMembers(
+            shared,
+            rpc=self._rpc,
+            quorum=self._quorum,
+            persistence=self._persistence,
+            awaited_by_shards=self.shards.placement.awaited,
+            drops=self._drops,
+        )
         self._readiness_check = ReadinessCheck(
             shared,
             store=store,
             replication=self._replication,
             reconnect=self._reconnect,
             lanes=self._lanes,
+            missing_members=self._missing_members,
             persistence=self._persistence,
             probe_relays=self._prober.unreached,
             min_members=min_members,
@@ -485,6 +510,8 @@ class Peer(NamedValues):
             prober=self._prober,
             broadcasts=self._broadcasts,
             succession=self._succession,
+            handoff=Handoff(shared, store, self._replication, self._rpc),
+            shards=self.shards,
             make_final_writes=self._make_final_writes,
         )
 
@@ -567,7 +594,14 @@ class Peer(NamedValues):
 
     # Methods for the driver.
 
-    def start(self, now: int, join: Sequence[Address] = (), *, alone: bool | None = None) -> None:
+    def start(
+        self,
+        now: int,
+        join: Sequence[Address] = (),
+        *,
+        alone: bool | None = None,
+        has_fixed_port: bool = False,
+    ) -> None:
         """Start the protocol, and send join requests until a member responds.
 
         Args:
@@ -576,6 +610,8 @@ class Peer(NamedValues):
             alone: False means that more seed addresses are still being resolved, so the member
                 waits for them before it becomes ready. True means no other member runs on this
                 host, so the member does not wait for members that previously ran here.
+            has_fixed_port: Other members may have this member's address as a join address. Without
+                stored state, the member then waits briefly for them before it becomes ready.
         """
         assert self.phase == "new", "a peer can only be started once"
         self.phase = "running"
@@ -588,11 +624,10 @@ class Peer(NamedValues):
         self._absences.start()
         # This also reads the counter lane records, which readiness depends on.
         self.presences.refresh()
-        self._readiness_check.start(now, is_open=alone is False)
+        may_be_seed = has_fixed_port and self._persistence.is_first_run
+        self._readiness_check.start(now, is_open=alone is False, may_be_seed=may_be_seed)
         self._work.add("quorum")
-        if self._membership.restored_claims:
-            until = now + self._timing.reap_after
-            self._timers.set("recalled", until, lambda _: self._forget_restored_claims())
+        self._missing_members.start(now)
         self.services.start(now, self._persistence.failures())
         self._key_rotation.start(now)
         if self.keys.is_secret_outdated:
@@ -767,13 +802,14 @@ class Peer(NamedValues):
     def leave(self, now: int, *, handover: int = 0) -> None:
         """Begin a graceful leave.
 
-        `phase` becomes "left" once enough members have acknowledged the leave, or when
-        `Timing.leave_timeout` expires. The driver must keep driving the peer until then.
+        `phase` becomes "left" once the data is handed off and enough members have acknowledged the
+        leave, or after a timeout. The driver must keep driving the peer until then.
 
         Args:
             now: The current time.
             handover: Maximum time to wait for another member to have all of this member's data, in
-                nanoseconds.
+                nanoseconds. With 0, the member waits for up to 25 s, but only while a member that
+                stays is receiving data that would otherwise be lost.
         """
         if self.phase != "running":
             return
@@ -785,13 +821,7 @@ class Peer(NamedValues):
         self._lanes.stop_acquiring(now)
         self._entry_expiry.correct_writes(now)
         self._replication.name_expiry.correct_writes()
-        # Hand off the shards first. The leave itself gets the time that remains.
-        until = now + handover
-        self.shards.leave(
-            now,
-            max(until, now + MIN_SHARD_HANDOFF_NS),
-            lambda now: self._leave.begin(now, max(0, until - now)),
-        )
+        self._leave.begin(now, handover)
         self._run_pending_work(now)
 
     def _needs_successor(self) -> bool:
@@ -826,7 +856,7 @@ class Peer(NamedValues):
 
     def awaited(self) -> list[str]:
         """Return the names of the absent members for which tombstones are kept."""
-        return sorted({*self._absences.awaited(), *self._failure_notices.unlisted()})
+        return self.roster.awaited()
 
     def whole_state(self) -> BackupRestore:
         """Return a helper that merges a full state from a backup into the store."""
@@ -892,21 +922,24 @@ class Peer(NamedValues):
         bounded-counter rights. A member that is expected but no longer listed stops counting toward
         the quorum. An unknown name is accepted as long as some rights have no owner, and this
         member then takes those rights. Shards stop waiting for `name`, even if it has left already,
-        and the failure notice of an unlisted member is removed.
+        and the failure notice of an unlisted member is removed. So is a report of lost data.
 
         Args:
             name: The member to remove.
             now: The current time.
-            told: The request was made on another member, which takes the unowned rights.
+            told: The request was made on another member, which takes the rights.
 
         Returns:
             Whether any of these cases applied to `name`.
         """
         if self.phase != "running":
             return False
-        gone = self._membership.get(name)
+        gone = self._membership.last_claim(name)
+        # The claim that an earlier run saw may be about an outdated process.
+        if gone is not None and gone.state.running:
+            gone = self._membership.get(name)
         known = self._membership.force_leave(name, now)
-        if known and gone is not None:
+        if known and gone is not None and not told:
             self._rights.take_from(gone)
         if self._membership.get(name) is None:
             known = self._quorum.expects(name)
@@ -922,6 +955,8 @@ class Peer(NamedValues):
         if not told and name != self.name:
             known |= self.shards.placement.announcements.give_up(name)
             known |= self._failure_notices.give_up(name)
+        if not told:
+            known |= self.losses.dismiss(name)
         self._run_pending_work(now)
         return known
 
@@ -967,8 +1002,7 @@ class Peer(NamedValues):
 
     def left_with_data(self) -> list[str]:
         """Return the names of members that have left and may still have data on disk."""
-        claims = (*self._membership.claims(), *self._membership.restored_claims.values())
-        return [c.name for c in claims if c.state is State.LEFT and has_disk(c.extensions)]
+        return self.roster.left_with_data()
 
     def count_others(self) -> tuple[int, int]:
         """Return the number of other known members, and how many of them have not left."""
@@ -976,34 +1010,19 @@ class Peer(NamedValues):
 
     def running(self) -> list[str]:
         """Return the names of the other members that are alive or suspect."""
-        return [claim.name for claim in self._membership.others()]
+        return self.roster.running()
 
     def count_states(self) -> Counter[str]:
         """Return the number of members in each state, including this member and absent members."""
-        states = Counter(claim.state.name.lower() for claim in self._membership.claims())
-        return states + Counter(failed=len(self.absent()))
+        return self.roster.count_states()
 
     def absent(self) -> tuple[Member, ...]:
-        """Return the members known from the previous run that have not responded since the restart.
-
-        They are not in the member table, but the application sees them as failed. The result only
-        includes members that count toward the quorum or still have registered services, and it is
-        empty until this member is ready.
-        """
-        if not self.has_caught_up:
-            return ()
-        listed = {member.name for member in self.services.lost()}
-        absent = [
-            claim
-            for claim in self._membership.absent()
-            if claim.name in listed or self._quorum.expects(claim.name)
-        ]
-        return tuple(replace(self._membership.to_member(claim), state="failed") for claim in absent)
+        """Return the members that are not in the table, but that the application sees as failed."""
+        return self.roster.absent()
 
     def failed(self) -> list[str]:
         """Return the names of the failed members, including absent members."""
-        absent = [member.name for member in self.absent()]
-        return [claim.name for claim in self._membership.failed()] + absent
+        return self.roster.failed()
 
     def member(self, name: str) -> Member | None:
         """Return the member called `name`, or None if it is unknown."""
@@ -1041,7 +1060,11 @@ class Peer(NamedValues):
     @property
     def lacks_initial_data(self) -> bool:
         """Whether this member is starting, and may read existing replicated data as absent."""
-        return not self.has_caught_up
+        return self._readiness_check.lacks_initial_data()
+
+    def assume_new_cluster(self) -> None:
+        """Record that the whole cluster is starting without data, so there is none to wait for."""
+        self._readiness_check.assume_new_cluster()
 
     @property
     def quorum(self) -> QuorumView:
@@ -1373,13 +1396,6 @@ class Peer(NamedValues):
         self._prober.forget(name)
         self.keys.forget(name)
 
-    def _forget_restored_claims(self) -> None:
-        """Discard the previous run's claims about members that have not been seen since."""
-        for claim in self._membership.restored_claims.values():
-            if claim.state is State.LEFT:
-                self._persistence.forget(claim.name)
-        self._membership.restored_claims = {}
-
 
 class _HookDispatcher(PeerHooks):
     """Forwards each hook call to the components of the peer that depend on it."""
@@ -1408,6 +1424,8 @@ class _HookDispatcher(PeerHooks):
         if isinstance(event, MemberRecovered | MemberSuspected):
             # If the member was failed, the log may have been truncated without it.
             peer.store.batches.relist_truncated()
+        if isinstance(event, MemberSuspected | MemberFailed | MemberLeft):
+            peer._seed_watch.on_member_lost(name)
         if isinstance(event, MemberJoined | MemberFailed | MemberLeft):
             peer._forget_epoch(name)
 
@@ -1416,6 +1434,8 @@ class _HookDispatcher(PeerHooks):
         self._peer._absences.member_changed(gone.name)
         self._peer._failure_notices.member_changed(gone.name)
         self._peer._quorum.forget(gone.name)
+        if has_lost_data(gone.extensions):
+            self._peer.losses.on_announced(gone.name)
 
     def on_departed_member_restarted(self, name: str) -> None:
         self._peer._forget_epoch(name)

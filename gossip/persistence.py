@@ -219,6 +219,11 @@ class Persistence:
         """Whether persistence is enabled."""
         return self._durable
 
+    @property
+    def is_first_run(self) -> bool:
+        """Whether no previous run has left any state."""
+        return _EPOCH not in self._recovered
+
     def take_shards(self) -> dict[bytes, bytes]:
         """Remove and return the recovered shard records."""
         prefix_size, rest, found = len(_SHARD), dict[bytes, bytes](), dict[bytes, bytes]()

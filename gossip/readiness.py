@@ -13,6 +13,10 @@ until every seed address has responded or been silent for `JOIN_TIMEOUT_NS`. In 
 may be the first member of the cluster. When a member stops waiting, it releases the members it
 admitted in the meantime.
 
+A member with a fixed port and no stored state may be a restarted seed, which cannot contact its
+cluster. Such a member waits for at least `SEED_WAIT_NS`, so that the cluster can find it
+(`members/seed_watch.py`). So do the members that it admits in the meantime.
+
 A seed does not count as silent if it has a different secret, an incompatible version or this
 member's name. A rollout with a wrong setting therefore stops at the first member.
 
@@ -39,6 +43,7 @@ from .announced_data import AnnouncedData
 from .effects import Readiness
 from .member import ALIVE, LEFT, MEMBER_CACHE_SIZE, Address, Claim, Recipient
 from .members.reconnect import JOIN_TIMEOUT_NS, Reconnect
+from .missing_members import MissingMembers
 from .peer_context import PeerContext
 from .persistence import Persistence
 from .replication.lanes import Lanes
@@ -56,6 +61,16 @@ from .wire.messages import (
     ResponderState,
     encode_claims,
 )
+
+SEED_WAIT_NS = 3 * SECOND // 2
+"""How long a possible seed waits for a cluster to find it. It is also the time after which a member
+that has reached no other member stops assuming that there is data to receive.
+"""
+
+UNKNOWN_SESSION_WAIT_NS = 3 * SECOND
+"""How long a possible seed keeps waiting after a datagram for the previous process at its address.
+The sender will soon suspect that process, and then send a join request.
+"""
 
 MAX_CLAIMS_PER_RELEASE = 4
 """Maximum number of claims sent with the admission that releases a waiting member. This many
@@ -106,7 +121,8 @@ class AdmissionStatus(IntEnum):
 
 _ADMITTED_STATUSES = (AdmissionStatus.ADMITTED, AdmissionStatus.ADMITTED_EARLY)
 
-_RESPONDER_STATES = {int(state): state for state in ResponderState}
+_RESPONDER_STATES = {int(s): s for s in (ResponderState.UNREPORTED, ResponderState.READY)}
+"""The states that do not count as `ResponderState.STARTING`."""
 
 _REASONS = {
     AdmissionStatus.UNKNOWN: "{} does not know this member yet",
@@ -139,6 +155,7 @@ class ReadinessCheck:
         replication: Replication,
         reconnect: Reconnect,
         lanes: Lanes,
+        missing_members: MissingMembers,
         persistence: Persistence,
         probe_relays: Mapping[str, str],
         min_members: int,
@@ -162,6 +179,7 @@ class ReadinessCheck:
         self._reconnect = reconnect
         self._warnings = shared.warnings
         self._lanes = lanes
+        self._missing_members = missing_members
         self._renames_on_conflict = renames_on_conflict
         self._persistence = persistence
         self._probe_relays = probe_relays
@@ -186,6 +204,13 @@ class ReadinessCheck:
         seed has rejected this member.
         """
         self._rejection_reason = ""
+        self._seed_wait_until = 0
+        """The wait also lasts until this time, in case a cluster has yet to find its seed."""
+        self._is_possible_seed = False
+        """Whether this member is a possible seed, and `_seed_wait_until` has not passed."""
+        self._expects_contact = True
+        """Whether this member has just started, so that silence does not mean that it is alone."""
+        self._has_initial_data = False
         self._started_at = 0
         self._has_seeds = False
         self._poll_interval = POLL_INTERVAL_NS
@@ -194,12 +219,55 @@ class ReadinessCheck:
         self._contexts: dict[bytes, CausalContext] = {}
         """Received causal contexts by hash. Most members have the same context."""
 
-    def start(self, now: int, *, is_open: bool) -> None:
-        """Start requesting admission. `is_open` means that more seeds are still being resolved."""
-        self._started_at = now
+    def start(self, now: int, *, is_open: bool, may_be_seed: bool) -> None:
+        """Start requesting admission.
+
+        Args:
+            is_open: More seeds are still being resolved.
+            may_be_seed: This member may be the restarted seed of a running cluster.
+        """
+        self._started_at, self._is_possible_seed = now, may_be_seed
+        self._wait_for_seed(now + SEED_WAIT_NS * may_be_seed, now)
         self._wait_until = now + JOIN_TIMEOUT_NS if is_open else now
         self._has_seeds = is_open or bool(self._reconnect.awaited_addresses(now))
         self._retry(now)
+
+    def _wait_for_seed(self, until: int, now: int) -> None:
+        self._seed_wait_until = max(self._seed_wait_until, until)
+        at = max(self._seed_wait_until, self._started_at + SEED_WAIT_NS)
+        if at > now:
+            self._expects_contact = True
+            self._timers.set("seed wait", at, self._end_seed_wait)
+
+    def _end_seed_wait(self, now: int) -> None:
+        self._expects_contact = self._is_possible_seed = False
+        self._evaluate(now)
+
+    def on_unknown_session(self, now: int) -> None:
+        """Extend the wait of a possible seed, because a member is sending to its predecessor."""
+        if self._is_possible_seed:
+            limit = self._started_at + JOIN_TIMEOUT_NS
+            self._wait_for_seed(min(now + UNKNOWN_SESSION_WAIT_NS, limit), now)
+
+    def assume_new_cluster(self) -> None:
+        """Record that no data exists yet, so that this member cannot lack any."""
+        self._has_initial_data = True
+
+    def lacks_initial_data(self) -> bool:
+        """Return whether data that existed before this member started may still be on its way.
+
+        Unlike readiness, this does not depend on `min_members`, on silent seeds or on the readiness
+        of other members.
+        """
+        if self._has_initial_data or self._shared.readiness.ready:
+            return False
+        if self._announced.wait_reason():
+            return True
+        # From now on, announcements can only add the latest writes.
+        self._has_initial_data = self._announced.has_data_of_ready_member()
+        if self._has_initial_data:
+            return False
+        return bool(self._pending()) or (self._is_waiting and self._expects_contact)
 
     def on_addresses(self, now: int, *, is_open: bool) -> None:
         """Re-evaluate readiness after the seed addresses have changed."""
@@ -292,6 +360,7 @@ class ReadinessCheck:
             self._store.version,
             self._reconnect.last_join_response,
             self._lanes.is_acquiring,
+            self._missing_members.wait_reason(),
         )
         if known != self._last_checked:
             self._last_checked = known
@@ -404,6 +473,7 @@ class ReadinessCheck:
         self._record_members_seen(len(self._membership) - len(pending))
         awaited = self._wait_reason(now)
         reason = self._pending_reason(pending) or self._announced.wait_reason() or awaited
+        reason = reason or self._missing_members.wait_reason()
         if not reason and self._members_seen < self._min_members:
             reason = (
                 f"it has seen {self._members_seen} of the {self._min_members} members"
@@ -422,6 +492,7 @@ class ReadinessCheck:
             self._warnings.warn("alone", now)
         self._announced.finish()
         self._timers.stop("admission")
+        self._timers.stop("seed wait")
         self._shared.hooks.on_ready()
         self._admitted, self._rejections, self._contexts, self._requested = {}, {}, {}, {}
         self._shared.is_rejected = False
@@ -436,12 +507,14 @@ class ReadinessCheck:
                 if addresses:
                     return f"{addresses[0]} has not answered yet"
                 return "the join addresses are still being resolved"
+            if now < self._seed_wait_until:
+                return "it is waiting briefly for the members of an existing cluster"
             self._end_wait()
         return ""
 
     def _end_wait(self) -> None:
         """Stop waiting, and release the members that were admitted during the wait."""
-        self._is_waiting = False
+        self._is_waiting = self._is_possible_seed = False
         # The released members must also be admitted by the members that ended this wait, and may
         # not know them yet.
         met = [
@@ -506,7 +579,9 @@ class ReadinessCheck:
             requester, epoch = request.requester, request.requester_epoch
             status = self._status_of(self._membership.get(requester), epoch)
             admission = self._build_admission(status, request.known)
-            response = IndirectAdmission._make((requester, epoch, me.name, me.epoch, *admission))
+            # The requester could not fetch the list of missing members through the relay.
+            fields = requester, epoch, me.name, me.epoch, *admission[:-1]
+            response = IndirectAdmission._make(fields)
             self._outbox.send_message(relay, response)
 
     def _status_of(self, known: Claim | None, epoch: int) -> AdmissionStatus:
@@ -526,9 +601,13 @@ class ReadinessCheck:
             return Admission(int(status), held, b"")
         context = b"" if known_hash == held else self._store.summary()
         state = ResponderState.READY if self._shared.readiness.ready else ResponderState.STARTING
+        if self._is_possible_seed:
+            state = ResponderState.POSSIBLE_SEED
         dots = self._announced.awaited()
         awaited = encode(STORE, Fragment({}, dots)) if dots else b""
-        return Admission(int(status), held, context, int(state), awaited)
+        return Admission(
+            int(status), held, context, int(state), awaited, self._missing_members.hash()
+        )
 
     def on_indirect_admission(self, response: IndirectAdmission, relay: str, now: int) -> None:
         """Process the response to an indirect admission request."""
@@ -566,6 +645,9 @@ class ReadinessCheck:
             state = ResponderState.STARTING
         awaited = self._decode_context(admission.awaited) if admission.awaited else None
         self._announced.on_response(known, context, state, awaited, now)
+        self._missing_members.fetch(known, admission.missing, now)
+        if self._is_waiting and admission.state == ResponderState.POSSIBLE_SEED:
+            self._wait_for_seed(self._started_at + SEED_WAIT_NS, now)
         self._set_rejection(sender, None)
         self._admitted[sender] = epoch
         if self._is_waiting and admission.status == AdmissionStatus.ADMITTED:

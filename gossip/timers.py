@@ -41,6 +41,11 @@ class TimerScope:
         if self._timers._live.pop((self._owner, key), None) is not None:
             self._timers._drop_stale()
 
+    def deadline(self, key: Hashable) -> int | None:
+        """Return the time at which the timer `key` fires, or None if it is not set."""
+        timer = self._timers._live.get((self._owner, key))
+        return None if timer is None else timer[0]
+
     def __contains__(self, key: Hashable) -> bool:
         return (self._owner, key) in self._timers._live
 

@@ -321,6 +321,7 @@ CASE_INSENSITIVE = ("profile", "log_format")
 
 DURATION_RANGES = {
     "handover": (0, SECONDS_PER_DAY),
+    "ready_timeout": (0, SECONDS_PER_DAY),
     "horizon": (1, 30 * SECONDS_PER_DAY),
     # After a day, the failed member itself is no longer listed.
     "hide_services_after": (0, SECONDS_PER_DAY),

@@ -115,6 +115,11 @@ def watch_secret_file(node: Node, secret: str | bytes) -> None:
     runtime_of(node).secret_file.secret = secret
 
 
+def start_without_data(node: Node) -> None:
+    """Make the start of `node` return without waiting for the cluster's data."""
+    runtime_of(node).waits_for_data = False
+
+
 def disable_member_log(node: Node) -> None:
     """Stop the node from logging membership events, because the caller logs them."""
     runtime_of(node).logs_members = False

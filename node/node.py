@@ -25,6 +25,7 @@ from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.mutation_lock import mutator
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip.effects import Readiness
+from coterie.gossip.roster import AckCount, Acks
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.gossip.sharding.rebalancing import ShardsView
 from coterie.node.batches import Batch
@@ -140,7 +141,8 @@ class Node(TypedValues):
     async def leave(self) -> None:
         """Leave the cluster gracefully.
 
-        Returns once enough members have acknowledged the leave, or after a bounded time.
+        Returns once the data is handed off and enough members have acknowledged the leave, or after
+        a bounded time; see the setting `handover`.
         """
         await self._runtime.leave()
 
@@ -425,7 +427,7 @@ class Node(TypedValues):
         If the member is actually alive, it refutes this. A member that is not in the member table
         can also be named, if it is still expected or if some bounded-counter rights have no owner.
         Shards stop waiting for the member, even if it has left already. The sharded entries that
-        only this member had are then absent.
+        only this member had are then absent. A report that data was lost with `name` is dismissed.
 
         Raises:
             ValueError: `name` is not such a member.
@@ -642,8 +644,7 @@ class Node(TypedValues):
         Args:
             acks: How many members must have the writes, including this one. "all" means every live
                 member, and also waits for this node to be ready, apart from shards. "majority"
-                means more than half of the members that have not left; failed members count toward
-                the total.
+                means more than half of the expected members, as counted by `quorum`.
             timeout: Maximum time to wait, in seconds.
 
         Raises:
@@ -652,7 +653,8 @@ class Node(TypedValues):
             NodeClosed: The node left the cluster while waiting.
         """
         runtime = self._runtime
-        self._required_acks(acks)
+        if acks not in ("majority", "all") and (type(acks) is not int or acks < 1):
+            raise ValueError(f'acks must be a positive integer, "majority" or "all", got {acks!r}')
         peer = runtime.active_peer()
         await runtime.flush_writes()
         context = peer.context()
@@ -669,32 +671,24 @@ class Node(TypedValues):
                     while not self._is_replicated(context, acks):
                         await runtime.driver.wait_for_datagrams(POLL_SECONDS)
         if scope.cancelled_caught or not self._is_replicated(context, acks):
-            acked = {*peer.held_by(context), *([self.name] if saved else [])}
-            states = ("alive", "suspect") if acks == "all" else ("alive", "suspect", "failed")
-            counted = [member.name for member in self.members() if member.state in states]
-            missing = tuple(name for name in counted if name not in acked)
-            raise SyncTimeout(len(acked), self._required_acks(acks), missing)
+            holders = {*peer.held_by(context), *([self.name] if saved else [])}
+            count = self._count_acks(acks, holders)
+            raise SyncTimeout(*count, peer.roster.unacknowledged(acks, holders))
         await trio.lowlevel.checkpoint()
 
-    def _is_replicated(self, context: CausalContext, acks: int | str) -> bool:
+    def _is_replicated(self, context: CausalContext, acks: Acks) -> bool:
         if acks == 1:
             return True
-        return len(self._runtime.started_peer().held_by(context)) + 1 >= self._required_acks(acks)
+        # This member always counts, even while it is leaving.
+        holders = (self.name, *self._runtime.started_peer().held_by(context))
+        return self._count_acks(acks, holders).is_enough
 
-    def _required_acks(self, acks: int | str) -> int:
-        """Validate `acks` and convert it to a number of members, given the current membership."""
-        if type(acks) is int and acks == 1:
-            return 1
-        # This member always counts, even while it is leaving. Until it is ready or has joined, the
-        # total includes an extra member, which stands for any members that it has not met yet.
-        peer = self._runtime.started_peer()
-        if acks == "all":
-            return 1 + len(peer.running()) + (not peer.has_caught_up)
-        if acks == "majority":
-            return (1 + peer.count_others()[1] + (not self._runtime.has_joined())) // 2 + 1
-        if type(acks) is not int or acks < 1:
-            raise ValueError(f'acks must be a positive integer, "majority" or "all", got {acks!r}')
-        return acks
+    def _count_acks(self, acks: Acks, holders: Collection[str]) -> AckCount:
+        count = self._runtime.started_peer().roster.count_acks(acks, holders)
+        if acks == "majority" and self.config.expected is None and not self._runtime.has_joined():
+            # A join name that has never resolved may stand for other members.
+            return count._replace(required=max(2, count.required))
+        return count
 
     async def verify(self, *, timeout: float = 60.0) -> dict[str, int | None]:
         """Run a full range sync with each live member, and merge any data that is missing locally.
@@ -785,7 +779,7 @@ class Node(TypedValues):
         confirmed = {answer.responder async for answer in answers if answer.payload is True}
         pending = [m.name for m in self.members() if m.state != "left" and m.name not in confirmed]
         peer = runtime.started_peer()
-        return [*pending, *peer.left_with_data(), *peer.awaited()]
+        return [*pending, *peer.roster.left_with_data(), *peer.roster.awaited()]
 
     # Backups.
 

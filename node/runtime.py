@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, BinaryIO, ParamSpec, TypeVar
@@ -35,7 +35,6 @@ from coterie.gossip.effects import Trouble
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.reconnect import WellKnownPorts
 from coterie.gossip.replication.lanes import LANE_TIMEOUT_NS
-from coterie.gossip.sharding.transfers import MAX_TRANSFER_NS
 from coterie.node.config import Config, HostName, misreading_warnings, resolve_data_dir
 from coterie.node.config_loading import parse_disk_keys
 from coterie.node.coordination.cache import CachedValues
@@ -48,7 +47,13 @@ from coterie.node.discovery.instances import InstanceCache, LoadBalancer
 from coterie.node.discovery.registry import Services
 from coterie.node.driver import Driver, clock
 from coterie.node.durations import NS
-from coterie.node.errors import NodeClosed, NotStarted, StartError, unwrap_single_exception
+from coterie.node.errors import (
+    DiskError,
+    NodeClosed,
+    NotStarted,
+    StartError,
+    unwrap_single_exception,
+)
 from coterie.node.initial_data import MAX_START_WAIT_SECONDS, InitialDataMissing
 from coterie.node.key_derivation import as_key, cluster_key
 from coterie.node.local_group.group import LocalGroup
@@ -74,6 +79,7 @@ from coterie.node.subscriptions import EventReader, QuorumReader, Reader, Watche
 from coterie.node.system import Socket, System, gc_paused, system_for
 from coterie.node.warning_messages import (
     BLOCKED_UDP_HINT,
+    ERROR_KINDS,
     format_name_conflict,
     format_warning,
     port_hint,
@@ -84,6 +90,9 @@ log = logging.getLogger("coterie")
 
 POLL_SECONDS = 0.1
 """How often a waiting call rechecks its condition when no datagram arrives."""
+
+DATA_POLL_SECONDS = 0.02
+"""How often a starting node checks whether it still has to wait, when no datagram arrives."""
 
 LANE_POLL_SECONDS = 0.002
 """How often a starting node checks whether it has inherited a counter lane."""
@@ -98,7 +107,7 @@ JOIN_RETRY_SECONDS = 1.0
 """Interval between join requests to an unresponsive address."""
 
 FORCE_LEAVE_TOPIC = "coterie.gone"
-"""Topic of the query that makes all members stop expecting a member that is not in their tables."""
+"""Topic of the query that makes all members stop expecting a member."""
 
 CACHE_PURGE_SECONDS = 1.0
 """Interval between purges of expired cache entries."""
@@ -157,6 +166,8 @@ class Runtime:
         """In a forked child, the keyring that the parent's node had at the time of the fork."""
         self.logs_members = True
         """Whether to log joins, failures, recoveries and leaves."""
+        self.waits_for_data = True
+        """Whether startup waits for the cluster's data. An agent serves its probes instead."""
         self.blocked: set[gossip.Address] = set()
         """Addresses that fault injection has cut off."""
         # Subscriptions are held weakly, so they end when the application drops them.
@@ -257,8 +268,12 @@ class Runtime:
             peer, join_addresses = await self._create_components()
             await self._start_tasks(peer, join_addresses)
             await self._wait_for_siblings(peer)
-            if peer.awaits_lane:
+            if peer.awaits_lane or peer.lacks_initial_data:
+                # The application cannot subscribe before startup returns, so hold back its events.
+                self._deferred_effects = []
+                await self._wait_for_data(peer)
                 await self._wait_for_lane(peer)
+                self._nursery.start_soon(self._deliver_deferred_effects)
 
     async def _create_components(self) -> tuple[gossip.Peer, Sequence[gossip.Address]]:
         """Open the socket and the disk, and return the new peer and the addresses to join."""
@@ -440,8 +455,15 @@ class Runtime:
         )
         peer.on_write, self.lock.on_changes = self.mark_changed, self.driver.wake
         alone = None if self._group is None or self._group.joins else True
+        has_fixed_port = bool(self.config.bind_address.port or self.well_known_ports)
+        if self.system.is_cluster_new:
+            peer.assume_new_cluster()
         self.apply(
-            peer.start, clock(), join_addresses, alone=False if self.seeds.is_open else alone
+            peer.start,
+            clock(),
+            join_addresses,
+            alone=False if self.seeds.is_open else alone,
+            has_fixed_port=has_fixed_port and not self.system.is_cluster_new,
         )
         self.apply(self.services.follow_settings, self.config.services, self.config.checks)
         await self._serving.wait()
@@ -456,23 +478,33 @@ class Runtime:
                 while not peer.joined:
                     await self.driver.wait_for_datagrams(SIBLING_JOIN_TIMEOUT_SECONDS)
 
-    async def _wait_for_lane(self, peer: gossip.Peer) -> None:
-        """Delay startup briefly, so that the first increments continue an existing counter lane.
+    async def _wait_for_data(self, peer: gossip.Peer) -> None:
+        """Wait for up to `ready_timeout` for the data that the cluster had at this node's start."""
+        timeout = self.config.ready_timeout if self.waits_for_data else 0
+        with trio.move_on_after(timeout):
+            while peer.lacks_initial_data:
+                await self.driver.wait_for_datagrams(DATA_POLL_SECONDS)
+        if timeout and peer.lacks_initial_data:
+            log.warning(
+                "continuing after %g s without the cluster's data, which reads as absent until it"
+                " arrives (%s); raise `ready_timeout`, or call `wait_ready`",
+                timeout,
+                peer.readiness.reason,
+                extra=log_event("node.incomplete", "seconds", "reason"),
+            )
 
-        The application cannot subscribe to events before startup returns, so they are held back.
-        """
-        self._deferred_effects = []
+    async def _wait_for_lane(self, peer: gossip.Peer) -> None:
+        """Delay startup briefly, so that the first increments continue an existing counter lane."""
         with trio.move_on_after(LANE_TIMEOUT_NS / NS):
             while peer.awaits_lane:
                 await self.driver.wait_for_datagrams(LANE_POLL_SECONDS)
-        self._nursery.start_soon(self._deliver_deferred_effects)
 
     async def _deliver_deferred_effects(self) -> None:
         # Give the application time to subscribe: about as long as a first response takes.
         await trio.sleep(LANE_POLL_SECONDS)
         deferred, self._deferred_effects = self._deferred_effects or [], None
         for effect in deferred:
-            self._on_effect(effect)
+            self._deliver(effect)
 
     # Background tasks.
 
@@ -572,6 +604,11 @@ class Runtime:
         """Leave the cluster and close all subscriptions."""
         peer = self.started_peer()
         self.apply(peer.leave, clock(), handover=round(self.config.handover * NS))
+        if self.disk is not None:
+            # The handoff can outlast the time after which a supervisor kills the process. A failing
+            # disk must not prevent the leave; the final commit raises its error.
+            with suppress(DiskError):
+                await self.disk.commit()
         while peer.phase == "leaving" and not self._is_stopped:
             await self.driver.wait_for_datagrams(POLL_SECONDS)
         self._close_readers()
@@ -582,7 +619,7 @@ class Runtime:
         Shards that are waiting for an absent member cannot be handed off, and are left out.
         """
         shards = self.active_peer().shards
-        self.shard_calls.run(lambda now: shards.leave(now, now + MAX_TRANSFER_NS, lambda _: None))
+        self.shard_calls.run(lambda now: shards.leave(now, lambda _: None))
         while self.shard_calls.placement().sites:
             unreachable = shards.placement.unreachable()
             if all(unreachable >> shard_id & 1 for shard_id in shards.replicas.copies):
@@ -677,9 +714,8 @@ class Runtime:
 
     def _on_force_leave(self, name: object) -> None:
         """Stop expecting the member `name`, which was forced to leave at another member."""
-        peer = self.active_peer()
-        if isinstance(name, str) and all(member.name != name for member in peer.members()):
-            peer.force_leave(name, clock(), told=True)
+        if isinstance(name, str):
+            self.active_peer().force_leave(name, clock(), told=True)
 
     def _on_sibling_killed(self, replica: str) -> None:
         self.apply(self.started_peer().ended, replica, clock())
@@ -831,19 +867,11 @@ class Runtime:
         return self.bind_reader(reader)
 
     def _on_effect(self, effect: Any) -> None:
-        """Log an effect of the peer, or deliver it to the matching subscriptions."""
-        if self._deferred_effects is not None:
-            self._deferred_effects.append(effect)
-        elif isinstance(effect, Trouble):
-            # When a local group shuts down, one process is always last, so do not warn about it.
-            is_last = effect.kind == "last holder" and self._group is not None and self._is_alone()
-            text, extra = format_warning(
-                effect, port_hint(effect, self.config.cluster, self.well_known_ports)
-            )
-            log.log(logging.INFO if is_last else logging.WARNING, "%s", text, extra=extra)
-        elif isinstance(effect, gossip.QuorumChanged):
-            self._notify_readers(QuorumReader)
-        elif isinstance(effect, gossip.MemberEvent):
+        """Log an effect of the peer, and deliver it to the matching subscriptions."""
+        if isinstance(effect, Trouble):
+            self._log_warning(effect)
+            return
+        if isinstance(effect, gossip.MemberEvent):
             if isinstance(effect, gossip.NameConflict):
                 text, extra = format_name_conflict(effect)
                 log.warning("%s", text, extra=extra)
@@ -851,6 +879,28 @@ class Runtime:
                 log_member_event(effect)
             if self._group is not None:
                 self._group.rescan_processes()
+        # Other members are waiting for the response to a query, so a query is never held back.
+        if self._deferred_effects is None or isinstance(effect, gossip.QueryAsked):
+            self._deliver(effect)
+        else:
+            self._deferred_effects.append(effect)
+
+    def _log_warning(self, trouble: Trouble) -> None:
+        level = logging.ERROR if trouble.kind in ERROR_KINDS else logging.WARNING
+        # When a local group shuts down, one process is always last, so do not warn about it.
+        is_last = trouble.kind == "last copy" or (
+            trouble.kind == "last holder" and self._is_alone()
+        )
+        if is_last and self._group is not None:
+            level = logging.INFO
+        hint = port_hint(trouble, self.config.cluster, self.well_known_ports)
+        text, extra = format_warning(trouble, hint)
+        log.log(level, "%s", text, extra=extra)
+
+    def _deliver(self, effect: Any) -> None:
+        if isinstance(effect, gossip.QuorumChanged):
+            self._notify_readers(QuorumReader)
+        elif isinstance(effect, gossip.MemberEvent):
             for reader in self.event_readers:
                 reader.notice(effect)
             self._notify_readers(OwnerReader)

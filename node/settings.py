@@ -209,15 +209,28 @@ class Settings:
     ready. The wait has no time limit. ``data_dir`` remembers the number of members seen, so a
     restarted node does not wait again."""
 
+    ready_timeout: float = field(
+        default=10.0,
+        metadata=option(
+            "how long an embedded node waits for the cluster's data when it starts (default: 10)",
+            "SECONDS",
+        ),
+    )
+    """The maximum time, in seconds, that an embedded node waits in its start for the data of the
+    other members. The node then logs a warning and continues. 0 does not wait, and an agent never
+    waits."""
+
     handover: float = field(
         default=0.0,
         metadata=option(
-            "when leaving, wait up to this long for another member to have all data (default: 0)",
+            "when leaving, wait up to this long for another member to have all data, even for one"
+            " that has yet to start (default: up to 25 s, while a member is receiving the data)",
             "SECONDS",
         ),
     )
     """The maximum time, in seconds, that a leaving node waits for another member to have all of its
-    data."""
+    data, even if no other member is running yet. With the default of 0, the node waits for up to 25
+    seconds, but only while a member that stays is receiving data that would otherwise be lost."""
 
     copies: int = field(
         default=2,

@@ -85,6 +85,9 @@ class System:
     mismatch.
     """
 
+    is_cluster_new = False
+    """Whether all members are known to be starting without data. Only a simulation knows this."""
+
     def listen(self, *addresses: Address) -> tuple[Socket, Address]:
         """Bind a socket to a single address, or to an address of each family.
 

@@ -109,7 +109,28 @@ WARNING_TEMPLATES = {
         "data.unheld",
         (
             "this node is leaving, and no other member holds all of its data;"
-            " set `handover` to wait for a member that does"
+            " the data stays in its data directory, so start a node from that directory again"
+        ),
+    ),
+    "last copy": (
+        "data.unheld",
+        (
+            "this node is the last to leave and has no data directory, so its data is lost;"
+            " set `data_dir` to keep the data"
+        ),
+    ),
+    "data lost": (
+        "data.unheld",
+        (
+            "this node is leaving with data that no remaining member has received, so that data is"
+            " lost; check the network, raise `handover` for large data, or set `data_dir`"
+        ),
+    ),
+    "lost with member": (
+        "data.lost",
+        (
+            "data was lost with {member}, which stopped before another member had received it;"
+            " restore a backup if needed, and dismiss this report with `coterie force-leave`"
         ),
     ),
     "repaired": (
@@ -135,6 +156,10 @@ WARNING_TEMPLATES = {
     ),
 }
 """The event name and the message template of each kind of warning."""
+
+
+ERROR_KINDS = ("last copy", "data lost", "lost with member")
+"""The kinds of warning that report lost data, and are logged as errors."""
 
 
 def format_warning(trouble: Trouble, rest: str = "") -> LogMessage:

@@ -161,7 +161,7 @@ class Driver:
             peer.store.refusal = lambda _: _exited_error(host)
             peer.quotas.expect([each.name for each in self.hosts])
             self.checkers.on_start(host, peer, self.queue.now)
-            peer.start(host.clocks.monotonic(), join)
+            peer.start(host.clocks.monotonic(), join, has_fixed_port=host.boots > 1)
         except CrdtError as error:
             self._abort_process(host, Kind.UNFIT, f"its disk is damaged: {error}")
         else:

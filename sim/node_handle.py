@@ -606,7 +606,11 @@ class Handle(NamedValues):
         driver.record_action(self._host, "", Kind.LEAVE)
         handover_ns = nanoseconds(handover, "handover")
         driver.checkers.departures.on_leave(
-            self._host, peer, self._clock + handover_ns, calm=driver.calm
+            self._host,
+            peer,
+            self._clock + handover_ns,
+            calm=driver.calm,
+            has_handover=bool(handover_ns),
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
         peer.leave(self._clock, handover=handover_ns)

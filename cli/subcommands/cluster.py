@@ -31,8 +31,11 @@ MAX_INLINE_OBJECT_CHARS = 66
 
 STATES = ("alive", "suspect", "failed", "left")
 
+MAX_HANDOFF_SECONDS = 25.0
+"""How long an agent without `handover` may hand off its data."""
+
 LEAVE_TIMEOUT_SECONDS = 15.0
-"""How long to wait for an agent to leave, in addition to its `handover` time. With the `wan`
+"""How long to wait for an agent to leave, in addition to its handoff. With the `wan`
 profile, leaving takes ten seconds if no member responds.
 """
 
@@ -101,7 +104,7 @@ def run_leave(args: argparse.Namespace) -> int:
     """Make the agent leave the cluster and exit; by default, also waits for its handover."""
     if args.timeout is None:
         args.timeout = LEAVE_TIMEOUT_SECONDS
-        args.timeout += read(args, "v1", "status").get("handover", 0.0)
+        args.timeout += read(args, "v1", "status").get("handover") or MAX_HANDOFF_SECONDS
     content = write(args, "POST", "v1", "leave")
     return show(args, content, f"{content['name']} has left")
 

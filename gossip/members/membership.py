@@ -29,6 +29,7 @@ from coterie.gossip.hooks import MEMBER_TABLE_DEPENDENTS, PeerHooks, PendingWork
 from coterie.gossip.identity import Identity, is_proven, member_id
 from coterie.gossip.local_health import LocalHealth
 from coterie.gossip.member import (
+    LOST,
     UNSENT,
     Address,
     Claim,
@@ -122,8 +123,8 @@ class Membership:
         self._inactive: dict[str, None] = {}
         """Failed and departed members that are still in the table, oldest first."""
         self.restored_claims: dict[str, Claim] = {}
-        """Claims persisted by a previous run about members that are not in the table. Some of the
-        claims record a leave.
+        """Claims about members that are not in the table, which a previous run has persisted or
+        which this member learned when it joined. Some of the claims record a leave.
         """
         self._name_by_key: dict[bytes, str] = {}
         """The most recent name of each public key."""
@@ -579,8 +580,29 @@ class Membership:
         self._work.add("quorum")
 
     def absent(self) -> list[Claim]:
-        """Return the members from a previous run that are neither listed nor known to have left."""
+        """Return the members with restored claims that are not known to have left."""
         return [claim for claim in self.restored_claims.values() if claim.state is not State.LEFT]
+
+    def last_claim(self, name: str) -> Claim | None:
+        """Return the listed or restored claim about the member `name`, or None."""
+        return self._table.get(name) or self.restored_claims.get(name)
+
+    def reap_time(self, name: str) -> int | None:
+        """Return when the failed or departed member `name` is removed from the table, or None."""
+        return self._timers.deadline(("member", name)) if name in self._inactive else None
+
+    def restore(self, claim: Claim) -> bool:
+        """Add another member's `claim` to the restored claims. Return False if it is not news."""
+        known = self.restored_claims.get(claim.name) or self._tombstones.last_claim(claim)
+        if claim.name in self._table or claim.key in self._name_by_key:
+            return False
+        if known is not None and (claim.order, claim.refused) <= (known.order, known.refused):
+            return False
+        if known is None and len(self.restored_claims) >= MAX_MEMBERS:
+            return False
+        self.restored_claims[claim.name] = claim
+        self._on_table_changed()
+        return True
 
     def force_leave(self, name: str, now: int) -> bool:
         """Mark the suspect, failed or absent member `name` as having left.
@@ -608,14 +630,15 @@ class Membership:
 
     # The local member.
 
-    def leave(self, *, has_unsent: bool = False) -> None:
+    def leave(self, *, has_unsent: bool = False, has_lost_data: bool = False) -> None:
         """Announce that this member is leaving. Accusations are no longer refuted afterwards.
 
-        `has_unsent` means that some local data may not have been replicated yet.
+        Args:
+            has_unsent: The data directory has writes that some members may be missing.
+            has_lost_data: There is no data directory, and no other member has some of the data.
         """
-        self._announce(
-            self.me._replace(state=State.LEFT, extensions=self.me.extensions + UNSENT * has_unsent)
-        )
+        flags = UNSENT * has_unsent + LOST * has_lost_data
+        self._announce(self.me._replace(state=State.LEFT, extensions=self.me.extensions + flags))
 
     def move(self, address: Address) -> None:
         """Advertise a new `address` for this member."""

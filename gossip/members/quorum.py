@@ -1,14 +1,15 @@
 """The quorum view: whether a majority of the expected members is present.
 
 The view is advisory. Applications may act on it, but coterie never shuts down a member because of
-the view.
+the view. A write with `acks="majority"` uses the same count of expected members.
 
 The *present* members are the local member and all alive or suspect peers. Suspects count because
 most suspicions are refuted. The *expected* members are configured as a number or a list of names,
-and default to all known members that have not left. A partitioned member cannot distinguish a
-peer's crash from its own isolation, so failed members remain expected until they are reaped
-(`Timing.reap_after`, a day by default). They cannot remain expected any longer, because an operator
-cannot force-leave a member that is no longer listed.
+and default to all known members that have not left. These include the members that an earlier run
+knew, and the members that were missing when this member joined. A partitioned member cannot
+distinguish a peer's crash from its own isolation, so failed members remain expected until they are
+reaped (`Timing.reap_after`, a day by default). They cannot remain expected any longer, because an
+operator cannot force-leave a member that is no longer listed.
 
 A failed member is dropped sooner if its host reports ICMP port unreachable, which normally means
 that the process has exited. However, a firewall that partitions the cluster may send the same error
@@ -170,6 +171,13 @@ class Quorum:
         """
         return name in self._known or name in self._remembered
 
+    def remember(self, name: str, now: int) -> None:
+        """Expect the member `name`, which was missing when this member joined."""
+        if len(self._remembered) < MAX_MEMBERS:
+            self._remembered[name] = None
+            self._unresponsive_since[name] = now
+            self._work.add("quorum")
+
     def forget(self, name: str) -> None:
         self._known.pop(name, None)
         self._remembered.pop(name, None)
@@ -194,16 +202,31 @@ class Quorum:
                 self._timers.set("quorum, ended", now + self._recheck_interval, self.update)
                 break
             self._known.pop(name, None)
+            self._remembered.pop(name, None)
             del self._unresponsive_since[name]
             self._on_process_exited(name)
 
     def _is_refused(self, name: str) -> bool:
-        claim = self._membership.get(name)
+        claim = self._membership.last_claim(name)
         return claim is not None and claim.refused
 
     def known_names(self) -> set[str]:
         """Return the names of the members that are expected by default."""
         return self._known.keys() | self._remembered.keys()
+
+    def count_expected(self) -> int:
+        """Return the number of members of which a majority must be more than half."""
+        return self._count()[1]
+
+    def is_voter(self, name: str) -> bool:
+        """Return whether the running member `name` counts toward a majority."""
+        return not isinstance(self._expected, set) or name in self._expected
+
+    @property
+    def knows_cluster(self) -> bool:
+        """Whether `count_expected` is valid, which requires that this member has been admitted."""
+        is_complete = self._expected is not None or self._reconnect.has_met_all
+        return is_complete and not self._shared.is_rejected
 
     def count_voters(self) -> int:
         """Return the number of known members, or the configured number if that is higher."""
@@ -217,8 +240,7 @@ class Quorum:
 
     def _current(self) -> QuorumState:
         present, expected = self._count()
-        if self._shared.is_rejected or (self._expected is None and not self._reconnect.has_met_all):
-            # The cluster has more members, but none has admitted this member yet.
+        if not self.knows_cluster:
             return "unknown"
         return "majority" if 2 * present > expected else "minority"
 
@@ -229,7 +251,7 @@ class Quorum:
             case None:
                 return len(others) + 1, len(self._known) + len(self._remembered)
             case int(number):
-                return len(others) + 1, number
+                return len(others) + 1, max(number, len(others) + 1)
             case names:
                 me = self._membership.me.name
                 present = sum(claim.name in names for claim in others) + (me in names)

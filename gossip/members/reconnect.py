@@ -12,7 +12,8 @@ running member responds as it does to any datagram from a failed member, and bot
 
 A join address is retried for as long as no live member is at that address, whichever member was
 there before. This finds a seed that was replaced, and merges two halves of a cluster that started
-during a partition and so have no failed members to reconnect to.
+during a partition and so have no failed members to reconnect to. `seed_watch.py` retries faster
+where a member has gone.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from coterie.gossip.effects import CallAgain, Transmit, transmit
-from coterie.gossip.member import Address, Claim, Destination, Recipient
+from coterie.gossip.member import SUSPECT, Address, Claim, Destination, Recipient
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import encode_claim
@@ -57,6 +58,9 @@ JOIN_TIMEOUT_NS = 10 * SECOND
 """How long to wait for a response before assuming that no member is at a join address. This exceeds
 the time that members need to find each other when they start simultaneously.
 """
+
+FIRST_JOIN_RETRY_NS = SECOND // 4
+"""Interval between join requests during the first second. Later requests are a second apart."""
 
 RECONNECTS_PER_INTERVAL = 8
 """Average number of members, cluster-wide, that attempt a reconnect in each interval. A lower value
@@ -241,6 +245,31 @@ class Reconnect:
             if address not in live and self._live_responder(address) is None
         ]
 
+    def configured_addresses_of(self, name: str) -> list[Address]:
+        """Return the configured join addresses that lead to the member `name`."""
+        claim = self._membership.get(name)
+        found = [at for at, responder in self._responders.items() if responder.name == name]
+        if claim is not None:
+            found += [
+                claim.address,
+                self._membership.second_addresses.get(claim.address, claim.address),
+            ]
+        return [address for address in found if self._join_addresses.get(address) == ""]
+
+    def vacant_addresses(self) -> list[Address]:
+        """Return the configured join addresses at which no member is known to be alive."""
+        suspects = [claim.name for claim in self._membership.others() if claim.state is SUSPECT]
+        configured = [address for address, name in self._join_addresses.items() if not name]
+        doubtful = [address for name in suspects for address in self.configured_addresses_of(name)]
+        return [*dict.fromkeys((*self.unresponsive_addresses(configured), *doubtful))]
+
+    def ask_vacant_addresses(self) -> bool:
+        """Send a join request to the vacant addresses, and return whether there are any."""
+        vacant = self.vacant_addresses()
+        for address in self._random.sample(vacant, min(len(vacant), MAX_JOIN_FANOUT)):
+            self.send_join(Recipient(address, ""))
+        return bool(vacant)
+
     @property
     def has_met_all(self) -> bool:
         """Whether every running member can be assumed to be in the table."""
@@ -393,7 +422,11 @@ class Reconnect:
             if self._version_1 is not None and self._rounds % VERSION_1_JOIN_PERIOD == 0:
                 legacy_join = self._version_1.join(self._membership.me.address)
                 self._outbox.effects.append(transmit((legacy_join, address)))
-        self._timers.set("join", now + SECOND, self._send_join_round)
+        # A starting application waits only briefly for a response, so one lost datagram must not
+        # use up that time.
+        is_early = self.expects_responses(now) and not self._membership.others()
+        delay = FIRST_JOIN_RETRY_NS if is_early else SECOND
+        self._timers.set("join", now + delay, self._send_join_round)
 
     def _warn_if_unanswered(self, now: int) -> None:
         """Warn about a join address if this member is still waiting for its first peer.

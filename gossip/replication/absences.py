@@ -123,8 +123,8 @@ class Absences:
 
     def recent_directories(self) -> list[str]:
         """Return the absent directories whose members are expected, or left in the past hour."""
-        expected = {claim.name for claim in self._membership.absent()}
-        expected |= {claim.name for claim in self._membership.failed() if not claim.refused}
+        missing = (*self._membership.absent(), *self._membership.failed())
+        expected = {claim.name for claim in missing if not claim.refused}
         return [
             directory
             for directory, absence in self._known.items()

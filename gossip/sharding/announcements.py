@@ -69,6 +69,7 @@ class Announcements:
 
     Args:
         missing: Returns the names of the expected members that are not running.
+        absent_disks: Returns the names of the absent members whose data directories may return.
         is_expelled: Returns whether the keyring expels the member with the given claim.
     """
 
@@ -77,12 +78,14 @@ class Announcements:
         shared: PeerContext,
         maps: InternalMaps,
         missing: Callable[[], Collection[str]],
+        absent_disks: Callable[[], Collection[str]],
         is_expelled: Callable[[Claim], bool],
     ) -> None:
         self._membership = shared.membership
         self._work = shared.work
         self._horizon_seconds = min(shared.timing.horizon / SECOND, MAX_TTL_SECONDS)
         self._missing = missing
+        self._absent_disks = absent_disks
         self._is_expelled = is_expelled
         self._maps = maps
         self._status_map = maps.open(STATUS_MAP, self._on_entry_changed)
@@ -148,7 +151,7 @@ class Announcements:
 
     def knows_old_release(self) -> bool:
         """Return whether a member of release 0.3.0 is running or expected."""
-        claims = [*self._membership.others(), *map(self._claim_of, self._missing())]
+        claims = [*self._membership.others(), *map(self._membership.last_claim, self._missing())]
         return any(claim is not None and claim.newest < SHARDING_PROTOCOL for claim in claims)
 
     def shares_a_process_with(self, context: CausalContext) -> bool:
@@ -174,7 +177,7 @@ class Announcements:
         if name == self._membership.me.name:
             return None
         claim, status, inventory = (
-            self._claim_of(name),
+            self._membership.last_claim(name),
             self.statuses.get(name),
             self.inventory_of(name),
         )
@@ -187,9 +190,12 @@ class Announcements:
             return None
         elif claim is not None and (claim.state is LEFT or self._was_renamed(claim)):
             is_awaited = False
+        elif claim is not None:
+            is_awaited = name in expected or has_disk(claim.extensions)
         else:
-            listed = self._membership.get(name)
-            is_awaited = name in expected or (listed is not None and has_disk(listed.extensions))
+            is_awaited = name in expected or (
+                self.is_unknown(name) and name in self._absent_disks()
+            )
         return AbsentMember(inventory.epoch, inventory.shards, is_awaited and status is not None)
 
     def _was_renamed(self, claim: Claim) -> bool:
@@ -210,12 +216,13 @@ class Announcements:
         """Return the replicas that wrote the current versions of the status of `name`."""
         return {replica for (replica, _), _ in self._status_map.versions(name)}
 
-    def _claim_of(self, name: str) -> Claim | None:
-        return self._membership.get(name) or self._membership.restored_claims.get(name)
-
     def is_unknown(self, name: str) -> bool:
         """Return whether the participant `name` stopped running before this member joined."""
-        return name in self.statuses and name not in self._known and self._claim_of(name) is None
+        return (
+            name in self.statuses
+            and name not in self._known
+            and self._membership.last_claim(name) is None
+        )
 
     def give_up(self, name: str) -> bool:
         """End the wait for the member `name` throughout the cluster. Return whether it had data."""
@@ -250,7 +257,7 @@ class Announcements:
         names = sorted(self.statuses.keys() | self.inventories.keys())
         for name in names if self._maps.may_write else ():
             claim = self._membership.get(name)
-            if name in expected or self._claim_of(name) is not None:
+            if name in expected or self._membership.last_claim(name) is not None:
                 self._known.add(name)
             is_gone = name not in expected and (claim is None or claim.state is LEFT)
             is_gone |= claim is not None and self._was_renamed(claim)

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from coterie.gossip.cluster_clock import ClusterClock
+from coterie.gossip.member import has_disk
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -40,6 +41,7 @@ from .comparison import (
     Comparison,
     ReplicaReport,
 )
+from .departures import Departures
 from .expiry import Garbage, ShardExpiry, loss_marker
 from .placement import Placement, union
 from .readiness import ShardReadiness
@@ -117,7 +119,11 @@ class Round:
 
 
 class Rebalancer:
-    """Announces this member's replicas, and runs the rounds that maintain them."""
+    """Announces this member's replicas, and runs the rounds that maintain them.
+
+    Args:
+        on_lost: Called with the name of a member that had the last replica of a rebuilt shard.
+    """
 
     def __init__(
         self,
@@ -126,6 +132,7 @@ class Rebalancer:
         replicas: ShardReplicas,
         requests: ShardRequests,
         clock: ClusterClock,
+        on_lost: Callable[[str], None],
     ) -> None:
         self._shared = shared
         self._membership = shared.membership
@@ -134,6 +141,7 @@ class Rebalancer:
         self.replicas = replicas
         self.expiry = ShardExpiry(shared, placement, replicas, clock)
         self.readiness = ShardReadiness(shared, placement, replicas)
+        self._departures = Departures(shared, placement, on_lost)
         self._comparison = Comparison(placement, replicas, requests)
         self._transfers = Transfers(shared, placement, replicas, requests, self._begin_round_soon)
         self.settings = 2, 1.0
@@ -172,12 +180,12 @@ class Rebalancer:
         if self.is_used:
             placement.refresh()
         if self.is_used and placement.changes != self._handled_changes:
+            self._departures.update()
             self._revoke_contested()
             # This member may have been renamed, or another member may have deleted its status.
             self._publish()
             self._handled_changes = placement.changes
-            is_urgent = any(status.is_leaving for status in placement.statuses.values())
-            if is_urgent or (self.replicas.unverified and len(placement.running) > 1):
+            if self._is_any_leaving() or (self.replicas.unverified and len(placement.running) > 1):
                 self._timers.set("round", now + URGENT_ROUND_DELAY_NS, self._begin_round)
         self.readiness.update(now, self._transfers.progressed_at)
 
@@ -204,33 +212,45 @@ class Rebalancer:
             contested = union(statuses[name].complete_shards for name in others)
             self.replicas.revoke(self.replicas.unverified & contested)
 
-    def leave(self, now: int, deadline: int, on_done: Callable[[int], None]) -> None:
-        """Hand off all replicas, and call `on_done` when finished or at `deadline`."""
+    # Leaving.
+
+    def leave(self, now: int, on_done: Callable[[int], None]) -> None:
+        """Start handing off all replicas, and call `on_done` once this member has none left."""
         if not self.replicas.copies:
             on_done(now)
             return
         self.expiry.correct_writes(now)
-        self.placement.refresh()
-        if not self._membership.others() and not self.placement.awaited():
-            on_done(now)
-            return
         self._is_leaving, self._on_handed_off = True, on_done
         self._publish()
-        self._timers.set("handoff deadline", deadline, self._finish_handoff)
         self._timers.set("round", now, self._begin_round)
 
-    def _finish_handoff(self, now: int) -> None:
-        on_done, self._on_handed_off = self._on_handed_off, None
-        self._timers.stop("handoff deadline")
+    def endangered(self) -> list[int]:
+        """Return the shards that this leaving member has, and that no holder has taken yet.
+
+        Later writes that other members execute do not count, because the executor has them too.
+        """
+        replicas = self.replicas
+        return [
+            shard_id
+            for shard_id, replica in (replicas.copies.items() if replicas.has_data() else ())
+            if replica.taken_version < replica.written_version
+            and (replica.shard.seen or replicas.once_complete >> shard_id & 1)
+        ]
+
+    def has_unique_entries(self) -> bool:
+        """Return whether this leaving member has entries that no other member is known to have.
+
+        Members that are leaving too count only if no member stays.
+        """
+        placement, me = self.placement, self._membership.me.name
+        placement.refresh()
         self.replicas.measure()
-        me = self._membership.me.name
-        if any(
-            replica.size.entries and not {*self.placement.complete_replica_members(number)} - {me}
-            for number, replica in self.replicas.copies.items()
-        ):
-            self._shared.warnings.warn("last holder", now)
-        if on_done is not None:
-            on_done(now)
+        others = (placement.sites.keys() or placement.running.keys()) - {me}
+        return any(
+            self.replicas.copies[shard_id].size.entries
+            and others.isdisjoint(placement.complete_replica_members(shard_id))
+            for shard_id in self.endangered()
+        )
 
     def view(self) -> ShardsView:
         """Return the public summary of the shards."""
@@ -299,6 +319,7 @@ class Rebalancer:
         retry_blocked = self._should_retry_blocked(membership_key, now)
         held = placement.held_by(me)
         is_settled = held == replicas.complete
+        endangered = {*self.endangered()} if self._is_leaving else ()
         for shard_id in bit_positions(held):
             replica = replicas.copy(shard_id)
             replica.holder_since, replica.is_handing_off = replica.holder_since or now, False
@@ -317,8 +338,14 @@ class Rebalancer:
             if not held >> shard_id & 1:
                 is_settled, replica.holder_since, replica.is_handing_off = False, 0, True
                 holders = placement.holders(shard_id)
-                if holders and {*placement.complete_replica_members(shard_id)}.issuperset(holders):
+                complete = {*placement.complete_replica_members(shard_id)}
+                if holders and complete.issuperset(holders):
                     asked[shard_id] = holders
+                elif shard_id in endangered:
+                    # The first holder that has the data lets this member leave.
+                    needs_complete = replicas.once_complete >> shard_id & 1
+                    if takers := [n for n in holders if n in complete or not needs_complete]:
+                        asked[shard_id] = takers
         if others:
             asked |= dict.fromkeys(bit_positions(replicas.unverified), others)
         self._settled = (placement.changes, replicas.version) if is_settled and not asked else None
@@ -388,8 +415,36 @@ class Rebalancer:
         self._publish()
         self.readiness.update(now, self._transfers.progressed_at)
         if self._on_handed_off is not None and not replicas.copies:
-            self._finish_handoff(now)
+            on_handed_off, self._on_handed_off = self._on_handed_off, None
+            on_handed_off(now)
+        self._postpone_less_urgent_moves()
         self._transfers.start(now)
+
+    def _postpone_less_urgent_moves(self) -> None:
+        """Keep only the most urgent transfers while a member leaves, because it may be killed.
+
+        The next round begins as soon as these transfers have finished.
+        """
+        placement, moves = self.placement, self._transfers.moves
+        if not moves or self._is_leaving or not self._is_any_leaving():
+            return
+        me = self._membership.me.name
+
+        def safety(shard_id: int) -> tuple[bool, ...]:
+            names = placement.complete_replica_members(shard_id)
+            if any(not placement.statuses[name].is_leaving for name in names):
+                return True, True, True
+            is_on_disk = any(has_disk(placement.running[name].extensions) for name in names)
+            # Each holder starts with different shards, so that every shard soon has one replica.
+            return False, is_on_disk, placement.holders(shard_id)[:1] != [me]
+
+        ranked = [(safety(move.shard), move) for move in moves]
+        lowest = min(rank for rank, _ in ranked)
+        moves.clear()
+        moves.extend(move for rank, move in ranked if rank == lowest)
+
+    def _is_any_leaving(self) -> bool:
+        return any(status.is_leaving for status in self.placement.statuses.values())
 
     def _verify(self, shard_id: int, round_: Round) -> None:
         """Decide whether an unverified replica is really complete."""
@@ -429,8 +484,7 @@ class Rebalancer:
 
     def _catch_up_delay(self, shard_id: int, round_: Round) -> int:
         """Return how long a holder waits before it fetches a shard from a complete replica."""
-        is_any_leaving = any(status.is_leaving for status in self.placement.statuses.values())
-        if is_any_leaving or self.replicas.once_complete >> shard_id & 1:
+        if self._is_any_leaving() or self.replicas.once_complete >> shard_id & 1:
             return 0
         # Count the replicas that exist or may return. If there are enough, there is no hurry.
         count = sum(bool(each.flags & WAS_COMPLETE) for each in round_.reports[shard_id].values())
@@ -456,11 +510,17 @@ class Rebalancer:
             for name, member in former.items():
                 replica.shard.add_marker(loss_marker(name, member))
                 self.replicas.mark_changed(shard_id, [])
+            self._departures.on_rebuilt(shard_id)
             self.replicas.set_complete(shard_id, is_verified=bool(round_.reports[shard_id]))
 
     def _drop_if_handed_off(self, shard_id: int, replica: ShardReplica, round_: Round) -> None:
         """Drop a replica once every holder has all its data and is not handing off the shard."""
         holders, reports = self.placement.holders(shard_id), round_.reports[shard_id]
+        taken = HAS_ALL | COMPLETE * (self.replicas.once_complete >> shard_id & 1)
+        if self._is_leaving and any(
+            report.flags & (taken | HANDING_OFF) == taken for report in reports.values()
+        ):
+            replica.taken_version = round_.versions[shard_id]
         wanted = COMPLETE | HAS_ALL
         is_handed_off = all(
             name in reports and reports[name].flags & (wanted | HANDING_OFF) == wanted

@@ -48,6 +48,8 @@ class ShardReplica:
     """The writer whose latest dots are on disk only in the records of their leaves. None means that
     the record of the context is current, and "" that it may lack the dots of any writer.
     """
+    written_version: int = 0
+    """The version after the latest write that this member executed."""
     fixed_expiries: set[bytes] = field(default_factory=set)
     """The keys for which this member wrote an expiry time that is not based on its own clock."""
 
@@ -55,6 +57,8 @@ class ShardReplica:
 
     is_handing_off: bool = False
     """Whether the replica is being handed off, because this member is no longer a holder."""
+    taken_version: int = -1
+    """The latest version of which a holder has confirmed all data, while this member leaves."""
     holder_since: int = 0
     """When this member became a holder."""
     last_match: tuple[int, bytes] = -1, b""
@@ -123,6 +127,7 @@ class ShardReplicas:
         """Write `payload` to `key`, and return the writes that it replaces."""
         replaced = self.copy(shard_id).shard.write(key, payload, stamp)
         self._on_leaf_changed(shard_id, key)
+        self.copies[shard_id].written_version = self.copies[shard_id].version
         return replaced
 
     def merge_write(self, shard_id: int, data: Fragment) -> list[bytes]:

@@ -20,6 +20,7 @@ from coterie.crdt.fragment import Fragment
 from coterie.crdt.paths import section
 from coterie.crdt.shard import Shard
 from coterie.crdt.store import INTERNAL
+from coterie.gossip.losses import LOSSES_MAP
 from coterie.gossip.peer_context import PeerContext
 
 from .announcements import INVENTORY_MAP, STATUS_MAP, Announcements
@@ -48,9 +49,9 @@ UNSEEN_SUMMARY = encode(Shard.KIND, Fragment({}, CausalContext([("backup", 1, 1)
 EMPTY_LEAF = encode(Shard.KIND, Fragment({}))
 
 ANNOUNCEMENT_SECTIONS = tuple(
-    section(b"", INTERNAL + name, LWWMap) for name in (STATUS_MAP, INVENTORY_MAP)
+    section(b"", INTERNAL + name, LWWMap) for name in (STATUS_MAP, INVENTORY_MAP, LOSSES_MAP)
 )
-"""The prefixes of the store keys of the statuses and inventories in `announcements.py`."""
+"""The prefixes of the store keys of the statuses, inventories and reports of lost data."""
 
 
 def excluded_sections(

@@ -89,6 +89,8 @@ class Transport:
         self._capacity = capacity
         self._send = send
         self._send_segment = send_segment
+        self.stream_received_at = 0
+        """When a part of a large transfer last arrived, from any member."""
         self._senders: dict[str, Sender] = {}
         self._receivers: dict[str, Receiver] = {}
         self._to_flush: dict[str, None] = {}
@@ -263,6 +265,7 @@ class Transport:
             return
         ready: list[Sequence[Message]] = [data.messages]
         if segment.position:
+            self.stream_received_at = now
             ready = receiver.reorder(segment, data.messages, now) or [()]
             self._limit_reassembly(receiver)
         self.backlog.add(ReceivedData(data.sender, data.epoch, ready[0], segment.number))

@@ -217,6 +217,10 @@ class ResponderState(IntEnum):
     """The sender runs a release before 0.4, which does not send the field."""
     STARTING = 1
     READY = 2
+    POSSIBLE_SEED = 3
+    """The sender is starting, and is waiting in case a cluster still has to find it. Release 0.4
+    treats this state as `STARTING`.
+    """
 
 
 class Admission(NamedTuple):
@@ -232,6 +236,8 @@ class Admission(NamedTuple):
     """The sender's `ResponderState`."""
     awaited: bytes = b""
     """A causal context with some of the dots that the sender is waiting for, or empty."""
+    missing: bytes = b""
+    """The hash of the sender's list of missing members, or empty. See `missing_members.py`."""
 
 
 class IndirectAdmissionRequest(NamedTuple):
@@ -624,7 +630,7 @@ KINDS: dict[int, tuple[type[Any], tuple[Field, ...]]] = {
     14: (TagsRequest, (name, blob_of(TAGS_HASH_BYTES))),
     15: (TagsResponse, (name, _tags)),
     16: (AdmissionRequest, (_hash,)),
-    17: (Admission, _admission),
+    17: (Admission, (*_admission, blob)),
     30: (Position, (_coordinate, u64, u64, u64, u64)),
     31: (BaselineRequest, (_hash, _hash)),
     32: (BaselineResponse, (_hash, blob, blob)),

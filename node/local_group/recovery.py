@@ -39,6 +39,7 @@ async def recover_orphans(
             copies=config.copies,
             # A weight of 0 makes the member hand off all of its shards.
             shard_weight=0,
+            ready_timeout=0,
         )
         await hand_off(member, on_announced)
 

@@ -15,11 +15,13 @@ from typing import Any, ClassVar, Concatenate, ParamSpec, TypeVar
 from coterie.crdt import CrdtError, Replicated
 from coterie.gossip import Address, QuorumView
 from coterie.gossip.effects import Readiness
+from coterie.gossip.handoff import MAX_HANDOFF_NS
 from coterie.node.batches import threaded_batch
 from coterie.node.config import Config, checked_config
 from coterie.node.coordination.cache import Cache
 from coterie.node.coordination.handles import runtime_of
 from coterie.node.coordination.rate_limiters import Limiter
+from coterie.node.durations import NS
 from coterie.node.errors import NodeClosed, NodeError
 from coterie.node.messaging import Answers, Broadcast, BroadcastListener, Selection
 from coterie.node.node import Node, node_for
@@ -116,10 +118,10 @@ class ThreadedNodeBase(TypedValues):
             self._thread.stop()
 
     def wait_for_end(self, timeout: float) -> None:
-        """Wait for the node to stop, for at most `timeout` seconds plus the `handover` setting."""
+        """Wait for the node to stop, for at most `timeout` seconds in addition to the handoff."""
         if self._thread is not None:
             with suppress(TimeoutError):
-                self._thread.exited.result(timeout + self.config.handover)
+                self._thread.exited.result(timeout + (self.config.handover or MAX_HANDOFF_NS / NS))
 
     def in_forked_child(self) -> None:
         """Forget the parent's thread. The fork handler calls this in the child process."""

@@ -23,8 +23,8 @@ from coterie.node.threaded.log_thread import log_thread
 from coterie.node.unix import register_at_fork
 
 EXIT_TIMEOUT_SECONDS = 10.0
-"""How long an exiting process waits for its nodes to leave, in addition to their `handover`
-setting. A normal leave takes less.
+"""How long an exiting process waits for its nodes to leave, in addition to the limit of their
+handoff. A normal leave takes less.
 """
 
 

@@ -80,6 +80,8 @@ class SimulatedCluster(Cluster, Generic[N]):
         self._program = program
         self._asyncio_nodes: dict[str, SimulatedAsyncioNode] = {}
         self._settings = settings
+        self._is_new = True
+        """Whether the nodes are starting for the first time, with no data to wait for."""
         addresses = [address_of(index) for index in range(nodes)]
         self._wire = Wire(addresses, self.seed, self.faults, self._run.trace)
         self._network, self._trace = self._wire.network, self._run.trace
@@ -130,6 +132,7 @@ class SimulatedCluster(Cluster, Generic[N]):
         self._nursery.start_soon(self._wire.run)
         for host in self._hosts.values():
             await self._start(host, [] if host.index == 0 else ["n0"])
+        self._is_new = False
 
     async def _close(self) -> None:
         # An exception of the caller propagates by itself; the nursery raises its own only.
@@ -180,6 +183,8 @@ class SimulatedCluster(Cluster, Generic[N]):
 
     async def restart(self, name: str, *, lose_disk: bool = False) -> N:
         """Restart a node that crashed or left, with an empty disk if `lose_disk` is true.
+
+        Like the start of a real node, this waits for up to `ready_timeout` for the cluster's data.
 
         Raises:
             SimError: The node is unknown or still running.
@@ -333,7 +338,9 @@ class SimulatedCluster(Cluster, Generic[N]):
         """Boot the host for `config`, found by node name or, for an unnamed node, by address."""
         here = [p for p in self._hosts.values() if str(p.address) == config.bind]
         unnamed = isinstance(config.name, HostName) and here
-        return (here[0] if unnamed else self._host(config.name)).boot(config)
+        machine = (here[0] if unnamed else self._host(config.name)).boot(config)
+        machine.is_cluster_new = self._is_new
+        return machine
 
     def _host(self, name: str) -> AppHost:
         return look_up_node(name, self._hosts)

@@ -26,9 +26,10 @@ from coterie.gossip import (
     Peer,
     Timing,
 )
+from coterie.gossip.handoff import MAX_HANDOFF_NS
 from coterie.gossip.identity import member_id
+from coterie.gossip.leave import MIN_SHARD_HANDOFF_NS
 from coterie.gossip.member import Claim, State, replica_name
-from coterie.gossip.peer import MIN_SHARD_HANDOFF_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
@@ -296,16 +297,25 @@ class DeparturesChecker:
         self._leaving: dict[int, PendingLeave] = {}
         self._crash: UndetectedCrash | None = None
 
-    def on_leave(self, host: Host, peer: Peer, clock: int, *, calm: bool) -> None:
+    def on_leave(
+        self, host: Host, peer: Peer, clock: int, *, calm: bool, has_handover: bool
+    ) -> None:
         """Set the deadline for a process that has been asked to leave at its local time `clock`."""
         # The leaving member may have been due to probe the crashed member.
         self._crash = None
         wait = peer._timing.leave_timeout
         # Without faults, the other members quickly receive all data and acknowledge the leave.
+        limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
         with_faults = wait + MAX_LEAVE_OVERRUN_NS
-        limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS) if calm else with_faults
+        others = [each.process for each in self._hosts if each.running and each is not host]
+        if peer.store.context and others and not has_handover:
+            with_faults += MAX_HANDOFF_NS
+        if not calm or not all(other.has_caught_up for other in others):
+            limit = with_faults
+        limit += peer._timing.pull_delay * 2 * (not peer.running())
         deadline = clock + limit + MIN_SHARD_HANDOFF_NS * peer.shards.is_used
-        self._leaving[host.index] = PendingLeave(host.boots, deadline, clock, with_faults - limit)
+        grace = max(0, with_faults - limit)
+        self._leaving[host.index] = PendingLeave(host.boots, deadline, clock, grace)
 
     def on_crash(self, host: Host, now: int, delay: int) -> None:
         """Set the deadline for detecting the imminent crash of `host`.

@@ -26,7 +26,7 @@ from tests.node.waiting import until
 
 NEXT = {
     "gossip/member.py": {
-        "\nPROTOCOL = 4": "\nPROTOCOL = 5",
+        "\nPROTOCOL = 5": "\nPROTOCOL = 6",
         # Each claim has extra bytes, and each probe carries a message type that earlier releases do
         # not know.
         "return SESSION_KEY_PREFIX + public": "return SESSION_KEY_PREFIX + public + b'later'",

@@ -33,7 +33,7 @@ SHARDED_LAG_SECONDS = 5.0
 TTLS_SECONDS = (8, 20, 40, 3000)
 
 
-class Violation(AssertionError):
+class ViolationError(AssertionError):
     """A client has observed something that the guarantees exclude."""
 
 
@@ -54,8 +54,9 @@ class Clients:
     def __init__(self, setup: Setup, random: Random) -> None:
         self._setup, self._random = setup, random
         self.plain, self.sharded = Ledger(), Ledger()
-        self.increments: dict[int, Write] = {}
-        """Each increment of the counter, by the ID that the same batch adds to a set."""
+        self._increments: list[Write] = []
+        """The increments of the counter since `check_counter` last ran."""
+        self._checked_total = 0
         self.counts: Counter[str] = Counter()
         self._serial = 0
         self._busy_keys: set[str] = set()
@@ -64,7 +65,7 @@ class Clients:
         self.synced_at = -math.inf
         """Every running member has all replicated writes that were acknowledged before then."""
         self.split_at = math.inf
-        """When the members stopped being able to reach each other, if they have not synced since."""
+        """When the members lost contact with each other, if they have not synced since."""
         self.partition: Partition | None = None
         self.pauses_plain_writes = False
 
@@ -94,8 +95,8 @@ class Clients:
         for number in range(100):
             await self._write_sharded(process, f"old {number}", self._new_value(2 * size))
 
-    def on_left(self, process: Process) -> None:
-        """Count all replicated writes of a process that has left gracefully as acknowledged."""
+    def on_safe(self, process: Process) -> None:
+        """Count all writes of a process as acknowledged, because it has synced or left."""
         self._acknowledge(process, current_time())
 
     def _new_key(self, prefix: str) -> str:
@@ -117,7 +118,7 @@ class Clients:
     def _on_failed_call(self, process: Process, began: float, error: NodeError) -> None:
         self.counts["failed calls"] += 1
         if began >= self.healthy_since:
-            raise Violation(f"a call at {process.name} failed in a healthy cluster: {error}")
+            raise ViolationError(f"a call at {process.name} failed in a healthy cluster: {error}")
 
     # Replicated values.
 
@@ -125,15 +126,17 @@ class Clients:
         """Check that a node that has just started does not take old data for absent."""
         took = current_time() - process.spawned_at
         if took > READY_TIMEOUT_SECONDS + 1:
-            raise Violation(f"the start of {process.name} took {took:.1f} s")
+            raise ViolationError(f"the start of {process.name} took {took:.1f} s")
         if self.synced_at == -math.inf:
             return
         key, table = f"old {self._random.randrange(100)}", process.node.map("plain")
         try:
-            self._check_plain(process, key, table.setdefault(key, "default"), "setdefault")
+            found = table.setdefault(key, "default")
         except NodeError as error:
             if took < READY_TIMEOUT_SECONDS:
-                raise Violation(f"{process.name} started without the data: {error}") from None
+                raise ViolationError(f"{process.name} started without the data: {error}") from None
+        else:
+            self._check(self.plain, key, found, process, "setdefault", self.synced_at, None, 0)
 
     async def _plain_request(self, process: Process) -> None:
         if process.is_ready:
@@ -147,11 +150,8 @@ class Clients:
         elif key in process.node.map("plain"):
             del process.node.map("plain")[key]
             self.plain.record(key, Write(process, None, current_time()))
-        self._serial += 1
-        with process.node.batch():
-            process.node.counter("total").increment()
-            process.node.set("increments").add(self._serial)
-        self.increments[self._serial] = Write(process, 1, current_time())
+        process.node.counter("total").increment()
+        self._increments.append(Write(process, 1, current_time()))
         await self.sync(process, self._random.choice(["majority", self._setup.workers + 1]))
 
     def _write_plain(self, process, key: str, ttl: float | None = None, size: int = 0) -> None:
@@ -175,42 +175,45 @@ class Clients:
             partition.majorities[process.host in partition.hosts] = process.name
             if len(partition.majorities) == 2:
                 names = " and ".join(partition.majorities.values())
-                raise Violation(f"{names} both reached a majority, on two sides of a partition")
+                raise ViolationError(
+                    f"{names} both reached a majority, on two sides of a partition"
+                )
 
     def _acknowledge(self, process: Process, until: float) -> None:
-        for writes in (*self.plain.writes.values(), self.increments.values()):
+        for writes in (*self.plain.writes.values(), self._increments):
             for write in writes:
                 if write.writer is process and write.began <= until:
                     write.acknowledged_at = min(write.acknowledged_at, current_time())
 
     def check_plain(self, process: Process, keys) -> None:
         """Read `keys` and the counter at a ready member."""
-        node = process.node
+        # A ready member has what the other members had at its start, if it could reach them all.
+        is_whole = self.split_at == math.inf
+        known_until = max(self.synced_at, process.spawned_at) if is_whole else self.synced_at
+        table, now = process.node.map("plain"), current_time()
         for key in keys:
-            self._check_plain(process, key, node.map("plain").get(key), "get")
-        total, ids = node.counter("total").value, len(node.set("increments"))
-        if total != ids:
-            raise Violation(f"the counter is {total} at {process.name}, after {ids} increments")
+            self._check(self.plain, key, table.get(key), process, "get", known_until, process, now)
+        self._check_total(process, known_until)
 
-    def check_increments(self, process: Process) -> None:
-        """Check that a member that has just synced counts every acknowledged increment."""
-        counted = process.node.set("increments").value
-        for number, write in self.increments.items():
-            if write.acknowledged_at <= self.synced_at and number not in counted:
-                raise Violation(
-                    f"{process.name} lacks the increment that {write.writer.name} made at"
-                    f" {write.began:.3f}, which was acknowledged at {write.acknowledged_at:.3f}"
-                )
+    def _check_total(self, process: Process, known_until: float) -> int:
+        total = process.node.counter("total").value
+        acknowledged = sum(write.acknowledged_at <= known_until for write in self._increments)
+        if not acknowledged <= total - self._checked_total <= len(self._increments):
+            raise ViolationError(
+                f"the counter is {total} at {process.name}, after {self._checked_total} increments"
+                f" and {len(self._increments)} more, of which {acknowledged} were acknowledged"
+            )
+        return total
 
-    def _check_plain(self, process: Process, key: str, found: object, call: str) -> None:
-        known_until = self.synced_at
-        if call == "get":
-            # A ready member has what the members that it reached had when it started.
-            known_until = max(known_until, min(process.spawned_at, self._last_synced_if_split()))
-        self._check(self.plain, key, found, process, call, known_until, process, current_time())
+    def check_counter(self, processes: list[Process]) -> None:
+        """Check the counter after all members have synced, while no client increments it.
 
-    def _last_synced_if_split(self) -> float:
-        return math.inf if self.split_at == math.inf else self.synced_at
+        Only the last increments of a killed process may be missing. Later checks start from here.
+        """
+        totals = {process.name: self._check_total(process, current_time()) for process in processes}
+        if len({*totals.values()}) > 1:
+            raise ViolationError(f"the counter differs between members that have synced: {totals}")
+        self._checked_total, self._increments = max(totals.values()), []
 
     def _check(self, ledger, key, found, process, call, known_until, reader, began) -> None:
         self.counts["checked reads"] += 1
@@ -218,7 +221,7 @@ class Clients:
             key, known_until=known_until, reader=reader, began=began, ended=current_time()
         )
         if found not in allowed:
-            raise Violation(
+            raise ViolationError(
                 f"{call} of {key!r} returned {found!r:.20} at {process.name}: "
                 + ledger.describe(key)
             )

@@ -14,7 +14,7 @@ import trio
 
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app import run
-from tests.deployments.clients import Clients, Violation
+from tests.deployments.clients import Clients, ViolationError
 from tests.deployments.fleet import Fleet, current_process
 from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
@@ -50,8 +50,8 @@ def run_history(seed: int, operations: Sequence[str] = (), **setup: object) -> H
             run(_main, history, random, operations, seed=seed)
         except Exception as error:  # noqa: BLE001  # a crash of a node is a finding too
             first = next(iter(leaf_exceptions(error)))
-            text = str(first) if isinstance(first, Violation) else _with_origin(first)
-            history.failure = history.failure or text
+            is_violation = isinstance(first, ViolationError)
+            history.failure = str(first) if is_violation else _with_origin(first)
     history.cpu_seconds = time.process_time() - started
     return history
 
@@ -70,7 +70,7 @@ async def _main(history: History, random: Random, operations: Sequence[str]) -> 
         await operator.recover()
         for process in fleet.running:
             if count := process.node.statistics().dropped.get("malformed"):
-                raise Violation(f"{process.name} dropped {count} malformed messages")
+                raise ViolationError(f"{process.name} dropped {count} malformed messages")
         history.counts["virtual seconds"] = round(trio.current_time())
         await fleet.kill(fleet.running)
         nursery.cancel_scope.cancel()

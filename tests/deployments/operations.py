@@ -14,7 +14,7 @@ from random import Random
 import trio
 from trio import current_time
 
-from tests.deployments.clients import SHARDED_LAG_SECONDS, Clients, Partition, Violation
+from tests.deployments.clients import SHARDED_LAG_SECONDS, Clients, Partition, ViolationError
 from tests.deployments.fleet import Fleet, Process
 from tests.deployments.setups import Setup
 
@@ -199,13 +199,14 @@ class Operator:
         await self._until(self._is_membership_settled, "the members list each other as alive")
         await self._remove_lost_members()
         clients.healthy_since = min(clients.healthy_since, current_time() + SHARDED_LAG_SECONDS)
-        began = current_time()
+        began, clients.pauses_plain_writes = current_time(), True
         for process in fleet.running:
             await process.node.sync(acks="all", timeout=WAIT_TIMEOUT_SECONDS)
-        clients.synced_at = began
+            clients.on_safe(process)
+        clients.synced_at, clients.pauses_plain_writes = began, False
+        clients.check_counter(fleet.running)
         for process in fleet.running:
             clients.check_plain(process, [*clients.plain.writes])
-            clients.check_increments(process)
         await trio.sleep(SHARDED_LAG_SECONDS)
         clients.split_at = math.inf
         await self._until(
@@ -241,7 +242,7 @@ class Operator:
             try:
                 running[-1].node.force_leave(name)
             except ValueError as error:
-                raise Violation(f"force-leave failed at {running[-1].name}: {error}") from None
+                raise ViolationError(f"force-leave failed at {running[-1].name}: {error}") from None
         await self._until(lambda: not still_listed(), "force-leave takes effect everywhere")
 
     # Steps.
@@ -268,8 +269,8 @@ class Operator:
             with trio.move_on_after(MAX_LEAVE_SECONDS) as timeout:
                 await self._fleet.stop(process)
             if timeout.cancelled_caught:
-                raise Violation(f"{process.name} has not left after {MAX_LEAVE_SECONDS} s")
-            self._clients.on_left(process)
+                raise ViolationError(f"{process.name} has not left after {MAX_LEAVE_SECONDS} s")
+            self._clients.on_safe(process)
 
         self._clients.healthy_since = math.inf
         async with trio.open_nursery() as nursery:
@@ -335,5 +336,5 @@ class Operator:
         while not is_done():
             if current_time() > deadline:
                 states = {p.name: p.node and p.node.readiness.reason for p in self._fleet.running}
-                raise Violation(f"timed out waiting until {what}; readiness: {states}")
+                raise ViolationError(f"timed out waiting until {what}; readiness: {states}")
             await trio.sleep(interval)

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from coterie import BlockingNode, Config
-from coterie.gossip import peer as peer_module
+from coterie.gossip import leave as leave_module
 from coterie.node.local_group import shared_data_dir
 from coterie.node.local_group.shared_data_dir import FORK_PREFIX, SharedDataDir
 from coterie.node.threaded.forks import Siblings
@@ -34,7 +34,7 @@ def test_shards_of_forked_workers_are_recovered_however_short_a_leave_is(
             leave_without_handoff(other)
         leave_without_handoff(node)
     monkeypatch.setattr(shared_data_dir, "FIRST_SCAN_DELAY_SECONDS", 0)
-    monkeypatch.setattr(peer_module, "MIN_SHARD_HANDOFF_NS", 0)
+    monkeypatch.setattr(leave_module, "MIN_SHARD_HANDOFF_NS", 0)
     with BlockingNode(replace(settings, handover=0)) as node:
         node.wait_ready(timeout=30)
         assert node.sharded("m").get_many(ENTRIES, timeout=30) == ENTRIES

@@ -132,13 +132,15 @@ def test_terms_increase_despite_disk_loss_and_slow_clock(sim):
     for node in sim.nodes:
         node.restart(lose_disk=True)
     sim.run_until(Simulation.converged, timeout=60)
+    sim.run_until(lambda _: all(node._peer().readiness.ready for node in sim.nodes), timeout=2)
     election.stand("n1")
     sim.run(0.5)
     sim["n1"]._peer().elections.resign(election.candidacies["n1"])
     sim.run(0.5)
     sim["n2"].skew(-600)
     election.stand("n2")
-    sim.run(0.5)
+    # The simulator notices the direct call only at the member's next timer.
+    sim.run(1.5)
     (_, first), (_, second), (_, third) = election.terms
     assert first < second < third
     assert str(first) < str(second) < str(third)

@@ -379,8 +379,7 @@ def test_persisted_leave_is_ignored_if_the_member_rejoined_later() -> None:
     joins = [where("n0")]
     first, second = [net.peer(n, join=joins, recovered=dict(net.disks[n])) for n in ("n0", "n1")]
     net.run(STABLE_AFTER_S + 10)
-    assert second.quorum.missing == ()
-    assert first.quorum.missing == ("n2",)
+    assert first.quorum.missing == second.quorum.missing == ("n2",)
 
 
 def test_known_leaves_survive_a_restart() -> None:

@@ -29,7 +29,8 @@ def test_join_is_retried_until_the_seed_starts() -> None:
     early = net.peer("n1", join=[where("n0"), where("n1")])
     net.run(300)
     assert net.views() == {"n1": {"n1": "alive"}}
-    assert early.statistics().datagrams_sent <= 301
+    # One request per second, and three more in the first second.
+    assert early.statistics().datagrams_sent <= 304
     net.peer("n0")
     assert net.until(net.settled, 10) < 5
 
@@ -43,6 +44,7 @@ def test_join_addresses_beyond_the_limit_are_contacted_once(
     puppets = [net.puppet(f"n{i}") for i in (1, 2, 3)]
     net.run(0.1)
     peer.join([puppet.address for puppet in puppets], net.now)
+    net._perform(peer)
     net.run(60)
     *kept, further = (len(puppet.take_received(Join)) for puppet in puppets)
     assert min(kept) > 50

@@ -2,13 +2,15 @@
 
 import pytest
 
+from coterie.gossip import Timing
+from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.plans.actions import configure
 
 
-def partition_with_unsent_put():
+def partition_with_unsent_put(timing=None):
     """Cut n2 off with an unreplicated put, and delete the same key at n0."""
-    sim = Simulation(nodes=3, seed=5, boot=False)
+    sim = Simulation(nodes=3, seed=5, boot=False, timing=timing)
     for node in sim.nodes:
         configure(sim, node.name, diskless=True)
     sim.boot()
@@ -86,9 +88,14 @@ def test_expired_notice_on_disk_does_not_retain_tombstones():
     assert not has_tombstone(sim["n0"])
 
 
-def test_new_members_stop_waiting_for_a_member_that_does_not_return():
-    sim = partition_with_unsent_put()
+@pytest.mark.parametrize("has_exited", [False, True])
+def test_new_members_stop_waiting_for_a_member_that_does_not_return(has_exited):
+    """A member whose host stays silent is awaited for as long as it counts toward a majority."""
+    sim = partition_with_unsent_put(Timing() if has_exited else Timing(reap_after=700 * SECOND))
     sim["n2"].crash()
+    if has_exited:
+        sim.heal()
+        sim.run(20.0)
     replace_members(sim, ["n1", "n0"])
     assert has_tombstone(sim["n0"])
     sim.run(700.0)

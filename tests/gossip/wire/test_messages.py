@@ -167,8 +167,8 @@ GOLDEN: list[tuple[Message, str]] = [
     (ObservedAddress("10.0.0.7", 7847), "930dc4040a000007cd1ea7"),
     (AdmissionRequest(HASH), "9210c4083132333435363738"),
     (
-        Admission(1, HASH, b"context", 2, b"awaited"),
-        "961101c4083132333435363738c407636f6e7465787402c40761776169746564",
+        Admission(1, HASH, b"context", 2, b"awaited", HASH),
+        "971101c4083132333435363738c407636f6e7465787402c40761776169746564c4083132333435363738",
     ),
     (IndirectAdmissionRequest("a", 5, "b", HASH), "952da16105a162c4083132333435363738"),
     (

@@ -1,0 +1,76 @@
+"""Finds a seed that has restarted, before the seed starts a second, empty cluster.
+
+A seed without a data directory has no address of any other member, so the cluster has to contact
+the seed. The seed waits for this only briefly (`SEED_WAIT_NS` in `readiness.py`). When the member
+at a configured join address is suspected or leaves, the other members therefore send join requests
+to that address at short intervals, until a member responds there.
+"""
+
+from __future__ import annotations
+
+from heapq import nsmallest
+
+from coterie.gossip.member import Address, Recipient
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+from .reconnect import MAX_JOIN_FANOUT, Reconnect
+
+POLL_INTERVAL_NS = 300 * MILLISECOND
+"""Interval between join requests to a vacated address. A restarted seed is found within a second
+even if two requests are lost.
+"""
+
+RECENT_VACANCY_NS = 60 * SECOND
+"""For how long all members poll a vacated address. Afterwards only `PERMANENT_POLLERS` do."""
+
+MAX_RECENT_POLLERS = 16
+"""Average number of members that poll a recently vacated address in each interval."""
+
+PERMANENT_POLLERS = 1
+"""How many members keep polling a vacated address. The members with the lowest names are chosen."""
+
+
+class SeedWatch:
+    """Polls the configured join addresses whose members have gone."""
+
+    def __init__(self, shared: PeerContext, reconnect: Reconnect) -> None:
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(SeedWatch)
+        self._random = shared.random.stream("seed watch")
+        self._work = shared.work
+        self._reconnect = reconnect
+        self._vacated_at: dict[Address, int] = {}
+        self._newly_vacated: list[Address] = []
+
+    def on_member_lost(self, name: str) -> None:
+        """Handle the member `name`, which is suspected, has failed or has left."""
+        if addresses := self._reconnect.configured_addresses_of(name):
+            self._newly_vacated += addresses
+            self._work.add("seeds")
+
+    def run_pending(self, now: int) -> None:
+        """Start polling the addresses that have just been vacated."""
+        self._vacated_at |= dict.fromkeys(self._newly_vacated, now)
+        self._newly_vacated = []
+        if "poll" not in self._timers:
+            self._poll(now)
+
+    def _poll(self, now: int) -> None:
+        vacant = self._reconnect.vacant_addresses()
+        self._vacated_at = {at: self._vacated_at[at] for at in vacant if at in self._vacated_at}
+        if not self._vacated_at:
+            return
+        addresses = [*self._vacated_at]
+        if not self._is_permanent_poller():
+            is_chosen = self._random.random() * len(self._membership) < MAX_RECENT_POLLERS
+            recent = [at for at in addresses if now - self._vacated_at[at] < RECENT_VACANCY_NS]
+            addresses = recent if is_chosen else []
+        for address in self._random.sample(addresses, min(len(addresses), MAX_JOIN_FANOUT)):
+            self._reconnect.send_join(Recipient(address, ""))
+        self._timers.set("poll", now + POLL_INTERVAL_NS, self._poll)
+
+    def _is_permanent_poller(self) -> bool:
+        me = self._membership.me.name
+        names = (me, *(claim.name for claim in self._membership.others()))
+        return me in nsmallest(PERMANENT_POLLERS, names)

@@ -1,0 +1,130 @@
+"""Answers the question "who belongs to the cluster", for each purpose for which it is asked.
+
+Several components know members that are not running. Their records have different lifetimes, and
+some are stored formats, so they stay separate. Callers ask the `Roster` instead of combining them.
+
+| Source               | Adds a member that                   | Forgets the member                |
+| -------------------- | ------------------------------------ | --------------------------------- |
+| Member table         | this process has met or heard of     | a day after it failed or left     |
+| Restored claims      | an earlier run knew, or that was     | when it enters the table, or when |
+|                      | missing when this member joined      | its day is over                   |
+| Quorum               | is in one of the sources above, and  | with its source, or once its      |
+|                      | has not left                         | process is known to have exited   |
+| Absences             | stopped, and has a data directory    | when its writes are replicated,   |
+|                      |                                      | or at the horizon                 |
+| Failure notices      | failed without a data directory      | after ten minutes                 |
+| Service providers    | failed with registered services      | after `hide_services_after`       |
+| Shard announcements  | has announced shard replicas         | see `sharding/announcements.py`   |
+
+`force-leave` removes a member from every source, except that its absence and its shard inventory
+stay until the horizon, because the member may still return with old writes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
+
+from .coordination.services import ServiceCatalog
+from .member import FAILED, LEFT, Member, has_disk
+from .members.quorum import Quorum
+from .peer_context import PeerContext
+from .replication.absences import Absences
+from .replication.failure_notices import FailureNotices
+
+Acks = int | Literal["majority", "all"]
+"""How many members must acknowledge a write, including the writer."""
+
+
+class AckCount(NamedTuple):
+    """The progress of a write toward the required number of acknowledgments."""
+
+    received: int
+    required: int
+
+    @property
+    def is_enough(self) -> bool:
+        return self.received >= self.required
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Roster:
+    """A read-only view of the components that track members."""
+
+    _shared: PeerContext
+    _quorum: Quorum
+    _absences: Absences
+    _notices: FailureNotices
+    _services: ServiceCatalog
+
+    # Who is shown to the application.
+
+    def running(self) -> list[str]:
+        """Return the names of the other members that are alive or suspect."""
+        return [claim.name for claim in self._shared.membership.others()]
+
+    def absent(self) -> tuple[Member, ...]:
+        """Return the members that are not in the table, but that the application sees as failed.
+
+        These members failed before this member joined, or an earlier run knew them and they still
+        count toward the quorum or have services. The result is empty until this member is ready.
+        """
+        if not self._shared.readiness.ready:
+            return ()
+        membership = self._shared.membership
+        providers = {member.name for member in self._services.lost()}
+        return tuple(
+            replace(membership.to_member(claim), state="failed")
+            for claim in membership.absent()
+            if claim.state is FAILED or claim.name in providers or self._quorum.expects(claim.name)
+        )
+
+    def failed(self) -> list[str]:
+        """Return the names of the failed members, including absent members."""
+        listed = [claim.name for claim in self._shared.membership.failed()]
+        return listed + [member.name for member in self.absent()]
+
+    def count_states(self) -> Counter[str]:
+        """Return the number of members in each state, including this member and absent members."""
+        states = Counter(claim.state.name.lower() for claim in self._shared.membership.claims())
+        return states + Counter(failed=len(self.absent()))
+
+    # Who must acknowledge a write.
+
+    def count_acks(self, acks: Acks, holders: Collection[str]) -> AckCount:
+        """Count the members in `holders`, which have a write, against the requirement `acks`."""
+        running = len(self._shared.membership)
+        if acks == "all":
+            # Until this member is ready, an extra member stands for those that it has not met.
+            return AckCount(len(holders), running + (not self._shared.readiness.ready))
+        if acks == "majority":
+            required = self._quorum.count_expected() // 2 + 1
+            if not self._quorum.knows_cluster:
+                required = max(required, running + 1)
+            return AckCount(sum(map(self._quorum.is_voter, holders)), required)
+        return AckCount(len(holders), acks)
+
+    def unacknowledged(self, acks: Acks, holders: Collection[str]) -> tuple[str, ...]:
+        """Return the members outside `holders` whose acknowledgment would count toward `acks`."""
+        names = {self._shared.membership.me.name, *self.running()}
+        if acks == "majority":
+            names = {*filter(self._quorum.is_voter, names), *self._quorum.view.missing}
+        elif acks != "all":
+            names.update(self.failed())
+        return tuple(sorted(names.difference(holders)))
+
+    # Who may have data.
+
+    def awaited(self) -> list[str]:
+        """Return the names of the absent members for which tombstones are kept."""
+        return sorted({*self._absences.awaited(), *self._notices.unlisted()})
+
+    def left_with_data(self) -> list[str]:
+        """Return the names of members that have left and may still have data on disk."""
+        membership = self._shared.membership
+        claims = (*membership.claims(), *membership.restored_claims.values())
+        return [
+            claim.name for claim in claims if claim.state is LEFT and has_disk(claim.extensions)
+        ]

@@ -1,0 +1,57 @@
+"""Remembers the last replicas that were on members without a data directory, to detect a loss."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coterie.gossip.member import LEFT, has_disk
+from coterie.gossip.peer_context import PeerContext
+
+from .announcements import Inventory
+from .placement import Placement, union
+
+
+class Departures:
+    """Tracks the shards that have had no running replica since a diskless member stopped.
+
+    Args:
+        on_lost: Called with the name of such a member when one of its shards is rebuilt.
+    """
+
+    def __init__(
+        self, shared: PeerContext, placement: Placement, on_lost: Callable[[str], None]
+    ) -> None:
+        self._membership = shared.membership
+        self._placement = placement
+        self._on_lost = on_lost
+        self._diskless: dict[str, Inventory] = {}
+        """The inventory of each running participant that has data and no data directory."""
+        self._orphaned: dict[str, int] = {}
+        """For each member that has stopped, a bitmap of its shards that no member is known to have.
+        Announcements can lag, so a loss is certain only when a shard has to be rebuilt.
+        """
+
+    def update(self) -> None:
+        """Compare the running participants with those of the previous call."""
+        running, announcements = self._placement.running, self._placement.announcements
+        inventories = {name: announcements.inventory_of(name) for name in running}
+        for name, inventory in self._diskless.items():
+            if name not in running or inventories[name].epoch != inventory.epoch:
+                self._orphaned[name] = self._orphaned.get(name, 0) | inventory.shards
+        self._diskless = {
+            name: inventory
+            for name, inventory in inventories.items()
+            if inventory.has_data and not has_disk(running[name].extensions)
+        }
+        available = union(inventory.shards for inventory in inventories.values())
+        remaining = {name: shards & ~available for name, shards in self._orphaned.items()}
+        self._orphaned = {name: shards for name, shards in remaining.items() if shards}
+
+    def on_rebuilt(self, shard_id: int) -> None:
+        """Report the members that had the last complete replicas of a shard that was rebuilt."""
+        for name in [name for name, shards in self._orphaned.items() if shards >> shard_id & 1]:
+            del self._orphaned[name]
+            claim = self._membership.get(name)
+            # With `force-leave`, an operator has accepted the loss.
+            if claim is None or claim.state is not LEFT or not claim.accuser:
+                self._on_lost(name)
