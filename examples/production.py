@@ -51,7 +51,6 @@ def main() -> FastAPI:
         secret_file=os.environ["SHOP_SECRET_FILE"],
         data_dir=os.environ["SHOP_DATA_DIR"],
         tags={"zone": socket.gethostname()},
-        handover=10,
     )
     node = AsyncioNode(config)
 
