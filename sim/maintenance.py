@@ -134,7 +134,7 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
     if not state.begin():
         return False
     node._record_action("restores a backup")
-    checkers.exemptions.on_copy_restored(node._driver.queue.now)
+    checkers.exemptions.on_copy_restored(context, None, node._driver.queue.now)
     while state.merge_next_range(parts):
         pass
     state.end(node._clock)

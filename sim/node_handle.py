@@ -467,7 +467,7 @@ class Handle(NamedValues):
         # Members are expected to drop some of these datagrams.
         driver.network.intact = False
         record = known._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
-        driver.checkers.keys.lied_about.add(about)
+        driver.checkers.keys.lied_about.add((known.key, known.epoch))
         claim = LIES[what](record, liar, accuser)
         # The accuser may be a clone of the liar, in which case the signature is valid.
         accuser_claim = peer._membership.get(accuser)

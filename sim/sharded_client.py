@@ -46,11 +46,11 @@ class ShardedClient:
 
     def _get(self, sharded: ShardCoordinator, deadline: int, now: int) -> None:
         host, key, location = self._host, self._key, shard_key_of(self._key)
-        expected, started_at = self._checker.expected_writes(host, key), self._queue.now
+        read = self._checker.on_read_started(host, key, self._network, self._queue.now)
 
         def on_found(results: dict[ShardKey, ShardReadResult], _: int) -> None:
             found = results.get(location)
-            self._checker.check_read(host, key, expected, found, started_at, self._queue.now)
+            self._checker.check_read(host, read, found, self._network, self._queue.now)
 
         sharded.get([location], deadline, now, on_found)
 
@@ -69,6 +69,7 @@ class ShardedClient:
         """Increment a counter, or create it if it does not exist."""
         increment = self._counters.on_started(self._key, self._queue.now)
         location = shard_key_of(increment.key)
+        self._checker.on_key_written(self._host, location)
 
         def on_result(total: Any, now: int) -> None:
             if total is None:

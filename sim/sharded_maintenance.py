@@ -1,7 +1,8 @@
 """Plan steps that back up, restore and erase sharded maps.
 
 Each function sends the requests of the corresponding `Node` method once, without its retries. The
-checkers verify that the replicas still converge, and that no other entry is lost or revived.
+checkers verify that members carry out erasures, that the replicas still converge, and that no other
+entry is lost or revived.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from coterie.gossip.sharding.names import map_prefix
 from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY, ReplicaState
+from coterie.sim.invariants.sharded_erasure import Erasure
 from coterie.sim.invariants.sharding import shard_key_of
 from coterie.sim.node_handle import Handle
 from coterie.sim.sharded_client import SHARD_REQUEST_TIMEOUT_NS
 
 ERASABLE_MAP = "drafts"
-"""The sharded map that plans erase. The checkers do not track its entries."""
+"""The sharded map that plans erase. Only `ErasureChecker` looks at its entries."""
 
 States = dict[int, ReplicaState] | None
 
@@ -32,6 +34,7 @@ def put_erasable(node: Handle, key: str) -> bool:
 
     def put(now: int) -> None:
         peer.shard_names.add(ERASABLE_MAP)
+        node._driver.checkers.sharding.on_key_written(node._host, (shard_of(full_key), full_key))
         deadline = now + SHARD_REQUEST_TIMEOUT_NS
         peer.sharded.put(shard_of(full_key), full_key, node.name, 0, deadline, now, lambda *_: None)
 
@@ -56,6 +59,11 @@ def erase(node: Handle, key: str | None) -> bool:
         eraser.discard_buffers(selection, until, now)
         others = [member.name for member in peer.members() if member.name != peer.name]
         eraser.order(filter(eraser.may_store_shards, others), selectors, until)
+        dot = peer.store.replica, peer.store.context.last(peer.store.replica)
+        prefix = map_prefix(ERASABLE_MAP)
+        full_key = None if key is None else prefix + encode_key(key)
+        erasure = Erasure(node._driver.queue.now, dot, prefix, full_key, until)
+        node._driver.checkers.erasures.on_erased(erasure, others)
         if key is None:
             peer.shard_names.remove(ERASABLE_MAP)
 

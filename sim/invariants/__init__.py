@@ -57,6 +57,7 @@ from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
 from coterie.sim.invariants.oracle import Cell, Oracle
 from coterie.sim.invariants.replays import ReplaysChecker
 from coterie.sim.invariants.sharded_counters import ShardedCounterChecker
+from coterie.sim.invariants.sharded_erasure import ErasureChecker
 from coterie.sim.invariants.sharding import ShardingChecker
 from coterie.sim.invariants.state import check_current_state
 from coterie.sim.value_paths import ValuePath
@@ -107,6 +108,7 @@ class Checkers:
         self.limits = LimitsChecker(self.report)
         self.services = ServicesChecker(hosts, self.report)
         self.sharding = ShardingChecker(hosts, self.exemptions, self.report)
+        self.erasures = ErasureChecker(self.exemptions, self.report)
         self.sharded_counters = ShardedCounterChecker(hosts, self.report)
 
     # Callbacks from the driver.
@@ -151,7 +153,9 @@ class Checkers:
     def on_step(self, host: Host, peer: Peer, now: int, clock: int) -> None:
         """Check a process after a step, and periodically check its full state."""
         self.exemptions.on_step(host, peer, now)
+        self.oracle.on_step(host, now)
         self.data.on_step(host, peer, now)
+        self.erasures.on_step(host, peer, now)
         self.records.on_step(host, peer)
         self.suspicions.on_step(host, peer, clock)
         self.departures.on_step(host, peer, now, clock)

@@ -138,6 +138,7 @@ INVARIANT_DESCRIPTIONS: Mapping[str, str] = {
         "an increment of a sharded entry is applied at most once, and is not lost while membership "
         "is stable"
     ),
+    "erased": "a member that learns of an erasure has no sharded entry from before the erasure",
     # Encryption.
     "clean": "members drop no datagrams unless the network corrupts them",
     "secret": "application data never appears as plaintext in a datagram",

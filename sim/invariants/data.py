@@ -261,7 +261,7 @@ class DataChecker:
                 detail = f"{self.describe_dot(dot)} reappeared after it was removed here"
                 has_ttl = type(write[3]) in EXPIRING_TYPES
                 may_return = has_ttl and (
-                    self._exemptions.half_of_the_clocks_were_wrong()
+                    self._exemptions.half_of_the_clocks_were_wrong(update.origin.at)
                     or self._exemptions.may_have_dropped_early(host)
                 )
                 # A repair may copy back a tombstone that another member has not collected yet.

@@ -7,6 +7,7 @@ how often each exemption was granted.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
@@ -64,6 +65,8 @@ class Boot:
     """The replica that agreed to inherit the process's bounded-counter rights."""
     names: set[str] = field(default_factory=set)
     """The member names that the process has had."""
+    epochs: set[int] = field(default_factory=set)
+    """The epochs that the process has had."""
     next_in_directory: Boot | None = None
     may_be_unsaved: bool = False
     """Whether the process has exited, and may not be recorded in any data directory."""
@@ -94,8 +97,15 @@ class Sample(NamedTuple):
     at: int
     everywhere: CausalContext
     """The updates that all hosts have."""
-    updates: int
-    """The number of updates made so far."""
+
+
+class Copy(NamedTuple):
+    """A backup, or a copy of a data directory, that has arrived in the cluster."""
+
+    at: int
+    context: CausalContext
+    directory: object | None
+    """The identity of the copied directory, or None for a backup."""
 
 
 class Exemptions:
@@ -115,7 +125,11 @@ class Exemptions:
         self._samples: list[Sample] = []
         self._next_sample = 0
         self.updates = 0
-        self._copies_restored: list[int] = []
+        self._long_logs_at: list[int] = []
+        """The times at which the log of a process had reached `horizon_events`."""
+        self._copies_restored: list[Copy] = []
+        self._forced_epochs: dict[str, int] = {}
+        """The highest epoch of each member at the time when it was last forced to leave."""
         self._blank_starts: list[int] = []
         """The times at which a process started without the state of its predecessor."""
         self.copied: set[object] = set()
@@ -125,7 +139,7 @@ class Exemptions:
         self._clock_errors = ClockErrors()
         self.wrong_clocks: dict[int, int] = {}
         """The latest time at which the wall clock of each host was wrong."""
-        self._most_clocks_wrong_until = -1
+        self._most_clocks_wrong_until = self._half_of_the_clocks_wrong_until = -1
         self._unnoticed_sleep = self._slept = 0
 
     # Facts about the run.
@@ -137,6 +151,7 @@ class Exemptions:
         boot.has_faulty_disk = not host.disk.is_healthy
         previous, self.processes[peer.store.replica] = self._last_in.get(directory), boot
         boot.names.add(peer.name)
+        boot.epochs.add(peer._membership.me.epoch)
         if previous is not None:
             previous.next_in_directory, store = boot, previous.peer.store
             saved = peer.store.context.last(store.replica)
@@ -150,8 +165,9 @@ class Exemptions:
             self._last_in[directory] = boot
             if host.disk.is_copy:
                 self.copied.add(directory)
-                self.on_copy_restored(now)
+                self.on_copy_restored(peer.store.context.copy(), directory, now)
         host.disk.is_copy = False
+        self._record_log_length(peer, now)
 
     def on_exit(self, host: Host, now: int) -> None:
         """Record the crash or graceful exit of the process on `host`."""
@@ -171,9 +187,10 @@ class Exemptions:
         boot.has_left, boot.left_at = True, now
         boot.left_unready = not boot.peer.readiness.ready or boot.peer._rights_recovery.is_pending
         # A wrong clock can make a member think that another left more than an hour ago.
+        membership = boot.peer._membership
         keys = {
             claim.key
-            for claim in boot.peer._membership.claims()
+            for claim in (*membership.claims(), *membership.restored_claims.values())
             if has_disk(claim.extensions) and (claim.state.running or not self.wrong_clocks)
         }
         guards = {d for d, last in self._last_in.items() if last.peer._membership.me.key in keys}
@@ -183,15 +200,17 @@ class Exemptions:
         """Record the forced leave or expulsion of `member` by an operator."""
         for boot in self.boots.values():
             boot.was_forced_out |= boot.peer.name == member
+        epochs = [max(boot.epochs) for boot in self.processes.values() if member in boot.names]
+        self._forced_epochs[member] = max(epochs, default=0)
 
     def on_disk_fault(self, host: Host) -> None:
         """Mark the disk of `host` as unable to persist writes in time."""
         if host.index in self.boots:
             self.boots[host.index].has_faulty_disk = True
 
-    def on_copy_restored(self, now: int) -> None:
-        """Record the arrival of a backup or a cloned data directory in the cluster."""
-        self._copies_restored.append(now)
+    def on_copy_restored(self, context: CausalContext, directory: object | None, now: int) -> None:
+        """Record the arrival of the updates in `context` from a backup or a copy of `directory`."""
+        self._copies_restored.append(Copy(now, context, directory))
 
     def on_suspend(self, duration: int) -> None:
         """Record a forward jump of both clocks of a host, as after a suspend."""
@@ -205,7 +224,11 @@ class Exemptions:
             boot.has_paused_write, boot.resumed_at = False, now
         boot.stepped_at = now
         boot.names.add(peer.name)
+        boot.epochs.add(peer._membership.me.epoch)
         self._record_clock(boot, now)
+        self._record_log_length(peer, now)
+        if 2 * len(self.wrong_clocks) >= len(self._hosts) and self._sees_half_wrong(host, peer):
+            self._half_of_the_clocks_wrong_until = now
         if self.wrong_clocks and now > self._most_clocks_wrong_until and peer.readiness.ready:
             # A process keeps using a remote clock reading until it requests a new reading.
             since = max(boot.started, now - TRUSTED_AFTER_NS)
@@ -218,6 +241,25 @@ class Exemptions:
                 boot.had_tied_clocks_at = now
         if now >= self._next_sample and self.updates:
             self._sample(now)
+
+    def _record_log_length(self, peer: Peer, now: int) -> None:
+        limit = peer._timing.horizon_events
+        if self.updates >= limit and sum(map(len, peer.store.log.values())) >= limit:
+            self._long_logs_at.append(now)
+
+    def _sees_half_wrong(self, host: Host, peer: Peer) -> bool:
+        """Return whether half or more of the clocks that `peer` expects are wrong at this moment.
+
+        A corrected clock counts as wrong until `peer` has compared it again.
+        """
+        true_offset = host.clocks.wall() - host.clocks.error - peer._clock._uptime()
+        expected, readings = {*peer._quorum.known_names(), peer.name}, peer._clock._others
+        wrong = 0
+        for other in (self._hosts[index] for index in self.wrong_clocks):
+            reading = readings.get(other.member)
+            errors = other.clocks.error, 0 if reading is None else reading.offset - true_offset
+            wrong += other.member in expected and max(map(abs, errors)) > MIN_CLOCK_STEP_NS // 2
+        return 2 * wrong >= len(expected)
 
     def _record_clock(self, boot: Boot, now: int) -> None:
         wall = boot.host.clocks.wall()
@@ -237,7 +279,7 @@ class Exemptions:
         boots = [b for b in self.boots.values() if b.exited is None or b.directory is not None]
         contexts = [boot.peer.store.context for boot in boots]
         everywhere = reduce(CausalContext.common, contexts, contexts[0].copy())
-        self._samples.append(Sample(now, everywhere, self.updates))
+        self._samples.append(Sample(now, everywhere))
         for boot in boots:
             others = [other for other in boots if other is not boot]
             if boot.exited is None and others and all(_lists(other, boot) for other in others):
@@ -295,9 +337,12 @@ class Exemptions:
         """Return whether a member relied on a majority of wrong clocks at or after `since`."""
         return self._grant("most clocks were wrong", since <= self._most_clocks_wrong_until)
 
-    def half_of_the_clocks_were_wrong(self) -> bool:
-        """Return whether an expired entry may return, or an early expiry may stay uncorrected."""
-        is_half = 2 * len(self.wrong_clocks) >= len(self._hosts)
+    def half_of_the_clocks_were_wrong(self, since: int) -> bool:
+        """Return whether half of the clocks were wrong at the same time, at or after `since`.
+
+        An expired entry may then return, and an early expiry may stay uncorrected.
+        """
+        is_half = since <= self._half_of_the_clocks_wrong_until
         return self._grant("half of the clocks were wrong", is_half)
 
     def may_have_shortened_ttl(self, write: Origin) -> bool:
@@ -324,6 +369,10 @@ class Exemptions:
         directories = [host.disk.identity for host in survivors if not host.diskless]
         return saved and boot.directory in directories and boot.directory not in self.copied
 
+    def was_forced_out(self, member: str, epoch: int) -> bool:
+        """Return whether an operator forced `member` to leave, or expelled it, since `epoch`."""
+        return epoch <= self._forced_epochs.get(member, -1)
+
     def outlived_tombstone(self, put: Origin, delete: Origin, now: int) -> bool:
         """Return whether `put` may have arrived after the tombstone of `delete` was collected."""
         boot, timing = put.boot, put.boot.peer._timing
@@ -332,7 +381,7 @@ class Exemptions:
             return True
         spread = next(
             (s for s in self._samples if s.at > delete.at and put.dot in s.everywhere),
-            Sample(now, CausalContext(), self.updates),
+            Sample(now, CausalContext()),
         )
         absent = spread.at - listed[-1] + self._slept + self.slack
         has_exited = boot.exited is not None and boot.exited <= spread.at
@@ -343,19 +392,49 @@ class Exemptions:
         is_lost = latest is not None and put.dot not in latest.peer.store.context
         is_recent = boot.stepped_at - put.at <= DURABLE_AFTER_NS and boot.lost_power
         is_rolled_back = has_exited and (is_recent or boot.has_faulty_disk or is_lost)
-        copies = [at for at in self._copies_restored if put.at <= at <= spread.at]
-        blank = [at for at in self._blank_starts if listed[-1] <= at <= spread.at]
+        is_from_copy = any(
+            put.dot in copy.context or (copy.directory is boot.directory is not None)
+            for copy in self._copies_restored
+            if put.at <= copy.at <= spread.at
+        )
+        logs = self._long_logs_at
+        was_log_long = bisect_left(logs, listed[-1]) < bisect_right(logs, spread.at)
         return (
             self._grant("beyond the horizon", absent >= timing.horizon)
-            or self._grant("beyond horizon_events", spread.updates >= timing.horizon_events)
+            or self._grant("beyond horizon_events", was_log_long)
             or self._grant(
                 "the writer had no disk", boot.directory is None and (has_exited or is_given_up)
             )
             or self._grant("the put was not on the writer's disk", is_rolled_back)
-            or self._grant("the put came from a copy", bool(copies))
-            or self._grant("no member remembered the writer", len(blank) > 1)
+            or self._grant("the put came from a copy", is_from_copy)
+            or self._grant(
+                "no member remembered the writer", self._was_forgotten(boot, listed[-1], spread.at)
+            )
             or self.most_clocks_were_wrong(listed[-1])
         )
+
+    def _was_forgotten(self, writer: Boot, listed_at: int, until: int) -> bool:
+        """Return whether all members that knew `writer` at `listed_at` lost their state in time."""
+        if not any(listed_at <= at <= until for at in self._blank_starts):
+            return False
+        return all(
+            self._has_lost_state(boot, until)
+            for boot in self.processes.values()
+            if boot.host is not writer.host
+            and boot.started <= listed_at
+            and (boot.exited is None or boot.exited >= listed_at)
+        )
+
+    def _has_lost_state(self, boot: Boot, until: int) -> bool:
+        """Return whether the memory and the data directory of `boot` were gone by `until`."""
+        if boot.directory is not None:
+            copies = [copy.at for copy in self._copies_restored if copy.directory is boot.directory]
+            if any(boot.started < at <= until for at in copies):
+                return True
+            if any(host.disk.identity is boot.directory for host in self._hosts):
+                return False
+        last = self._last_in.get(boot.directory, boot)
+        return last.exited is not None and last.exited <= until
 
     def lanes_were_shared(self, last_change: int) -> bool:
         """Return whether a counter that was last changed at `last_change` may have lost increments.

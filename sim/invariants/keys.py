@@ -20,8 +20,8 @@ class KeysChecker:
     def __init__(self, hosts: Sequence[Host], report: Report) -> None:
         self._hosts = hosts
         self._report = report
-        self.lied_about: set[str] = set()
-        """The members about which another member has lied."""
+        self.lied_about: set[tuple[bytes, int]] = set()
+        """The key and the epoch of each process about which another member has lied."""
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Report expelled members that `peer` lists as running, or that hold a valid secret."""
@@ -36,8 +36,9 @@ class KeysChecker:
                 and member_id(claim.key) in expelled
                 and claim.name != host.member
             ):
-                if claim.name in self.lied_about and claim.accuser:
-                    self._report.exempt("a member lied about an expelled member")
+                has_restarted = (member_id(claim.key), claim.epoch) not in ring.expulsions
+                if has_restarted and claim.accuser and (claim.key, claim.epoch) in self.lied_about:
+                    self._report.exempt("a member lied about an expelled member that had restarted")
                 else:
                     self._report("expelled", host.name, now, f"{claim.name} is listed as running")
         if ring.closed:

@@ -23,6 +23,7 @@ from coterie.sim.invariants.catalog import Report
 from coterie.sim.invariants.exemptions import Boot, Exemptions, Origin
 from coterie.sim.invariants.heirs import why_stranded
 from coterie.sim.invariants.histories import ABSENT, Effect, History, Operation, Seen, Timeline
+from coterie.sim.invariants.name_deadlines import NameDeadlines
 from coterie.sim.value_paths import ValuePath, values_equal
 
 COUNTERS = ("counter", "gcounter", "bounded")
@@ -85,10 +86,9 @@ class Oracle:
         self.histories: dict[Cell, History] = {}
         self._calls: list[Call] = []
         self._receipts: dict[int, Receipts] = {}
-        self._name_expiry: dict[str, float] = {}
-        """The earliest time at which each name may be dropped."""
-        self._expiry_set: dict[str, int] = {}
-        """The time at which a client first set the expiry of each name."""
+        self._deadlines = NameDeadlines(exemptions)
+        self._expired_counters: set[Cell] = set()
+        """The counters without resets whose name has expired."""
         self._spent: dict[ValuePath, list[tuple[Origin, int]]] = {}
         """The decrements and transfers of each bounded counter, except those lost in a crash."""
         self._spendable_again: Counter[ValuePath] = Counter()
@@ -160,16 +160,34 @@ class Oracle:
             self._report.exempt("the writer's clock was behind")
             write.assigned_expiry = assigned
 
-    def on_expire(self, name: str, after: int, now: int) -> None:
-        """Record a client's request to drop `name` in `after` nanoseconds."""
-        self._expiry_set.setdefault(name, now)
-        self._name_expiry[name] = min(now + after, self._name_expiry.get(name, FOREVER))
+    def on_expire(self, host: Host, name: str, after: int | None, now: int) -> None:
+        """Record a client's request to drop `name` in `after` nanoseconds, or never."""
+        self._deadlines.record(self._exemptions.boots[host.index], name, after, now)
+        self.on_step(host, now)
+
+    def on_step(self, host: Host, now: int) -> None:
+        """Record the names that the process of `host` has dropped because they were due.
+
+        Such a drop may remove any earlier change, but no later change.
+        """
+        boot = self._exemptions.boots[host.index]
+        for name, dot in self._deadlines.take_drops(boot, now):
+            self._report.exempt("the name has expired")
+            for cell, history in self.histories.items():
+                if cell.place.name != name:
+                    continue
+                if cell.place.kind in ("gcounter", "bounded"):
+                    self._expired_counters.add(cell)
+                seen = Seen(0, (1 << len(history.operations)) - 1)
+                history.operations.append(
+                    Operation(Effect.REMOVE, None, Origin(boot, now, dot), seen)
+                )
 
     def on_rights_spent(self, host: Host, place: ValuePath, amount: int, now: int) -> None:
         """Check the latest call, which decremented a bounded counter or transferred rights."""
         self._spent.setdefault(place, []).append((self._calls[-1].origin, amount))
         history = self.histories[Cell(place)]
-        if self._is_exempt(Cell(place), history, now):
+        if self._is_exempt(Cell(place), history):
             return
         amounts = [each.value for each in history.operations if each.effect is Effect.ADD]
         added, taken = sum(n for n in amounts if n > 0), -sum(n for n in amounts if n < 0)
@@ -284,7 +302,7 @@ class Oracle:
         """Check one cell. With `is_corrected`, wrong clocks must have been outvoted by now."""
         history, kind = self.histories[cell], cell.place.kind
         value = self._open(receipts, cell.place)
-        if value is None or self._is_exempt(cell, history, now):
+        if value is None or self._is_exempt(cell, history):
             return
         seen = self._seen(receipts, cell)
         if kind in COUNTERS:
@@ -314,10 +332,8 @@ class Oracle:
         """Return "" if the key may have the value `found`, or else describe the allowed values."""
         exemptions, allowed = self._exemptions, []
         expiring = [each.origin for each in history.operations if each.expiry is not None]
-        if expiring and exemptions.most_clocks_were_wrong(expiring[0].at):
-            return ""
-        is_early = any(each.assigned_expiry is not None for each in history.operations)
-        if found is ABSENT and is_early and exemptions.half_of_the_clocks_were_wrong():
+        early = [each.origin for each in history.operations if each.assigned_expiry is not None]
+        if found is ABSENT and early and exemptions.half_of_the_clocks_were_wrong(early[0].at):
             return ""
         if found is ABSENT and any(map(exemptions.may_have_shortened_ttl, expiring)):
             return ""
@@ -325,6 +341,9 @@ class Oracle:
         is_wrong = bool(writers) and exemptions.may_show_wrong_expiry(reader, writers)
         latest = FOREVER if is_wrong and not is_corrected else now + slack
         time = Timeline(now - slack, latest, is_wrong)
+        if expiring and exemptions.most_clocks_were_wrong(expiring[0].at):
+            # A write with a TTL may then expire at any time. The other writes are not affected.
+            time = Timeline(-FOREVER, FOREVER, is_wrong)
         for winner in history.winners(seen, time, partial(exemptions.outlived_tombstone, now=now)):
             if values_equal(winner, found) or (winner is ABSENT and found is None):
                 return ""
@@ -338,13 +357,10 @@ class Oracle:
             return False
         return self._exemptions.lanes_were_shared(history.operations[-1].origin.at)
 
-    def _is_exempt(self, cell: Cell, history: History, now: int) -> bool:
+    def _is_exempt(self, cell: Cell, history: History) -> bool:
         reason = history.exemption
-        if cell.place.name in self._name_expiry:
-            if self._name_expiry[cell.place.name] <= now + self._exemptions.slack:
-                reason = "the name has expired"
-            elif self._exemptions.most_clocks_were_wrong(self._expiry_set[cell.place.name]):
-                return True
+        if cell in self._expired_counters:
+            reason = "a counter without resets was dropped"
         if reason:
             self._report.exempt(reason)
         return bool(reason)

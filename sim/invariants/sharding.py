@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import reduce
 from itertools import chain
 from operator import or_
+from typing import NamedTuple
 
 from coterie.crdt import CrdtError, HybridClock
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
@@ -24,7 +25,7 @@ from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Peer
 from coterie.gossip.member import ALIVE
 from coterie.gossip.persistence import Persistence
-from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding import reads, shard_numbers
 from coterie.gossip.sharding.executor import MAX_WRITE_AGE_NS
 from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES, ShardKey, ShardReadResult
 from coterie.gossip.sharding.replicas import ShardReplicas
@@ -73,6 +74,8 @@ class Write:
     acked_at: int | None = None
     """The time at which the write was acknowledged."""
     dot: tuple[str, int] = "", 0
+    holders: Sequence[tuple[Host, Peer]] = ()
+    """The processes that had the write when it was acknowledged."""
     copies: int = 0
     """The required number of replicas before the acknowledgement, and the actual number after."""
     is_propagated: bool = False
@@ -82,6 +85,17 @@ class Write:
 
     def __str__(self) -> str:
         return f"{'delete' if self.deletes else 'put'} {self.number} by n{self.process[0]}"
+
+
+class Read(NamedTuple):
+    """A read in progress."""
+
+    key: str
+    started_at: int
+    expected: list[Write]
+    """The writes that the result must not be older than."""
+    sources: set[int]
+    """The reachable hosts that had acknowledged the reader's latest own write, at the start."""
 
 
 def shard_key_of(key: str) -> ShardKey:
@@ -109,7 +123,8 @@ class ShardingChecker:
         """The time since which all members have been connected."""
         self._converged_core: Collection[str] = ()
         """The members of the core, once it has converged."""
-        self._has_forced_leave = False
+        self._written_keys: dict[tuple[Process, int], set[bytes]] = {}
+        """The keys to which each process has written, by shard."""
         self.expelled: set[str] = set()
         self._disruptions = 0
         """The number of address changes and expulsions at the latest check."""
@@ -126,7 +141,7 @@ class ShardingChecker:
 
     def on_forced_leave(self) -> None:
         """Record a forced leave, after which the writes that only this member has are absent."""
-        self._connected_since, self._has_forced_leave = None, True
+        self._connected_since = None
 
     def on_exit(self, host: Host, network: Network, now: int) -> None:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
@@ -167,9 +182,15 @@ class ShardingChecker:
                         self._count_replicas(key, write, or_later=False, on_disks=False)
                     )
 
+    def on_key_written(self, host: Host, location: ShardKey) -> None:
+        """Record the start of any kind of write, which competes for the memory of own writes."""
+        process, (shard, encoded_key) = (host.index, host.boots), location
+        self._written_keys.setdefault((process, shard), set()).add(encoded_key)
+
     def on_write_started(self, host: Host, key: str, ttl: int, now: int, *, deletes: bool) -> Write:
         """Record the start of a put or a delete, and return its record."""
         self._count += 1
+        self.on_key_written(host, shard_key_of(key))
         write = Write(self._count, (host.index, host.boots), now, deletes, ttl)
         write.copies, write.timestamps = _required_replicas(host.process, key), self._timestamps()
         writes = self._writes.setdefault(key, [])
@@ -194,7 +215,10 @@ class ShardingChecker:
         earliest = min(write.timestamps[0], self._exemptions.lowest_wall(write.started_at))
         write.timestamps = earliest, latest
         self._report.checked("confirmed")
-        write.dot = _own_dot(peer, key) or write.dot
+        write.dot = _own_dot(peer, key) or self._find_dot(key, write)
+        write.holders = [
+            (other, other.process) for other in self._hosts if _has_write(other, key, write)
+        ]
         required = min(write.copies, _required_replicas(peer, key))
         required = min([required, *self._limits_of_leavers(host, network, now)])
         write.copies = self._count_replicas(key, write)
@@ -208,6 +232,16 @@ class ShardingChecker:
         )
         # Replicas beyond the replication factor are handed off.
         write.copies = min(write.copies, peer.shards.placement.copies)
+
+    def _find_dot(self, key: str, write: Write) -> tuple[str, int]:
+        """Search the replicas for the dot of a put whose writer does not remember the dot."""
+        shard, encoded_key = shard_key_of(key)
+        for peer in (host.peer for host in self._hosts if host.peer is not None):
+            replica = peer.shards.replicas.copies.get(shard)
+            for _, name, counter, payload in replica.shard.writes(encoded_key) if replica else ():
+                if payload is not DELETED and unpack(encoded_value(payload)) == write.number:
+                    return name, counter
+        return write.dot
 
     def _knows(self, peer: Peer, host: Host) -> bool:
         """Return whether `peer` knows the member of `host` as a participant.
@@ -233,24 +267,24 @@ class ShardingChecker:
                 if _can_hand_off(leaver, writer, network, now):
                     yield self._count_recipients(leaver, network, now)
 
-    def expected_writes(self, host: Host, key: str) -> list[Write]:
-        """Return the writes that a read of `key` on `host` must not be older than."""
-        own, process = _own_dot(host.process, key), (host.index, host.boots)
-        own_writes = [w for w in self._writes.get(key, ()) if w.process == process and w.dot == own]
-        return [
-            w for w in self._writes.get(key, ()) if w.is_propagated and not w.is_lost
-        ] + own_writes[-1:]
+    def on_read_started(self, host: Host, key: str, network: Network, now: int) -> Read:
+        """Record the start of a read, and return the writes that it must not be older than."""
+        writes, process = self._writes.get(key, []), (host.index, host.boots)
+        own_writes = [w for w in writes if w.process == process and w.acked_at is not None]
+        written = self._written_keys.get((process, shard_key_of(key)[0]), ())
+        if len(written) > reads.MAX_TRACKED_OWN_WRITES:
+            # The member may have forgotten the write.
+            own_writes = [w for w in own_writes if w.dot == _own_dot(host.process, key)]
+        own = sorted(own_writes, key=lambda write: write.acked_at or 0)[-1:]
+        expected = [w for w in writes if w.is_propagated and not w.is_lost] + own
+        sources = {h for w in own for h in _reachable_holders(host, key, w, network, now)}
+        return Read(key, now, expected, sources)
 
     def check_read(
-        self,
-        host: Host,
-        key: str,
-        expected: list[Write],
-        found: ShardReadResult | None,
-        started_at: int,
-        now: int,
+        self, host: Host, read: Read, found: ShardReadResult | None, network: Network, now: int
     ) -> None:
-        """Check the result of a read against the `expected` writes."""
+        """Check the result of `read`."""
+        key, started_at, expected, sources = read
         if found is None or (found.kind < AUTHORITATIVE and found.value is None):
             # No authoritative replica was reachable, so there is no result to check.
             return
@@ -264,8 +298,10 @@ class ShardingChecker:
         # A write may have been lost while the read was pending.
         for write in [each for each in expected if not each.is_lost]:
             self._report.checked("found")
-            is_own = write.process == (host.index, host.boots)
-            is_due = write.is_propagated or (is_own and found.kind == HAS_OWN_WRITES)
+            is_due = write.is_propagated
+            if write.process == (host.index, host.boots):
+                is_due |= found.kind == HAS_OWN_WRITES
+                is_due |= not sources.isdisjoint(_reachable_holders(host, key, write, network, now))
             if not is_due or not self._is_older(key, number, write):
                 continue
             if not self._is_out_of_reach(host.process, key, write):
@@ -310,21 +346,33 @@ class ShardingChecker:
         return True
 
     def _was_given_up(self, key: str, write: Write) -> bool:
-        """Return whether a replica without `write` was rebuilt because nobody awaited its holders.
-
-        Members stop waiting after a forced leave, a rejected datagram, or `Timing.reap_after`.
-        """
+        """Return whether a replica lacks `write` because the wait for its holders had to end."""
         shard = shard_key_of(key)[0]
         for peer in (host.peer for host in self._hosts if host.peer is not None):
             replica = peer.shards.replicas.copies.get(shard)
             if replica is None or write.dot in replica.shard.seen:
                 continue
-            names = [name for name, _, _ in replica.shard.seen.spans() if name.startswith("lost ")]
-            claims = [peer._membership.get(name.removeprefix("lost ")) for name in names]
-            if claims and (self._has_forced_leave or any(c is None or c.refused for c in claims)):
-                self._report.exempt("the members stopped waiting for a shard")
+            reasons = [
+                self._why_not_awaited(peer, name.removeprefix("lost "), epoch)
+                for name, _, epoch in replica.shard.seen.spans()
+                if name.startswith("lost ")
+            ]
+            if reasons and all(reasons):
+                self._report.exempt(reasons[0])
                 return True
         return False
+
+    def _why_not_awaited(self, peer: Peer, name: str, epoch: int) -> str:
+        """Return why `peer` need not wait for the shards of a process, or "" if it must wait."""
+        if self._exemptions.was_forced_out(name, epoch):
+            return "a shard holder was forced to leave"
+        claim = peer._membership.get(name)
+        for boot in self._exemptions.processes.values():
+            is_unreachable = boot.exited is not None or (claim is not None and claim.refused)
+            is_holder = name in boot.names and epoch in boot.epochs
+            if is_holder and is_unreachable and boot.directory is None:
+                return "the port of a shard holder without a disk was unreachable"
+        return "a shard holder was not listed" if claim is None else ""
 
     # Expiry.
 
@@ -358,7 +406,7 @@ class ShardingChecker:
             return False
         if not is_final or exemptions.most_clocks_were_wrong(write.started_at):
             return True
-        if exemptions.half_of_the_clocks_were_wrong():
+        if exemptions.half_of_the_clocks_were_wrong(write.started_at):
             return True
         has_executor = any(
             replica.shard.replica == write.dot[0] and not host.clocks.error
@@ -614,6 +662,41 @@ def _can_hand_off(leaver: Host, other: Host, network: Network, now: int) -> bool
     directions = (leaver.index, other.index), (other.index, leaver.index)
     is_cut = any(network._is_cut(source, destination, now) for source, destination in directions)
     return not is_cut and other.member not in leaver.process.failed()
+
+
+def _has_write(host: Host, key: str, write: Write) -> bool:
+    """Return whether a process runs on `host` and has a replica that has seen `write`."""
+    copies = {} if host.peer is None else host.peer.shards.replicas.copies
+    replica = copies.get(shard_key_of(key)[0])
+    return replica is not None and write.dot in replica.shard.seen
+
+
+def _reachable_holders(
+    reader: Host, key: str, write: Write, network: Network, now: int
+) -> Iterator[int]:
+    """Yield the hosts that acknowledged `write`, still have it, and respond to `reader`."""
+    for host, peer in write.holders:
+        is_holder = host.peer is peer and _has_write(host, key, write)
+        if is_holder and (host is reader or _is_reachable(reader, host, network, now)):
+            yield host.index
+
+
+def _is_reachable(reader: Host, other: Host, network: Network, now: int) -> bool:
+    """Return whether two members list each other as alive, and exchange datagrams promptly."""
+    for source, target in ((reader, other), (other, reader)):
+        claim = source.process._membership.get(target.member)
+        link = network._links.get((source.index, target.index))
+        if (
+            claim is None
+            or (claim.state, claim.epoch) != (ALIVE, target.process._membership.me.epoch)
+            or claim.address != target.source_address
+            or target.paused
+            or target.service_time_ns
+            or network._is_cut(source.index, target.index, now)
+            or not _is_healthy_link(network.faults if link is None else link.faults)
+        ):
+            return False
+    return True
 
 
 def _own_dot(peer: Peer, key: str) -> tuple[str, int] | None:

@@ -44,10 +44,8 @@ class Client:
         step, replica = self._step, self._peer.store.replica
         arguments = step.arguments
         if step.do == "expire":
-            if "seconds" in arguments:
-                self._oracle.on_expire(
-                    arguments["name"], nanoseconds(arguments["seconds"], ""), self._now
-                )
+            after = nanoseconds(arguments["seconds"], "") if "seconds" in arguments else None
+            self._oracle.on_expire(self._host, arguments["name"], after, self._now)
             return
         updates = replica, self._updates + 1, self._peer.context().last(replica)
         if updates[1] > updates[2]:

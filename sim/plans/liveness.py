@@ -3,9 +3,9 @@
 At the end of a plan with `settle`, the seed selects a *core*, which is either a majority or all of
 the nodes, minus any expelled nodes. The links, disks, clocks and processes of the core are healed.
 The remaining nodes are cut off permanently, and applications stop writing. The core then has
-`settle` seconds to agree on membership, secrets and data. Otherwise, the violation lists the
-remaining differences. The core gets `HOLDER_TIMEOUT_NS` more if none of its nodes is ready and one
-of them is waiting for the data of a node that was cut off.
+`settle` seconds to become ready and to agree on membership, secrets and data. Otherwise, the
+violation lists the remaining differences. The core gets `HOLDER_TIMEOUT_NS` more if none of its
+nodes is ready and one of them is waiting for the data of a node that was cut off.
 """
 
 from __future__ import annotations
@@ -347,6 +347,8 @@ def convergence_problems(sim: Simulation, core: Collection[str]) -> Iterator[str
         for other, state in states.items():
             if other not in members and state not in {"failed", "left"}:
                 yield f"{name} still considers {other} {state}, although it is cut off"
+        if not peer.readiness.ready:
+            yield f"{name} is not ready: {peer.readiness.reason}"
         correct_state = _expected_quorum_state(peer, sim._hosts[name].expected)
         if len(core) > 1 and peer.quorum.state != correct_state:
             yield f"{name} has the quorum state {peer.quorum.state}, expected {correct_state}"

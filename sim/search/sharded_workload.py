@@ -8,6 +8,7 @@ from coterie.sim.plans.distributions import draw_time, log_uniform, log_uniform_
 from coterie.sim.plans.plan import Step
 from coterie.sim.plans.thresholds import SHARD_THRESHOLDS
 from coterie.sim.plans.workload import draw_shard_operation
+from coterie.sim.search.stories import Story
 
 SHARDED_MAP_PROBABILITY = 0.42
 """Probability that a plan has sharded maps."""
@@ -20,6 +21,9 @@ OUTAGE_PROBABILITY = 0.25
 
 MAINTENANCE_PROBABILITY = 0.3
 """Probability that such a plan backs up, restores and erases sharded entries."""
+
+ISOLATED_WRITER_PROBABILITY = 0.12
+"""Probability that the story of a plan is `isolated_writer`."""
 
 MAX_OPERATIONS = 200
 
@@ -52,6 +56,37 @@ def sharded_maps(
     if random.random() < MAINTENANCE_PROBABILITY:
         steps += _maintenance(random, names, seconds)
     return steps
+
+
+def isolated_writer(random: Random, names: list[str]) -> list[Step]:
+    """Generate a member that writes in a partition, while the others delete and erase its entries.
+
+    The partition lasts long enough for the others to purge their tombstones, were that allowed.
+    """
+    story = Story(random, names, ["map"])
+    writer, *others = story.shuffled()
+    keys = [f"saffron-{number}" for number in range(random.randint(4, 12))]
+    story.do("shard_put", node=writer, key="draft-0")
+    story.wait(2.0, 4.0)
+    story.isolate(writer)
+    # The writer needs no second replica once it has declared the others failed.
+    story.wait(15.0, 20.0)
+    for key in keys:
+        story.do("sharded", node=writer, verb="put", key=key)
+    story.do("shard_put", node=writer, key="draft-1")
+    story.wait(1.0, 3.0)
+    if story.maybe(0.25):
+        story.stop(writer, graceful=0.3)
+    for key in keys[::2]:
+        story.do("sharded", node=random.choice(others), verb="delete", key=key)
+    story.do("shard_erase", node=random.choice(others))
+    story.wait(26.0, 32.0)
+    story.heal()
+    story.do("restart", node=writer)
+    story.wait(8.0, 12.0)
+    for key in keys:
+        story.do("sharded", node=random.choice(names), verb="get", key=key)
+    return story.steps
 
 
 def _maintenance(random: Random, names: list[str], seconds: float) -> list[Step]:

@@ -48,7 +48,13 @@ from coterie.sim.search.fault_classes import (
     FaultContext,
 )
 from coterie.sim.search.operations import chunked_writes, operations, rare_operations, settings
-from coterie.sim.search.sharded_workload import migration_delay, shard_thresholds, sharded_maps
+from coterie.sim.search.sharded_workload import (
+    ISOLATED_WRITER_PROBABILITY,
+    isolated_writer,
+    migration_delay,
+    shard_thresholds,
+    sharded_maps,
+)
 from coterie.sim.search.stories import STORIES
 
 SIZES = {3: 6, 4: 5, 5: 6, 6: 3, 7: 2, 8: 1, 9: 1, 12: 1}
@@ -117,6 +123,8 @@ def draw(seed: int) -> Plan:
     if enabled and story_random.random() < STORY:
         nodes = story_random.choices(list(STORY_SIZES), list(STORY_SIZES.values()))[0]
         make_story = story_random.choices(list(STORIES), list(STORIES.values()))[0]
+        if stream(seed, "plan", "sharded story").random() < ISOLATED_WRITER_PROBABILITY:
+            make_story = isolated_writer
         story = make_story(story_random, [f"n{index}" for index in range(nodes)])
         seconds = round(max(step.at for step in story) + 2.0, 1)
         # Many other faults would disturb the story, and some need three nodes.
@@ -153,7 +161,8 @@ def draw(seed: int) -> Plan:
     if (enabled or story) and rare.random() < RARE_OPERATIONS:
         steps += rare_operations(rare, names, seconds, steps + story)
         lowered |= thresholds(rare, OTHER_THRESHOLDS)
-    if spread:
+    has_shards = bool(spread) or any(step.do == "sharded" for step in story)
+    if has_shards:
         lowered |= shard_thresholds(stream(seed, "plan", "shards"))
     upgrade = stream(seed, "plan", "upgrade")
     if upgrade.random() < OLD_TRANSPORT_PROBABILITY:
@@ -166,7 +175,7 @@ def draw(seed: int) -> Plan:
         faults=Faults(**background),
         timing=timing(stream(seed, "plan", "timing"), conservative=not enabled)
         | horizon(stream(seed, "plan", "horizon"))
-        | (migration_delay(stream(seed, "plan", "moving shards")) if spread else {}),
+        | (migration_delay(stream(seed, "plan", "moving shards")) if has_shards else {}),
         thresholds=lowered,
         settle=SETTLE_SECONDS,
         steps=tuple(sorted(steps + story, key=lambda step: step.at)),

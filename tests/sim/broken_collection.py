@@ -6,6 +6,7 @@ The rule numbers refer to the module docstring of `coterie.gossip.replication.la
 from coterie.crdt.lanes import LaneWriter
 from coterie.gossip.cluster_clock import ClusterClock
 from coterie.gossip.coordination.quota_grants import QuotaGrants
+from coterie.gossip.persistence import Persistence
 from coterie.gossip.replication import absences, expiry
 from coterie.gossip.replication.absences import Absences
 from coterie.gossip.replication.counter_rights import CounterRights
@@ -70,6 +71,11 @@ def reuses_the_key_of_a_reset_part(patch):
 def omits_acceptors_that_left(patch):
     """Rule 6: list only running members as acceptors of a parked lane."""
     patch.setattr(Absences, "recent_directories", lambda self: [])
+
+
+def does_not_save_absences(patch):
+    """Rule 6: forget at a restart which members have left."""
+    patch.setattr(Persistence, "keep_absence", lambda *_: None)
 
 
 def claims_without_all_acceptors(patch):
@@ -151,3 +157,12 @@ def a_successor_is_no_heir(patch):
 def forgets_its_earlier_replicas_at_once(patch):
     """Forget a directory's previous replicas before the rights sent to them have arrived."""
     patch.setattr(Stability, "has_heard_from_all", lambda self, now: True)
+
+
+CAUGHT_BY = {
+    does_not_save_absences: (
+        "tests/sim/test_seeds.py::test_saved_plan_no_longer_violates_an_invariant"
+        "[acceptors-forgotten-at-restart]"
+    ),
+}
+"""The mutants that random plans rarely catch, each with the test that does."""

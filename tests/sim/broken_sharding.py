@@ -1,12 +1,17 @@
 """Mutants of sharded maps. See `mutants`.
 
 Random plans rarely expose some of these mutants, so `invariants/test_sharding.py` has a scenario
-for each of them.
+for those.
 """
+
+from dataclasses import replace
 
 from coterie.gossip.sharding import executor, expiry, reads
 from coterie.gossip.sharding.announcements import Announcements
+from coterie.gossip.sharding.comparison import HAS_ALL
+from coterie.gossip.sharding.erasure import ShardEraser
 from coterie.gossip.sharding.executor import WriteExecutor
+from coterie.gossip.sharding.expiry import ShardExpiry
 from coterie.gossip.sharding.operation_history import OperationHistory
 from coterie.gossip.sharding.placement import Placement
 from coterie.gossip.sharding.reads import ShardReader
@@ -79,6 +84,36 @@ def read_ignores_own_writes(patch):
     """Read from the first complete replica, even if it is missing the reader's own writes."""
     patch.setattr(ShardReader, "get_local", lambda *_: None)
     patch.setattr(reads, "AUTHORITATIVE", reads.HAS_OWN_WRITES)
+
+
+def purges_tombstones_despite_absent_members(patch):
+    """Purge tombstones after the usual retention, even while a member is absent."""
+    original = ShardExpiry.tombstone_bound
+    patch.setattr(ShardExpiry, "tombstone_bound", lambda self, absent: original(self, ()))
+
+
+def ignores_erasure_orders(patch):
+    """Remove an erasure order without erasing the entries."""
+    original = ShardEraser._on_order_changed
+
+    def patched(self, key):
+        self.erase = lambda *_: None
+        original(self, key)
+        del self.erase
+
+    patch.setattr(ShardEraser, "_on_order_changed", patched)
+
+
+def drops_replica_with_unsent_writes(patch):
+    """Drop a replica once the holders are complete, even if they lack some of its writes."""
+    original = Rebalancer._drop_if_handed_off
+
+    def patched(self, number, replica, round_):
+        reports = round_.reports[number]
+        forged = {name: r._replace(flags=r.flags | HAS_ALL) for name, r in reports.items()}
+        original(self, number, replica, replace(round_, reports={number: forged}))
+
+    patch.setattr(Rebalancer, "_drop_if_handed_off", patched)
 
 
 def applies_retried_increments_twice(patch):

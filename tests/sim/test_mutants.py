@@ -52,6 +52,9 @@ QUICK = {
     "keeps_lent_quota": 1,
     "counts_duplicate_loans": 3,
     "acks_write_before_replication": 15,
+    "purges_tombstones_despite_absent_members": 23,
+    "ignores_erasure_orders": 19,
+    "drops_replica_with_unsent_writes": 66,
     "applies_retried_increments_twice": 351,
 }
 """A sample of the mutants, each with a seed that catches it."""

@@ -9,10 +9,16 @@ from typing import Any
 import pytest
 
 from tests.marks import few
-from tests.sim import broken_disks, broken_encryption, broken_gossip, broken_limits
+from tests.sim import (
+    broken_collection,
+    broken_disks,
+    broken_encryption,
+    broken_gossip,
+    broken_limits,
+)
 
 ROOT = Path(__file__).parents[2]
-DEFECTS = broken_gossip, broken_limits, broken_encryption, broken_disks
+DEFECTS = broken_gossip, broken_limits, broken_encryption, broken_disks, broken_collection
 CAUGHT_BY = {inject: test for defects in DEFECTS for inject, test in defects.CAUGHT_BY.items()}
 
 

@@ -1,0 +1,57 @@
+"""Checks that a member erases its sharded entries when it learns of an erasure that it missed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from coterie.crdt.context import Dot
+from coterie.gossip import Peer
+from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.exemptions import Exemptions
+
+
+class Erasure(NamedTuple):
+    """A client's request to erase the entries of a sharded map, or one entry."""
+
+    at: int
+    dot: Dot
+    """The last update of the request. A member knows of the erasure once it has seen this dot."""
+    prefix: bytes
+    """The prefix of all keys of the map."""
+    key: bytes | None
+    until: int
+    """The latest timestamp that is erased."""
+
+
+class ErasureChecker:
+    """Checks each member once per erasure, in the step in which it learns of the erasure."""
+
+    def __init__(self, exemptions: Exemptions, report: Report) -> None:
+        self._exemptions = exemptions
+        self._report = report
+        self._pending: dict[str, list[Erasure]] = {}
+        """The erasures that each member has not learned of yet."""
+
+    def on_erased(self, erasure: Erasure, members: Iterable[str]) -> None:
+        """Record an erasure that `members` have to carry out."""
+        for name in members:
+            self._pending.setdefault(name, []).append(erasure)
+
+    def on_step(self, host: Host, peer: Peer, now: int) -> None:
+        """Report an entry that `peer` still stores although it has learned of its erasure."""
+        pending = self._pending.get(peer.name, [])
+        for erasure in [each for each in pending if each.dot in peer.store.context]:
+            pending.remove(erasure)
+            error = self._exemptions.slack + self._exemptions.clock_spread(erasure.at)
+            if now - erasure.at + error >= peer._timing.horizon:
+                self._report.exempt("beyond the horizon")
+                continue
+            self._report.checked("erased")
+            for replica in peer.shards.replicas.copies.values():
+                for key in replica.shard.all_keys():
+                    is_selected = key.startswith(erasure.prefix) and erasure.key in (None, key)
+                    if is_selected and replica.shard.writes(key)[-1][0] <= erasure.until:
+                        detail = f"{key.removeprefix(erasure.prefix)!r} is still stored"
+                        self._report("erased", host.name, now, detail)
