@@ -58,11 +58,13 @@ def erase(node: Handle, key: str | None) -> bool:
             eraser.erase(shard_id, selection, until)
         eraser.discard_buffers(selection, until, now)
         others = [member.name for member in peer.members() if member.name != peer.name]
+        replica = peer.store.replica
+        first = peer.store.context.last(replica) + 1
         eraser.order(filter(eraser.may_store_shards, others), selectors, until)
-        dot = peer.store.replica, peer.store.context.last(peer.store.replica)
+        updates = replica, first, peer.store.context.last(replica)
         prefix = map_prefix(ERASABLE_MAP)
         full_key = None if key is None else prefix + encode_key(key)
-        erasure = Erasure(node._driver.queue.now, dot, prefix, full_key, until)
+        erasure = Erasure(node._driver.queue.now, updates, prefix, full_key, until)
         node._driver.checkers.erasures.on_erased(erasure, others)
         if key is None:
             peer.shard_names.remove(ERASABLE_MAP)

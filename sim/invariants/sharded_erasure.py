@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from coterie.crdt.context import Dot
+from coterie.crdt.context import Span
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report
@@ -16,8 +16,8 @@ class Erasure(NamedTuple):
     """A client's request to erase the entries of a sharded map, or one entry."""
 
     at: int
-    dot: Dot
-    """The last update of the request. A member knows of the erasure once it has seen this dot."""
+    updates: Span
+    """The updates of the request. A member knows of the erasure once it has seen all of them."""
     prefix: bytes
     """The prefix of all keys of the map."""
     key: bytes | None
@@ -42,7 +42,7 @@ class ErasureChecker:
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Report an entry that `peer` still stores although it has learned of its erasure."""
         pending = self._pending.get(peer.name, [])
-        for erasure in [each for each in pending if each.dot in peer.store.context]:
+        for erasure in [each for each in pending if peer.store.context.holds(*each.updates)]:
             pending.remove(erasure)
             error = self._exemptions.slack + self._exemptions.clock_spread(erasure.at)
             if now - erasure.at + error >= peer._timing.horizon:

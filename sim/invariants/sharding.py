@@ -25,7 +25,7 @@ from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Peer
 from coterie.gossip.member import ALIVE
 from coterie.gossip.persistence import Persistence
-from coterie.gossip.sharding import reads, shard_numbers
+from coterie.gossip.sharding import expiry, reads, shard_numbers
 from coterie.gossip.sharding.executor import MAX_WRITE_AGE_NS
 from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES, ShardKey, ShardReadResult
 from coterie.gossip.sharding.replicas import ShardReplicas
@@ -80,6 +80,10 @@ class Write:
     """The required number of replicas before the acknowledgement, and the actual number after."""
     is_propagated: bool = False
     """Whether every read must reflect the write."""
+    propagated_at: int | None = None
+    """The latest time at which `is_propagated` became true."""
+    unseen: frozenset[Write] = frozenset()
+    """For a delete, the earlier writes that one of its replicas had not seen."""
     is_lost: bool = False
     """Whether faults have destroyed the last replica of the write."""
 
@@ -125,6 +129,8 @@ class ShardingChecker:
         """The members of the core, once it has converged."""
         self._written_keys: dict[tuple[Process, int], set[bytes]] = {}
         """The keys to which each process has written, by shard."""
+        self._too_many_tombstones_at = -1
+        """The latest time at which a member stored `horizon_events` tombstones."""
         self.expelled: set[str] = set()
         self._disruptions = 0
         """The number of address changes and expulsions at the latest check."""
@@ -170,6 +176,7 @@ class ShardingChecker:
     def update(self, network: Network, now: int) -> None:
         """Mark the writes that must be visible everywhere by now, and check that none is lost."""
         self._forget_repaired_failures(now)
+        self._count_tombstones(now)
         if not self._is_fully_connected(network):
             self._connected_since = None
         elif self._connected_since is None:
@@ -181,6 +188,7 @@ class ShardingChecker:
                     write.is_propagated = now - since >= MAX_PROPAGATION_NS and bool(
                         self._count_replicas(key, write, or_later=False, on_disks=False)
                     )
+                    write.propagated_at = now if write.is_propagated else None
 
     def on_key_written(self, host: Host, location: ShardKey) -> None:
         """Record the start of any kind of write, which competes for the memory of own writes."""
@@ -219,6 +227,13 @@ class ShardingChecker:
         write.holders = [
             (other, other.process) for other in self._hosts if _has_write(other, key, write)
         ]
+        if write.deletes:
+            self._count_tombstones(now)
+            write.unseen = frozenset(
+                each
+                for each in self._writes[key]
+                if not all(_has_write(holder, key, each) for holder, _ in write.holders)
+            )
         required = min(write.copies, _required_replicas(peer, key))
         required = min([required, *self._limits_of_leavers(host, network, now)])
         write.copies = self._count_replicas(key, write)
@@ -232,6 +247,12 @@ class ShardingChecker:
         )
         # Replicas beyond the replication factor are handed off.
         write.copies = min(write.copies, peer.shards.placement.copies)
+
+    def _count_tombstones(self, now: int) -> None:
+        for peer in (host.peer for host in self._hosts if host.peer is not None):
+            count = sum(len(each.shard.tombstones) for each in peer.shards.replicas.copies.values())
+            if count >= peer._timing.horizon_events:
+                self._too_many_tombstones_at = now
 
     def _find_dot(self, key: str, write: Write) -> tuple[str, int]:
         """Search the replicas for the dot of a put whose writer does not remember the dot."""
@@ -567,6 +588,9 @@ class ShardingChecker:
         if last.deletes and any(w.known_hosts.isdisjoint(last.known_hosts) for w in found):
             self._report.exempt("the delete was made in a separate cluster")
             return False
+        if any(self._outlived_tombstone(w, last) for w in found if w in last.unseen):
+            self._report.exempt("a sharded put arrived beyond the horizon")
+            return False
         if any(
             w.timestamps[1] > last.timestamps[0] + MAX_SKEW_NS and w not in last.follows
             for w in found
@@ -574,6 +598,14 @@ class ShardingChecker:
             self._report.exempt("wrong clocks decided between two writes")
             return False
         return True
+
+    def _outlived_tombstone(self, put: Write, delete: Write) -> bool:
+        """Return whether `put` arrived after members could purge the tombstone of `delete`."""
+        retention = expiry.TOMBSTONE_RETENTION_NS
+        if self._too_many_tombstones_at < delete.started_at:
+            retention = max(retention, delete.holders[0][1]._timing.horizon)
+        arrived_at = put.propagated_at or self._hosts[0].clocks.elapsed
+        return arrived_at - delete.started_at + self._exemptions.slack >= retention
 
     def _timestamps(self) -> tuple[int, int]:
         """Return the bounds of a timestamp that any member assigns now."""

@@ -19,6 +19,7 @@ from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, run_plan
+from tests.sim.broken_sharding import purges_tombstones_despite_absent_members
 from tests.sim.invariants.test_sharding import KEYS, access_all_keys
 
 
@@ -127,6 +128,23 @@ def test_missed_own_write_is_reported_although_the_reader_forgot_the_write(monke
     assert write_and_read() == set()
     monkeypatch.setattr(ShardReader, "record_own_write", lambda *_: None)
     assert write_and_read() == {"found"}
+
+
+@pytest.mark.parametrize(("horizon", "expected"), [(10, set()), (3600, {"found"})])
+def test_deleted_sharded_entry_may_return_only_beyond_the_horizon(
+    monkeypatch, horizon, expected
+) -> None:
+    purges_tombstones_despite_absent_members(monkeypatch)
+    steps = (
+        step(3.0, "sharded", "n0", verb="put", key="other"),
+        step(6.0, "partition", groups=[["n0"]]),
+        step(25.0, "sharded", "n0", verb="put", key="key"),
+        step(27.0, "sharded", "n1", verb="delete", key="key"),
+        step(60.0, "heal"),
+        *(step(at, "sharded", "n1", verb="get", key="key") for at in (70.0, 76.0)),
+    )
+    outcome = run(78.0, *steps, nodes=2, horizon=horizon)
+    assert {found.invariant for found in outcome.violations} == expected
 
 
 # Deletes and absent members.
