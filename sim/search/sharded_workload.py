@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from random import Random
 
 from coterie.sim.plans.distributions import draw_time, log_uniform, log_uniform_int
@@ -58,7 +59,7 @@ def sharded_maps(
     return steps
 
 
-def isolated_writer(random: Random, names: list[str]) -> list[Step]:
+def isolated_writer(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a member that writes in a partition, while the others delete and erase its entries.
 
     The partition lasts long enough for the others to purge their tombstones, were that allowed.
