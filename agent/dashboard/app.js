@@ -5,7 +5,7 @@ import { LiveStream, coalesced, logOut, read } from "./agent.js";
 import { DiagnosticsDialog } from "./diagnostics.js";
 import { Coordination, PresenceDialog } from "./coordination.js";
 import { Data } from "./data.js";
-import { Header } from "./header.js";
+import { Header, LossNotice } from "./header.js";
 import { Help, handleShortcut } from "./shortcuts.js";
 import { Login } from "./login.js";
 import { MemberDialog, Members, Suspicions } from "./members.js";
@@ -98,6 +98,7 @@ class App extends Component {
     return html`<div class="page ${lost ? "lost" : ""}">
       <${Header} live=${live} agreement=${agreement} unreached=${unreached} services=${services} lost=${lost}
         onKey=${this.handleShortcut} onLogOut=${() => logOut().then(() => this.live.start())} />
+      <${LossNotice} losses=${live.losses} />
       <main>
         <${Members} live=${live} unreached=${unreached} onOpen=${onOpen} />
         <div class="column">

@@ -1,9 +1,11 @@
-// The page header, whose headline shows the most urgent problem.
+// The page header, whose headline shows the most urgent problem, and the notice of lost data.
 
 import { StatusIcon, allOf, html, formatList, formatBytes } from "./page.js";
 
+const MAX_LISTED_LOSSES = 8;
+
 /** Returns an icon and a one-sentence summary of the cluster's state. */
-function headline({ members, name, phase, ready, reason }, agreement, unreached, services, lost) {
+function headline({ members, name, phase, ready, reason, losses }, agreement, unreached, services, lost) {
   if (lost) return ["failed", `${name} is not responding: showing its last known state`];
   if (phase !== "running") return ["suspect", `${name} is leaving the cluster`];
   const namesIn = (state) => members.filter((member) => member.state === state).map((member) => member.name);
@@ -15,6 +17,7 @@ function headline({ members, name, phase, ready, reason }, agreement, unreached,
   }
   if (suspect.length) return ["suspect", `${formatList(suspect)} ${suspect.length === 1 ? "is" : "are"} not responding`];
   if (!ready) return ["suspect", `${name} is not ready: ${reason}`];
+  if (losses.length) return ["failed", `${alive.length === 1 ? `${name} is` : `${allOf(alive.length, "member")} are`} alive, but data was lost`];
   if (alive.length === 1) return [serviceWarning ? "suspect" : "alive", `${name} is the only member${serviceWarning && `, and ${serviceWarning}`}`];
   if (unreached.length) {
     const [{ from, to }, ...more] = unreached;
@@ -49,4 +52,17 @@ export function Header({ live, agreement, unreached, services, lost, onKey, onLo
       </span>
     </p>
   </header>`;
+}
+
+/** Quotes a member name for a POSIX shell, if necessary. */
+const shellQuote = (name) => (/^[\w@%+=:,./-]+$/.test(name) ? name : `'${name.replaceAll("'", `'"'"'`)}'`);
+
+/** Names the members with which data was lost, and gives the remedy. */
+export function LossNotice({ losses }) {
+  if (!losses.length) return null;
+  const command = `coterie force-leave ${losses.slice(0, MAX_LISTED_LOSSES).map(shellQuote).join(" ")}`;
+  return html`<section class="notice" role="alert">
+    <h2>Data was lost with ${formatList(losses, MAX_LISTED_LOSSES)}</h2>
+    <p>Entries may be missing. Restore a backup, then dismiss this report with <code>${command}</code></p>
+  </section>`;
 }

@@ -81,6 +81,9 @@ MAX_CHECK_OUTPUT_CHARS = 200
 MAX_LISTED_SERVICES = 8
 """Maximum number of unhealthy services that get their own finding."""
 
+MAX_LISTED_MEMBERS = 8
+"""Maximum number of members that are named in a finding."""
+
 MIN_FILE_LIMIT = 1024
 """The lowest acceptable file descriptor limit, which is the usual default."""
 
@@ -98,6 +101,7 @@ UNREADABLE_PEER_EVENTS = ("secret.differs", "version.differs")
 IGNORED_EVENTS = (
     "certificate.expiring",
     "certificate.expired",
+    "data.lost",
     "network.small_mtu",
     "secret.outdated",
 )
@@ -121,6 +125,7 @@ async def examine(node: Node, certificates: Certificates | None = None) -> dict[
     doctor.measure_dropped_datagrams()
     doctor.measured["common_ports"] = [*internal_api.well_known_ports(node)]
     doctor.check_membership()
+    doctor.check_losses()
     doctor.check_secret()
     doctor.check_file_limit()
     if certificates is not None:
@@ -155,18 +160,25 @@ class Doctor:
         node = self._node
         if not node.readiness.ready:
             self._report("ready", f"the agent is not ready: {node.readiness.reason}")
-        failed = internal_api.peer(node).failed()
+        failed = sorted(internal_api.peer(node).failed())
         if failed:
-            names = " ".join(failed[:8])
-            more = f" and {len(failed) - 8} more" if len(failed) > 8 else ""
-            remedy = f"restart the failed members, or run `coterie force-leave {names}`"
-            self._report("members", f"failed: {', '.join(failed[:8])}{more}", remedy)
+            argument = "--all-failed" if len(failed) > 1 else shlex.quote(failed[0])
+            remedy = f"restart the failed members, or run `coterie force-leave {argument}`"
+            self._report("members", f"failed: {format_members(failed)}", remedy)
         quorum = node.quorum
         # The quorum state lags the count by a few seconds. Do not report a majority that has just
         # recovered.
         if quorum.state == "minority" and 2 * quorum.present <= quorum.expected:
             what = f"this agent sees {quorum.present} of {quorum.expected} expected members"
             self._report("members", what, "run `coterie info` to list the missing members")
+
+    def check_losses(self) -> None:
+        """Check for reports that data was lost with a member."""
+        if names := internal_api.peer(self._node).losses.names():
+            what = f"data was lost with {format_members(names)}, so entries may be missing"
+            command = f"coterie force-leave {shlex.join(names[:MAX_LISTED_MEMBERS])}"
+            remedy = f"restore a backup, then dismiss this report with `{command}`"
+            self._report("data.lost", what, remedy)
 
     def check_secret(self) -> None:
         """Check that the configured secret, which the next start uses, was not removed."""
@@ -426,6 +438,12 @@ def is_about_incoming(logged: LoggedEvent) -> bool:
 
 def pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def format_members(names: list[str]) -> str:
+    """Join `names` with commas, and abbreviate a long list."""
+    more = len(names) - MAX_LISTED_MEMBERS
+    return ", ".join(names[:MAX_LISTED_MEMBERS]) + (f" and {more} more" if more > 0 else "")
 
 
 def critical_reason(instance: Instance) -> str:

@@ -168,6 +168,7 @@ class DashboardRoutes(Resource):
             "ready": node.readiness.ready,
             "reason": node.readiness.reason,
             "quorum": node.quorum.state,
+            "losses": internal_api.peer(node).losses.names(),
             "digest": digest,
             "bytes": store.hashes.size,
             "version": store.version,

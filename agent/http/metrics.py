@@ -114,6 +114,7 @@ HELP_TEXTS = {
     "coterie_repaired_entries_total": (
         "Entries repaired after differing from a member that had seen the same updates."
     ),
+    "coterie_data_losses": "Members with which data was lost in the last day, unless dismissed.",
     "coterie_shards": (
         "Shards held by this member, under-replicated anywhere, or moving to or from this member."
     ),
@@ -238,6 +239,7 @@ def _data(peer: Peer, horizon: int) -> Iterator[Metric]:
     yield coterie_metric("coterie_converged", peer.converged())
     yield coterie_metric("coterie_comparisons_total", store.comparer.compared)
     yield coterie_metric("coterie_repaired_entries_total", store.comparer.repaired)
+    yield coterie_metric("coterie_data_losses", len(peer.losses.names()))
 
 
 def _sharded(node: Node) -> Iterator[Metric]:

@@ -11,6 +11,7 @@ from coterie.agent.client import AgentProblemError
 from coterie.cli.output import natural_sort_key, print_error, print_json
 from coterie.cli.subcommands.common import (
     Subparsers,
+    UsageError,
     add_group,
     add_subcommand,
     blocking_request,
@@ -37,7 +38,9 @@ def add(subparsers: Subparsers) -> None:
         "b", metavar="B", nargs="?", help="name of the second member (default: the agent)"
     )
     force_leave = add_subcommand(subparsers, "force-leave", run_force_leave)
-    force_leave.add_argument("names", metavar="NAME", nargs="+", help="name of a failed member")
+    force_leave.add_argument("names", metavar="NAME", nargs="*", help="name of a failed member")
+    text = "force every failed member to leave, instead of naming members"
+    force_leave.add_argument("--all-failed", action="store_true", help=text)
     why = add_subcommand(subparsers, "why", run_why)
     why.add_argument("name", metavar="NAME", help="name of the member")
     add_subcommand(subparsers, "reachability", run_reachability)
@@ -90,19 +93,68 @@ def run_force_leave(args: argparse.Namespace) -> int:
 
     An error for one name does not stop the remaining names from being processed.
     """
+    if args.all_failed and args.names:
+        raise UsageError("--all-failed cannot be combined with member names")
+    if not (args.all_failed or args.names):
+        raise UsageError("no member was named", remedy="pass a NAME, or --all-failed")
+    names = args.names or [
+        each["name"] for each in read(args, "v1", "members")["members"] if each["state"] == "failed"
+    ]
+    if not names:
+        _note(args, "no member has failed")
     errors = []
-    for name in args.names:
+    for name in names:
         try:
-            content = write(args, "POST", "v1", "members", name, "force-leave")
+            if args.all_failed:
+                _force_leave_if_failed(args, name)
+            else:
+                _force_leave(args, name)
         except AgentProblemError as problem:
             errors.append(problem)
-        else:
-            show(args, content, f"{content['name']} marked as left")
     if len(errors) > 1:
         raise NodeError("; ".join(map(str, errors)))
     if errors:
         raise errors[0]
     return 0
+
+
+def _force_leave(args: argparse.Namespace, name: str) -> None:
+    # For a live member, the request succeeds only if it dismisses a report.
+    is_alive = _member_state(args, name) == "alive"
+    content = write(args, "POST", "v1", "members", name, "force-leave")
+    outcome = "is alive; its report of lost data is dismissed" if is_alive else "marked as left"
+    show(args, content, f"{name} {outcome}")
+
+
+def _force_leave_if_failed(args: argparse.Namespace, name: str) -> None:
+    """Force `name` to leave, unless the member has recovered or was removed since it was listed."""
+    # The agent would also accept a member that has returned and is suspected.
+    if _member_state(args, name) == "failed":
+        try:
+            content = write(args, "POST", "v1", "members", name, "force-leave")
+        except AgentProblemError as problem:
+            if problem.status not in (404, 409) or _member_state(args, name) == "failed":
+                raise
+        else:
+            show(args, content, f"{name} marked as left")
+            return
+    _note(args, f"{name} skipped, because it is no longer listed as failed")
+
+
+def _member_state(args: argparse.Namespace, name: str) -> str | None:
+    """Return the state of the member `name`, or None if the agent does not list the member."""
+    try:
+        return str(read(args, "v1", "members", name)["state"])
+    except AgentProblemError as problem:
+        if problem.status != 404:
+            raise
+        return None
+
+
+def _note(args: argparse.Namespace, text: str) -> None:
+    """Print `text`, except with `-o json`, whose output is one object per removed member."""
+    if args.output != "json":
+        show(args, {}, text)
 
 
 def run_why(args: argparse.Namespace) -> int:

@@ -72,6 +72,11 @@ groups:
 
       # Data.
 
+      - alert: CoterieDataLost
+        expr: max by (job) (coterie_data_losses) > 0
+        labels: { severity: critical }
+        annotations: { summary: "Data was lost in {{ $labels.job }}; run coterie doctor for the names of the members." }
+
       - alert: CoterieDataDiffers
         expr: >
           max_over_time(coterie_converged[15m]) == 0

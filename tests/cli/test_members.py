@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
+from coterie.agent.client import AgentProblemError
 from coterie.cli.command import main
 from coterie.cli.demo.cluster import Agent, Cluster, block
+from coterie.cli.subcommands import members
 from tests.cli.running import Output, run_failing, run_ok
 from tests.node.waiting import until
 
@@ -33,6 +35,82 @@ def test_tags_are_set_listed_and_deleted(agent: Agent, capsys: Output) -> None:
 
 def test_force_leave_fails_for_unknown_member(agent: Agent, capsys: Output) -> None:
     assert "no member 'x'" in run_failing(capsys, 1, "force-leave", "x")
+
+
+def test_force_leave_requires_either_names_or_all_failed(agent: Agent, capsys: Output) -> None:
+    assert "pass a NAME, or --all-failed" in run_failing(capsys, 2, "force-leave")
+    assert "cannot be combined" in run_failing(capsys, 2, "force-leave", "--all-failed", "x")
+
+
+def test_all_failed_succeeds_without_failed_members(agent: Agent, capsys: Output) -> None:
+    assert run_ok(capsys, "force-leave", "--all-failed") == "no member has failed\n"
+    assert run_ok(capsys, "force-leave", "--all-failed", "-o", "json") == ""
+
+
+def test_all_failed_works_on_an_agent_that_started_after_the_failures(capsys: Output) -> None:
+    cluster = Cluster(["a", "b", "c", "late"])
+    a, b, c, late = cluster.agents
+    try:
+        for agent in a, b, c:
+            agent.start(join=[a.gossip] if a.gossip else [])
+            until(agent.is_ready)
+        until(lambda: states(cluster) == dict.fromkeys("abc", "alive"))
+        b.kill()
+        c.kill()
+        until(lambda: states(cluster) == {"a": "alive", "b": "failed", "c": "failed"})
+        late.start(join=[a.gossip])
+        until(late.is_ready)
+        until(lambda: not main(["wait", "--for", "ready", "--agent", late.http]))
+        remedy = "restart the failed members, or run `coterie force-leave --all-failed`"
+        assert f"failed: b, c; try: {remedy}" in run_text(capsys, late, "doctor")[1]
+        assert run_text(capsys, late, "force-leave", "--all-failed") == (
+            0,
+            "b marked as left\nc marked as left\n",
+        )
+        until(lambda: states(cluster) == {"a": "alive", "b": "left", "c": "left", "late": "alive"})
+    finally:
+        cluster.close(keep_logs=False)
+
+
+def test_all_failed_skips_members_that_are_not_failed_at_their_turn(
+    monkeypatch: pytest.MonkeyPatch, capsys: Output
+) -> None:
+    """A scripted agent changes the states between requests, which real agents do too rarely."""
+    listed = {"alive": "alive", "suspect": "suspect", "left": "left"}
+    listed |= dict.fromkeys(["relapsed", "recovered", "removed", "refused", "gone"], "failed")
+    current, forced = listed | {"relapsed": "suspect"}, []
+
+    def read(_, *path):
+        if path == ("v1", "members"):
+            return {"members": [{"name": name, "state": listed[name]} for name in listed]}
+        if path[2] not in current:
+            raise AgentProblemError(404, {})
+        return {"state": current[path[2]]}
+
+    def write(_, __, *path):
+        name = path[2]
+        forced.append(name)
+        if name == "gone":
+            return {"name": name}
+        if name == "recovered":
+            current[name] = "alive"
+        if name == "removed":
+            del current[name]
+        raise AgentProblemError(409 if name in current else 404, {"detail": f"{name}: no"})
+
+    monkeypatch.setattr(members, "read", read)
+    monkeypatch.setattr(members, "write", write)
+    arguments = ["force-leave", "--all-failed", "--agent", "unix:unused"]
+    assert main(arguments) == 1
+    out, err = capsys.readouterr()
+    assert forced == ["recovered", "removed", "refused", "gone"]
+    assert out.count("skipped") == 3
+    assert out.endswith("gone marked as left\n")
+    assert err == "coterie: refused: no\n"
+    del listed["refused"]
+    current |= listed
+    current["relapsed"] = "suspect"
+    assert main(arguments) == 0
 
 
 @pytest.fixture(scope="module")

@@ -36,6 +36,8 @@ HEALTHY = {
     'coterie_shards{state="held"}': "700x60",
     "coterie_store_writes_total": "0+5x60",
     "coterie_repaired_entries_total": "0x60",
+    # An operator dismisses a report.
+    "coterie_data_losses": "0x20 1x10 0x28",
     "coterie_user_events_lost_total": "0x60",
     "coterie_log_events": "0+10x60",
     "coterie_log_limit_events": "250000x60",
@@ -64,6 +66,7 @@ REASONS = {
     "CoterieSuspected": {"coterie_refutations_total": "0+1x60"},
     "CoterieUnreadable": {'coterie_dropped_messages_total{reason="unopened"}': "0+1x60"},
     "CoterieForged": {'coterie_dropped_messages_total{reason="forged"}': "0x55 1x4"},
+    "CoterieDataLost": {"coterie_data_losses": "0x58 1x1"},
     "CoterieDataDiffers": {"coterie_converged": "0x60", "coterie_store_writes_total": "9x60"},
     "CoterieDataRepaired": {"coterie_repaired_entries_total": "0x30 2x29"},
     "CoterieShardsLacking": {'coterie_shards{state="lacking"}': "0x50 300x9"},

@@ -11,6 +11,7 @@ from coterie.node import Config
 from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
 from tests.agent.http.served import served
+from tests.agent.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.node.waiting import until
 
 pytestmark = needs_browser
@@ -60,6 +61,24 @@ def test_dashboard_shows_members_and_convergence(tab):
     tab.wait_for_text("No suspicions recorded", "dialog")
     tab.click("dialog button", "×")
     until(lambda: tab.value("document.activeElement.innerText") == "web-2")
+
+
+def test_dashboard_reports_lost_data_until_it_is_dismissed(chromium, console_errors):
+    with lossy_cluster("web-1", "web(2)", "web-3") as (survivor, victim, _):
+        tab = chromium.open(survivor.http)
+        tab.wait_for_text("All 3 members are alive and have all data", "h1")
+        assert tab.text(".notice") == ""
+        kill_with_shards(victim)
+        tab.wait_for_text("Data was lost with web(2)", ".notice[role=alert]")
+        assert "Restore a backup" in tab.text(".notice")
+        assert tab.text(".notice code") == "coterie force-leave 'web(2)'"
+        start(victim, survivor)
+        tab.wait_for_text("All 3 members are alive, but data was lost", "h1")
+        survivor.client.request("POST", "v1", "members", victim.name, "force-leave")
+        tab.wait_for_text("All 3 members are alive and have all data", "h1")
+        assert tab.text(".notice") == ""
+        tab.close()
+    assert console_errors == []
 
 
 def test_edits_replicate_to_other_agents(tab, agents):

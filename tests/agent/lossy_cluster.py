@@ -1,0 +1,50 @@
+"""A cluster of real agents that loses data when a member is killed."""
+
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from coterie.cli.demo import cluster as demo_cluster
+from tests.node.waiting import until
+
+
+@contextmanager
+def lossy_cluster(*names):
+    """Yield agents without disks that store one replica of each shard.
+
+    The first three are started. With fewer, the survivor of a kill would be a minority, and would
+    wait for the shards instead of rebuilding them.
+    """
+    spawn_agent = demo_cluster.spawn_agent
+
+    def spawn_without_disk(log, *options):
+        at = options.index("--data-dir")
+        return spawn_agent(log, "--copies", "1", *options[:at], *options[at + 2 :])
+
+    cluster = demo_cluster.Cluster(names)
+    try:
+        with patch.object(demo_cluster, "spawn_agent", spawn_without_disk):
+            start(cluster.agents[0])
+            for agent in cluster.agents[1:3]:
+                start(agent, cluster.agents[0])
+            yield cluster.agents
+    finally:
+        cluster.close(keep_logs=False)
+
+
+def start(agent, *seeds):
+    """Start `agent`, and wait until it is ready."""
+    agent.start(join=[seed.gossip for seed in seeds])
+    until(agent.is_ready)
+
+
+def kill_with_shards(victim):
+    """Write sharded entries, and kill `victim` once it is the only member with some of them."""
+    for number in range(40):
+        victim.client.request("PUT", "v1", "sharded", "carts", f"k{number}", body="1")
+
+    def has_entries():
+        shards = victim.client.get("v1", "shards")
+        return shards["entries"] and not shards["moving"]
+
+    until(has_entries)
+    victim.kill()
