@@ -373,6 +373,10 @@ class Exemptions:
         """Return whether an operator forced `member` to leave, or expelled it, since `epoch`."""
         return epoch <= self._forced_epochs.get(member, -1)
 
+    def longest_absence(self, boot: Boot) -> int:
+        """Return for how long a member may have considered the process `boot` absent."""
+        return boot.host.clocks.elapsed - boot.started + self._slept + self.slack
+
     def outlived_tombstone(self, put: Origin, delete: Origin, now: int) -> bool:
         """Return whether `put` may have arrived after the tombstone of `delete` was collected."""
         boot, timing = put.boot, put.boot.peer._timing

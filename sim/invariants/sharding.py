@@ -387,13 +387,18 @@ class ShardingChecker:
         """Return why `peer` need not wait for the shards of a process, or "" if it must wait."""
         if self._exemptions.was_forced_out(name, epoch):
             return "a shard holder was forced to leave"
-        claim = peer._membership.get(name)
+        claim, timing = peer._membership.last_claim(name), peer._timing
         for boot in self._exemptions.processes.values():
+            if name not in boot.names or epoch not in boot.epochs:
+                continue
             is_unreachable = boot.exited is not None or (claim is not None and claim.refused)
-            is_holder = name in boot.names and epoch in boot.epochs
-            if is_holder and is_unreachable and boot.directory is None:
+            if is_unreachable and boot.directory is None:
                 return "the port of a shard holder without a disk was unreachable"
-        return "a shard holder was not listed" if claim is None else ""
+            # A member that joined later learns of the absence from records that last a horizon.
+            limit = min(timing.reap_after, timing.horizon)
+            if claim is None and self._exemptions.longest_absence(boot) >= limit:
+                return "a shard holder was absent for too long"
+        return ""
 
     # Expiry.
 

@@ -9,6 +9,7 @@ import pytest
 
 from coterie.gossip import Timing
 from coterie.gossip.member import State
+from coterie.gossip.missing_members import MissingMembers
 from coterie.gossip.replication.absences import Absences
 from coterie.gossip.replication.name_expiry import NameExpiry
 from coterie.gossip.replication.stability import Stability
@@ -105,6 +106,29 @@ def test_shard_may_be_empty_after_its_holders_were_forced_to_leave() -> None:
 def test_empty_shard_of_awaited_holders_is_reported(monkeypatch, power, forced) -> None:
     waits_for_no_absent_holder(monkeypatch)
     assert read_after_two_holders_stop(power=power, forced=forced) == {"found"}
+
+
+def test_empty_shard_of_holders_that_the_reader_never_listed_is_reported(monkeypatch) -> None:
+    def read_after_the_survivors_are_replaced() -> set[str]:
+        sim = sharded_cluster()
+        access_all_keys(sim, "put", "n0")
+        sim.run(6.0)
+        sim["n0"].sharded("get", "any")
+        for name in ("n3", "n4"):
+            sim[name].crash(power=True)
+        sim.run(15.0)
+        for name in ("n2", "n1", "n0"):
+            sim[name].crash()
+            sim[name].restart(lose_disk=True)
+            sim.run(10.0)
+        access_all_keys(sim, "get", "n0")
+        sim.run(1.0)
+        return violated(sim)
+
+    assert read_after_the_survivors_are_replaced() == set()
+    monkeypatch.setattr(MissingMembers, "fetch", lambda *_: None)
+    monkeypatch.setattr(Absences, "awaited", lambda _: [])
+    assert read_after_the_survivors_are_replaced() == {"found"}
 
 
 def test_missed_own_write_is_reported_although_the_reader_forgot_the_write(monkeypatch) -> None:
