@@ -61,6 +61,7 @@ from coterie.gossip.readiness import MAX_CACHED_CONTEXTS
 from coterie.gossip.replication.baselines import MAX_DEFERRED_MESSAGES
 from coterie.gossip.replication.range_sync_client import MAX_OPEN_REQUESTS
 from coterie.gossip.rpc import MAX_CACHED_RESPONSES
+from coterie.gossip.rtt import LATENCY_SAMPLES
 from coterie.gossip.sharding.executor import MAX_PARKED_BYTES, MIN_PARKED_BYTES
 from coterie.gossip.sharding.operation_history import MAX_REMEMBERED_OPERATIONS
 from coterie.gossip.sharding.shard_numbers import SHARDS
@@ -107,6 +108,13 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("known leavers", len(peer._leave._handoff._leavers), members),
         ("polled takers", len(peer._leave._handoff._polled_at), members),
         ("members with orphaned shards", len(peer.shards._departures._orphaned), members),
+        ("contexts of takers", len(peer._leave._handoff._confirmed), members),
+        ("shard holders without a disk", len(peer.shards._departures._diskless), members),
+        ("losses to publish", len(peer.losses._unpublished), members),
+        ("losses to log", len(peer.losses._unlogged), members),
+        ("lists of missing members", len(peer._missing_members._fetched), MAX_MEMBERS),
+        ("vacated join addresses", len(peer._seed_watch._vacated_at), 2 * members),
+        ("newly vacated join addresses", len(peer._seed_watch._newly_vacated), 2 * members),
         ("suspicions", len(membership.suspicions), members),
         ("pending probes", len(peer._prober._pending), MAX_EXTRA_PROBES + 1),
         ("probes of suspects", len(peer._prober._suspect_probes), MAX_SUSPECT_PROBES),
@@ -115,6 +123,7 @@ def sizes(host: Host, peer: Peer, members: int) -> list[Size]:
         ("round-trip times", len(membership.rtt), members),
         ("round-trip times of exchanges", len(membership.rtt._exchanges), members),
         ("recent probe round-trip times", len(membership.rtt._recent), members),
+        ("late round-trip times", len(membership.rtt._late), LATENCY_SAMPLES),
         ("latest RTT samples", len(membership.rtt.latest), members),
         ("remote coordinates", len(peer._coordinates._known), members),
         ("sent coordinate revisions", len(peer._coordinates._sent_revisions), members),

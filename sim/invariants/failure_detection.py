@@ -358,6 +358,11 @@ class DeparturesChecker:
                 clock - leaving.last_step if clock - leaving.last_step > MAX_LEAVE_OVERRUN_NS else 0
             )
             leaving = leaving._replace(deadline=leaving.deadline + paused_for, last_step=clock)
+            excess = leaving.deadline - clock - MAX_LEAVE_ANNOUNCEMENT_NS
+            if leaving.grace and excess > 0 and peer._membership.me.state is State.LEFT:
+                # Without faults, the announcement may not use the time that the handoff has saved.
+                deadline, grace = leaving.deadline - excess, leaving.grace + excess
+                leaving = leaving._replace(deadline=deadline, grace=grace)
             self._leaving[host.index] = leaving
             self._report.checked("departs")
             if clock > leaving.deadline:

@@ -17,6 +17,7 @@ from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.announced_data import HOLDER_TIMEOUT_NS
 from coterie.gossip.coordination import services
+from coterie.gossip.members.seed_watch import POLL_INTERVAL_NS
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -201,6 +202,10 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     addresses = {peer._membership.me.address for peer in peers}
     if any(claim.address in addresses for peer in peers for claim in peer._membership.failed()):
         limit += DATAGRAMS_PER_ANSWERED_JOIN * rounds
+    # Members poll the join address of an absent node, so that they find a restarted seed at once.
+    absent = {host.address for host in sim._driver.hosts if host.name not in core}
+    polled = sum(len(absent.intersection(peer._reconnect.vacant_addresses())) for peer in peers)
+    limit += polled / len(peers) * (1 + period * SECOND / POLL_INTERVAL_NS)
     for _ in range(3):
         if not is_idle or sent <= limit * len(peers):
             break

@@ -22,7 +22,7 @@ DATA = frozenset(
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
-    "_asked _pending_probes _residuals _settled "
+    "_asked _pending_probes _residuals _routes _settled "
     "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
     "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
     "effects frames handlers others outcomes requests retained waiting work".split()

@@ -24,7 +24,7 @@ PLAN = Plan(nodes=3, seconds=30.0, steps=(Step(5.0, "crash", {"node": "n2"}),))
 def raising(error: Exception) -> Callable[..., None]:
     """Return a replacement method that always raises `error`."""
 
-    def fail(*_: object) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise error
 
     return fail
