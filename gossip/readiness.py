@@ -507,7 +507,9 @@ class ReadinessCheck:
                 if addresses:
                     return f"{addresses[0]} has not answered yet"
                 return "the join addresses are still being resolved"
-            if now < self._seed_wait_until:
+            # Only an admission shows whether the member at a seed address is a possible seed.
+            is_unsure = self._expects_contact and not self._admitted and self._membership.others()
+            if now < self._seed_wait_until or is_unsure:
                 return "it is waiting briefly for the members of an existing cluster"
             self._end_wait()
         return ""

@@ -1,0 +1,132 @@
+"""Tests that a starting node finds its cluster, and does not pass for an up-to-date node."""
+
+import socket
+
+import pytest
+import trio
+
+from coterie import Config, Node
+from coterie.node import NodeError
+from coterie.sim import Faults
+from coterie.sim.app import SimulatedCluster
+from tests.node.simulated import SEED_ADDRESS, keep_first, logged, ready, simulated
+
+ENTRIES = {f"key {number}": bytes(10_000) for number in range(40)}
+
+
+async def time_restart(cluster, name, **options):
+    began = trio.current_time()
+    await cluster.restart(name, **options)
+    return trio.current_time() - began
+
+
+@pytest.mark.parametrize(("nodes", "downtime"), [(2, 0), (3, 1), (3, 200), (25, 3)])
+@simulated
+async def test_restarted_seed_is_found_within_a_second(nodes, downtime):
+    async with SimulatedCluster(nodes, data_dir=None, join=[SEED_ADDRESS]) as cluster:
+        await ready(cluster, *cluster.names)
+        cluster["n1"].counter("c").increment()
+        for _ in range(3):
+            await cluster.leave("n0")
+            await trio.sleep(downtime)
+            assert await time_restart(cluster, "n0") < 1
+            assert cluster["n0"].counter("c").value == 1
+            await ready(cluster, "n0")
+
+
+@pytest.mark.parametrize("profile", ["lan", "local"])
+@simulated
+async def test_killed_seed_that_restarts_at_once_is_never_ready_without_the_data(profile):
+    async with SimulatedCluster(4, data_dir=None, join=[SEED_ADDRESS], profile=profile) as cluster:
+        await ready(cluster, *cluster.names)
+        cluster["n1"].counter("c").increment()
+        for attempt in range(10):
+            await trio.sleep(5 + attempt / 10)
+            cluster.crash("n0")
+            assert await time_restart(cluster, "n0") < 2.5
+            assert cluster["n0"].counter("c").value == 1
+
+
+@simulated
+async def test_vacated_seed_address_costs_little_traffic_in_the_long_run():
+    async with SimulatedCluster(10, join=[SEED_ADDRESS]) as cluster:
+        await ready(cluster, *cluster.names)
+        await trio.sleep(20)
+        before = cluster.messages
+        await trio.sleep(20)
+        idle = cluster.messages - before
+        await cluster.leave("n0")
+        await trio.sleep(70)
+        before = cluster.messages
+        await trio.sleep(20)
+        assert cluster.messages - before - idle < 5 * 20
+
+
+@simulated
+async def test_start_waits_for_the_data_but_not_for_min_members():
+    faults = Faults(bandwidth=100_000)
+    async with SimulatedCluster(2, data_dir=None, faults=faults, min_members=3) as cluster:
+        await cluster.leave("n1")
+        cluster["n0"].map("m").update(ENTRIES)
+        await trio.sleep(2)
+        assert 4 < await time_restart(cluster, "n1") < 7
+        assert cluster["n1"].map("m").value == ENTRIES
+        assert cluster["n1"].map("m").setdefault("new", 1) == 1
+        assert not cluster["n1"].readiness.ready
+
+
+@pytest.mark.parametrize(("timeout", "warnings"), [(0, []), (2, ["WARNING"])])
+@simulated
+async def test_start_continues_after_ready_timeout(caplog, timeout, warnings):
+    faults = Faults(bandwidth=50_000)
+    async with SimulatedCluster(2, data_dir=None, faults=faults, ready_timeout=timeout) as cluster:
+        await keep_first(cluster, 1)
+        cluster["n0"].map("m").update(ENTRIES)
+        assert await time_restart(cluster, "n1") == pytest.approx(timeout)
+        assert logged(caplog, "node.incomplete") == warnings
+        with pytest.raises(NodeError, match="still starting"):
+            cluster["n1"].map("m").setdefault("key 9", 0)
+
+
+@simulated
+async def test_events_from_the_wait_reach_an_application_that_subscribes_afterwards():
+    async with SimulatedCluster(2) as cluster:
+        await keep_first(cluster, 1)
+        node = await cluster.restart("n1", lose_disk=True)
+        event = await anext(node.events())
+        assert (type(event).__name__, event.member.name) == ("MemberJoined", "n0")
+
+
+@pytest.mark.parametrize(
+    ("join", "loses_disk", "seconds", "is_ready"),
+    [([], False, 0, True), ([], True, 1.5, True), (["10.9.9.9"], False, 1.5, False)],
+)
+@simulated
+async def test_lone_node_waits_only_as_a_possible_seed_or_for_a_silent_address(
+    caplog, join, loses_disk, seconds, is_ready
+):
+    async with SimulatedCluster(1, join=join) as cluster:
+        await cluster.leave("n0")
+        took = await time_restart(cluster, "n0", lose_disk=loses_disk)
+        assert took == pytest.approx(seconds, abs=0.03)
+        assert cluster["n0"].map("m").setdefault("key", 1) == 1
+        await trio.sleep(0.1)
+        assert (cluster["n0"].readiness.ready, logged(caplog, "node.incomplete")) == (is_ready, [])
+
+
+def test_worker_that_joins_a_possible_seed_waits_with_it():
+    """The worker has an ephemeral port, and must not end the wait of the seed."""
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+
+    async def main():
+        began = trio.current_time()
+        async with (
+            Node(Config(name="seed", bind=address, ready_timeout=0)) as seed,
+            Node(Config(name="worker", bind="127.0.0.1:0", join=[address], ready_timeout=0)),
+        ):
+            await seed.wait_ready(timeout=30)
+            assert trio.current_time() - began >= 1.5
+
+    trio.run(main)
