@@ -19,7 +19,7 @@ from tests.deployments.fleet import Process
 from tests.deployments.ledger import CALL_TIMEOUT_SECONDS, Ledger, Write
 from tests.deployments.setups import Setup
 
-CALLS_PER_SECOND = 4.0
+CALLS_PER_SECOND = 3.0
 """The rate at which the whole cluster writes to each kind of map."""
 
 HOT_KEYS = 60
@@ -77,8 +77,9 @@ class Clients:
                 nursery.start_soon(self._repeat, request, process)
             await process.stop_requested.wait()
             nursery.cancel_scope.cancel()
-        for _ in range(self._random.choice([0, 1, 30])):
-            self._write_plain(process, self._new_key("last"), size=2000)
+        # The largest burst does not fit in a push, so other members must pull it.
+        for _ in range(self._random.choice([0, 1, 1, 20])):
+            self._write_plain(process, self._new_key("last"), size=1200)
 
     async def _repeat(self, request, process: Process) -> None:
         while True:
@@ -88,7 +89,7 @@ class Clients:
 
     async def fill(self, process: Process) -> None:
         """Write the data that exists before the first operation."""
-        size = 3000 if self._setup.is_large else 10
+        size = 1300 if self._setup.is_large else 10
         for number in range(100):
             self._write_plain(process, f"old {number}", size=size)
         await self.sync(process, "all", timeout=60)

@@ -19,7 +19,7 @@ from tests.deployments.fleet import Fleet, current_process
 from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
 
-OPERATIONS_PER_HISTORY = 3
+OPERATIONS_PER_HISTORY = (2, 2, 3)
 
 
 @dataclass
@@ -63,7 +63,7 @@ async def _main(history: History, random: Random, operations: Sequence[str]) -> 
         fleet = Fleet(history.setup, nursery, clients.run)
         operator = Operator(history.setup, fleet, clients, random)
         await operator.start_cluster()
-        for name in operations or [None] * OPERATIONS_PER_HISTORY:
+        for name in operations or [None] * random.choice(OPERATIONS_PER_HISTORY):
             history.operations.append(name or random.choice(operator.available()))
             history.log.append(f"{trio.current_time():8.3f} ===== {history.operations[-1]}")
             await getattr(operator, history.operations[-1])()

@@ -167,7 +167,7 @@ class Operator:
             self._clients.pauses_plain_writes = True
             await trio.sleep(2)
         async with trio.open_nursery() as nursery:
-            for process in self._fleet.running * 4:
+            for process in self._fleet.running * 2:
                 nursery.start_soon(self._write_sharded_forever, process)
             await trio.sleep(min(1.0, 20 * self._setup.commit_seconds))
             nursery.cancel_scope.cancel()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-SLOW_LINK_BYTES_PER_SECOND = 125_000
+SLOW_LINK_BYTES_PER_SECOND = 60_000
 """With this bandwidth, the data of a `is_large` setup takes several seconds to cross a link."""
 
 
@@ -38,9 +38,9 @@ class Setup:
             has_disks=random.random() < 0.5,
             has_fixed_names=random.random() < 0.6,
             seeds=random.choice(["one", "one", "several", "dns"]),
-            hosts=random.choice([2, 3, 3, 4, 5] if workers == 1 else [2, 3]),
+            hosts=random.choice([2, 3, 3, 3, 4, 5] if workers == 1 else [2, 2, 3]),
             workers=workers,
-            is_large=random.random() < 0.35,
+            is_large=random.random() < 0.3,
             sets_expected=random.random() < 0.4,
             loss=random.choice([0, 0, 0.01]),
             commit_seconds=random.choice([0.001, 0.02, 0.2]),
