@@ -193,7 +193,9 @@ class Node(TypedValues):
 
     def members(self) -> tuple[gossip.Member, ...]:
         """Return all known members, including the local member, sorted by name."""
-        return self._runtime.started_peer().members()
+        peer = self._runtime.started_peer()
+        self._runtime.release_member_events()
+        return peer.members()
 
     def events(self) -> EventReader[gossip.MemberEvent]:
         """Iterate over future membership events until this node leaves.
@@ -594,6 +596,7 @@ class Node(TypedValues):
         that an unreachable member had announced.
         """
         peer = self._runtime.started_peer()
+        self._runtime.release_member_events()
         readiness = peer.readiness
         if readiness.ready and not self._runtime.driver.is_saved:
             return Readiness(ready=False, reason="the data is not on the disk yet")

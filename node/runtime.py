@@ -185,7 +185,7 @@ class Runtime:
         self.shard_calls = ShardCalls(self.active_peer, clock, self.apply)
         self._original_config = config
         self._exit_stack = AsyncExitStack()
-        self._is_stopped = False
+        self._has_started = self._is_stopped = False
         self._start_began_at = 0
         self._socket: Socket | None = None
         self._group: LocalGroup | None = None
@@ -264,7 +264,7 @@ class Runtime:
         self._start_began_at = self.now()
         with unwrap_single_exception():
             self._exit_stack.callback(self._release_resources)
-            self.is_running = True
+            self.is_running, self._has_started = True, False
             peer, join_addresses = await self._create_components()
             await self._start_tasks(peer, join_addresses)
             await self._wait_for_siblings(peer)
@@ -274,6 +274,7 @@ class Runtime:
                 await self._wait_for_data(peer)
                 await self._wait_for_lane(peer)
                 self._nursery.start_soon(self._deliver_deferred_effects)
+            self._has_started = True
 
     async def _create_components(self) -> tuple[gossip.Peer, Sequence[gossip.Address]]:
         """Open the socket and the disk, and return the new peer and the addresses to join."""
@@ -502,9 +503,24 @@ class Runtime:
     async def _deliver_deferred_effects(self) -> None:
         # Give the application time to subscribe: about as long as a first response takes.
         await trio.sleep(LANE_POLL_SECONDS)
+        self.lock.run_locked(self._end_deferral)
+
+    def _end_deferral(self) -> None:
         deferred, self._deferred_effects = self._deferred_effects or [], None
         for effect in deferred:
             self._deliver(effect)
+
+    def release_member_events(self) -> None:
+        """Deliver the membership events from startup now, because the application reads the result.
+
+        A subscription that follows must not report changes that the application has already seen.
+        """
+        deferred = self._deferred_effects
+        if deferred and self._has_started:
+            events = [each for each in deferred if isinstance(each, gossip.MemberEvent)]
+            deferred[:] = [each for each in deferred if not isinstance(each, gossip.MemberEvent)]
+            for event in events:
+                self._deliver(event)
 
     # Background tasks.
 

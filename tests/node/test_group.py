@@ -224,7 +224,7 @@ async def test_data_loss_warning_is_suppressed_for_the_last_process_of_a_group(a
     assert not caplog.records, "the last process of an application must exit quietly"
     async with Node(test_node.config("alone")) as node:
         node.counter("writes").increment()
-    assert "no other member holds all" in caplog.text
+    assert "has no data directory, so its data is lost" in caplog.text
 
 
 async def test_restarted_node_reuses_its_slot_and_identity(application):

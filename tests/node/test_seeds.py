@@ -437,7 +437,7 @@ async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
         advertised = f"127.0.0.1:{other.getsockname()[1]}"
         async with (
             Node(config("a")) as a,
-            Node(config("b", join=[str(a.address)], advertise=advertised)) as b,
+            Node(config("b", join=[str(a.address)], advertise=advertised, ready_timeout=0)) as b,
         ):
             await until(
                 lambda: (

@@ -7,7 +7,7 @@ from types import FunctionType, ModuleType
 import pytest
 
 from coterie.crdt.values import pack
-from coterie.gossip.member import SHARDING_PROTOCOL
+from coterie.gossip.member import PROTOCOL
 from coterie.gossip.sharding.names import map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.shard_numbers import shard_of
@@ -151,7 +151,7 @@ def test_member_of_an_older_release_prevents_success_only_with_shards(monkeypatc
         fill((a, b), "people", {"ann": 1})
         for module in ("erasure", "requests"):
             name = f"coterie.gossip.sharding.{module}.SHARDING_PROTOCOL"
-            monkeypatch.setattr(name, SHARDING_PROTOCOL + 1)
+            monkeypatch.setattr(name, PROTOCOL + 1)
         assert a.erase("people").waiting == ("b",)
         assert "b cannot erase sharded entries" in caplog.text
 

@@ -173,7 +173,8 @@ def test_member_warns_when_leaving_with_the_only_replicas(caplog):
         until(lambda: b.sharded("m").get("k") == 1)
         until(b.converged)
         a.close()
-        until(lambda: "no other member holds all of its data" in caplog.text)
+        until(lambda: "data that no remaining member has received" in caplog.text)
+        until(lambda: "data was lost with a" in caplog.text)
 
 
 def test_leaving_member_hands_off_its_replicas(three):
