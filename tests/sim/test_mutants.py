@@ -26,7 +26,7 @@ QUICK = {
     "confirms_a_claim_before_saving_it": 82,
     "confirms_competing_claims": 87,
     "waits_for_no_absent_directory": 4,
-    "any_leave_counts_as_a_handoff": 13,
+    "any_leave_counts_as_a_handoff": 57,
     "expires_by_its_own_clock": 61,
     "remembers_its_start_by_the_wall_clock": 26,
     "a_successor_is_no_heir": 121,
