@@ -212,12 +212,23 @@ class Dispatcher:
             elif self.defers and type(message) in _DATA:
                 deferred.append(message)
             else:
+                if type(message) is Table and self._membership.get(sender) is None:
+                    self._detect_unlisted_clone(datagram, message, now)
                 self._handle(message, reply_to, now)
         if deferred:
             self._transport.receive(ReceivedData(reply_to, epoch, deferred), None, now)
         known = self._membership.get(sender)
         if known is None or known.epoch != epoch or known.state not in _UNDISPUTED_STATES:
             self._introduce(known, reply_to, epoch, now)
+
+    def _detect_unlisted_clone(self, datagram: DecodedDatagram, table: Table, now: int) -> None:
+        """Check a join response whose sender is not in the member table.
+
+        The table rejects a clone that runs under a name which this member has given up.
+        """
+        claim = next(sender_claims(datagram), None)
+        if claim is not None and self._reconnect.is_pending_join(table.request_id):
+            self._clone_detector.on_join_response(claim, now)
 
     def process_backlog(self, now: int) -> None:
         """Handle the data of the oldest datagram in the backlog."""

@@ -677,8 +677,8 @@ class Membership:
         me = previous._replace(name=name, epoch=previous.epoch + 1, incarnation=0)
         if identity is not None:
             # The previous key belongs to the original member, whose epoch may be lower than the
-            # clone's. A tombstone would block the original's claims.
-            self._tombstones.discard(previous)
+            # clone's. A tombstone for any former name could block the original's claims.
+            self._tombstones.discard_key(previous.key)
             self.identity, me = identity, me._replace(key=identity.key)
         self._announce(me._replace(tags=inline_tags, tags_hash=tags_hash))
 

@@ -27,6 +27,7 @@ class Tombstones:
         if len(self._last) > MAX_TOMBSTONES:
             self._last.popitem(last=False)
 
-    def discard(self, claim: Claim) -> None:
-        """Remove the tombstone of the member in `claim`, if any."""
-        self._last.pop((claim.name, claim.key), None)
+    def discard_key(self, key: bytes) -> None:
+        """Remove the tombstones of all names that the public key `key` has had."""
+        for name_and_key in [each for each in self._last if each[1] == key]:
+            del self._last[name_and_key]
