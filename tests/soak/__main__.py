@@ -1,10 +1,13 @@
-"""The soak test (`make soak`): real agents under load and faults, for several minutes.
+"""The soak test (`make soak`): real processes under load and faults, for several minutes.
 
-Clients write, read, query and disconnect continuously (`load`), while agents are restarted, killed,
-partitioned and deprived of their data directories. The clients pause after each round. All agents
-must then agree and have every acknowledged write, and no resource may have grown (`growth`). A
-running agent must never be declared failed. The program prints each violation and exits with status
-1.
+The first part takes embedded nodes through the histories of the deployment suite (`deployments`).
+To repeat the setup and the operations of a history, pass the arguments that it printed.
+
+The second part has one cluster of agents. Clients write, read, query and disconnect continuously
+(`load`), while agents are restarted, killed, partitioned and deprived of their data directories.
+The clients pause after each round. All agents must then agree and have every acknowledged write,
+and no resource may have grown (`growth`). A running agent must never be declared failed. The
+program prints each violation and exits with status 1.
 """
 
 from __future__ import annotations
@@ -21,8 +24,12 @@ from random import Random
 from coterie.agent.client import AgentProblemError, AgentUnreachableError
 from coterie.bench.agents import AgentLog
 from coterie.cli.demo.cluster import Agent, Cluster, block
+from tests.soak.deployments import fixed_plan, run_deployments, run_history
 from tests.soak.growth import Member, figures, grown
 from tests.soak.load import Load, wait_for
+
+DEPLOYMENT_SHARE, AGENT_SHARE = 0.5, 0.3
+"""The shares of `--seconds` in which each part starts new work. The rest is for finishing it."""
 
 VETERANS = 2
 """The agents that are never restarted, and whose resource usage must not grow."""
@@ -212,10 +219,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=os.getpid())
+    parser.add_argument("--history", type=int, metavar="SEED", help="run only this history")
+    parser.add_argument("--operations", nargs="*", default=[], help="the operations of --history")
     args = parser.parse_args(arguments)
-    print(f"--seed {args.seed}", flush=True)
-    findings = Soak(args.seed).run(args.seconds)
-    print("\n".join(findings) or "nothing was lost, and nothing grows")
+    if args.history is not None:
+        findings = run_history(args.history, fixed_plan(args.operations))
+    else:
+        print(f"--seed {args.seed}", flush=True)
+        findings = run_deployments(args.seed, DEPLOYMENT_SHARE * args.seconds)
+        findings += Soak(args.seed).run(AGENT_SHARE * args.seconds)
+    print("\n".join(findings) or "no violation was found")
     return 1 if findings else 0
 
 
