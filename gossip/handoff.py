@@ -69,6 +69,10 @@ class Handoff:
         self._is_leaving, self._progressed_at = True, now
         self._extend_until = now + MAX_HANDOFF_NS * may_extend
 
+    def stop_extending(self) -> None:
+        """Give up the data that is not safe by the usual timeouts."""
+        self._extend_until = 0
+
     def takers(self) -> list[Claim]:
         """Return the running members that are not known to be leaving."""
         return [c for c in self._membership.others() if self._leavers.get(c.name) != c.epoch]

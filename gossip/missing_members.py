@@ -155,7 +155,7 @@ class MissingMembers:
         if claim.state is LEFT:
             self._quorum.forget(claim.name)
             self._persistence.depart(claim)
-        elif member.is_expected:
+        elif member.is_expected or self._quorum.expects(claim.name):
             self._quorum.remember(claim.name, now)
             self._persistence.remember(claim)
 

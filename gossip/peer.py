@@ -502,6 +502,7 @@ class Peer(NamedValues):
             min_members=min_members,
             renames_on_conflict=spare_names,
         )
+        self._handoff = Handoff(shared, store, self._replication, self._rpc)
         self._leave = Leave(
             shared,
             store=store,
@@ -510,7 +511,7 @@ class Peer(NamedValues):
             prober=self._prober,
             broadcasts=self._broadcasts,
             succession=self._succession,
-            handoff=Handoff(shared, store, self._replication, self._rpc),
+            handoff=self._handoff,
             shards=self.shards,
             make_final_writes=self._make_final_writes,
         )
@@ -823,6 +824,10 @@ class Peer(NamedValues):
         self._replication.name_expiry.correct_writes()
         self._leave.begin(now, handover)
         self._run_pending_work(now)
+
+    def hurry_leave(self) -> None:
+        """Keep a leave from continuing beyond its timeouts, even if data is lost as a result."""
+        self._handoff.stop_extending()
 
     def _needs_successor(self) -> bool:
         """Return whether this member needs a successor when it leaves."""

@@ -166,6 +166,8 @@ class Runtime:
         """In a forked child, the keyring that the parent's node had at the time of the fork."""
         self.logs_members = True
         """Whether to log joins, failures, recoveries and leaves."""
+        self.is_leave_interrupted = False
+        """Whether the user has interrupted the wait for the leave. Any thread may set this."""
         self.waits_for_data = True
         """Whether startup waits for the cluster's data. An agent serves its probes instead."""
         self.blocked: set[gossip.Address] = set()
@@ -264,7 +266,7 @@ class Runtime:
         self._start_began_at = self.now()
         with unwrap_single_exception():
             self._exit_stack.callback(self._release_resources)
-            self.is_running, self._has_started = True, False
+            self.is_running, self._has_started, self.is_leave_interrupted = True, False, False
             peer, join_addresses = await self._create_components()
             await self._start_tasks(peer, join_addresses)
             await self._wait_for_siblings(peer)
@@ -626,6 +628,12 @@ class Runtime:
             with suppress(DiskError):
                 await self.disk.commit()
         while peer.phase == "leaving" and not self._is_stopped:
+            # Unless a background task has failed, only Ctrl-C in `stop` cancels the nursery.
+            has_failed = self.messaging.nursery is None
+            if self.is_leave_interrupted or (
+                self._nursery.cancel_scope.cancel_called and not has_failed
+            ):
+                peer.hurry_leave()
             await self.driver.wait_for_datagrams(POLL_SECONDS)
         self._close_readers()
 

@@ -30,6 +30,9 @@ MAX_RECENT_POLLERS = 16
 PERMANENT_POLLERS = 1
 """How many members keep polling a vacated address. The members with the lowest names are chosen."""
 
+STANDBY_INTERVAL_NS = 5 * SECOND
+"""How often the other members check whether they have become a permanent poller."""
+
 
 class SeedWatch:
     """Polls the configured join addresses whose members have gone."""
@@ -53,7 +56,8 @@ class SeedWatch:
         """Start polling the addresses that have just been vacated."""
         self._vacated_at |= dict.fromkeys(self._newly_vacated, now)
         self._newly_vacated = []
-        if "poll" not in self._timers:
+        due = self._timers.deadline("poll")
+        if due is None or due > now + POLL_INTERVAL_NS:
             self._poll(now)
 
     def _poll(self, now: int) -> None:
@@ -61,14 +65,15 @@ class SeedWatch:
         self._vacated_at = {at: self._vacated_at[at] for at in vacant if at in self._vacated_at}
         if not self._vacated_at:
             return
-        addresses = [*self._vacated_at]
+        addresses, delay = [*self._vacated_at], POLL_INTERVAL_NS
         if not self._is_permanent_poller():
             is_chosen = self._random.random() * len(self._membership) < MAX_RECENT_POLLERS
             recent = [at for at in addresses if now - self._vacated_at[at] < RECENT_VACANCY_NS]
             addresses = recent if is_chosen else []
+            delay = POLL_INTERVAL_NS if recent else STANDBY_INTERVAL_NS
         for address in self._random.sample(addresses, min(len(addresses), MAX_JOIN_FANOUT)):
             self._reconnect.send_join(Recipient(address, ""))
-        self._timers.set("poll", now + POLL_INTERVAL_NS, self._poll)
+        self._timers.set("poll", now + delay, self._poll)
 
     def _is_permanent_poller(self) -> bool:
         me = self._membership.me.name

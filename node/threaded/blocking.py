@@ -237,7 +237,12 @@ class BlockingNode(ThreadedNodeBase):
             if self._lock.held_by_caller and not self._thread.exited.done():
                 raise nested_call_error()
             self._thread.stop()
-            self._thread.exited.result()
+            try:
+                self._thread.exited.result()
+            except (KeyboardInterrupt, SystemExit):
+                # After a second signal, the exit handler must not wait for a long handoff.
+                self._runtime.is_leave_interrupted = True
+                raise
             self._raise_failure(error)
 
     async def __aenter__(self) -> Never:

@@ -1,9 +1,11 @@
 """Tests that a graceful leave discards no data that a remaining member could take."""
 
+import signal
+
 import pytest
 import trio
 
-from coterie.node import internal_api
+from coterie.node import Node, internal_api
 from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import (
@@ -171,3 +173,21 @@ async def test_handover_waits_for_a_successor_with_shards_too():
             await cluster.restart("n1")
         assert trio.current_time() < 20
         assert await cluster["n1"].sharded("m").get_many(ENTRIES) == ENTRIES
+
+
+@simulated
+async def test_second_ctrl_c_ends_a_long_handoff():
+    async def interrupt_later():
+        await trio.sleep(4)
+        signal.raise_signal(signal.SIGINT)
+
+    async with SimulatedCluster(2, data_dir=None, faults=Faults(bandwidth=10_000)) as cluster:
+        await ready(cluster, "n0", "n1")
+        config = cluster["n1"].config
+        await cluster.leave("n1")
+        began = trio.current_time()
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # the exit of the block raises
+            async with Node(config) as node:
+                node.map("plain").update(ENTRIES)
+                trio.lowlevel.spawn_system_task(interrupt_later)
+        assert 4 < trio.current_time() - began < 7
