@@ -337,19 +337,30 @@ class Rebalancer:
         for shard_id, replica in replicas.copies.items():
             if not held >> shard_id & 1:
                 is_settled, replica.holder_since, replica.is_handing_off = False, 0, True
-                holders = placement.holders(shard_id)
-                complete = {*placement.complete_replica_members(shard_id)}
-                if holders and complete.issuperset(holders):
-                    asked[shard_id] = holders
-                elif shard_id in endangered:
-                    # The first holder that has the data lets this member leave.
-                    needs_complete = replicas.once_complete >> shard_id & 1
-                    if takers := [n for n in holders if n in complete or not needs_complete]:
-                        asked[shard_id] = takers
+                if names := self._handoff_partners(shard_id, shard_id in endangered, now):
+                    asked[shard_id] = names
         if others:
             asked |= dict.fromkeys(bit_positions(replicas.unverified), others)
         self._settled = (placement.changes, replicas.version) if is_settled and not asked else None
         return asked
+
+    def _handoff_partners(self, shard_id: int, is_endangered: bool, now: int) -> list[str]:
+        """Return the members to query in this round about a replica that is being handed off."""
+        placement, replica = self.placement, self.replicas.copies[shard_id]
+        holders, me = placement.holders(shard_id), self._membership.me.name
+        complete = [name for name in placement.complete_replica_members(shard_id) if name != me]
+        if holders and {*complete}.issuperset(holders):
+            return holders
+        if is_endangered:
+            # The first holder that has the data lets this member leave.
+            needs_complete = self.replicas.once_complete >> shard_id & 1
+            return [name for name in holders if name in complete or not needs_complete]
+        if self._is_leaving or replica.last_match == (replica.version, placement.table):
+            return []
+        # A new holder may defer its catch-up. Meanwhile the complete replicas serve reads, so they
+        # need the writes that this replica received in a partition.
+        replica.compare_at = replica.compare_at or now + REPAIR_DELAY_NS
+        return complete if now >= replica.compare_at else []
 
     def _membership_key(self, absent: dict[str, AbsentMember]) -> bytes:
         """Return a key that identifies the live, the leaving and the awaited participants."""
@@ -516,6 +527,12 @@ class Rebalancer:
     def _drop_if_handed_off(self, shard_id: int, replica: ShardReplica, round_: Round) -> None:
         """Drop a replica once every holder has all its data and is not handing off the shard."""
         holders, reports = self.placement.holders(shard_id), round_.reports[shard_id]
+        replica.compare_at = 0
+        # An incomplete replica serves no reads, so it need not have the writes of the others.
+        relevant = HAS_ALL | HAS_MORE * self.replicas.is_complete(shard_id)
+        is_match = all(report.flags & relevant == HAS_ALL for report in reports.values())
+        if is_match and round_.has_all_responded(shard_id):
+            replica.last_match = round_.versions[shard_id], round_.table
         taken = HAS_ALL | COMPLETE * (self.replicas.once_complete >> shard_id & 1)
         if self._is_leaving and any(
             report.flags & (taken | HANDING_OFF) == taken for report in reports.values()

@@ -191,3 +191,20 @@ async def test_second_ctrl_c_ends_a_long_handoff():
                 node.map("plain").update(ENTRIES)
                 trio.lowlevel.spawn_system_task(interrupt_later)
         assert 4 < trio.current_time() - began < 7
+
+
+@simulated
+async def test_replicas_are_repaired_after_a_partition_while_a_new_holder_defers_its_catch_up():
+    async with SimulatedCluster(5, data_dir=None) as cluster:
+        await keep_first(cluster, 4)
+        await fill_sharded(cluster["n0"], {"first": 1})
+        await trio.sleep(3)
+        cluster.partition(["n3"])
+        await trio.sleep(16)
+        entries = {str(number): number for number in range(100)}
+        await fill_sharded(cluster["n0"], entries)
+        await add(cluster, "n4")
+        cluster.heal()
+        await cluster.converged(timeout=20)
+        await trio.sleep(5)
+        assert await cluster["n3"].sharded("m").get_many(entries) == entries
