@@ -17,7 +17,7 @@ from functools import partial
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
 
-from .member import HANDOFF_PROTOCOL, Claim
+from .member import HANDOFF_PROTOCOL, Claim, replica_name
 from .peer_context import PeerContext
 from .replication.push_pull import Replication
 from .rpc import Responder, Rpc
@@ -103,11 +103,14 @@ class Handoff:
         Members that are leaving too count only if no member stays.
         """
         others = self.takers() or self._membership.others()
-        if {other.name for other in others}.intersection(self._replication.held_by(goal)):
-            return False
         contexts = [self._replication.seen_by(other.name) for other in others]
         if known := [context for context in contexts if context is not None]:
-            return all(map(self._lacks_application_data, known))
+            # A running process has its own writes, even if it has not acknowledged them.
+            authors = {replica_name(other.extensions) for other in others}
+            held = CausalContext(span for span in self._store.context.spans() if span[0] in authors)
+            for context in known:
+                held.merge(context)
+            return not held.covers(goal) and self._lacks_application_data(held)
         if self._membership.failed():
             # Updates stay in the log for as long as a failed member may be missing them.
             keys = (key for updates in self._store.log.values() for key in updates.values())

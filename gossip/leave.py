@@ -86,7 +86,9 @@ class Leave:
         self._prober = prober
         self._broadcasts = broadcasts
         self._warnings = shared.warnings
-        self._done = shared.hooks.on_leave_complete
+        self._on_complete = shared.hooks.on_leave_complete
+        self._has_reported_data = False
+        """Whether the member has logged that no other member has some of its data."""
         self._backoff = RETRY_INTERVAL_NS // 4
         """How long to wait for an acknowledgement of the final writes. It doubles with each
         attempt.
@@ -223,8 +225,8 @@ class Leave:
             self._replication.flush(now)
 
     def _is_replicated(self) -> bool:
-        """Return whether another member has all of this member's data."""
-        context = self._store.context
+        """Return whether another member has the goal. In a busy cluster, none has everything."""
+        context = self._goal
         return not context or bool(self._replication.held_by(context))
 
     # The announcement.
@@ -234,7 +236,7 @@ class Leave:
         self._freeze(now)
         is_unique = self._handoff.has_unique_data(self._goal) or self._shards.has_unique_entries()
         is_lost = is_unique and not has_disk(self._membership.me.extensions)
-        has_takers = bool(self._handoff.takers())
+        has_takers, self._has_reported_data = bool(self._handoff.takers()), is_unique
         if is_lost:
             is_last = not has_takers and not self._membership.failed()
             self._warnings.warn("last copy" if is_last else "data lost", now)
@@ -244,7 +246,7 @@ class Leave:
         self._membership.leave(has_unsent=has_unsent, has_lost_data=is_lost and has_takers)
         is_isolated = self._is_overdue and not self._handoff.has_response
         wait = RETRY_INTERVAL_NS if is_isolated else self._timing.leave_timeout // 2
-        self._timers.set("left", now + wait, lambda _: self._done())
+        self._timers.set("left", now + wait, self._done)
 
     def on_ack(self, sequence: int, now: int) -> None:
         """Count an `Ack` if it responds to a probe that announced the leave."""
@@ -256,7 +258,7 @@ class Leave:
         if known is not None and known.state.running:
             self._acknowledged[name] = None
         if len(self._acknowledged) >= REQUIRED_ACKS or not self._unacknowledged():
-            self._done()
+            self._done(now)
         elif not self._pending_probes:
             self._timers.set("retry", now + RETRY_INTERVAL_NS, self._announce)
 
@@ -283,4 +285,13 @@ class Leave:
         }
         self._timers.set("retry", now + self._timing.gossip_interval, self._announce)
         if not targets:
-            self._done()
+            self._done(now)
+
+    def _done(self, now: int) -> None:
+        # If all members leave at once, each has relied on the others.
+        claims = self._membership.claims()
+        is_all_lost = all(c.state is State.LEFT and not has_disk(c.extensions) for c in claims)
+        has_data = any(self._store.types()) or self._shards.replicas.measure()
+        if is_all_lost and has_data and not self._has_reported_data:
+            self._warnings.warn("last copy", now)
+        self._on_complete()

@@ -34,7 +34,7 @@ from .wire.messages import HASH_BYTES
 RPC_KIND = 7
 
 FETCH_TIMEOUT_NS = 5 * SECOND
-"""How long to wait for a list that makes no progress."""
+"""How long to wait for a list that makes no progress, before asking the next member."""
 
 MAX_FETCH_NS = 60 * SECOND
 
@@ -75,9 +75,9 @@ class MissingMembers:
         self._awaited_by_shards = awaited_by_shards
         self._drops = drops
         self._fetched: set[bytes] = set()
-        """The hashes of the lists that have been requested."""
-        self._sources: dict[bytes, str] = {}
-        """The member that was asked for each list that has not arrived yet, by hash."""
+        """The hashes of the lists that have arrived."""
+        self._sources: dict[bytes, list[str]] = {}
+        """The members that have each list that is being fetched, by hash. The first was asked."""
         rpc.handlers[RPC_KIND] = self._on_request
 
     def start(self, now: int) -> None:
@@ -119,23 +119,41 @@ class MissingMembers:
 
     def fetch(self, source: Claim, list_hash: bytes, now: int) -> None:
         """Request the list with the hash `list_hash` from `source`, unless it is known already."""
-        if list_hash and list_hash not in self._fetched and len(self._fetched) < MAX_MEMBERS:
-            self._fetched.add(list_hash)
-            self._sources[list_hash] = source.name
-            on_response = partial(self._on_response, list_hash)
-            deadline, latest = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
-            self._rpc.call(source, RPC_KIND, b"", deadline, now, on_response, latest)
+        if not list_hash or list_hash in self._fetched or len(self._fetched) >= MAX_MEMBERS:
+            return
+        sources = self._sources.setdefault(list_hash, [])
+        if source.name not in sources:
+            sources.append(source.name)
+            if len(sources) == 1:
+                self._request(list_hash, now)
+
+    def _request(self, list_hash: bytes, now: int) -> None:
+        """Ask the first source that is still running, or give the list up if there is none."""
+        sources = self._sources[list_hash]
+        while sources:
+            source = self._membership.get(sources[0])
+            if source is not None and source.state.running:
+                on_response = partial(self._on_response, list_hash)
+                deadline, latest = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
+                self._rpc.call(source, RPC_KIND, b"", deadline, now, on_response, latest)
+                return
+            del sources[0]
+        del self._sources[list_hash]
 
     def wait_reason(self) -> str:
         """Return which list this member is waiting for, or "" if all lists have arrived."""
-        name = next(iter(self._sources.values()), "")
-        return name and f"{name} has not reported the missing members yet"
+        for sources in self._sources.values():
+            return f"{sources[0]} has not reported the missing members yet"
+        return ""
 
     def _on_response(self, list_hash: bytes, body: bytes | None, now: int) -> None:
-        del self._sources[list_hash]
         if body is None:
-            self._fetched.discard(list_hash)
+            sources = self._sources[list_hash]
+            sources.append(sources.pop(0))
+            self._request(list_hash, now)
             return
+        del self._sources[list_hash]
+        self._fetched.add(list_hash)
         try:
             members = _parse(body)
         except (ValueError, Dropped):

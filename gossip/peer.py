@@ -1477,6 +1477,7 @@ class _HookDispatcher(PeerHooks):
         peer._work.update(("quorum", "shards", "absences"))
         peer.services.adopt_previous_records()
         peer._rights_recovery.start()
+        peer._seed_watch.on_ready()
 
     def extensions_after_failure(self, now: int) -> bytes:
         return self._peer._key_rotation.rotated_extensions(now)

@@ -246,7 +246,7 @@ class ReadinessCheck:
     def on_unknown_session(self, now: int) -> None:
         """Extend the wait of a possible seed, because a member is sending to its predecessor."""
         if self._is_possible_seed:
-            limit = self._started_at + JOIN_TIMEOUT_NS
+            limit = self._started_at + max(JOIN_TIMEOUT_NS, 4 * self._shared.timing.probe_interval)
             self._wait_for_seed(min(now + UNKNOWN_SESSION_WAIT_NS, limit), now)
 
     def assume_new_cluster(self) -> None:

@@ -256,6 +256,15 @@ class Reconnect:
             ]
         return [address for address in found if self._join_addresses.get(address) == ""]
 
+    def running_seeds(self) -> list[Claim]:
+        """Return the other running members at the configured join addresses."""
+        configured = {address for address, name in self._join_addresses.items() if not name}
+        responders = {self._responders[at].name for at in self._responders if at in configured}
+        others = self._membership.others()
+        return [
+            claim for claim in others if claim.address in configured or claim.name in responders
+        ]
+
     def vacant_addresses(self) -> list[Address]:
         """Return the configured join addresses at which no member is known to be alive."""
         suspects = [claim.name for claim in self._membership.others() if claim.state is SUSPECT]

@@ -4,6 +4,10 @@ A seed without a data directory has no address of any other member, so the clust
 the seed. The seed waits for this only briefly (`SEED_WAIT_NS` in `readiness.py`). When the member
 at a configured join address is suspected or leaves, the other members therefore send join requests
 to that address at short intervals, until a member responds there.
+
+A seed that is killed and restarts at once is suspected only after its next probe. With a long probe
+interval, one member therefore sends beacons to a single seed. The new process cannot read them, but
+keeps waiting while they arrive.
 """
 
 from __future__ import annotations
@@ -33,6 +37,9 @@ PERMANENT_POLLERS = 1
 STANDBY_INTERVAL_NS = 5 * SECOND
 """How often the other members check whether they have become a permanent poller."""
 
+BEACON_INTERVAL_NS = SECOND
+"""Interval between the beacons to a single seed, if probes are less frequent."""
+
 
 class SeedWatch:
     """Polls the configured join addresses whose members have gone."""
@@ -42,9 +49,17 @@ class SeedWatch:
         self._timers = shared.timers.scope(SeedWatch)
         self._random = shared.random.stream("seed watch")
         self._work = shared.work
+        self._outbox = shared.outbox
+        self._needs_beacons = shared.timing.probe_interval > BEACON_INTERVAL_NS
         self._reconnect = reconnect
         self._vacated_at: dict[Address, int] = {}
         self._newly_vacated: list[Address] = []
+        self._has_become_ready = False
+
+    def on_ready(self) -> None:
+        """Start watching the seeds, including those that were gone before this member started."""
+        self._has_become_ready = True
+        self._work.add("seeds")
 
     def on_member_lost(self, name: str) -> None:
         """Handle the member `name`, which is suspected, has failed or has left."""
@@ -54,11 +69,28 @@ class SeedWatch:
 
     def run_pending(self, now: int) -> None:
         """Start polling the addresses that have just been vacated."""
+        if self._has_become_ready:
+            self._has_become_ready = False
+            self._start_watching(now)
         self._vacated_at |= dict.fromkeys(self._newly_vacated, now)
         self._newly_vacated = []
         due = self._timers.deadline("poll")
         if due is None or due > now + POLL_INTERVAL_NS:
             self._poll(now)
+
+    def _start_watching(self, now: int) -> None:
+        # A member that is alone already contacts its join addresses every second.
+        for address in self._reconnect.vacant_addresses() if self._membership.others() else ():
+            self._vacated_at.setdefault(address, now - RECENT_VACANCY_NS)
+        if self._needs_beacons:
+            self._timers.set("beacon", now + BEACON_INTERVAL_NS, self._send_beacon)
+
+    def _send_beacon(self, now: int) -> None:
+        self._timers.set("beacon", now + BEACON_INTERVAL_NS, self._send_beacon)
+        # One of several seeds finds the other seeds by itself.
+        seeds = self._reconnect.running_seeds()
+        if len(seeds) == 1 and self._is_permanent_poller(except_for=seeds[0].name):
+            self._outbox.send_beacon(seeds[0])
 
     def _poll(self, now: int) -> None:
         vacant = self._reconnect.vacant_addresses()
@@ -75,7 +107,10 @@ class SeedWatch:
             self._reconnect.send_join(Recipient(address, ""))
         self._timers.set("poll", now + delay, self._poll)
 
-    def _is_permanent_poller(self) -> bool:
+    def _is_permanent_poller(self, except_for: str = "") -> bool:
         me = self._membership.me.name
-        names = (me, *(claim.name for claim in self._membership.others()))
+        names = (
+            me,
+            *(claim.name for claim in self._membership.others() if claim.name != except_for),
+        )
         return me in nsmallest(PERMANENT_POLLERS, names)

@@ -208,3 +208,32 @@ async def test_replicas_are_repaired_after_a_partition_while_a_new_holder_defers
         await cluster.converged(timeout=20)
         await trio.sleep(5)
         assert await cluster["n3"].sharded("m").get_many(entries) == entries
+
+
+@simulated
+async def test_leave_does_not_chase_the_writes_of_other_members(caplog):
+    async def write_forever(node):
+        while True:
+            node.counter("c").increment()
+            await trio.sleep(0.03)
+
+    faults = Faults(delay=0.04)
+    async with SimulatedCluster(4, data_dir=None, faults=faults, handover=10) as cluster:
+        await ready(cluster, *cluster.names)
+        async with trio.open_nursery() as nursery:
+            for name in ("n0", "n1", "n2"):
+                nursery.start_soon(write_forever, cluster[name])
+            await trio.sleep(1)
+            assert await leave_together(cluster, "n3") < 1.5
+            nursery.cancel_scope.cancel()
+        assert logged(caplog, "data.unheld") == []
+
+
+@simulated
+async def test_diskless_members_that_all_leave_at_once_log_the_loss(caplog):
+    async with SimulatedCluster(3, data_dir=None) as cluster:
+        cluster["n0"].counter("c").increment()
+        await cluster.converged(timeout=10)
+        await trio.sleep(3)
+        await leave_together(cluster, *cluster.names)
+        assert {*logged(caplog, "data.unheld")} == {"ERROR"}

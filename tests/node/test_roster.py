@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from coterie.node import CopiesUnreachable, SyncTimeout, internal_api
+from coterie.sim import Faults
 from coterie.sim.app import SimulatedCluster
 from tests.node.simulated import add, keep_first, ready, simulated, vanish
 
@@ -120,3 +121,19 @@ async def test_unreachable_shards_stay_unreachable_after_the_others_are_replaced
         cluster["n2"].force_leave("n1")
         await trio.sleep(5)
         assert await cluster["n2"].sharded("m").get(key) is None
+
+
+@pytest.mark.parametrize("victim", ["n0", "n1"])
+@simulated
+async def test_joiner_asks_another_member_if_its_source_of_missing_members_dies(victim):
+    settings = {"data_dir": None, "ready_timeout": 0, "join": ["n0", "n1"]}
+    async with SimulatedCluster(6, faults=Faults(delay=0.02), **settings) as cluster:
+        await keep_first(cluster, 5)
+        cluster.partition(["n0", "n1", "n5"])
+        await trio.sleep(30)
+        joiner = await cluster.restart("n5")
+        await cluster.until(internal_api.peer(joiner)._missing_members.wait_reason, 5)
+        cluster.cut([(victim, "n5")])
+        cluster.crash(victim)
+        await ready(cluster, "n5")
+        assert {"n2", "n3", "n4"} <= {*joiner.quorum.missing}

@@ -34,16 +34,30 @@ async def test_restarted_seed_is_found_within_a_second(nodes, downtime):
             await ready(cluster, "n0")
 
 
-@pytest.mark.parametrize("profile", ["lan", "local"])
 @simulated
-async def test_killed_seed_that_restarts_at_once_is_never_ready_without_the_data(profile):
+async def test_seed_is_found_by_members_that_restarted_while_it_was_down():
+    async with SimulatedCluster(3, join=[SEED_ADDRESS]) as cluster:
+        await ready(cluster, *cluster.names)
+        for attempt in range(5):
+            await cluster.leave("n0")
+            for name in ("n1", "n2"):
+                await cluster.leave(name)
+                await cluster.restart(name)
+                await ready(cluster, name)
+            await trio.sleep(20 + attempt)
+            assert await time_restart(cluster, "n0", lose_disk=True) < 1
+
+
+@pytest.mark.parametrize(("profile", "seconds"), [("lan", 2.5), ("local", 2.5), ("wan", 10)])
+@simulated
+async def test_killed_seed_that_restarts_at_once_is_never_ready_without_the_data(profile, seconds):
     async with SimulatedCluster(4, data_dir=None, join=[SEED_ADDRESS], profile=profile) as cluster:
         await ready(cluster, *cluster.names)
         cluster["n1"].counter("c").increment()
         for attempt in range(10):
             await trio.sleep(5 + attempt / 10)
             cluster.crash("n0")
-            assert await time_restart(cluster, "n0") < 2.5
+            assert await time_restart(cluster, "n0") < seconds
             assert cluster["n0"].counter("c").value == 1
 
 
