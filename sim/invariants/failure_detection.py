@@ -308,7 +308,7 @@ class DeparturesChecker:
         limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
         with_faults = wait + MAX_LEAVE_OVERRUN_NS
         others = [each.process for each in self._hosts if each.running and each is not host]
-        if peer.store.context and others and not has_handover:
+        if peer.store.context and not has_handover:
             with_faults += MAX_HANDOFF_NS
         if not calm or not all(other.has_caught_up for other in others):
             limit = with_faults
