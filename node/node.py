@@ -25,6 +25,7 @@ from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.mutation_lock import mutator
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip.effects import Readiness
+from coterie.gossip.readiness import SEED_WAIT_NS
 from coterie.gossip.roster import AckCount, Acks
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.gossip.sharding.rebalancing import ShardsView
@@ -731,7 +732,8 @@ class Node(TypedValues):
             name: The value to erase.
             key: Erase only this key or element of the value.
             prefix: Erase all values whose names start with `name`.
-            timeout: Maximum time to wait, in seconds.
+            timeout: Maximum time to wait, in seconds. A node that is still starting first waits up
+                to 1.5 s for its cluster.
 
         Returns:
             An `Erasure` that lists the members that have not confirmed. The list includes members
@@ -739,6 +741,8 @@ class Node(TypedValues):
             tombstones. They erase the data when they return. Repeat the call until it is complete.
         """
         check_timeout(timeout)
+        # No member can confirm while a possible seed waits for its cluster.
+        await self._runtime.wait_for_initial_data(SEED_WAIT_NS / NS)
         runtime, deadline = self._runtime, trio.current_time() + timeout
         target = ErasureTarget(name, key, prefix)
         sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)

@@ -484,9 +484,7 @@ class Runtime:
     async def _wait_for_data(self, peer: gossip.Peer) -> None:
         """Wait for up to `ready_timeout` for the data that the cluster had at this node's start."""
         timeout = self.config.ready_timeout if self.waits_for_data else 0
-        with trio.move_on_after(timeout):
-            while peer.lacks_initial_data:
-                await self.driver.wait_for_datagrams(DATA_POLL_SECONDS)
+        await self.wait_for_initial_data(timeout)
         if timeout and peer.lacks_initial_data:
             log.warning(
                 "continuing after %g s without the cluster's data, which reads as absent until it"
@@ -495,6 +493,13 @@ class Runtime:
                 peer.readiness.reason,
                 extra=log_event("node.incomplete", "seconds", "reason"),
             )
+
+    async def wait_for_initial_data(self, timeout: float) -> None:
+        """Wait until the node no longer lacks its cluster's data, or for `timeout` seconds."""
+        peer = self.active_peer()
+        with trio.move_on_after(timeout):
+            while peer.lacks_initial_data:
+                await self.driver.wait_for_datagrams(DATA_POLL_SECONDS)
 
     async def _wait_for_lane(self, peer: gossip.Peer) -> None:
         """Delay startup briefly, so that the first increments continue an existing counter lane."""

@@ -27,6 +27,8 @@ class Threshold(NamedTuple):
     low: int | float
     """The minimum. A float makes the threshold a duration in seconds."""
     high: int | float
+    replacement: int | None = None
+    """If set, the constant gets this value, so that saved plans keep their meaning."""
 
 
 REPLICATION_THRESHOLDS: Mapping[str, Threshold] = {
@@ -137,7 +139,7 @@ SHARD_THRESHOLDS: Mapping[str, Threshold] = {
 
 UPGRADE_THRESHOLDS: Mapping[str, Threshold] = {
     "transport_protocol": Threshold(
-        "gossip.transport.transport.TRANSPORT_PROTOCOL", PROTOCOL + 1, PROTOCOL + 1
+        "gossip.transport.transport.TRANSPORT_PROTOCOL", 5, 5, replacement=PROTOCOL + 1
     ),
 }
 """Makes all members exchange data as they do with release 0.3.0: in chunks and fixed windows."""
@@ -180,9 +182,10 @@ def lowered_thresholds(overrides: Mapping[str, Any]) -> Iterator[None]:
     """Patch the constants named in `overrides` for the duration of the block."""
     with _LOCK, ExitStack() as patches:
         for name, value in check_thresholds(overrides).items():
+            replacement = THRESHOLDS[name].replacement or value
             for path in THRESHOLDS[name].constants.split():
                 module, _, constant = path.rpartition(".")
                 patches.enter_context(
-                    patch.object(import_module(f"coterie.{module}"), constant, value)
+                    patch.object(import_module(f"coterie.{module}"), constant, replacement)
                 )
         yield

@@ -144,3 +144,12 @@ def test_worker_that_joins_a_possible_seed_waits_with_it():
             assert trio.current_time() - began >= 1.5
 
     trio.run(main)
+
+
+@simulated
+async def test_erase_with_a_short_timeout_completes_on_a_possible_seed():
+    async with SimulatedCluster(1, ready_timeout=0) as cluster:
+        await cluster.leave("n0")
+        node = await cluster.restart("n0", lose_disk=True)
+        node.map("m")["key"] = 1
+        assert (await node.erase("m", timeout=1)).complete
