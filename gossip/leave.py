@@ -194,13 +194,13 @@ class Leave:
         alone = not self._membership.others()
         if not alone and not self._succession.find(now, on_progress=self._hand_off):
             return
-        replicated = self._is_replicated() and self._handoff.is_safe(self._goal)
+        replicated = self._is_replicated()
         expects_others = self._reconnect.expects_responses(now) or (
             not replicated and now < self._handover_until
         )
         if (replicated or alone) and not (alone and expects_others):
             self._freeze(now)
-            if alone or (self._is_replicated() and self._handoff.is_safe(self._goal)):
+            if alone or self._is_replicated():
                 self._announce(now)
                 return
         self._replication.request_acks(now)
@@ -225,9 +225,9 @@ class Leave:
             self._replication.flush(now)
 
     def _is_replicated(self) -> bool:
-        """Return whether another member has the goal. In a busy cluster, none has everything."""
-        context = self._goal
-        return not context or bool(self._replication.held_by(context))
+        """Return whether the goal is safe with another member, or with any if all are leaving."""
+        has_holder = not self._goal or bool(self._replication.held_by(self._goal))
+        return has_holder and self._handoff.is_safe(self._goal)
 
     # The announcement.
 

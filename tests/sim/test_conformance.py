@@ -61,7 +61,8 @@ def run_on_heap(
 
 async def run_under_trio(nodes: int, faults: Faults, crash: bool) -> FinalState:
     """Run the scenario of `run_on_heap` with complete nodes."""
-    async with SimulatedCluster(nodes=nodes, faults=faults) as cluster:
+    # The heap simulator has no application, so its restarts do not wait for data.
+    async with SimulatedCluster(nodes=nodes, faults=faults, ready_timeout=0) as cluster:
         await trio.sleep_until(CUT)
         cluster.partition({"n0", "n1"}, set(cluster.names[2:]))
         cluster["n0"].set("cart").add("milk")

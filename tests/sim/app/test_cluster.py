@@ -201,9 +201,8 @@ def test_restart_with_empty_disk_gets_a_new_id() -> None:
         cluster.crash("n0")
         new = await cluster.restart("n0", lose_disk=True)
         assert new.id != before
-        assert new.names() == {}
+        assert new.counter("visits").value == 1, "the start must wait for the data"
         await cluster.converged(timeout=30)
-        assert new.counter("visits").value == 1
 
     simulate(scenario)
 
