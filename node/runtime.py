@@ -270,10 +270,11 @@ class Runtime:
             peer, join_addresses = await self._create_components()
             await self._start_tasks(peer, join_addresses)
             await self._wait_for_siblings(peer)
-            if peer.awaits_lane or peer.lacks_initial_data:
+            timeout = self.config.ready_timeout if self.waits_for_data else 0
+            if peer.awaits_lane or (timeout and peer.lacks_initial_data):
                 # The application cannot subscribe before startup returns, so hold back its events.
                 self._deferred_effects = []
-                await self._wait_for_data(peer)
+                await self._wait_for_data(peer, timeout)
                 await self._wait_for_lane(peer)
                 self._nursery.start_soon(self._deliver_deferred_effects)
             self._has_started = True
@@ -481,9 +482,8 @@ class Runtime:
                 while not peer.joined:
                     await self.driver.wait_for_datagrams(SIBLING_JOIN_TIMEOUT_SECONDS)
 
-    async def _wait_for_data(self, peer: gossip.Peer) -> None:
-        """Wait for up to `ready_timeout` for the data that the cluster had at this node's start."""
-        timeout = self.config.ready_timeout if self.waits_for_data else 0
+    async def _wait_for_data(self, peer: gossip.Peer, timeout: float) -> None:
+        """Wait for the cluster's data, and warn if it has not arrived after `timeout` seconds."""
         await self.wait_for_initial_data(timeout)
         if timeout and peer.lacks_initial_data:
             log.warning(

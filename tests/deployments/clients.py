@@ -78,7 +78,7 @@ class Clients:
             await process.stop_requested.wait()
             nursery.cancel_scope.cancel()
         # The largest burst does not fit in a push, so other members must pull it.
-        for _ in range(self._random.choice([0, 1, 1, 20])):
+        for _ in range(self._random.choice([0, 1, 1, 30])):
             self._write_plain(process, self._new_key("last"), size=1200)
 
     async def _repeat(self, request, process: Process) -> None:
@@ -93,7 +93,7 @@ class Clients:
         for number in range(100):
             self._write_plain(process, f"old {number}", size=size)
         await self.sync(process, "all", timeout=60)
-        for number in range(100):
+        for number in range(100 if self._setup.uses_shards else 0):
             await self._write_sharded(process, f"old {number}", self._new_value(2 * size))
 
     def on_safe(self, process: Process) -> None:
@@ -232,7 +232,7 @@ class Clients:
     async def sharded_request(self, process: Process) -> None:
         """Write an entry of the sharded map, and read that entry and a few others."""
         key, is_delete, ttl = self._draw_write()
-        if key in self._busy_keys:
+        if key in self._busy_keys or not self._setup.uses_shards:
             return
         self._busy_keys.add(key)
         try:
@@ -256,7 +256,7 @@ class Clients:
 
     async def check_sharded(self, process: Process, keys, timeout=CALL_TIMEOUT_SECONDS) -> None:
         """Read `keys` from the sharded map."""
-        if process.node is None:
+        if process.node is None or not keys:
             return
         began, split_at = current_time(), self.split_at
         try:

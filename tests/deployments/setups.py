@@ -25,6 +25,8 @@ class Setup:
     """The number of processes on each host."""
     is_large: bool
     """Whether the data is large for the links."""
+    uses_shards: bool
+    """Whether clients use a sharded map. Without one, members start and leave much sooner."""
     sets_expected: bool
     loss: float
     commit_seconds: float
@@ -44,6 +46,7 @@ class Setup:
             sets_expected=random.random() < 0.4,
             loss=random.choice([0, 0, 0.01]),
             commit_seconds=random.choice([0.001, 0.02, 0.2]),
+            uses_shards=random.random() < 0.7,
         )
 
     @property

@@ -9,6 +9,7 @@ STATEFUL = {"has_disks": True, "has_fixed_names": True, "workers": 1, "is_large"
 
 HISTORIES = [
     (["rolling_restart", "kill_one_by_one"], DISKLESS | {"seeds": "one"}),
+    (["rolling_restart", "blue_green"], DISKLESS | {"is_large": True, "uses_shards": False}),
     (["blue_green"], DISKLESS | {"hosts": 2, "is_large": True}),
     (["surge_rollout", "preempt_host"], DISKLESS | {"has_fixed_names": False, "seeds": "dns"}),
     (["recycle_workers", "kill_process"], DISKLESS | {"hosts": 2, "workers": 2}),
@@ -18,8 +19,10 @@ HISTORIES = [
 ]
 
 
-@pytest.mark.parametrize(("operations", "setup"), HISTORIES, ids=[h[0][0] for h in HISTORIES])
+@pytest.mark.parametrize(
+    ("operations", "setup"), HISTORIES, ids=["-".join(h[0]) for h in HISTORIES]
+)
 def test_ordinary_deployment_loses_nothing(operations, setup):
-    history = run_history(0, operations, **setup)
+    history = run_history(0, operations, **{"uses_shards": True} | setup)
     assert not history.failure, "\n".join([*history.log[-40:], str(history)])
     assert history.counts["checked reads"] > 1000
