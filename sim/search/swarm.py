@@ -278,7 +278,7 @@ def thresholds(random: Random, table: Mapping[str, Threshold]) -> dict[str, floa
         name: log_uniform_int(random, low, int(high))
         if type(low) is int
         else round(log_uniform(random, low, high), 1)
-        for name, (_, low, high) in table.items()
+        for name, (_, low, high, _) in table.items()
         if random.random() < share
     }
 
