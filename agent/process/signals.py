@@ -1,6 +1,6 @@
 """Signal handling for the agent, from before its node starts until the process exits.
 
-The first SIGTERM or SIGINT starts a graceful leave, which takes a few seconds at most. A second
+The first SIGTERM or SIGINT starts a graceful leave, which lasts as long as the handoff. A second
 signal exits immediately. The handlers are installed early because PID 1 in a container does not
 receive signals without a handler, and because Python's default for SIGINT prints a traceback.
 
