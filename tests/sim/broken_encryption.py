@@ -201,7 +201,7 @@ CAUGHT_BY = {
     removed_secrets_are_forgotten: _THIEF_TEST + "[0]",
     removed_secrets_admit_anyone: _THIEF_TEST + "[0]",
     keyring_version_outranks_expulsions: _TWO_OPERATORS_TEST + "[0]",
-    forgets_replay_windows_of_expelled_members: _TWO_OPERATORS_TEST + "[0]",
+    forgets_replay_windows_of_expelled_members: _TWO_OPERATORS_TEST + "[1]",
     does_not_merge_expulsions: _TWO_OPERATORS_TEST + "[1]",
     merged_keyring_stays_open: _TWO_OPERATORS_TEST + "[1]",
     keeps_own_keyring_on_version_tie: _TWO_OPERATORS_TEST + "[3]",
