@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from heapq import nsmallest
 
-from coterie.gossip.member import Address, Recipient
+from coterie.gossip.member import Address, Recipient, has_disk
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -50,7 +50,7 @@ class SeedWatch:
         self._random = shared.random.stream("seed watch")
         self._work = shared.work
         self._outbox = shared.outbox
-        self._needs_beacons = shared.timing.probe_interval > BEACON_INTERVAL_NS
+        self._probe_interval = shared.timing.probe_interval
         self._reconnect = reconnect
         self._vacated_at: dict[Address, int] = {}
         self._newly_vacated: list[Address] = []
@@ -82,15 +82,17 @@ class SeedWatch:
         # A member that is alone already contacts its join addresses every second.
         for address in self._reconnect.vacant_addresses() if self._membership.others() else ():
             self._vacated_at.setdefault(address, now - RECENT_VACANCY_NS)
-        if self._needs_beacons:
+        if self._probe_interval > BEACON_INTERVAL_NS:
             self._timers.set("beacon", now + BEACON_INTERVAL_NS, self._send_beacon)
 
     def _send_beacon(self, now: int) -> None:
-        self._timers.set("beacon", now + BEACON_INTERVAL_NS, self._send_beacon)
-        # One of several seeds finds the other seeds by itself.
-        seeds = self._reconnect.running_seeds()
-        if len(seeds) == 1 and self._is_permanent_poller(except_for=seeds[0].name):
-            self._outbox.send_beacon(seeds[0])
+        # A seed finds its cluster by itself if it has a data directory or knows other seeds.
+        seeds, delay = self._reconnect.running_seeds(), self._probe_interval
+        if len(seeds) == 1 and not has_disk(seeds[0].extensions):
+            delay = BEACON_INTERVAL_NS
+            if self._is_permanent_poller(except_for=seeds[0].name):
+                self._outbox.send_beacon(seeds[0])
+        self._timers.set("beacon", now + delay, self._send_beacon)
 
     def _poll(self, now: int) -> None:
         vacant = self._reconnect.vacant_addresses()

@@ -17,7 +17,7 @@ from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.announced_data import HOLDER_TIMEOUT_NS
 from coterie.gossip.coordination import services
-from coterie.gossip.members.seed_watch import POLL_INTERVAL_NS
+from coterie.gossip.members.seed_watch import BEACON_INTERVAL_NS, POLL_INTERVAL_NS
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -206,6 +206,10 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     absent = {host.address for host in sim._driver.hosts if host.name not in core}
     polled = sum(len(absent.intersection(peer._reconnect.vacant_addresses())) for peer in peers)
     limit += polled / len(peers) * (1 + period * SECOND / POLL_INTERVAL_NS)
+    if timing.probe_interval > BEACON_INTERVAL_NS:
+        # One member sends beacons to each seed that has no data directory.
+        diskless = sum(host.diskless for host in sim._driver.hosts if host.name in core)
+        limit += diskless / len(peers) * (1 + period * SECOND / BEACON_INTERVAL_NS)
     for _ in range(3):
         if not is_idle or sent <= limit * len(peers):
             break
