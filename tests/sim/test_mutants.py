@@ -55,7 +55,6 @@ QUICK = {
     "purges_tombstones_despite_absent_members": 23,
     "ignores_erasure_orders": 19,
     "drops_replica_with_unsent_writes": 66,
-    "applies_retried_increments_twice": 351,
 }
 """A sample of the mutants, each with a seed that catches it."""
 

@@ -6,6 +6,7 @@ from coterie.crdt import HybridClock
 from coterie.crdt.keys import encode_key
 from coterie.crdt.shard import CONTEXT_RECORD_KEY
 from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding.operation_history import OperationHistory
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.replicas import ShardReplicas
 from tests.gossip.conversation import SECOND, where
@@ -91,6 +92,17 @@ def test_increment_that_is_retried_at_another_executor_is_applied_once():
     began = cluster.talk.now
     assert apply(cluster, caller, Operation.INCREMENT, 1) == 1
     assert cluster.talk.now - began > SECOND
+    assert cluster.get(first, "k") == [1]
+
+
+def test_retried_increment_is_not_applied_to_an_entry_that_arrived_without_its_record(monkeypatch):
+    """A repair delivers an entry without the IDs of the operations that produced it."""
+    cluster = populated_cluster(4, entries=1)
+    apply(cluster, "n0", Operation.ADD, 0)
+    first, _, caller, _ = cluster["n0"].shards.placement.order(shard_numbers.shard_of(KEY))
+    cluster.talk.blocked = lambda a, b: (a, b) == (where(first), where(caller))
+    monkeypatch.setattr(OperationHistory, "add", lambda *_: None)
+    apply(cluster, caller, Operation.INCREMENT, 1)
     assert cluster.get(first, "k") == [1]
 
 
