@@ -187,7 +187,9 @@ class Runtime:
         self.shard_calls = ShardCalls(self.active_peer, clock, self.apply)
         self._original_config = config
         self._exit_stack = AsyncExitStack()
-        self._has_started = self._is_stopped = False
+        self._is_stopped = False
+        self._may_release_events = False
+        """Whether a read of the membership delivers the events that startup has held back."""
         self._start_began_at = 0
         self._socket: Socket | None = None
         self._group: LocalGroup | None = None
@@ -266,18 +268,21 @@ class Runtime:
         self._start_began_at = self.now()
         with unwrap_single_exception():
             self._exit_stack.callback(self._release_resources)
-            self.is_running, self._has_started, self.is_leave_interrupted = True, False, False
+            self.is_running, self.is_leave_interrupted = True, False
+            self._may_release_events = False
             peer, join_addresses = await self._create_components()
             await self._start_tasks(peer, join_addresses)
             await self._wait_for_siblings(peer)
             timeout = self.config.ready_timeout if self.waits_for_data else 0
-            if peer.awaits_lane or (timeout and peer.lacks_initial_data):
+            awaits_lane = peer.awaits_lane
+            if awaits_lane or (timeout and peer.lacks_initial_data):
                 # The application cannot subscribe before startup returns, so hold back its events.
                 self._deferred_effects = []
                 await self._wait_for_data(peer, timeout)
                 await self._wait_for_lane(peer)
                 self._nursery.start_soon(self._deliver_deferred_effects)
-            self._has_started = True
+                # Programs may rely on a restart with counters always reporting the first joins.
+                self._may_release_events = not awaits_lane
 
     async def _create_components(self) -> tuple[gossip.Peer, Sequence[gossip.Address]]:
         """Open the socket and the disk, and return the new peer and the addresses to join."""
@@ -523,7 +528,7 @@ class Runtime:
         A subscription that follows must not report changes that the application has already seen.
         """
         deferred = self._deferred_effects
-        if deferred and self._has_started:
+        if deferred and self._may_release_events:
             events = [each for each in deferred if isinstance(each, gossip.MemberEvent)]
             deferred[:] = [each for each in deferred if not isinstance(each, gossip.MemberEvent)]
             for event in events:
