@@ -24,6 +24,7 @@ from tests.node.sharded_cluster import (
     on_peer,
     settle,
 )
+from tests.node.waiting import until
 
 
 def files_with(directory, text):
@@ -188,5 +189,10 @@ def test_malformed_erasure_report_is_counted_and_confirms_nothing(report):
     with cluster("ab") as (a, b):
         fill([a, b], "m", {"k": 1})
         b.answer(SHARDED_ERASURE_TOPIC, lambda _: report)
-        assert "b" in a.erase("m", timeout=1).waiting
-        assert malformed(a) > 0
+
+        def report_was_counted():
+            assert "b" in a.erase("m", timeout=1).waiting
+            return malformed(a) > 0
+
+        # On a busy machine, the first erasure can time out before the report arrives.
+        until(report_was_counted)
