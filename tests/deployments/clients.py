@@ -242,6 +242,12 @@ class Clients:
         keys = [*self.sharded.writes]
         await self.check_sharded(process, [key, *self._random.sample(keys, min(2, len(keys)))])
 
+    async def put_new_sharded(self, process: Process) -> None:
+        """Add an entry to the sharded map, and return as soon as the write has ended."""
+        if self._setup.uses_shards:
+            value = self._new_value()
+            await self._write_sharded(process, f"last {len(self.sharded.writes)}", value)
+
     async def _write_sharded(self, process, key: str, value, ttl: float | None = None) -> None:
         table = process.node.sharded("sharded")
         write = self.sharded.record(key, Write(process, value, current_time(), ttl))

@@ -171,6 +171,8 @@ class Operator:
                 nursery.start_soon(self._write_sharded_forever, process)
             await trio.sleep(min(1.0, 20 * self._setup.commit_seconds))
             nursery.cancel_scope.cancel()
+        if lost_disk is not None:
+            await self._write_until_first_acknowledgement(lost_disk)
         self._split()
         await self._kill(self._fleet.running)
         self._clients.pauses_plain_writes = False
@@ -185,6 +187,19 @@ class Operator:
     async def power_failure_with_a_lost_disk(self) -> None:
         """Make a power failure that destroys the disk of one process."""
         await self.power_failure(self._random.choice(self._fleet.hosts()))
+
+    async def _write_until_first_acknowledgement(self, host: int) -> None:
+        """Write sharded entries at `host`, and return while other commits may still be running."""
+        process = next(each for each in self._fleet.running if each.host == host)
+
+        async def write() -> None:
+            await self._clients.put_new_sharded(process)
+            nursery.cancel_scope.cancel()
+
+        await trio.sleep(3 * self._setup.commit_seconds)
+        async with trio.open_nursery() as nursery:
+            for _ in range(12):
+                nursery.start_soon(write)
 
     async def _write_sharded_forever(self, process: Process) -> None:
         while True:
