@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie.crdt import CrdtError
 from coterie.crdt.values import pack, unpack
-from coterie.node.real_clock import monotonic
+from coterie.node.concurrency.real_clock import monotonic
 
 MAX_UNCHUNKED_BYTES = 65 * 1024
 """Maximum size of a message that is sent as a single broadcast."""

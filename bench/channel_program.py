@@ -14,7 +14,7 @@ from typing import Any
 import trio
 
 from coterie.node import Config, Node
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from coterie.sim import Simulation
 
 SIZES = (200, 1200)

@@ -19,7 +19,7 @@ from coterie.bench.measure import Measurement, Progress
 from coterie.bench.sim import unwatched
 from coterie.crdt import store_format
 from coterie.gossip.coordination.services import ServiceRecord
-from coterie.node import service_definitions as definitions
+from coterie.node.configuration import service_definitions as definitions
 from coterie.node.discovery.checks import MAX_FIRST_RUN_DELAY_SECONDS
 from coterie.node.discovery.registry import merge_check_states, persisted_options
 from coterie.sim import Simulation

@@ -17,7 +17,7 @@ from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agent, Agents
 from coterie.bench.measure import RUNS, Measurement, Progress
 from coterie.bench.probe_load import ProbeGenerator
 from coterie.gossip import Address
-from coterie.node.key_derivation import cluster_key
+from coterie.node.configuration.key_derivation import cluster_key
 
 PROBES = 10_000
 WINDOW = 64

@@ -8,6 +8,7 @@ from typing import Any
 MOVED = {
     "coterie.node.client": "coterie.agent.client",
     "coterie.node.command": "coterie.cli.command",
+    "coterie.node.config": "coterie.node.configuration.config",
     "coterie.node.grpc": "coterie.agent.grpc",
     "coterie.node.grpc.stubs": "coterie.agent.grpc.stubs",
     "coterie.node.grpc.values": "coterie.agent.grpc.values",

@@ -44,7 +44,7 @@ class InitialDataMissing(NodeError):  # noqa: N818  (names a state)
 def may_block() -> bool:
     """Return whether the calling thread is outside of event loops and batches."""
     # A module that has not been imported cannot be in use.
-    if getattr(sys.modules.get("coterie.node.node_lock"), "is_any_lock_held", bool)():
+    if getattr(sys.modules.get("coterie.node.concurrency.node_lock"), "is_any_lock_held", bool)():
         return False
     get_asyncio_loop = getattr(sys.modules.get("asyncio"), "get_running_loop", None)
     get_trio_token = getattr(sys.modules.get("trio.lowlevel"), "current_trio_token", None)

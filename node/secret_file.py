@@ -13,11 +13,11 @@ from contextlib import suppress
 import trio
 
 from coterie.gossip.encryption.keyring_sync import KeyringSync
-from coterie.node.config_loading import FileSecret, file_version, read_file_secret
+from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
+from coterie.node.configuration.key_derivation import as_key, cluster_key
+from coterie.node.configuration.loading import FileSecret, file_version, read_file_secret
 from coterie.node.errors import ConfigError
-from coterie.node.key_derivation import as_key, cluster_key
-from coterie.node.log_events import log_event
-from coterie.node.worker_threads import run_in_thread_or_inline
+from coterie.node.logs.events import log_event
 
 log = logging.getLogger("coterie")
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
 
 from coterie.crdt.mutation_lock import mutator
-from coterie.node.config import checked_tags
-from coterie.node.node_lock import reads
+from coterie.node.concurrency.node_lock import reads
+from coterie.node.configuration.config import checked_tags
 from coterie.node.runtime import Runtime
 
 

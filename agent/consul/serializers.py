@@ -12,9 +12,9 @@ from uuid import UUID
 
 from coterie.agent.consul.blocking_queries import RESPONSE_INDEX, CheckOutput
 from coterie.gossip import Address, Member
-from coterie.gossip.coordinates import Coordinate
+from coterie.gossip.latency.coordinates import Coordinate
+from coterie.node.configuration.service_definitions import STATUSES
 from coterie.node.discovery.instances import CheckState, Instance
-from coterie.node.service_definitions import STATUSES
 
 Row = dict[str, Any]
 

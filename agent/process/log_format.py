@@ -13,7 +13,7 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
 
-from coterie.node.log_events import OTHER, event_of
+from coterie.node.logs.events import OTHER, event_of
 
 MAX_RECENT_EVENTS = 200
 """The number of recent events that an agent retains for `coterie doctor` and `coterie debug`."""

@@ -14,7 +14,7 @@ import select
 import threading
 
 from coterie.agent.process.log_format import JsonFormatter, TextFormatter
-from coterie.node.log_events import log_event
+from coterie.node.logs.events import log_event
 
 GAP_MESSAGE = "%d log lines were dropped because stderr was not writable"
 

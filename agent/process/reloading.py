@@ -8,9 +8,9 @@ from dataclasses import fields, replace
 
 from coterie.agent.command_handlers import CommandHandlers, missing_command_warnings
 from coterie.node import internal_api
-from coterie.node.config import Config
+from coterie.node.configuration.config import Config
 from coterie.node.errors import ConfigError
-from coterie.node.log_events import log_event
+from coterie.node.logs.events import log_event
 from coterie.node.node import Node
 
 log = logging.getLogger("coterie")

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 import trio
 
-from coterie.node.log_events import log_event
+from coterie.node.logs.events import log_event
 
 log = logging.getLogger("coterie")
 

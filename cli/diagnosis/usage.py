@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coterie.cli.output import natural_sort_key
-from coterie.node.durations import NS
+from coterie.node.configuration.durations import NS
 
 POLL_INTERVAL_SECONDS = 1.0
 """The time between samples. Each sample queries all members."""

@@ -23,7 +23,7 @@ from coterie.cli.subcommands.common import (
     show_table,
 )
 from coterie.cli.subcommands.long_running import print_line, reconnecting_stream
-from coterie.node.tag_filters import parse, to_where_arguments
+from coterie.node.configuration.tag_filters import parse, to_where_arguments
 
 RECONNECT_TIMEOUT_SECONDS = 10.0
 """How long `events` and `monitor` wait for the agent to come back before they exit."""
@@ -70,7 +70,7 @@ def _add_topic(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_tag_filter(text: str) -> tuple[str, str, str]:
-    """Parse one `--where` value; see `node/tag_filters.py` for the syntax."""
+    """Parse one `--where` value; see `node/configuration/tag_filters.py` for the syntax."""
     try:
         return parse(text)
     except ValueError as error:

@@ -14,8 +14,8 @@ transferred to the replica later:
   is missing.
 
 Rights taken by two heirs could be spent twice. A member that runs from a clone of another member's
-directory therefore takes no rights (see `gossip/clone_detection.py`), and returns any rights it
-took before the clone was detected.
+directory therefore takes no rights (see `gossip/lifecycle/clone_detection.py`), and returns any
+rights it took before the clone was detected.
 """
 
 from __future__ import annotations

@@ -20,8 +20,8 @@ from coterie.crdt.fragment import Fragment
 from coterie.crdt.paths import section
 from coterie.crdt.shard import Shard
 from coterie.crdt.store import INTERNAL
-from coterie.gossip.losses import LOSSES_MAP
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.losses import LOSSES_MAP
 
 from .announcements import INVENTORY_MAP, STATUS_MAP, Announcements
 from .comparison import COMPLETE, HAS_ALL, ComparisonResponse, parse_comparison

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from coterie.gossip.rtt import RttEstimator
+from coterie.gossip.latency.rtt import RttEstimator
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.wire.messages import MAX_ACK_SPAN, MAX_STREAM_SPAN, Segment, SegmentAck, encode
 

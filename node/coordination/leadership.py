@@ -15,10 +15,10 @@ import trio
 
 from coterie.gossip.coordination import elections
 from coterie.gossip.coordination.elections import LEAVING_REASON, Candidacy
+from coterie.node.concurrency.node_lock import forked_error
 from coterie.node.coordination.handles import HandleRuntime, HasRuntime, runtime_of
 from coterie.node.driver import clock
 from coterie.node.errors import LeadershipLost, NodeClosed
-from coterie.node.node_lock import forked_error
 
 
 class Term(elections.Term):

@@ -11,10 +11,10 @@ import trio
 from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.values import element_to_key, pack
 from coterie.gossip.wire.messages import KEY_BYTES
+from coterie.node.concurrency.node_lock import reads, uninterrupted
+from coterie.node.configuration.durations import NS
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.driver import clock
-from coterie.node.durations import NS
-from coterie.node.node_lock import reads, uninterrupted
 
 MIN_WINDOW_SECONDS = 0.1
 """The shortest window. Counts take a few tens of milliseconds to reach the other members."""

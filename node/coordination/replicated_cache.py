@@ -19,7 +19,7 @@ from typing import Any, Final
 from coterie.crdt import LWWMap
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.locks import RLock
-from coterie.node.durations import NS
+from coterie.node.configuration.durations import NS
 from coterie.node.unix import register_at_fork
 
 MISSING: Final = object()

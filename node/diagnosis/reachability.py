@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from coterie.gossip import Case
-from coterie.node.durations import NS
+from coterie.node.configuration.durations import NS
 from coterie.node.messaging import Answers
 
 REACHABILITY_TOPIC = "coterie.reach"

@@ -22,7 +22,7 @@ from weakref import WeakSet
 
 import trio
 
-from coterie.node.node_lock import uninterrupted
+from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.unix import register_at_fork
 
 PIPE_PREFIX = "runs-"

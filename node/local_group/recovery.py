@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from coterie.gossip import Peer
-from coterie.node.config import Config, HostName
+from coterie.node.configuration.config import Config, HostName
 from coterie.node.local_group.shared_data_dir import Orphan, SharedDataDir
 from coterie.node.network.addresses import format_addresses
 

@@ -15,15 +15,15 @@ from pathlib import Path
 import trio
 
 from coterie.gossip import Address
+from coterie.node.concurrency.worker_threads import run_in_thread
 from coterie.node.errors import ConfigError
-from coterie.node.log_events import log_event
+from coterie.node.logs.events import log_event
 from coterie.node.network.addresses import (
     MAX_JOIN_ADDRESSES,
     SEED_FILE_PREFIX,
     SRV_PREFIX,
     split_join,
 )
-from coterie.node.worker_threads import run_in_thread
 
 log = logging.getLogger("coterie")
 

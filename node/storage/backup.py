@@ -40,13 +40,13 @@ from coterie.gossip.peer import Peer
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX, registered_name
 from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG
 from coterie.gossip.sharding.snapshots import excluded_sections
+from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
+from coterie.node.data.pickle_policy import is_unpickled
 from coterie.node.errors import BackupError, CallTimeout
-from coterie.node.pickle_policy import is_unpickled
 from coterie.node.storage.atomic_file import AtomicFile
 from coterie.node.storage.shard_calls import ShardCalls
 from coterie.node.storage.sharded_backup import SnapshotReader
 from coterie.node.storage.sharded_restore import ShardRestore
-from coterie.node.worker_threads import run_in_thread_or_inline
 
 FORMAT_VERSION = 1
 """The format of a backup without sharded data, which older releases can read too."""

@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from coterie.crdt import CausalContext, Store
-from coterie.node.log_events import log_event
+from coterie.node.logs.events import log_event
 from coterie.node.storage.disk import Disk
 
 log = logging.getLogger("coterie")

@@ -22,9 +22,9 @@ from coterie.gossip.sharding.snapshot_format import build_snapshot, decode_snaps
 from coterie.gossip.sharding.snapshots import ReplicaState
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
 from coterie.gossip.sharding.writes import ShardStoreFull
-from coterie.node.durations import NS
+from coterie.node.configuration.durations import NS
+from coterie.node.data.pickle_policy import is_unpickled
 from coterie.node.errors import CopiesUnreachable
-from coterie.node.pickle_policy import is_unpickled
 from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
 
 MAX_STALL_SECONDS = 30.0

@@ -26,9 +26,9 @@ from coterie.gossip import (
     Peer,
     Timing,
 )
-from coterie.gossip.handoff import MAX_HANDOFF_NS
 from coterie.gossip.identity import member_id
-from coterie.gossip.leave import MIN_SHARD_HANDOFF_NS
+from coterie.gossip.lifecycle.handoff import MAX_HANDOFF_NS
+from coterie.gossip.lifecycle.leave import MIN_SHARD_HANDOFF_NS
 from coterie.gossip.member import Claim, State, replica_name
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host

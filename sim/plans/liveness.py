@@ -15,8 +15,8 @@ from dataclasses import asdict
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
-from coterie.gossip.announced_data import HOLDER_TIMEOUT_NS
 from coterie.gossip.coordination import services
+from coterie.gossip.lifecycle.announced_data import HOLDER_TIMEOUT_NS
 from coterie.gossip.members.seed_watch import BEACON_INTERVAL_NS, POLL_INTERVAL_NS
 from coterie.sim.environment.byzantine import stop_garbling
 from coterie.sim.environment.event_queue import SECOND

@@ -20,7 +20,7 @@ from coterie.cli.applications import find_socket
 from coterie.cli.command import main
 from coterie.cli.diagnosis import offline_checks
 from coterie.node import ConfigError, NodeClosed, NodeError, StartError
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group.runtime_dirs import api_sockets, group_directories
 from tests.node.waiting import until
 from tests.node.workers import clean_up

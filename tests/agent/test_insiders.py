@@ -25,8 +25,8 @@ from coterie.gossip.wire.envelope import (
 )
 from coterie.gossip.wire.messages import Claims, encode_sender
 from coterie.node import Config, Node
+from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.driver import clock
-from coterie.node.key_derivation import new_secret
 from coterie.sim.environment.wiretap import build_datagram
 from tests.agent import recording
 from tests.agent.recording import Member, Relay

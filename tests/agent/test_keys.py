@@ -15,7 +15,7 @@ import pytest
 from coterie.agent.client import AgentProblemError
 from coterie.cli.command import main
 from coterie.cli.demo.cluster import Agent, Cluster
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from tests.node.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -9,9 +9,9 @@ import pytest
 
 from coterie.cli.command import main
 from coterie.node import Config
-from coterie.node.config_loading import ENVIRONMENT
-from coterie.node.key_derivation import new_secret
-from coterie.node.settings import OPTIONS, Syntax
+from coterie.node.configuration.key_derivation import new_secret
+from coterie.node.configuration.loading import ENVIRONMENT
+from coterie.node.configuration.settings import OPTIONS, Syntax
 from coterie.node.storage.disk import Disk
 from tests.agent.certificates import make_ca, make_cert
 

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 
 ROOT = Path(__file__).parents[2]
 BASE_PATH = "/usr/local/bin:/usr/local/sbin:/usr/bin:/usr/sbin:/bin:/sbin"

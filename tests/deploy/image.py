@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from tests.deploy.container import ROOT, instructions, run
 from tests.deploy.pods import make_bridge, plug_in
 from tests.node.waiting import until

@@ -18,7 +18,7 @@ from pathlib import Path
 import yaml
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from tests.deploy.container import ROOT, instructions, run
 from tests.node.waiting import until
 

@@ -10,7 +10,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import READY_LINE_PATTERN
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from tests.deploy.container import ROOT
 from tests.node.waiting import until
 

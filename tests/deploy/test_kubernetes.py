@@ -9,7 +9,7 @@ import pytest
 
 from coterie import __version__
 from coterie.node import Config
-from coterie.node.config_loading import ENVIRONMENT
+from coterie.node.configuration.loading import ENVIRONMENT
 from tests.agent.test_upgrade import later  # noqa: F401
 from tests.deploy.container import ROOT, instructions
 from tests.deploy.pods import manifests

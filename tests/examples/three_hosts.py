@@ -14,7 +14,7 @@ from pathlib import Path
 
 import httpx
 
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from tests.node.waiting import until
 
 DIRECTORY, APPLICATION = Path(sys.argv[1]), sys.argv[2]

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 from coterie.gossip import Address, MemberEvent, Timing
-from coterie.gossip.coordinates import Vivaldi
+from coterie.gossip.latency.coordinates import Vivaldi
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.timers import Timers

@@ -4,7 +4,7 @@ import functools
 
 import trio
 
-from coterie.node.log_events import event_of
+from coterie.node.logs.events import event_of
 from coterie.sim.app import run
 
 SEED_ADDRESS = "10.0.0.1:7847"

@@ -12,9 +12,9 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode, Config, Node
 from coterie.crdt import LWWMap, ORSet
+from coterie.node.configuration.key_derivation import new_secret
+from coterie.node.configuration.service_definitions import parse_service
 from coterie.node.errors import ConfigError, NodeError
-from coterie.node.key_derivation import new_secret
-from coterie.node.service_definitions import parse_service
 from tests.node import test_node
 
 

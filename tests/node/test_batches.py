@@ -9,8 +9,8 @@ import trio
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.crdt import CrdtError
 from coterie.node import NodeError
-from coterie.node.batches import threaded_batch
-from coterie.node.subscriptions import CounterChanged, Snapshot
+from coterie.node.data.batches import threaded_batch
+from coterie.node.data.subscriptions import CounterChanged, Snapshot
 from tests.node.threaded.test_blocking import config
 from tests.node.waiting import until
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coterie.node import Config, ConfigError, NodeError
-from coterie.node.config import HostName, resolve_data_dir
+from coterie.node.configuration.config import HostName, resolve_data_dir
 
 
 def test_default_config_binds_loopback_on_the_documented_port() -> None:

@@ -9,9 +9,9 @@ from coterie.agent.access.tokens import TokenFile
 from coterie.cli.command import main
 from coterie.cli.subcommands.common import UsageError, read_token
 from coterie.node import BlockingNode, Config
-from coterie.node.config import misreading_warnings, resolve_data_dir
+from coterie.node.configuration.config import misreading_warnings, resolve_data_dir
+from coterie.node.configuration.settings import PATH_SETTINGS
 from coterie.node.network.join_files import read_seed_file
-from coterie.node.settings import PATH_SETTINGS
 from coterie.node.storage.disk import is_encrypted_with
 from tests.node.waiting import until
 

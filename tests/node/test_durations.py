@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.node.durations import duration_seconds
+from coterie.node.configuration.durations import duration_seconds
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from contextlib import closing
 import pytest
 
 from coterie.node import BlockingNode, Config, Node, StartError
+from coterie.node.configuration.key_derivation import as_key, new_secret
 from coterie.node.errors import ConfigError, TransientConfigError
-from coterie.node.key_derivation import as_key, new_secret
 from coterie.node.storage.checksum import CHECKSUM_KEY
 from coterie.node.storage.disk import LEGACY_DATABASE_FILE, Disk, read_records
 from coterie.node.storage.encryption import BUFFER_BYTES

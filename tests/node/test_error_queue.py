@@ -19,7 +19,7 @@ import trio
 
 from coterie.gossip import Address, Peer, Timing, Transmit
 from coterie.node import Config, Node
-from coterie.node.key_derivation import cluster_key
+from coterie.node.configuration.key_derivation import cluster_key
 from coterie.node.network import error_queue
 from coterie.node.network.udp import bind
 

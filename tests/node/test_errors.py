@@ -7,7 +7,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError
 from coterie.node import NoSuchService, SyncTimeout, errors
-from coterie.node.node_lock import ValueClosed
+from coterie.node.concurrency.node_lock import ValueClosed
 from coterie.sim import InvariantViolation
 
 RAISED = [

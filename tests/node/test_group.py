@@ -14,7 +14,7 @@ import trio
 
 from coterie.gossip import Timing
 from coterie.node import BlockingNode, Config, Node, StartError
-from coterie.node.durations import NS
+from coterie.node.configuration.durations import NS
 from coterie.node.local_group import shared_data_dir, slots
 from coterie.node.local_group.runtime_dirs import directory_name, group_directories
 from coterie.node.local_group.slots import Slots

@@ -14,9 +14,9 @@ from coterie import AsyncioNode, BlockingNode, Config
 from coterie.crdt import OverLimit
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.node import ConfigError
+from coterie.node.data.subscriptions import EntryPut, Snapshot
 from coterie.node.storage.checksum import CHECKSUM_KEY
 from coterie.node.storage.disk import DATABASE_FILE, LEGACY_DATABASE_FILE
-from coterie.node.subscriptions import EntryPut, Snapshot
 from tests.node.test_node import config
 from tests.node.waiting import until
 

@@ -15,7 +15,7 @@ import trio
 
 from coterie import BlockingNode, Config, Node
 from coterie.node import CallTimeout, ConfigError, NodeClosed, NodeError, StartError, secret_file
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group.runtime_dirs import group_directories
 from coterie.node.system import System
 from coterie.sim.app import SimulatedCluster, run
@@ -149,7 +149,7 @@ def test_additional_worker_inherits_the_keyring(application):
 FORK_AFTER_ROTATION = """
 import os
 from coterie import BlockingNode, Config
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 config = Config(name="web", bind="127.0.0.1:0", secret=new_secret(), profile="local")
 with BlockingNode(config, after_fork="rejoin") as node:
     (old,) = node.keys.list()

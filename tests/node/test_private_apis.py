@@ -7,7 +7,7 @@ from weakref import WeakSet, WeakValueDictionary
 import pytest
 import trio
 
-from coterie.node import private_apis
+from coterie.node.concurrency import private_apis
 from tests.node.threaded.test_forks import in_child
 
 

@@ -12,9 +12,9 @@ from starlette.requests import Request
 
 from coterie.agent.http.members import MemberRoutes
 from coterie.node import ConfigError, Node, QuorumView
-from coterie.node.config import Config
-from coterie.node.settings import parse_expected
-from coterie.node.subscriptions import QuorumReader
+from coterie.node.configuration.config import Config
+from coterie.node.configuration.settings import parse_expected
+from coterie.node.data.subscriptions import QuorumReader
 from tests.node.test_node import config, until
 
 

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 import trio
 
-from coterie.gossip import Address, readiness
+from coterie.gossip import Address
+from coterie.gossip.lifecycle import readiness
 from coterie.gossip.timing import SECOND
 from coterie.node import Config, Node, SyncTimeout
 from coterie.node.errors import ConfigError

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from coterie import BlockingNode, Config
-from coterie.gossip import leave as leave_module
+from coterie.gossip.lifecycle import leave as leave_module
 from coterie.node.local_group import shared_data_dir
 from coterie.node.local_group.shared_data_dir import FORK_PREFIX, SharedDataDir
 from coterie.node.threaded.forks import Siblings

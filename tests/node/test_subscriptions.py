@@ -5,7 +5,7 @@ import trio
 import trio.testing
 
 from coterie.crdt import CausalContext, HybridClock, LWWMap, ORSet, PNCounter, Store
-from coterie.node.subscriptions import (
+from coterie.node.data.subscriptions import (
     NO_ITEM,
     CounterChanged,
     ElementAdded,

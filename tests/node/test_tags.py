@@ -10,7 +10,7 @@ import trio
 
 from coterie.gossip import MemberUpdated
 from coterie.node import Config, ConfigError, Node, NodeClosed
-from coterie.node.node_lock import NodeLock
+from coterie.node.concurrency.node_lock import NodeLock
 from coterie.node.tags import Tags
 from tests.node.test_node import config, until
 

@@ -251,7 +251,7 @@ def test_node_warns_once_when_its_address_is_removed():
     code = """
         import json, logging, subprocess, trio
         from coterie.node import Config, Node
-        from coterie.node.key_derivation import new_secret
+        from coterie.node.configuration.key_derivation import new_secret
 
         async def main():
             messages = []

@@ -1,7 +1,7 @@
 """A watch reports expired entries as removals."""
 
 from coterie.crdt import HybridClock, LWWMap, ORSet, Store
-from coterie.node.subscriptions import (
+from coterie.node.data.subscriptions import (
     NO_ITEM,
     ElementAdded,
     ElementRemoved,

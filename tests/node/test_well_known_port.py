@@ -13,7 +13,7 @@ import trio.testing
 from coterie.gossip import Address, Peer, Transmit
 from coterie.gossip.members.reconnect import WellKnownPorts
 from coterie.node import Node
-from coterie.node.key_derivation import cluster_key
+from coterie.node.configuration.key_derivation import cluster_key
 from coterie.node.local_group import well_known_port
 from coterie.node.local_group.slots import Slots
 from coterie.node.local_group.well_known_port import WellKnownPort, well_known_ports

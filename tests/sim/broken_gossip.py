@@ -16,7 +16,7 @@ from coterie.gossip import (
     MemberUpdated,
 )
 from coterie.gossip.encryption.secure_channel import SecureChannel
-from coterie.gossip.local_health import LocalHealth
+from coterie.gossip.latency.local_health import LocalHealth
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members import membership
 from coterie.gossip.members.membership import Membership

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.gossip import QueryAnswered, UserEvent
-from coterie.gossip.leave import Leave
+from coterie.gossip.lifecycle.leave import Leave
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members import membership
 from coterie.gossip.members.membership import Membership

@@ -16,7 +16,7 @@ import trio
 
 from coterie.gossip import Address
 from coterie.node import Config, Node
-from coterie.node.key_derivation import new_secret
+from coterie.node.configuration.key_derivation import new_secret
 from tests.deployments.clients import ViolationError
 from tests.deployments.setups import Setup
 from tests.node.workers import clean_up

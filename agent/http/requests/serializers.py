@@ -7,8 +7,8 @@ from typing import Any
 
 from coterie.agent.http.requests.schemas import COUNT, Schema, array_of, fields, mapping, one_of
 from coterie.gossip import Member, MemberEvent, NameConflict
+from coterie.node.configuration.service_definitions import STATUSES
 from coterie.node.discovery.instances import CheckState, Instance, member_check
-from coterie.node.service_definitions import STATUSES
 
 NULLABLE_STRING: Schema = {"type": ["string", "null"]}
 

@@ -14,7 +14,7 @@ from coterie import Config, Node
 from coterie.agent.access import tokens
 from coterie.agent.consul import application
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
-from coterie.node.service_definitions import MAX_CHECKS
+from coterie.node.configuration.service_definitions import MAX_CHECKS
 from tests.agent.discovery.listeners import (
     count_blocked_queries,
     discovery_agent,

@@ -17,12 +17,12 @@ from coterie.gossip import Address
 from coterie.gossip.effects import QuorumView, Trouble
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.node import Node
+from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
+from coterie.node.diagnosis.warning_messages import format_warning
 from coterie.node.driver import clock
-from coterie.node.key_derivation import new_secret
-from coterie.node.log_events import log_event
+from coterie.node.logs.events import log_event
 from coterie.node.system import System, install_system_factory
-from coterie.node.warning_messages import format_warning
 from tests.node.test_node import config, until
 
 SECOND = 1_000_000_000

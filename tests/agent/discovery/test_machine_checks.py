@@ -11,7 +11,7 @@ from coterie import Config, Node
 from coterie.agent.access import tokens
 from coterie.crdt import OverLimit
 from coterie.node import ConfigError, internal_api
-from coterie.node import service_definitions as definitions
+from coterie.node.configuration import service_definitions as definitions
 from tests.agent.discovery.listeners import discovery_agent, until
 from tests.node.discovery.test_registry import until_seen
 from tests.node.test_node import config

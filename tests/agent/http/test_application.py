@@ -20,7 +20,7 @@ from coterie.cli.demo.cluster import Agent
 from coterie.gossip import Address, Member
 from coterie.gossip.effects import Readiness
 from coterie.node import Config
-from coterie.node.node_lock import ValueClosed
+from coterie.node.concurrency.node_lock import ValueClosed
 from tests.agent.http.requests import assert_problem, http_request, raw_exchange, request_value
 from tests.agent.http.served import served
 from tests.node.waiting import until

@@ -9,7 +9,7 @@ from prometheus_client import ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 
 from coterie.agent.http.metrics import metric, process_metrics, text_format
-from coterie.gossip.statistics import Histogram
+from coterie.gossip.diagnostics.statistics import Histogram
 
 NUMBERS = st.integers(-(2**53), 2**53) | st.floats(allow_nan=False) | st.booleans()
 

@@ -10,9 +10,13 @@ import pytest
 from coterie.agent.command_handlers import missing_command_warnings
 from coterie.gossip import Address, Member
 from coterie.gossip.effects import NameConflict, Trouble
-from coterie.node.config import Config
-from coterie.node.log_events import OTHER, RETIRED_EVENTS, event_of, log_event
-from coterie.node.warning_messages import WARNING_TEMPLATES, format_name_conflict, format_warning
+from coterie.node.configuration.config import Config
+from coterie.node.diagnosis.warning_messages import (
+    WARNING_TEMPLATES,
+    format_name_conflict,
+    format_warning,
+)
+from coterie.node.logs.events import OTHER, RETIRED_EVENTS, event_of, log_event
 
 ROOT = Path(__file__).parents[3]
 LEVELS = {"info", "warning", "error", "exception", "critical", "log"}

@@ -12,7 +12,7 @@ from coterie.agent.process.log_format import (
     RecentEvents,
     TextFormatter,
 )
-from coterie.node.log_events import log_event
+from coterie.node.logs.events import log_event
 
 
 def record(template, *values, level=logging.INFO, error=None, event="other"):

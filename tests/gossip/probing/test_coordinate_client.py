@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.gossip import Timing
-from coterie.gossip.coordinates import Coordinate
+from coterie.gossip.latency.coordinates import Coordinate
 from coterie.gossip.member import State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.probing.coordinate_client import (

@@ -8,7 +8,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.gossip.rtt import RttEstimator
+from coterie.gossip.latency.rtt import RttEstimator
 from coterie.gossip.timing import MILLISECOND, SECOND, Timing
 from coterie.gossip.transport.congestion import INITIAL_WINDOW_BYTES
 from coterie.gossip.transport.receiver import Receiver

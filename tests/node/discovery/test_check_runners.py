@@ -11,9 +11,9 @@ import pytest
 import trio
 import trio.testing
 
+from coterie.node.configuration.service_definitions import check
 from coterie.node.discovery import host_names
 from coterie.node.discovery.check_runners import MAX_RESPONSE_BYTES, run_check
-from coterie.node.service_definitions import check
 from tests.agent.certificates import make_ca, make_cert
 
 

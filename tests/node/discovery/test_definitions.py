@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from coterie.node import Config, ConfigError
-from coterie.node.service_definitions import check, from_client, parse_service
+from coterie.node.configuration.service_definitions import check, from_client, parse_service
 
 
 def test_consul_options_are_accepted_in_any_spelling():

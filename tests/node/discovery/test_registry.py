@@ -8,7 +8,7 @@ import trio
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.crdt import OverLimit
 from coterie.node import NodeClosed
-from coterie.node import service_definitions as definitions
+from coterie.node.configuration import service_definitions as definitions
 from coterie.node.discovery import registry
 from tests.node.test_node import config, until
 

@@ -1,0 +1,1 @@
+"""The counters and warnings that a member provides for operators."""

@@ -1,0 +1,36 @@
+"""Emits rate-limited warnings about problems an operator can fix."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from coterie.gossip.effects import Trouble
+from coterie.gossip.member import Address
+from coterie.gossip.outbox import Outbox
+from coterie.gossip.timing import SECOND
+
+REPEAT_INTERVAL_NS = 600 * SECOND
+"""Minimum interval between identical warnings."""
+
+MAX_WARNINGS = 64
+"""Maximum number of remembered warnings. An evicted warning may be repeated early."""
+
+
+class OperatorWarnings:
+    """Emits each distinct `Trouble` at most once per `REPEAT_INTERVAL_NS`."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._last_warned_at: OrderedDict[tuple[str, str, str], int] = OrderedDict()
+
+    def warn(self, kind: str, now: int, address: Address | None = None, member: str = "") -> None:
+        """Emit a warning, unless the same warning was emitted recently."""
+        # Ignore the port, which can change with every restart of the remote process.
+        key = kind, address.host if address else "", member
+        if now - self._last_warned_at.get(key, now - REPEAT_INTERVAL_NS) < REPEAT_INTERVAL_NS:
+            return
+        self._last_warned_at[key] = now
+        self._last_warned_at.move_to_end(key)
+        if len(self._last_warned_at) > MAX_WARNINGS:
+            self._last_warned_at.popitem(last=False)
+        self._outbox.effects.append(Trouble(kind, address, member))

@@ -1,0 +1,1 @@
+"""Measures and estimates delays: round-trip times, network coordinates and local health."""

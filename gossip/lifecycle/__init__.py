@@ -1,0 +1,1 @@
+"""A member's own life cycle: readiness, naming, clone detection, and leaving."""

@@ -1,0 +1,105 @@
+"""Gives a running member a new name or a new key, after a name conflict or when it is a clone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coterie.gossip.coordination.services import ServiceCatalog
+from coterie.gossip.identity import Identity
+from coterie.gossip.inbox import Inbox
+from coterie.gossip.member import Address, Claim, State
+from coterie.gossip.members.quorum import Quorum
+from coterie.gossip.members.reconnect import Reconnect
+from coterie.gossip.messaging.broadcasts import Broadcasts
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.persistence import Persistence
+from coterie.gossip.replication.counter_rights import CounterRights
+from coterie.gossip.timing import SECOND
+
+from .auto_naming import free_name
+from .readiness import ReadinessCheck
+
+RENAME_WARNING_DELAY_NS = SECOND
+"""Delay before a rename is reported. When many members start together, a name can change several
+times, and only the final name should be reported.
+"""
+
+
+class IdentityChanges:
+    """Updates every component that depends on this member's name or key."""
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        *,
+        name: str,
+        hostname: str,
+        entropy: Callable[[int], bytes],
+        is_ready: Callable[[], bool],
+        persistence: Persistence,
+        inbox: Inbox,
+        reconnect: Reconnect,
+        quorum: Quorum,
+        readiness_check: ReadinessCheck,
+        broadcasts: Broadcasts,
+        rights: CounterRights,
+        services: ServiceCatalog,
+    ) -> None:
+        """Store the components. A clone takes `name`, or `hostname` if the original has `name`."""
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(IdentityChanges)
+        self._outbox = shared.outbox
+        self._warnings = shared.warnings
+        self._name = name
+        self._hostname = hostname
+        self._entropy = entropy
+        self._is_ready = is_ready
+        self._persistence = persistence
+        self._inbox = inbox
+        self._reconnect = reconnect
+        self._quorum = quorum
+        self._readiness_check = readiness_check
+        self._broadcasts = broadcasts
+        self._rights = rights
+        self._services = services
+
+    def after_rename(
+        self, kind: str, rival: Address, now: int, *, has_new_name: bool = True
+    ) -> None:
+        """Notify the components of a new name or key, after a conflict with the process at `rival`.
+
+        `kind` is the kind of warning to emit: "renamed" or "copied".
+        """
+        self._inbox.renamed()
+        self._persistence.rename(self._membership.me.name)
+        self._quorum.on_renamed()
+        # Other members may have received events under the previous name. Under the same name,
+        # the events are sent again, as after any change of the epoch.
+        if has_new_name and (self._is_ready() or kind == "copied"):
+            self._broadcasts.on_renamed(now)
+        self._readiness_check.renamed(now)
+
+        def warn(now: int) -> None:
+            self._warnings.warn(kind, now, rival, self._membership.me.name)
+
+        self._timers.set(kind, now + RENAME_WARNING_DELAY_NS, warn)
+
+    def reset_identity(self, original: Claim, now: int) -> None:
+        """Turn this process, a clone of the running member `original`, into a new member."""
+        membership = self._membership
+        previous = membership.me
+        left = membership.identity.signed(previous._replace(state=State.LEFT))
+        if self._is_ready():
+            self._rights.give_back(original)
+        identity = Identity(self._persistence.reset_identity(self._entropy))
+        base_name = self._name if self._name != original.name else self._hostname
+        membership.rename(free_name(base_name, membership, original), now, identity)
+        membership.apply(original, now)
+        self._services.reset_provider_id()
+        has_new_name = membership.me.name != previous.name
+        self.after_rename("copied", original.address, now, has_new_name=has_new_name)
+        if previous.name == original.name:
+            # The cluster has adopted the clone's higher epoch for this name. Send the original a
+            # claim that this epoch has left, so it refutes with a still higher epoch.
+            self._outbox.send_claim(original, left)
+        self._reconnect.send_join(original)

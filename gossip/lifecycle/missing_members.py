@@ -1,0 +1,193 @@
+"""Tells a starting member which members are missing.
+
+A table sync covers only running members. A new member must also know the members that failed before
+it joined: they count toward a majority, shards wait for them, and an operator must be able to force
+them to leave. An `Admission` therefore has a hash of the responder's list of missing members, and
+the new member fetches each distinct list once, before it is ready.
+
+The new member treats these members like the members that it remembers from an earlier run. They are
+not added to the member table, so a stale list never gets a running member declared failed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection
+from functools import partial
+from hashlib import blake2b
+from typing import NamedTuple
+
+import msgpack
+
+from coterie.gossip.member import LEFT, Claim
+from coterie.gossip.members.membership import MAX_MEMBERS
+from coterie.gossip.members.quorum import Quorum
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.persistence import Persistence
+from coterie.gossip.rpc import Responder, Rpc
+from coterie.gossip.timing import SECOND
+from coterie.gossip.wire.claims import decode_claim, encode_claim
+from coterie.gossip.wire.envelope import Dropped
+from coterie.gossip.wire.fields import blob, integer, u64
+from coterie.gossip.wire.messages import HASH_BYTES
+
+RPC_KIND = 7
+
+FETCH_TIMEOUT_NS = 5 * SECOND
+"""How long to wait for a list that makes no progress, before asking the next member."""
+
+MAX_FETCH_NS = 60 * SECOND
+
+
+class MissingMember(NamedTuple):
+    """An entry of the list. The field order is part of the wire format."""
+
+    claim: Claim
+    is_expected: bool
+    """Whether the member counts toward a majority if `expected` is not set."""
+    remaining: int
+    """The nanoseconds after which the sender forgets the member."""
+
+
+class MissingMembers:
+    """Serves this member's list, fetches other lists, and expires the claims outside the table.
+
+    Args:
+        awaited_by_shards: Returns the names of the absent members for which shards are waiting.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        *,
+        rpc: Rpc,
+        quorum: Quorum,
+        persistence: Persistence,
+        awaited_by_shards: Callable[[], Collection[str]],
+        drops: Counter[str],
+    ) -> None:
+        self._shared = shared
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(MissingMembers)
+        self._rpc = rpc
+        self._quorum = quorum
+        self._persistence = persistence
+        self._awaited_by_shards = awaited_by_shards
+        self._drops = drops
+        self._fetched: set[bytes] = set()
+        """The hashes of the lists that have arrived."""
+        self._sources: dict[bytes, list[str]] = {}
+        """The members that have each list that is being fetched, by hash. The first was asked."""
+        rpc.handlers[RPC_KIND] = self._on_request
+
+    def start(self, now: int) -> None:
+        """Schedule the expiry of the claims that the previous run persisted."""
+        for name in self._membership.restored_claims:
+            expire = partial(self._expire, name, is_learned=False)
+            self._timers.set(name, now + self._shared.timing.reap_after, expire)
+
+    def _expire(self, name: str, _: int, *, is_learned: bool) -> None:
+        claim = self._membership.restored_claims.pop(name, None)
+        if claim is not None and is_learned:
+            self._quorum.forget(name)
+        # The address of a member that this member has met stays useful for joining.
+        if claim is not None and (is_learned or claim.state is LEFT):
+            self._persistence.forget(name)
+
+    # Serving the list.
+
+    def _claims(self) -> list[Claim]:
+        membership = self._membership
+        awaited = (membership.last_claim(name) for name in self._awaited_by_shards())
+        left = [claim for claim in awaited if claim is not None and claim.state is LEFT]
+        return sorted((*membership.failed(), *membership.absent(), *left), key=lambda c: c.name)
+
+    def hash(self) -> bytes:
+        """Return a hash of the list of missing members, or b"" if no member is missing."""
+        entries = [(c.name, c.epoch, self._quorum.expects(c.name)) for c in self._claims()]
+        return blake2b(msgpack.packb(entries), digest_size=HASH_BYTES).digest() if entries else b""
+
+    def _on_request(self, _: Claim, __: bytes, ___: int, respond: Responder, now: int) -> None:
+        entries = []
+        for claim in self._claims():
+            until = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
+            is_expected = self._quorum.expects(claim.name)
+            entries.append((encode_claim(claim), int(is_expected), max(0, (until or now) - now)))
+        respond(msgpack.packb(entries), now)
+
+    # Fetching lists.
+
+    def fetch(self, source: Claim, list_hash: bytes, now: int) -> None:
+        """Request the list with the hash `list_hash` from `source`, unless it is known already."""
+        if not list_hash or list_hash in self._fetched or len(self._fetched) >= MAX_MEMBERS:
+            return
+        sources = self._sources.setdefault(list_hash, [])
+        if source.name not in sources:
+            sources.append(source.name)
+            if len(sources) == 1:
+                self._request(list_hash, now)
+
+    def _request(self, list_hash: bytes, now: int) -> None:
+        """Ask the first source that is still running, or give the list up if there is none."""
+        sources = self._sources[list_hash]
+        while sources:
+            source = self._membership.get(sources[0])
+            if source is not None and source.state.running:
+                on_response = partial(self._on_response, list_hash)
+                deadline, latest = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
+                self._rpc.call(source, RPC_KIND, b"", deadline, now, on_response, latest)
+                return
+            del sources[0]
+        del self._sources[list_hash]
+
+    def wait_reason(self) -> str:
+        """Return which list this member is waiting for, or "" if all lists have arrived."""
+        for sources in self._sources.values():
+            return f"{sources[0]} has not reported the missing members yet"
+        return ""
+
+    def _on_response(self, list_hash: bytes, body: bytes | None, now: int) -> None:
+        if body is None:
+            sources = self._sources[list_hash]
+            sources.append(sources.pop(0))
+            self._request(list_hash, now)
+            return
+        del self._sources[list_hash]
+        self._fetched.add(list_hash)
+        try:
+            members = _parse(body)
+        except (ValueError, Dropped):
+            self._drops["malformed"] += 1
+            return
+        for member in members:
+            self._learn(member, now)
+
+    def _learn(self, member: MissingMember, now: int) -> None:
+        claim = member.claim
+        if not self._membership.restore(claim):
+            return
+        remaining = min(member.remaining, self._shared.timing.reap_after)
+        self._timers.set(
+            claim.name, now + remaining, partial(self._expire, claim.name, is_learned=True)
+        )
+        if claim.state is LEFT:
+            self._quorum.forget(claim.name)
+            self._persistence.depart(claim)
+        elif member.is_expected or self._quorum.expects(claim.name):
+            self._quorum.remember(claim.name, now)
+            self._persistence.remember(claim)
+
+
+def _parse(body: bytes) -> list[MissingMember]:
+    """Parse a list. Raise `ValueError` or `Dropped` if the list is malformed."""
+    entries = msgpack.unpackb(body)
+    if type(entries) is not list or len(entries) > 2 * MAX_MEMBERS:
+        raise ValueError("expected an array of members")
+    if not all(
+        type(entry) is list and len(entry) >= len(MissingMember._fields) for entry in entries
+    ):
+        raise ValueError("expected an array for each member")
+    return [
+        MissingMember(decode_claim(blob(claim)), bool(integer(1)(is_expected)), u64(remaining))
+        for claim, is_expected, remaining, *_ in entries
+    ]

@@ -1,0 +1,1 @@
+"""Locks, clocks and threads that stay correct under signal handlers and interrupts."""

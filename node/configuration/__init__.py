@@ -1,0 +1,1 @@
+"""The settings of a node: their definitions, sources and validation."""

@@ -1,0 +1,1 @@
+"""The application's access to replicated values: batches, typed views and subscriptions."""

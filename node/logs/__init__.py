@@ -1,0 +1,1 @@
+"""The log of a node: its event names, its prefix and the membership lines."""
