@@ -60,7 +60,7 @@ def erase(node: Handle, key: str | None) -> bool:
         others = [member.name for member in peer.members() if member.name != peer.name]
         replica = peer.store.replica
         first = peer.store.context.last(replica) + 1
-        eraser.order(filter(eraser.may_store_shards, others), selectors, until)
+        eraser.order(others, selectors, until)
         updates = replica, first, peer.store.context.last(replica)
         prefix = map_prefix(ERASABLE_MAP)
         full_key = None if key is None else prefix + encode_key(key)

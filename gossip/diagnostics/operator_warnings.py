@@ -23,7 +23,15 @@ class OperatorWarnings:
         self._outbox = outbox
         self._last_warned_at: OrderedDict[tuple[str, str, str], int] = OrderedDict()
 
-    def warn(self, kind: str, now: int, address: Address | None = None, member: str = "") -> None:
+    def warn(
+        self,
+        kind: str,
+        now: int,
+        address: Address | None = None,
+        member: str = "",
+        *,
+        protocol: int = 0,
+    ) -> None:
         """Emit a warning, unless the same warning was emitted recently."""
         # Ignore the port, which can change with every restart of the remote process.
         key = kind, address.host if address else "", member
@@ -33,4 +41,4 @@ class OperatorWarnings:
         self._last_warned_at.move_to_end(key)
         if len(self._last_warned_at) > MAX_WARNINGS:
             self._last_warned_at.popitem(last=False)
-        self._outbox.effects.append(Trouble(kind, address, member))
+        self._outbox.effects.append(Trouble(kind, address, member, protocol))

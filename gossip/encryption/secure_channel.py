@@ -1,8 +1,7 @@
 """Holds the keys with which a member encrypts and decrypts datagrams.
 
 Members that know each other use pairwise session keys (see `sessions.py`). The *join key*, which is
-derived from a cluster secret, encrypts only join requests and the start of a session. Release 0.2.0
-has no sessions, so all traffic with such members uses the join key until the keyring first changes.
+derived from a cluster secret, encrypts only join requests and the start of a session.
 
 A removed secret remains usable for one day, but only for join requests from members the keyring
 lists. This lets a member that missed the change return.
@@ -139,9 +138,9 @@ class SecureChannel:
         self._use(ring)
 
     @property
-    def allows_version_2(self) -> bool:
-        """Whether traffic with release 0.2.0 is allowed, which ends at the first keyring change."""
-        return not self.ring.version
+    def has_keyring_changed(self) -> bool:
+        """Whether the cluster's secrets have ever been changed at run time."""
+        return self.ring.version > 0
 
     def admits(self, key: bytes, member: bytes) -> bool:
         """Return whether to admit the public key `member`, which presented the join key `key`."""

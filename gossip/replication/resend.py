@@ -13,7 +13,6 @@ from coterie.crdt.context import Span
 from coterie.gossip.member import Claim
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.transport.send_queue import EXPRESS_LANE
-from coterie.gossip.transport.transport import has_transport
 from coterie.gossip.wire.messages import Delta, DeltaEnd, Pull, encode
 
 MAX_RESENT_DOTS = 256
@@ -34,7 +33,4 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
     fragments = store.fragments(keys, outbox.room, is_recent=True)
     frames = [encode(Delta(0, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
     frames.append(encode(Pull(0, 1, store.summary())))
-    if has_transport(member):
-        outbox.transport.transfer(member, frames, lane=EXPRESS_LANE)
-    else:
-        outbox.transport.send(member, *frames)
+    outbox.transport.transfer(member, frames, lane=EXPRESS_LANE)

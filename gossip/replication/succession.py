@@ -88,7 +88,7 @@ class Succession:
         self._pending = {}
 
     def unresponsive(self) -> list[Claim]:
-        """Return the live members that have not rejected an offer. Release 0.3.0 never responds."""
+        """Return the live members that have not rejected an offer."""
         return [other for other in self._membership.others() if other.name not in self._refused]
 
     def _expects_inheritance(self, now: int) -> bool:

@@ -23,7 +23,6 @@ from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
 from coterie.crdt.store import INTERNAL
 from coterie.gossip.internal_maps import InternalMaps
-from coterie.gossip.member import SHARDING_PROTOCOL
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
@@ -121,15 +120,6 @@ class ShardEraser:
         replica = self._shards.replicas.copies.get(shard_id)
         keys = () if replica is None else replica.shard.all_keys()
         return {key[:MAP_PREFIX_BYTES] for key in keys}
-
-    def may_store_shards(self, name: str) -> bool:
-        """Return whether the member `name` must confirm an erasure of sharded entries.
-
-        An older release cannot confirm, but it has no replicas unless it has participated.
-        """
-        claim = self._membership.get(name)
-        is_old = claim is not None and claim.newest < SHARDING_PROTOCOL
-        return not is_old or name in self._shards.placement.announcements.participants()
 
     # Orders.
 

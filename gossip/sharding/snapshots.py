@@ -4,7 +4,6 @@ A *snapshot* is the state of a complete replica, including its causal context. A
 into a scratch `Shard`. A restore merges it into the replicas like the state of any other replica,
 so a write that they have already seen stays deleted, even after its tombstone has been purged.
 
-Only requests that release 0.3.0 knows are used, so its members take part too.
 `node/storage/sharded_backup.py` and `sharded_restore.py` decide which requests to send.
 """
 

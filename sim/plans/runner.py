@@ -15,7 +15,7 @@ from coterie.sim.plans.crash import exceptions_as_violations
 from coterie.sim.plans.liveness import settle
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.read_your_writes import OwnWriteCheck
-from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, UPGRADE_THRESHOLDS, lowered_thresholds
+from coterie.sim.plans.thresholds import OTHER_THRESHOLDS, RETIRED_THRESHOLDS, lowered_thresholds
 from coterie.sim.plans.throughput import check_throughput
 from coterie.sim.plans.timing_overrides import build_timing
 from coterie.sim.simulation import Simulation
@@ -23,7 +23,7 @@ from coterie.sim.simulation import Simulation
 SLICE_SECONDS = 0.1
 """The virtual time between progress checks. Slicing a run does not affect its outcome."""
 
-CAPACITIES = frozenset((*OTHER_THRESHOLDS, *UPGRADE_THRESHOLDS))
+CAPACITIES = frozenset((*OTHER_THRESHOLDS, *RETIRED_THRESHOLDS))
 """The thresholds that slow down a transfer by design, and are lifted for the throughput check."""
 
 Progress = Callable[[float], None]

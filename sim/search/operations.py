@@ -61,7 +61,7 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
 
 
 def chunked_writes(random: Random, names: Sequence[str], seconds: float) -> list[Step]:
-    """Generate writes that the transport of release 0.3.0 splits into chunks."""
+    """Generate writes that the transport splits into chunks."""
     steps = []
     for number in range(log_uniform_int(random, 1, 8)):
         value = "x" * log_uniform_int(random, 1500, 60_000)

@@ -130,7 +130,7 @@ def shard_thresholds(random: Random) -> dict[str, float]:
     """Generate a small number of shards, so that the keys of a plan share shards."""
     if random.random() < ALL_SHARDS_PROBABILITY:
         return {}
-    _, low, high, _ = SHARD_THRESHOLDS["shards"]
+    _, low, high = SHARD_THRESHOLDS["shards"]
     return {"shards": log_uniform_int(random, int(low), int(high))}
 
 

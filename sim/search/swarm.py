@@ -27,7 +27,6 @@ from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.thresholds import (
     OTHER_THRESHOLDS,
     REPLICATION_THRESHOLDS,
-    UPGRADE_THRESHOLDS,
     Threshold,
 )
 from coterie.sim.plans.workload import (
@@ -104,8 +103,8 @@ FORCE_LEAVE_PROBABILITY = 0.3
 RARE_OPERATIONS = 0.4
 """Probability that a plan with faults has rare operations and smaller tables."""
 
-OLD_TRANSPORT_PROBABILITY = 0.08
-"""Probability that the members exchange data as they do during an upgrade from release 0.3.0."""
+CHUNKED_WRITES_PROBABILITY = 0.08
+"""Probability that a plan writes values that need many datagrams."""
 
 STORY = 0.5
 """Probability that a plan with faults has a story (`stories.py`)."""
@@ -164,10 +163,9 @@ def draw(seed: int) -> Plan:
     has_shards = bool(spread) or any(step.do == "sharded" for step in story)
     if has_shards:
         lowered |= shard_thresholds(stream(seed, "plan", "shards"))
-    upgrade = stream(seed, "plan", "upgrade")
-    if upgrade.random() < OLD_TRANSPORT_PROBABILITY:
-        steps += chunked_writes(upgrade, names, seconds)
-        lowered |= {name: threshold.low for name, threshold in UPGRADE_THRESHOLDS.items()}
+    large_values = stream(seed, "plan", "upgrade")
+    if large_values.random() < CHUNKED_WRITES_PROBABILITY:
+        steps += chunked_writes(large_values, names, seconds)
     return Plan(
         nodes=nodes,
         seconds=seconds,
@@ -278,7 +276,7 @@ def thresholds(random: Random, table: Mapping[str, Threshold]) -> dict[str, floa
         name: log_uniform_int(random, low, int(high))
         if type(low) is int
         else round(log_uniform(random, low, high), 1)
-        for name, (_, low, high, _) in table.items()
+        for name, (_, low, high) in table.items()
         if random.random() < share
     }
 
