@@ -1,9 +1,87 @@
-"""Keeps the import paths of earlier releases working, as aliases of the current modules."""
+"""Keeps the names of earlier releases working: module paths, class members and parameters.
+
+All aliases are in the tables of this module. They exist only at run time, so neither the API
+reference nor a type checker offers them for new code.
+"""
+
+from __future__ import annotations
 
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
-from typing import Any
+
+# Type checkers treat this name as true. Importing `typing` would slow down the command line.
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from typing import Any, TypeVar
+
+    Class = TypeVar("Class", bound=type)
+
+RENAMED_MEMBERS: dict[str, dict[str, str]] = {
+    "Peer": {
+        "absent": "roster.absent()",
+        "awaited": "roster.awaited()",
+        "awaits_lane": "is_awaiting_lane",
+        "call_again": "retry_join",
+        "count_others": "roster.count_others()",
+        "count_states": "roster.count_states()",
+        "counts": "rate_counters",
+        "ended": "report_process_exit",
+        "failed": "roster.failed()",
+        "give_rights": "hand_off_rights",
+        "hold": "mark_app_port_owned",
+        "is_comparing": "is_range_syncing",
+        "keep": "save_record",
+        "lateness": "timer_lag_histogram",
+        "left_with_data": "roster.left_with_data()",
+        "prepare": "do_idle_work",
+        "recall": "recovered_record",
+        "recall_all": "recovered_records",
+        "refused": "report_port_unreachable",
+        "round_trips": "rtt_histogram",
+        "running": "roster.running()",
+        "saved": "confirm_persisted",
+        "sharded": "shard_coordinator",
+        "shards": "rebalancer",
+        "shares": "exact_limits",
+        "silent": "unresponsive_addresses",
+        "solicit": "request_acks",
+        "take_rights": "take_orphaned_rights",
+        "takes_rights": "is_recovering_rights",
+        "unopened": "decrypt_failures",
+        "unreached": "failed_probes",
+        "verify": "start_range_sync",
+        "whole_state": "begin_restore",
+        "why": "suspicions",
+    },
+    "Persist": {"tells": "needs_confirmation"},
+}
+"""For each class with `with_old_names`, the current name of each renamed member. A target with
+parentheses is a method without parameters that has moved to one of the object's attributes.
+"""
+
+RENAMED_PARAMETERS: dict[str, dict[str, str | None]] = {
+    "Peer.__init__": {
+        "common_ports": "well_known_ports",
+        "former_secret": None,
+        "machine": "hostname",
+        "one_family": "single_family",
+        "spare_names": "auto_name",
+    },
+    "Peer.force_leave": {"told": "is_forwarded"},
+    "Peer.join": {"gone": "removed", "is_open": "is_resolving"},
+    "Peer.receive": {
+        "aside": "on_retry_port",
+        "defers": "defer_data",
+        "elsewhere": "on_shared_port",
+    },
+    "Peer.use_shards": {"do": "action"},
+    "Persist.__init__": {"tells": "needs_confirmation"},
+}
+"""For each method under its released name, the current name of each renamed parameter. None means
+that the argument is ignored.
+"""
 
 MOVED = {
     "coterie.node.client": "coterie.agent.client",
@@ -13,14 +91,104 @@ MOVED = {
     "coterie.node.grpc.stubs": "coterie.agent.grpc.stubs",
     "coterie.node.grpc.values": "coterie.agent.grpc.values",
 }
-"""The current path of each moved module. Importing `coterie.node` installs the finder. A link
-remains at `node/grpc/coterie.proto`, because users generate clients from that file.
+"""The current path of each moved module. Importing this module installs the finder. A link remains
+at `node/grpc/coterie.proto`, because users generate clients from that file.
 """
 
 TOP_LEVEL = ("crdt", "gossip", "node", "sim")
 """Former top-level packages. The stubs in `last_on_path/` install their finder."""
 
 LAST_ON_PATH = ("coterie", "last_on_path")
+
+
+# Class members and parameters.
+
+
+def with_old_names(cls: Class) -> Class:
+    """Add the released names in `RENAMED_MEMBERS` and `RENAMED_PARAMETERS` to the class `cls`."""
+    for old_name, target in RENAMED_MEMBERS.get(cls.__name__, {}).items():
+        setattr(cls, old_name, _alias(cls, target))
+    for path, renamed in RENAMED_PARAMETERS.items():
+        class_name, _, name = path.partition(".")
+        if class_name == cls.__name__:
+            method = vars(cls)[name]
+            if isinstance(method, classmethod | staticmethod):
+                setattr(cls, name, type(method)(_accept_old_keywords(method.__func__, renamed)))
+            else:
+                setattr(cls, name, _accept_old_keywords(method, renamed))
+    return cls
+
+
+def _alias(cls: type, target: str) -> object:
+    """Return a class attribute that forwards to the member `target` of `cls`."""
+    from functools import wraps
+    from inspect import getattr_static, isdatadescriptor, isfunction
+    from operator import attrgetter
+
+    lookup = attrgetter(target.removesuffix("()"))
+    if target.endswith("()"):
+        return lambda self: lookup(self)()
+    member = getattr_static(cls, target, property())
+    if isfunction(member):
+        # Look up the method for each call, because a subclass may override it.
+        return wraps(member)(lambda self, *args, **kwargs: lookup(self)(*args, **kwargs))
+    if isdatadescriptor(member):
+        # This is a property, a slot, or an attribute that only instances have.
+        return property(lookup, lambda self, value: setattr(self, target, value))
+    if isinstance(member, classmethod | staticmethod):
+        return member
+    return _ClassAttribute(target)
+
+
+class _ClassAttribute:
+    """Forwards to an attribute that has a default in the class, such as a constant."""
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+
+    def __get__(self, instance: object, cls: type) -> object:
+        return getattr(cls if instance is None else instance, self._target)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self._target, value)
+
+
+def _accept_old_keywords(
+    function: Callable[..., Any], renamed: Mapping[str, str | None]
+) -> Callable[..., Any]:
+    """Wrap `function` so that it also accepts the old parameter names in `renamed`."""
+    from functools import wraps
+    from inspect import Parameter, signature
+
+    old_names = frozenset(renamed)
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if kwargs and not old_names.isdisjoint(kwargs):
+            for old_name, new_name in renamed.items():
+                if old_name in kwargs:
+                    value = kwargs.pop(old_name)
+                    if new_name is not None:
+                        kwargs[new_name] = value
+        return function(*args, **kwargs)
+
+    # In the signature, a released parameter keeps its position, and its new name is a keyword.
+    parameters = dict(signature(function).parameters)
+    keywords = []
+    for old_name, new_name in renamed.items():
+        keyword = old_name
+        if new_name is not None and parameters[new_name].kind is not Parameter.KEYWORD_ONLY:
+            parameters[new_name] = parameters[new_name].replace(name=old_name)
+            keyword = new_name
+        default = None if new_name is None else parameters[new_name].default
+        default = None if default is Parameter.empty else default
+        keywords.append(Parameter(keyword, Parameter.KEYWORD_ONLY, default=default))
+    ordered = sorted([*parameters.values(), *keywords], key=lambda parameter: parameter.kind)
+    wrapper.__signature__ = signature(function).replace(parameters=ordered)  # type: ignore[attr-defined]
+    return wrapper
+
+
+# Module paths.
 
 
 class _Loader:

@@ -7,42 +7,41 @@ from typing import Literal, Protocol
 from .effects import MemberEvent
 from .member import Address, Claim
 
-ComponentName = Literal[
+WorkName = Literal[
+    "internal maps",
     "presence",
     "elections",
     "counts",
     "services",
-    "news",
+    "dissemination",
     "tags",
     "absences",
     "lanes",
     "rights",
-    "admission",
+    "readiness",
     "quorum",
     "seeds",
     "losses",
     "shards",
 ]
-"""The name of a component that can defer work to the end of the current `Peer` call."""
+"""A kind of work that a component can defer to the end of the current `Peer` call."""
 
-PendingWork = set[ComponentName]
-"""The components with deferred work. Each adds its own name, and `Peer` runs them in fixed
-order.
-"""
+PendingWork = set[WorkName]
+"""The work that has been deferred. `Components.run_pending_work` runs it in a fixed order."""
 
-MEMBER_TABLE_DEPENDENTS: frozenset[ComponentName] = frozenset(
-    {"presence", "elections", "services", "news", "tags", "shards"}
+MEMBER_TABLE_DEPENDENTS: frozenset[WorkName] = frozenset(
+    {"presence", "elections", "services", "dissemination", "tags", "shards"}
 )
-"""The components that have work to do after any change to the member table."""
+"""The work that is due after any change to the member table."""
 
 
 class PeerHooks(Protocol):
-    """Notifications that concern several components. `Peer` supplies the implementation."""
+    """Notifications that concern several components. `Components` implements them."""
 
     def on_member_event(self, event: MemberEvent) -> None:
         """Deliver a membership event to the application and to the components."""
 
-    def on_member_left(self, gone: Claim) -> None:
+    def on_member_left(self, claim: Claim) -> None:
         """Handle a member that left or was forced to leave, even if no event is emitted for it."""
 
     def on_departed_member_restarted(self, name: str) -> None:

@@ -6,36 +6,45 @@ relay. The relay keeps no state: the requester retries.
 
 from __future__ import annotations
 
+from coterie.gossip.member import Origin
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.replication.push_pull import Replication
 from coterie.gossip.wire.messages import IndirectAdmission, IndirectAdmissionRequest
 
+from .readiness import ReadinessCheck
+
 
 class AdmissionRelay:
-    """Forwards the indirect admission messages that are meant for other members."""
+    """Delivers each indirect admission message, to this member or to another member."""
 
-    def __init__(self, shared: PeerContext, replication: Replication) -> None:
+    def __init__(
+        self, shared: PeerContext, replication: Replication, readiness_check: ReadinessCheck
+    ) -> None:
         self._membership = shared.membership
         self._outbox = shared.outbox
         self._replication = replication
+        self._readiness_check = readiness_check
 
-    def forward_request(self, request: IndirectAdmissionRequest, sender: str, epoch: int) -> None:
-        """Forward `request` to its target, along with the requester's claim."""
-        requester, target = self._membership.get(sender), self._membership.get(request.target)
-        is_from_author = (sender, epoch) == (request.requester, request.requester_epoch)
+    def on_request(self, request: IndirectAdmissionRequest, origin: Origin, _: int) -> None:
+        """Deliver `request` to its target. A forwarded request includes the requester's claim."""
+        if request.target == self._membership.me.name:
+            self._readiness_check.on_indirect_request(request, origin.name)
+            return
+        requester = self._membership.get(origin.name)
+        target = self._membership.get(request.target)
+        is_from_author = (origin.name, origin.epoch) == (request.requester, request.requester_epoch)
         if is_from_author and requester is not None and target is not None:
             self._outbox.send_about(target, requester, request)
 
-    def forward_response(
-        self, response: IndirectAdmission, sender: str, epoch: int, now: int
-    ) -> None:
-        """Forward `response` to the requester, and pull any data that the response announces.
-
-        The requester cannot reach the responder, so it needs this member to have that data.
-        """
+    def on_response(self, response: IndirectAdmission, origin: Origin, now: int) -> None:
+        """Deliver `response` to the requester."""
+        if response.requester == self._membership.me.name:
+            self._readiness_check.on_indirect_admission(response, origin.name, now)
+            return
         requester = self._membership.get(response.requester)
-        is_from_author = (sender, epoch) == (response.responder, response.responder_epoch)
-        if is_from_author and requester is not None:
+        author = response.responder, response.responder_epoch
+        if (origin.name, origin.epoch) == author and requester is not None:
+            # The requester cannot reach the responder, so this member must pull the announced data.
             if response.context:
-                self._replication.receive_context(sender, epoch, response.context, now)
+                self._replication.receive_context(origin.name, origin.epoch, response.context, now)
             self._outbox.send_message(requester, response)

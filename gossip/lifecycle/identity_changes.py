@@ -35,7 +35,6 @@ class IdentityChanges:
         name: str,
         hostname: str,
         entropy: Callable[[int], bytes],
-        is_ready: Callable[[], bool],
         persistence: Persistence,
         inbox: Inbox,
         reconnect: Reconnect,
@@ -53,7 +52,7 @@ class IdentityChanges:
         self._name = name
         self._hostname = hostname
         self._entropy = entropy
-        self._is_ready = is_ready
+        self._shared = shared
         self._persistence = persistence
         self._inbox = inbox
         self._reconnect = reconnect
@@ -70,12 +69,12 @@ class IdentityChanges:
 
         `kind` is the kind of warning to emit: "renamed" or "copied".
         """
-        self._inbox.renamed()
+        self._inbox.on_renamed()
         self._persistence.rename(self._membership.me.name)
         self._quorum.on_renamed()
         # Other members may have received events under the previous name. Under the same name,
         # the events are sent again, as after any change of the epoch.
-        if has_new_name and (self._is_ready() or kind == "copied"):
+        if has_new_name and (self._shared.readiness.ready or kind == "copied"):
             self._broadcasts.on_renamed(now)
         self._readiness_check.renamed(now)
 
@@ -89,7 +88,7 @@ class IdentityChanges:
         membership = self._membership
         previous = membership.me
         left = membership.identity.signed(previous._replace(state=State.LEFT))
-        if self._is_ready():
+        if self._shared.readiness.ready:
             self._rights.give_back(original)
         identity = Identity(self._persistence.reset_identity(self._entropy))
         base_name = self._name if self._name != original.name else self._hostname

@@ -61,4 +61,4 @@ class Dissemination:
             self._urgent_rounds -= 1
             self._timers.set("gossip", now + URGENT_INTERVAL_NS, self._gossip)
         # Have `schedule` set up a periodic round for the remaining rumors.
-        self._work.add("news")
+        self._work.add("dissemination")

@@ -40,7 +40,7 @@ class Rumors:
         """Queue `claim`, replacing all previous rumors about member `name`."""
         self.drop(name)
         self._enqueue(0, name, "", claim)
-        self._work.add("news")
+        self._work.add("dissemination")
 
     def drop(self, name: str) -> None:
         """Remove all rumors about member `name`."""
@@ -55,7 +55,7 @@ class Rumors:
         if key is not None:
             del self.waiting[key]
         self._enqueue(0, name, accuser, claim)
-        self._work.add("news")
+        self._work.add("dissemination")
 
     def take(self, capacity: int, limit: int) -> list[bytes]:
         """Return claims of up to `capacity` bytes in total, and count them as transmitted.
