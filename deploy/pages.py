@@ -13,7 +13,6 @@ from markdown import Extension, Markdown
 from markdown.preprocessors import Preprocessor
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
-from pygments.formatters import HtmlFormatter
 
 ROOT = Path(__file__).parent.parent
 FILES = ["*.md", "docs/**/*", "examples/**/*", "deploy/**/*", "Dockerfile"]
@@ -85,11 +84,10 @@ INTERNAL_MEMBERS = {
 """Methods to hide in one class only. The filters in mkdocs.yml apply to all classes."""
 
 STYLE = """
-.wy-nav-content { max-width: 1100px }
-.rst-content pre { border: 0 !important; padding: 0 !important }
-.rst-content td, .wy-menu-vertical p.caption { white-space: normal !important; height: auto }
+.md-grid { max-width: 72rem }
+.md-typeset img { background: white }
 """
-"""Fits 100 columns of code, removes the double border of code blocks, and wraps table cells."""
+"""Fits 100 columns of code, and keeps the figures readable in the dark color scheme."""
 
 
 class Examples(Extension, Preprocessor):
@@ -126,8 +124,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     check_api_coverage()
     for topic in API_TOPICS:
         site.append(File.generated(config, api_path(topic), content=api_page(topic)))
-    colors = HtmlFormatter().get_style_defs(".highlight")
-    site.append(File.generated(config, "style.css", content=colors + STYLE))
+    site.append(File.generated(config, "style.css", content=STYLE))
     config.nav = navigation()
     return site
 
