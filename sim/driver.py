@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import NamedTuple
 
 from coterie.crdt import CrdtError
 from coterie.crdt.shard import Shard
@@ -31,10 +32,10 @@ from coterie.gossip.effects import Trouble
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.sim.environment.disk import DiskFault
 from coterie.sim.environment.event_queue import SECOND, EventQueue, nanoseconds
-from coterie.sim.environment.host import Host, rejoin_targets
+from coterie.sim.environment.host import Host, InboxEntry, rejoin_targets
 from coterie.sim.environment.network import ICMP_QUOTED_BYTES, Faults, Network
 from coterie.sim.environment.random_streams import derive_bytes
-from coterie.sim.environment.trace import NO_INDEX, Kind, Trace
+from coterie.sim.environment.trace import NO_INDEX, Kind, Trace, member_event_payload
 from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import SimError
 from coterie.sim.invariants import MAX_WAKEUPS_PER_INSTANT, Checkers
@@ -48,11 +49,27 @@ NAT_PORT = 1024
 DELIVER, WAKE = Kind.DELIVER, Kind.WAKE
 """Aliases for the most frequent kinds. On Python 3.11, an enum lookup costs more than a call."""
 
-MAX_CALM_DELAY_NS = SECOND // 20
+MAX_FAULT_FREE_DELAY_NS = SECOND // 20
 """The maximum latency of a fault-free network. Members may mistake higher latency for loss."""
+
+MAX_WAKEUPS_PER_MS = 50 * MAX_WAKEUPS_PER_INSTANT
 
 RECOVERY_PROBE_INTERVALS = 5
 """The number of probe intervals after a fault until the cluster counts as undisturbed again."""
+
+
+class LatestErasure(NamedTuple):
+    """An erasure of one `key` of a value, or of the whole value if `key` is None."""
+
+    barrier_dot: tuple[str, int]
+    key: str | None
+
+
+class QueryBehavior(NamedTuple):
+    """How the simulated applications respond to a query."""
+
+    delay_ns: int = 0
+    declines: bool = False
 
 
 class Driver:
@@ -77,7 +94,7 @@ class Driver:
         self._cause = NO_INDEX
         self.events: list[tuple[float, str, MemberEvent]] = []
         self.messages = 0
-        self.calm = not faults.chancy and nanoseconds(faults.delay, "delay") <= MAX_CALM_DELAY_NS
+        self.calm = _is_reliable(faults)
         """Whether the run has been free of faults so far. Some invariants hold only then."""
         self.last_fault_at = 0
         self.hosts = [Host(index, seed, self.queue, timing) for index in range(nodes)]
@@ -89,17 +106,14 @@ class Driver:
         self.names = {host.name for host in self.hosts}
         self.expelled: set[str] = set()
         """The nodes that an operator has expelled, on any side of a partition."""
-        self.erasures: dict[str, tuple[tuple[str, int], str | None]] = {}
-        """The dot that marks the latest erasure of each name, and the erased key."""
+        self.erasures: dict[str, LatestErasure] = {}
+        """The latest erasure of each name."""
         self.shard_snapshots: dict[int, Shard] = {}
         """The latest snapshot that a plan step has taken of each shard."""
         self.wiretap = Wiretap(self._secret)
         """Decrypts the datagrams in the log."""
-        self.query_behaviors: dict[tuple[str, int], tuple[int, bool]] = {}
-        """How simulated applications respond to each query.
-
-        Maps (requester, query number) to (response delay in nanoseconds, whether to decline).
-        """
+        self.query_behaviors: dict[tuple[str, int], QueryBehavior] = {}
+        """The behavior for each query, by requester and query number."""
 
     def boot(self) -> None:
         """Start the first process on every host that does not start late. All join through n0."""
@@ -119,16 +133,19 @@ class Driver:
         """
         if self.network.intact or self.expelled:
             return self._secret
-        boots = self.checkers.exemptions.boots.values()
-        rings = [boot.peer.keys.ring for boot in boots]
+        rings = [process.peer.keys.ring for process in self.checkers.exemptions.boots.values()]
         valid = [*max(rings, key=lambda ring: ring.order).secrets] if rings else []
         return self._secret if self._secret in valid or not valid else valid[0]
 
-    def secret_of(self, text: str) -> bytes:
-        """Return the secret that `text` names in a plan. "first" names the initial secret."""
-        return (
-            self._secret if text == INITIAL_SECRET_NAME else derive_bytes(self.seed, "secret", text)
-        )
+    def secret_of(self, name: str) -> bytes:
+        """Return the secret that a plan calls `name`."""
+        if name == INITIAL_SECRET_NAME:
+            return self._secret
+        return derive_bytes(self.seed, "secret", name)
+
+    def _record(self, kind: Kind, host: Host, payload: bytes = b"", peer: int = NO_INDEX) -> int:
+        """Record an event that the current event has caused, and return its log index."""
+        return self.trace.record(self.queue.now, kind, host.index, peer, payload, self._cause)
 
     # Processes.
 
@@ -146,9 +163,10 @@ class Driver:
             return
         while host.inbox:
             datagram, source, self._cause = host.inbox.popleft()
-            self._receive(host, datagram, source, merges=False)
+            self._receive(host, datagram, source, processes_backlog=False)
         if host.peer is not None and host.peer.has_backlog:
-            clock, host.in_step = host.clocks.monotonic(), True
+            clock = host.clocks.monotonic()
+            host.in_step = True
             host.peer.process_backlog(clock)
             self.perform(host, host.peer, clock)
         self.set_timer(host)
@@ -159,7 +177,7 @@ class Driver:
             peer = host.boot(self.seed, self._configured_secret(), self.queue.now)
             peer.on_write = partial(self._on_write, host, peer)
             peer.store.refusal = lambda _: _exited_error(host)
-            peer.quotas.expect([each.name for each in self.hosts])
+            peer.quotas.expect([other.name for other in self.hosts])
             self.checkers.on_start(host, peer, self.queue.now)
             peer.start(host.clocks.monotonic(), join, has_fixed_port=host.boots > 1)
         except CrdtError as error:
@@ -171,10 +189,7 @@ class Driver:
         """Stop a process without a graceful leave, as when a real node exits with an error."""
         self.calm = False
         self.last_fault_at = self.queue.now
-        payload = reason.encode()
-        self._cause = self.trace.record(
-            self.queue.now, kind, host.index, payload=payload, cause=self._cause
-        )
+        self._cause = self._record(kind, host, reason.encode())
         self.fault_counts[kind.name.lower()] += 1
         self.checkers.on_exit(host, self.network, self.queue.now)
         host.reset_process_state()
@@ -193,35 +208,32 @@ class Driver:
         self, host: Host, datagram: bytes, sender: Host, source: Address, cause: int
     ) -> None:
         """Deliver a datagram to a host, and to its process if there is one."""
-        kind, is_busy = DELIVER, host.is_busy
+        kind = DELIVER
         if host.peer is None:
             kind = Kind.REFUSE if host.powered else Kind.VANISH
-        elif is_busy and host.is_full:
+        elif host.is_full:
             kind = Kind.VANISH
             self.fault_counts["inbox full"] += 1
         self._cause = self.trace.record(
             self.queue.now, kind, host.index, sender.index, datagram, cause
         )
         if kind is DELIVER:
-            (self._enqueue if is_busy else self._receive)(host, datagram, source)
+            self._deliver(host, datagram, source)
         elif kind is Kind.REFUSE:
             self._send_icmp_error(host, datagram, source)
 
     def _replay(
         self, sender: Host, host: Host, datagram: bytes, source: Address, cause: int
     ) -> None:
-        """Deliver a replayed datagram with a spoofed source.
-
-        A replay never causes an ICMP error.
-        """
-        if host.peer is not None and self.network.admit_replay(
-            sender.index, host.index, self.queue.now
-        ):
+        """Deliver a replayed datagram with a spoofed source. It never causes an ICMP error."""
+        now = self.queue.now
+        if host.peer is not None and self.network.admit_replay(sender.index, host.index, now):
             self._arrive(host, datagram, sender, source, cause)
 
     def _send_icmp_error(self, host: Host, datagram: bytes, source: Address) -> None:
         """Send ICMP port unreachable to `source`, if that address still belongs to a host."""
-        now, sender = self.queue.now, self._hosts_by_address.get(source)
+        now = self.queue.now
+        sender = self._hosts_by_address.get(source)
         delay = None if sender is None else self.network.icmp_delay(host.index, sender.index, now)
         if delay is not None:
             quoted = datagram[:ICMP_QUOTED_BYTES]
@@ -230,33 +242,36 @@ class Driver:
     def _on_icmp_error(self, host: Host, quoted: bytes, unreachable: Host, cause: int) -> None:
         """Deliver an ICMP error to the host's current process, which may not be the sender."""
         if host.peer is not None and not host.is_full:
-            now = self.queue.now
             self._cause = self.trace.record(
-                now, Kind.BOUNCE, host.index, unreachable.index, quoted, cause
+                self.queue.now, Kind.BOUNCE, host.index, unreachable.index, quoted, cause
             )
-            (self._enqueue if host.is_busy else self._receive)(host, quoted, None)
+            self._deliver(host, quoted, None)
 
-    def _enqueue(self, host: Host, datagram: bytes, source: Address | None) -> None:
-        """Buffer a datagram while the process is busy or paused."""
-        host.inbox.append((datagram, source, self._cause))
-        self._schedule_next_event(host)
+    def _deliver(self, host: Host, datagram: bytes, source: Address | None) -> None:
+        """Pass a datagram to the process, or buffer it while the process is busy or paused."""
+        if host.is_busy:
+            host.inbox.append(InboxEntry(datagram, source, self._cause))
+            self._schedule_next_event(host)
+        else:
+            self._receive(host, datagram, source)
 
     def _receive(
-        self, host: Host, datagram: bytes, source: Address | None, *, merges: bool = True
+        self, host: Host, datagram: bytes, source: Address | None, *, processes_backlog: bool = True
     ) -> None:
         """Pass a datagram to the process.
 
-        Without `source`, pass it as the quote in an ICMP error. Unless `merges` is true, its data
-        may stay in the backlog of the process.
+        Without `source`, the datagram is the quote in an ICMP error. If `processes_backlog` is
+        false, the caller must process the backlog later.
         """
         peer = host.peer
         assert peer is not None
         clock = host.clocks.monotonic()
-        self.checkers.suspicions.is_timer_step, host.in_step = False, True
+        self.checkers.suspicions.is_timer_step = False
+        host.in_step = True
         if source is None:
             peer.refused(datagram, clock)
         elif self.network.intact:
-            if peer.receive(datagram, source, clock, defers=True) and merges:
+            if peer.receive(datagram, source, clock, defers=True) and processes_backlog:
                 peer.process_backlog(clock)
         else:
             before = self.checkers.replays.before(peer, datagram)
@@ -321,15 +336,15 @@ class Driver:
 
     def _wake_peer(self, host: Host, peer: Peer) -> None:
         now = self.queue.now
-        host.wakes = (now, host.wakes[1] + 1) if host.wakes[0] == now else (now, 1)
-        millisecond, count = host.recent_wakes
-        host.recent_wakes = now // 10**6, count + 1 if millisecond == now // 10**6 else 1
+        wakes_this_instant = host.wakes_per_instant.count(now)
         # The limit per millisecond catches a timer that keeps rescheduling itself 1 ns ahead.
-        if host.wakes[1] > MAX_WAKEUPS_PER_INSTANT or count > 50 * MAX_WAKEUPS_PER_INSTANT:
+        earlier_wakes = host.wakes_per_millisecond.count(now // 10**6) - 1
+        if wakes_this_instant > MAX_WAKEUPS_PER_INSTANT or earlier_wakes > MAX_WAKEUPS_PER_MS:
             self.checkers.on_livelock(host, now)
         self._cause = self.trace.record(now, WAKE, host.index)
         clock = host.clocks.monotonic()
-        self.checkers.suspicions.is_timer_step = host.in_step = True
+        self.checkers.suspicions.is_timer_step = True
+        host.in_step = True
         peer.wake(clock)
         self.perform(host, peer, clock)
 
@@ -348,48 +363,41 @@ class Driver:
             if isinstance(effect, QuorumChanged | Trouble):
                 continue  # These are only advisory, and no real application runs here.
             try:
-                self._perform_one(host, effect)
+                self._perform_effect(host, effect)
             except DiskFault as fault:
                 disk_error = disk_error or str(fault)
         # The datagrams are already in flight, because a node does not wait for the disk to send.
         if disk_error:
             self._abort_process(host, Kind.HALT, disk_error)
         elif not host.running and peer.phase == "left":
-            self.trace.record(self.queue.now, Kind.LEFT, host.index, cause=self._cause)
+            self._record(Kind.LEFT, host)
             self.checkers.on_exit(host, self.network, self.queue.now)
             host.reset_process_state()
             host.departed = True
         else:
             self.set_timer(host)
 
-    def _perform_one(self, host: Host, effect: Persist | MemberEvent | UserEffect) -> None:
+    def _perform_effect(self, host: Host, effect: Persist | MemberEvent | UserEffect) -> None:
         now = self.queue.now
         if isinstance(effect, Persist):
-            payload = repr(effect.records).encode()
-            self.trace.record(now, Kind.PERSIST, host.index, payload=payload, cause=self._cause)
+            self._record(Kind.PERSIST, host, repr(effect.records).encode())
             host.disk.write(effect.records, now)
             if effect.tells:
                 self.queue.put(now, self._on_saved, host, host.peer)
-        elif not isinstance(effect, MemberEvent):
-            payload = repr(effect).encode()
-            self.trace.record(now, Kind.HEAR, host.index, payload=payload, cause=self._cause)
+        elif isinstance(effect, MemberEvent):
+            self._record(Kind.MEMBER, host, member_event_payload(effect))
+            self.events.append((now / SECOND, host.name, effect))
+            self.checkers.on_member_event(host, effect, now, calm=self.calm)
+        else:
+            self._record(Kind.HEAR, host, repr(effect).encode())
             host.received.append(effect)
             self.checkers.on_user_effect(host, effect, now, calm=self.calm)
             if isinstance(effect, QueryAsked) and host.peer is not None:
-                response_delay, _ = self.query_behaviors.get(
-                    (effect.id.asker, effect.id.number), (0, False)
-                )
-                self.queue.put(
-                    now + response_delay, self._respond_to_query, host, host.peer, effect
-                )
-        else:
-            member = effect.member
-            summary = f"{type(effect).__name__} {member.name} {member.state} {member.incarnation}"
-            self.trace.record(
-                now, Kind.MEMBER, host.index, payload=summary.encode(), cause=self._cause
-            )
-            self.events.append((now / SECOND, host.name, effect))
-            self.checkers.on_member_event(host, effect, now, calm=self.calm)
+                due = now + self._behavior_for(effect).delay_ns
+                self.queue.put(due, self._respond_to_query, host, host.peer, effect)
+
+    def _behavior_for(self, query: QueryAsked) -> QueryBehavior:
+        return self.query_behaviors.get((query.id.asker, query.id.number), QueryBehavior())
 
     def _on_saved(self, host: Host, peer: Peer) -> None:
         """Notify a process that its records are on disk, unless the process has exited."""
@@ -406,8 +414,7 @@ class Driver:
             return
         clock = host.clocks.monotonic()
         self.record_action(host, repr(query.id))
-        _, declines = self.query_behaviors.get((query.id.asker, query.id.number), (0, False))
-        if declines:
+        if self._behavior_for(query).declines:
             peer.decline(query.id, clock)
         else:
             # Each response in a run is unique, so that the checker can identify it.
@@ -420,29 +427,21 @@ class Driver:
         self.messages += 1
         now = self.queue.now
         if self.trace.log is not None:
-            self.wiretap.sent(host.process, datagram)
+            self.wiretap.on_sent(host.process, datagram)
         self.checkers.encryption.on_send(host, datagram, now, calm=self.calm)
         target = self._hosts_by_address.get(address)
         if target is None:
-            self.trace.record(now, Kind.LOSE, host.index, NO_INDEX, datagram, self._cause)
+            self._record(Kind.LOSE, host, datagram)
             return
         arrivals = self.network.carry(host.index, target.index, datagram, now)
         if not self.network.intact:
             self._maybe_schedule_replay(host, target, datagram, now)
         if not arrivals:
-            lost = self.trace.record(
-                now, Kind.LOSE, host.index, target.index, datagram, self._cause
-            )
+            loss = self._record(Kind.LOSE, host, datagram, target.index)
             icmp_delay = self.network.firewall_icmp_delay(host.index, target.index, now)
             if icmp_delay is not None:
-                self.queue.put(
-                    now + icmp_delay,
-                    self._on_icmp_error,
-                    host,
-                    datagram[:ICMP_QUOTED_BYTES],
-                    target,
-                    lost,
-                )
+                quoted = datagram[:ICMP_QUOTED_BYTES]
+                self.queue.put(now + icmp_delay, self._on_icmp_error, host, quoted, target, loss)
         for delay, contents, is_altered in arrivals:
             if is_altered:
                 self.checkers.encryption.on_modified(contents)
@@ -454,18 +453,11 @@ class Driver:
         """Apply the `replay` fault, in which an attacker records a datagram and resends it."""
         replay = self.network.draw_replay(host.index, target.index)
         if replay is not None:
-            delay, index = replay
             self.checkers.replays.on_recorded(host.process, datagram)
-            recipient = self.hosts[index]
-            self.queue.put(
-                now + delay,
-                self._replay,
-                host,
-                recipient,
-                datagram,
-                host.source_address,
-                self._cause,
-            )
+            due = now + replay.delay
+            recipient = self.hosts[replay.recipient]
+            source = host.source_address
+            self.queue.put(due, self._replay, host, recipient, datagram, source, self._cause)
 
     def set_timer(self, host: Host) -> None:
         """Schedule the timer of a process, if its deadline is earlier than the scheduled timer.
@@ -494,16 +486,18 @@ class Driver:
         if host.source_address != host.address:
             del self._hosts_by_address[host.source_address]
         number = len(self._nat_addresses) + 1
-        host.source_address = Address(
-            f"100.{64 + (number >> 16)}.{number >> 8 & 255}.{number & 255}", NAT_PORT
-        )
-        self._hosts_by_address[host.source_address] = self._nat_addresses[host.source_address] = (
-            host
-        )
+        ip = f"100.{64 + (number >> 16)}.{number >> 8 & 255}.{number & 255}"
+        self.set_source_address(host, Address(ip, NAT_PORT))
         if forwarded:
             self._hosts_by_address[host.address] = host
         else:
             self._hosts_by_address.pop(host.address, None)
+
+    def set_source_address(self, host: Host, address: Address) -> None:
+        """Make `host` send from `address`, and receive the replies."""
+        host.source_address = address
+        self._hosts_by_address[address] = host
+        self._nat_addresses[address] = host
 
     def forward_all(self) -> None:
         """Make every address that a host has ever had reachable again.
@@ -535,21 +529,13 @@ class Driver:
     @property
     def is_undisturbed(self) -> bool:
         """Whether no fault is active and none has occurred for `RECOVERY_PROBE_INTERVALS`."""
-        network, now = self.network, self.queue.now
-        is_network_ok = not (network.cuts or network.faults.chancy or network.faults.silent)
-        is_latency_ok = nanoseconds(network.faults.delay, "delay") <= MAX_CALM_DELAY_NS
-        are_hosts_ok = not any(h.paused or h.service_time_ns or h.clocks.drifts for h in self.hosts)
-        has_recovered = (
-            now - self.last_fault_at
-            > RECOVERY_PROBE_INTERVALS * self.hosts[0].timing.probe_interval
-        )
-        return (
-            is_network_ok
-            and is_latency_ok
-            and are_hosts_ok
-            and has_recovered
-            and not network.has_link_overrides
-        )
+        network = self.network
+        if network.cuts or network.has_link_overrides or network.faults.silent:
+            return False
+        if any(host.paused or host.service_time_ns or host.clocks.drifts for host in self.hosts):
+            return False
+        recovery_ns = RECOVERY_PROBE_INTERVALS * self.hosts[0].timing.probe_interval
+        return _is_reliable(network.faults) and self.queue.now - self.last_fault_at > recovery_ns
 
     # Application and operator actions.
 
@@ -558,6 +544,10 @@ class Driver:
         now = self.queue.now
         self._cause = self.trace.record(now, kind, host.index, payload=description.encode())
         self.checkers.encryption.last_activity = now
+
+
+def _is_reliable(faults: Faults) -> bool:
+    return not faults.chancy and nanoseconds(faults.delay, "delay") <= MAX_FAULT_FREE_DELAY_NS
 
 
 def _exited_error(host: Host) -> SimError:

@@ -90,18 +90,18 @@ def stop_garbling(peer: Peer) -> None:
 
 def _mutated(frame: bytes, random: Random) -> bytes:
     """Return `frame` with one value replaced, or with one byte of a value changed."""
-    fields = parent = msgpack.unpackb(frame, strict_map_key=False)
+    frame_fields = parent = msgpack.unpackb(frame, strict_map_key=False)
     index = random.randrange(len(parent))
     while type(parent[index]) is list and parent[index] and random.random() < 0.8:
         parent = parent[index]
         index = random.randrange(len(parent))
     value = parent[index]
     if type(value) is bytes and value and random.random() < 0.7:
-        at = random.randrange(len(value))
-        parent[index] = value[:at] + random.randbytes(1) + value[at + 1 :]
+        offset = random.randrange(len(value))
+        parent[index] = value[:offset] + random.randbytes(1) + value[offset + 1 :]
     else:
         parent[index] = random.choice(WRONG_VALUES)
-    mutated: bytes = msgpack.packb(fields)
+    mutated: bytes = msgpack.packb(frame_fields)
     return mutated
 
 

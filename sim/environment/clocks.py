@@ -27,14 +27,14 @@ class Clocks:
         # drift is already included in the offsets.
         self._monotonic_offset = uptime
         self._wall_offset = WALL_CLOCK_START_NS
-        self._drift = 0  # Nanoseconds gained per second.
+        self._rate = 0  # Nanoseconds gained per second.
         self._drift_since = 0
-        self._drifted = 0
+        self._earlier_drift = 0
 
     @property
     def drifts(self) -> bool:
         """Whether the clocks run faster or slower than virtual time."""
-        return self._drift != 0
+        return self._rate != 0
 
     @property
     def elapsed(self) -> int:
@@ -44,27 +44,29 @@ class Clocks:
     @property
     def error(self) -> int:
         """The offset of the wall clock from the true time. Positive if the clock is ahead."""
-        return self._wall_offset - WALL_CLOCK_START_NS + (self._drift and self._gain())
+        return self._wall_offset - WALL_CLOCK_START_NS + self._gain()
 
     @property
     def drifted(self) -> int:
         """The cumulative drift. Time gained and time lost both add to the total."""
-        return self._drifted + abs(self._gain())
+        return self._earlier_drift + abs(self._gain())
 
     def monotonic(self) -> int:
         """Return the monotonic time. Readings from different hosts are not comparable."""
-        return self._queue.now + self._monotonic_offset + (self._drift and self._gain())
+        # This is a hot path, so skip the call for a clock without drift.
+        return self._queue.now + self._monotonic_offset + (self._rate and self._gain())
 
     def wall(self) -> int:
         """Return the wall-clock time on this host."""
-        return self._queue.now + self._wall_offset + (self._drift and self._gain())
+        return self._queue.now + self._wall_offset + (self._rate and self._gain())
 
     def virtual(self, monotonic: int) -> int:
         """Return the earliest virtual time at which the monotonic clock reaches `monotonic`."""
-        if not self._drift:
+        if not self._rate:
             return monotonic - self._monotonic_offset
         remaining = monotonic - self._monotonic_offset - self._drift_since
-        return self._drift_since - (-remaining * BILLION // (BILLION + self._drift))
+        # Negating the quotient of a negated number rounds up.
+        return self._drift_since - (-remaining * BILLION // (BILLION + self._rate))
 
     def set_wall(self, ahead: int) -> None:
         """Set the wall clock `ahead` nanoseconds ahead of the true time."""
@@ -72,11 +74,11 @@ class Clocks:
 
     def set_drift(self, drift: int) -> None:
         """Make both clocks gain `drift` nanoseconds per second from now on."""
-        self._drifted = self.drifted
+        self._earlier_drift = self.drifted
         self._monotonic_offset += self._gain()
         self._wall_offset += self._gain()
         self._drift_since = self._queue.now
-        self._drift = drift
+        self._rate = drift
 
     def jump(self, by: int, *, monotonic: bool) -> None:
         """Add `by` to the wall clock. With `monotonic`, advance both clocks, as a suspend does."""
@@ -86,7 +88,8 @@ class Clocks:
             self._monotonic_offset += by
 
     def _gain(self) -> int:
-        return (self._queue.now - self._drift_since) * self._drift // BILLION
+        """Return the nanoseconds gained since the rate last changed."""
+        return (self._queue.now - self._drift_since) * self._rate // BILLION
 
 
 def drift(seconds_per_second: object) -> int:

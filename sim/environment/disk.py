@@ -15,6 +15,7 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from random import Random
+from typing import NamedTuple
 
 from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.faults import check_non_negative, check_probability
@@ -32,6 +33,13 @@ Records = tuple[tuple[bytes, bytes | None], ...]
 """The (key, value) pairs of a transaction. A value of None deletes the key."""
 
 
+class Transaction(NamedTuple):
+    """A write that is waiting to be synced."""
+
+    written_at: int
+    records: Records
+
+
 class DiskFault(Exception):  # noqa: N818  # An injected fault, not an error of the caller.
     """A transaction could not be saved, so the process must stop. The message gives the reason."""
 
@@ -47,9 +55,7 @@ class Health:
     transactions. Lower on a disk that writes back early.
     """
     error: float = 0.0
-    """The probability that a sync fails, which loses the new transaction and all unsynced
-    writes.
-    """
+    """The probability that a sync fails, which loses all unsynced transactions."""
     capacity: float = 0.0
     """The maximum total size of keys and values, in bytes. Zero means unlimited."""
 
@@ -79,7 +85,7 @@ class Disk:
         self._name = name
         self._draw_counts: Counter[str] = Counter()
         self._synced: dict[bytes, bytes] = {}
-        self._unsynced: deque[tuple[int, Records]] = deque()
+        self._unsynced: deque[Transaction] = deque()
         self.identity = object()
         """Identifies the data directory. Copies of a directory have the same identity."""
         self.is_copy = False
@@ -95,37 +101,32 @@ class Disk:
     def flush(self) -> None:
         """Sync all transactions, as when a process waits for the disk."""
         while self._unsynced:
-            _apply(self._unsynced.popleft()[1], self._synced)
+            self._sync_oldest()
 
     def write(self, records: Records, now: int) -> None:
         """Write a transaction. Raise `DiskFault` if the disk is full or the sync fails."""
         self._sync(now)
         health = self.health
-        if health.capacity and self._size(records) > health.capacity:
+        if health.capacity and self._size_after(records) > health.capacity:
             raise DiskFault("the disk is full")
         if health.error and self._next_stream("sync").random() < health.error:
             # After a failed fsync, the kernel marks the dirty pages as clean and discards them.
             self._unsynced.clear()
             raise DiskFault("the disk does not sync")
-        self._unsynced.append((now, records))
+        self._unsynced.append(Transaction(now, records))
 
     def read(self, now: int) -> dict[bytes, bytes]:
         """Return a copy of the records that a process starting now would find, sorted by key."""
         self._sync(now)
-        records = dict(self._synced)
-        for _, transaction in self._unsynced:
-            _apply(transaction, records)
-        return dict(sorted(records.items()))
+        return dict(sorted(self._all_records().items()))
 
     def lose_power(self, now: int) -> int:
         """Discard the first torn transaction and all later writes. Return the number discarded."""
         self._sync(now)
-        kept, random = 0, self._next_stream("tear")
-        while kept < len(self._unsynced) and random.random() >= self.health.torn:
-            kept += 1
-        for _, transaction in list(self._unsynced)[:kept]:
-            _apply(transaction, self._synced)
-        lost = len(self._unsynced) - kept
+        random = self._next_stream("tear")
+        while self._unsynced and random.random() >= self.health.torn:
+            self._sync_oldest()
+        lost = len(self._unsynced)
         self._unsynced.clear()
         return lost
 
@@ -133,13 +134,17 @@ class Disk:
         """Replace the disk with an empty disk."""
         self._synced.clear()
         self._unsynced.clear()
-        self.identity, self.is_copy, self.is_damaged = object(), False, False
+        self.identity = object()
+        self.is_copy = False
+        self.is_damaged = False
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replace the contents of the disk with `snapshot`."""
         self.wipe()
         self._synced.update(snapshot.records)
-        self.identity, self.is_copy, self.is_damaged = snapshot.identity, True, snapshot.is_damaged
+        self.identity = snapshot.identity
+        self.is_copy = True
+        self.is_damaged = snapshot.is_damaged
 
     def rot(self, records: int, now: int) -> list[bytes]:
         """Flip one bit in each of up to `records` synced values, and return their keys."""
@@ -162,22 +167,24 @@ class Disk:
 
     def _sync(self, now: int) -> None:
         """Sync the transactions that are old enough."""
-        if not self._unsynced:
-            return
-        until = now - round(self.health.sync * SECOND)
-        while self._unsynced and self._unsynced[0][0] <= until:
-            _apply(self._unsynced.popleft()[1], self._synced)
+        cutoff = now - round(self.health.sync * SECOND)
+        while self._unsynced and self._unsynced[0].written_at <= cutoff:
+            self._sync_oldest()
 
-    def _size(self, records: Records) -> int:
-        """Return the bytes in use after writing `records`.
+    def _sync_oldest(self) -> None:
+        _apply(self._unsynced.popleft().records, self._synced)
 
-        This is O(n), so it is called only for a disk with limited capacity.
-        """
-        after = dict(self._synced)
-        for _, transaction in self._unsynced:
-            _apply(transaction, after)
-        _apply(records, after)
-        return sum(len(key) + len(value) for key, value in after.items())
+    def _all_records(self) -> dict[bytes, bytes]:
+        records = dict(self._synced)
+        for transaction in self._unsynced:
+            _apply(transaction.records, records)
+        return records
+
+    def _size_after(self, changes: Records) -> int:
+        """Return the bytes in use after writing `changes`. This is O(n)."""
+        records = self._all_records()
+        _apply(changes, records)
+        return sum(len(key) + len(value) for key, value in records.items())
 
 
 def check_record_count(records: object) -> int:
@@ -187,8 +194,8 @@ def check_record_count(records: object) -> int:
     return records
 
 
-def _apply(transaction: Records, records: dict[bytes, bytes]) -> None:
-    for key, value in transaction:
+def _apply(changes: Records, records: dict[bytes, bytes]) -> None:
+    for key, value in changes:
         if value is None:
             records.pop(key, None)
         else:

@@ -56,45 +56,47 @@ class Arrival(NamedTuple):
     delay: int
     datagram: bytes
     is_altered: bool = False
-    """Whether no member sent these bytes. False for a crosswired datagram that is otherwise
-    intact.
-    """
+    """Whether no member sent these bytes. Crosswiring alone does not alter a datagram."""
+
+
+class Replay(NamedTuple):
+    """An attacker's replay of a datagram: the delay in nanoseconds, and the host index."""
+
+    delay: int
+    recipient: int
 
 
 class FaultDraw(NamedTuple):
-    """The 64-bit random numbers that decide loss, corruption, reordering and duplication.
+    """The 64-bit random numbers for the basic faults. The field order must not change."""
 
-    The fields must not change. See the module docstring.
-    """
-
-    lost: int
-    bent: int
-    bend: int
-    held: int
-    hold: int
-    twice: int
-    again: int
+    loss: int
+    corrupt: int
+    corruption_seed: int
+    reorder: int
+    reorder_delay: int
+    duplicate: int
+    duplicate_delay: int
 
 
 class ExtraFaultDraw(NamedTuple):
-    """The 32-bit random numbers for the remaining datagram faults. The fields must not change."""
+    """The 32-bit random numbers for the remaining faults. The field order must not change."""
 
-    unsent: int
+    send_error: int
     burst: int
-    flipped: int
-    truncated: int
-    crossed: int
-    bend: int
+    flip: int
+    truncate: int
+    crosswire: int
+    corruption_seed: int
     jitter: int
     tail: int
     slow: int
 
 
 class IcmpDraw(NamedTuple):
-    """The 32-bit random numbers for an ICMP error. The fields must not change."""
+    """The 32-bit random numbers for an ICMP error. The field order must not change."""
 
     silent: int
-    lost: int
+    loss: int
     jitter: int
     tail: int
     slow: int
@@ -108,7 +110,7 @@ _make_extra_draw: Callable[[tuple[int, ...]], ExtraFaultDraw] = partial(
 )
 
 _DRAW_FORMAT, _EXTRA_FORMAT, _ICMP_FORMAT = Struct("<7Q"), Struct("<9I"), Struct("<5I")
-_REPLAY_FORMAT = Struct("<4I")
+_REBIND_FORMAT, _REPLAY_FORMAT = Struct("<Q"), Struct("<4I")
 _RANGE_64, _RANGE_32 = float(1 << 64), float(1 << 32)
 _ZERO_DRAW, _ZERO_EXTRA_DRAW = FaultDraw(*[0] * 7), ExtraFaultDraw(*[0] * 9)
 
@@ -135,35 +137,33 @@ class Link:
         corruption = (faults.flip, faults.truncate, faults.crosswire)
         extra_delay = (faults.jitter, faults.tail, faults.slow)
         self._needs_extra_draw = any((faults.send_error, faults.burst, *corruption, *extra_delay))
-        self._can_alter = faults.bending
+        self._can_corrupt = faults.bending
 
     def skip(self) -> None:
         """Count a datagram whose outcome was decided elsewhere, by a cut or a `fate` step."""
         if self.faults.burst:
-            self._update_burst(self._draw()[1])
+            _, extra = self._draw()
+            self._update_burst(extra)
         else:
             self._datagram_count += 1
 
     def draw_rebind(self) -> bool:
         """Return whether the sender's NAT mapping changes just before the next datagram."""
-        drawn = derive_bytes(self._seed, "nat", *self._direction, self._datagram_count, size=8)
-        return int.from_bytes(drawn, "little") < self.faults.rebind * _RANGE_64
+        (rebind,) = self._unpack(_REBIND_FORMAT, "nat", self._datagram_count)
+        return rebind < self.faults.rebind * _RANGE_64
 
-    def draw_replay(self, hosts: int) -> tuple[int, int] | None:
-        """Return (delay in nanoseconds, host index) if the last datagram is replayed, or None."""
-        drawn = derive_bytes(
-            self._seed, "replay", *self._direction, self._datagram_count, size=_REPLAY_FORMAT.size
-        )
-        chosen, delay_draw, elsewhere, host = _REPLAY_FORMAT.unpack(drawn)
-        if chosen >= self.faults.replay * _RANGE_32:
+    def draw_replay(self, host_count: int) -> Replay | None:
+        """Return the replay of the last datagram, or None if the datagram is not replayed."""
+        replay, delay, redirect, host = self._unpack(_REPLAY_FORMAT, "replay", self._datagram_count)
+        if replay >= self.faults.replay * _RANGE_32:
             return None
         # The delay is log-uniform, rounded to whole milliseconds.
-        delay = round(
-            MIN_REPLAY_DELAY_MS
-            * (MAX_REPLAY_DELAY_MS / MIN_REPLAY_DELAY_MS) ** (delay_draw / _RANGE_32)
-        )
-        is_redirected = elsewhere < REPLAY_REDIRECT_PROBABILITY * _RANGE_32
-        return delay * 1000 * MICROSECOND, host % hosts if is_redirected else self._direction[1]
+        ratio = MAX_REPLAY_DELAY_MS / MIN_REPLAY_DELAY_MS
+        delay_ms = round(MIN_REPLAY_DELAY_MS * ratio ** (delay / _RANGE_32))
+        _, recipient = self._direction
+        if redirect < REPLAY_REDIRECT_PROBABILITY * _RANGE_32:
+            recipient = host % host_count
+        return Replay(delay_ms * 1000 * MICROSECOND, recipient)
 
     def carry(
         self,
@@ -177,7 +177,7 @@ class Link:
         if self.faults.burst:
             self._update_burst(extra)
         faults = self.faults
-        if extra.unsent < faults.send_error * _RANGE_32:
+        if extra.send_error < faults.send_error * _RANGE_32:
             fault_counts["unsent"] += 1
             return ()
         if 0 < faults.mtu < len(datagram):
@@ -187,55 +187,46 @@ class Link:
         if queue_delay is None:
             fault_counts["queue full"] += 1
             return ()
-        if self._in_burst or draw.lost < faults.loss * _RANGE_64:
+        if self._in_burst or draw.loss < faults.loss * _RANGE_64:
             fault_counts["burst" if self._in_burst else "lost"] += 1
             return ()
         is_altered = False
-        if self._can_alter:
-            datagram, is_altered = self._alter(datagram, draw, extra, recent, fault_counts)
-        latency = (
-            self.delay
-            + queue_delay
-            + (self._extra_delay(extra, fault_counts) if self._needs_extra_draw else 0)
-        )
+        if self._can_corrupt:
+            datagram, is_altered = self._corrupt(datagram, draw, extra, recent, fault_counts)
+        latency = self.delay + queue_delay
+        if self._needs_extra_draw:
+            latency += self._extra_delay(extra, fault_counts)
         return self._arrivals(make_arrival((latency, datagram, is_altered)), draw, fault_counts)
 
     def draw_icmp_delay(self, fault_counts: Counter[str]) -> int | None:
         """Return the latency of the next ICMP error in nanoseconds, or None if the error is lost.
 
-        ICMP errors use a separate random sequence, so a crash does not change the outcomes of
-        datagrams.
+        ICMP errors have their own random sequence, so a crash does not affect other datagrams.
         """
-        count, (source, destination) = self._icmp_count, self._direction
-        self._icmp_count = count + 1
-        drawn = derive_bytes(
-            self._seed, "refusal", source, destination, count, size=_ICMP_FORMAT.size
-        )
-        draw = IcmpDraw._make(_ICMP_FORMAT.unpack(drawn))
+        draw = IcmpDraw._make(self._unpack(_ICMP_FORMAT, "refusal", self._icmp_count))
+        self._icmp_count += 1
         if draw.silent < self.faults.silent * _RANGE_32:
             fault_counts["silent"] += 1
             return None
-        if self._in_burst or draw.lost < self.faults.loss * _RANGE_32:
+        if self._in_burst or draw.loss < self.faults.loss * _RANGE_32:
             fault_counts["refusal lost"] += 1
             return None
         return self.delay + self._extra_delay(draw, fault_counts)
 
     def _draw(self) -> tuple[FaultDraw, ExtraFaultDraw]:
         """Return the random numbers for the next datagram, skipping draws that no fault needs."""
-        count, (source, destination) = self._datagram_count, self._direction
-        self._datagram_count = count + 1
         draw, extra = _ZERO_DRAW, _ZERO_EXTRA_DRAW
         if self._needs_draw:
-            drawn = derive_bytes(
-                self._seed, "link", source, destination, count, size=_DRAW_FORMAT.size
-            )
-            draw = _make_draw(_DRAW_FORMAT.unpack(drawn))
+            draw = _make_draw(self._unpack(_DRAW_FORMAT, "link", self._datagram_count))
         if self._needs_extra_draw:
-            drawn = derive_bytes(
-                self._seed, "link too", source, destination, count, size=_EXTRA_FORMAT.size
-            )
-            extra = _make_extra_draw(_EXTRA_FORMAT.unpack(drawn))
+            extra = _make_extra_draw(self._unpack(_EXTRA_FORMAT, "link too", self._datagram_count))
+        self._datagram_count += 1
         return draw, extra
+
+    def _unpack(self, layout: Struct, stream: str, position: int) -> tuple[int, ...]:
+        """Return the random numbers at `position` in the link's random stream called `stream`."""
+        data = derive_bytes(self._seed, stream, *self._direction, position, size=layout.size)
+        return layout.unpack(data)
 
     def _enqueue(self, size: int, now: int) -> int | None:
         """Return the nanoseconds until the last byte is sent, or None if the queue is full."""
@@ -251,13 +242,12 @@ class Link:
         """Start or end a burst. Called for every datagram, regardless of its outcome."""
         faults = self.faults
         if self._in_burst:
-            self._in_burst = (
-                extra.burst * (faults.burst_length or DEFAULT_BURST_LENGTH) >= _RANGE_32
-            )
+            mean_length = faults.burst_length or DEFAULT_BURST_LENGTH
+            self._in_burst = extra.burst * mean_length >= _RANGE_32
         else:
             self._in_burst = extra.burst < faults.burst * _RANGE_32
 
-    def _alter(
+    def _corrupt(
         self,
         datagram: bytes,
         draw: FaultDraw,
@@ -265,26 +255,23 @@ class Link:
         recent: deque[tuple[Direction, bytes]],
         fault_counts: Counter[str],
     ) -> tuple[bytes, bool]:
-        """Apply corruption faults.
-
-        Return the bytes that arrive and their `Arrival.is_altered` flag.
-        """
+        """Apply the corruption faults. Return the bytes that arrive and `Arrival.is_altered`."""
         faults = self.faults
         is_altered = False
-        if draw.bent < faults.corrupt * _RANGE_64:
+        if draw.corrupt < faults.corrupt * _RANGE_64:
             fault_counts["corrupted"] += 1
-            datagram, is_altered = corrupted(datagram, Random(draw.bend)), True
-        if extra.crossed < faults.crosswire * _RANGE_32:
+            datagram, is_altered = corrupted(datagram, Random(draw.corruption_seed)), True
+        if extra.crosswire < faults.crosswire * _RANGE_32:
             others = [other for direction, other in recent if direction != self._direction]
             if others:
                 fault_counts["crosswired"] += 1
-                datagram, is_altered = others[extra.bend % len(others)], False
-        if extra.truncated < faults.truncate * _RANGE_32 and datagram:
+                datagram, is_altered = others[extra.corruption_seed % len(others)], False
+        if extra.truncate < faults.truncate * _RANGE_32 and datagram:
             fault_counts["truncated"] += 1
-            datagram, is_altered = truncated(datagram, Random(extra.bend)), True
-        if extra.flipped < faults.flip * _RANGE_32 and datagram:
+            datagram, is_altered = truncated(datagram, Random(extra.corruption_seed)), True
+        if extra.flip < faults.flip * _RANGE_32 and datagram:
             fault_counts["flipped"] += 1
-            datagram, is_altered = flipped(datagram, Random(extra.bend)), True
+            datagram, is_altered = flipped(datagram, Random(extra.corruption_seed)), True
         return datagram, is_altered
 
     def _extra_delay(self, extra: ExtraFaultDraw | IcmpDraw, fault_counts: Counter[str]) -> int:
@@ -303,13 +290,13 @@ class Link:
     def _arrivals(
         self, first: Arrival, draw: FaultDraw, fault_counts: Counter[str]
     ) -> tuple[Arrival, ...]:
-        max_hold = max(REORDER_WINDOW_NS, 10 * self.delay)
-        if draw.held < self.faults.reorder * _RANGE_64:
+        max_delay = max(REORDER_WINDOW_NS, 10 * self.delay)
+        if draw.reorder < self.faults.reorder * _RANGE_64:
             fault_counts["held back"] += 1
-            first = first._replace(delay=first.delay + (draw.hold * max_hold >> 64))
-        if draw.twice < self.faults.duplicate * _RANGE_64:
+            first = first._replace(delay=first.delay + (draw.reorder_delay * max_delay >> 64))
+        if draw.duplicate < self.faults.duplicate * _RANGE_64:
             fault_counts["duplicated"] += 1
-            duplicate = first._replace(delay=first.delay + (draw.again * max_hold >> 64))
+            duplicate = first._replace(delay=first.delay + (draw.duplicate_delay * max_delay >> 64))
             return (first, duplicate)
         return (first,)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.environment.faults import Faults
-from coterie.sim.environment.link import Arrival, Direction, Link, make_arrival
+from coterie.sim.environment.link import Arrival, Direction, Link, Replay, make_arrival
 from coterie.sim.partitions import ActivePartition
 
 __all__ = ["Faults", "Network"]
@@ -41,9 +41,9 @@ class Network:
         """Whether every datagram so far must have arrived unaltered and at its intended member."""
         self.has_link_overrides = False
         """Whether `set_link` has ever been called."""
-        self.on_rebind: Callable[[int], object] = int
-        """Called with the index of a host whose NAT mapping changed. The default is a no-op."""
-        self._hosts = hosts
+        self.on_rebind: Callable[[int], object] = lambda _: None
+        """Called with the index of a host whose NAT mapping changed."""
+        self._host_count = hosts
         self._seed = seed
         self._fault_free_delay = None if faults.chancy else nanoseconds(faults.delay, "delay")
         self._links: dict[Direction, Link] = {}
@@ -75,18 +75,15 @@ class Network:
             self.on_rebind(source)
         return link.carry(datagram, now, self._recent, self.fault_counts)
 
-    def draw_replay(self, source: int, destination: int) -> tuple[int, int] | None:
-        """Return (delay in nanoseconds, host index) if the link's last datagram is replayed."""
+    def draw_replay(self, source: int, destination: int) -> Replay | None:
+        """Return the replay of the link's last datagram, or None if it is not replayed."""
         link = self._links.get((source, destination))
         if link is None or not link.faults.replay:
             return None
-        return link.draw_replay(self._hosts)
+        return link.draw_replay(self._host_count)
 
     def admit_replay(self, source: int, destination: int, now: int) -> bool:
-        """Count a replayed datagram and return whether it arrives.
-
-        Only a cut can block a replay.
-        """
+        """Count a replayed datagram and return whether it arrives. Only a cut can block it."""
         if self.cuts and source != destination and self._is_cut(source, destination, now):
             self.fault_counts["cut"] += 1
             return False
@@ -112,7 +109,7 @@ class Network:
         Hosts that are in no group form an additional group. With `one_way`, only traffic from the
         first group to the remaining hosts is blocked.
         """
-        all_hosts = frozenset(range(self._hosts))
+        all_hosts = frozenset(range(self._host_count))
         rest = all_hosts.difference(*groups)
         cut: dict[int, frozenset[int]] = {}
         for group in groups[:1] if one_way else (*groups, rest):

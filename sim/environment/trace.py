@@ -11,6 +11,8 @@ from hashlib import blake2b
 from struct import Struct
 from typing import NamedTuple, Self
 
+from coterie.gossip import MemberEvent
+
 _RECORD = Struct("<qBiiI")
 
 NO_INDEX = -1
@@ -20,8 +22,7 @@ NO_INDEX = -1
 class Kind(IntEnum):
     """The type of a trace event. The numbers are hashed, so new kinds must go at the end.
 
-    `words` is the description shown in timelines. A kind without a description is shown by name,
-    followed by the record's payload.
+    Timelines show a kind's `description`, or else its name followed by the record's payload.
     """
 
     description: str
@@ -96,6 +97,12 @@ class Record(NamedTuple):
     """The log index of the event that caused this event, or -1. The cause of a datagram's arrival
     is the event during which the datagram was sent.
     """
+
+
+def member_event_payload(event: MemberEvent) -> bytes:
+    """Return the payload of a `Kind.MEMBER` record: type, member name, state and incarnation."""
+    member = event.member
+    return f"{type(event).__name__} {member.name} {member.state} {member.incarnation}".encode()
 
 
 class Trace:

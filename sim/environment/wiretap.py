@@ -25,21 +25,21 @@ class Wiretap:
         self._keys: dict[bytes, bytes] = {}
         """The session keys, by key hint."""
 
-    def sent(self, peer: Peer, datagram: bytes) -> None:
+    def on_sent(self, peer: Peer, datagram: bytes) -> None:
         """Copy the session key that `peer` used to encrypt `datagram`, if the key is new."""
         hint = nonce_of(datagram)[:HINT_BYTES]
         if datagram[:1] in (SESSION_FORM, INTRODUCTION_FORM) and hint not in self._keys:
-            sessions = peer._channel.sessions._sessions.values()
-            self._keys.update(
-                (session.hint, session.key) for session in sessions if session.hint == hint
-            )
+            for session in peer._channel.sessions._sessions.values():
+                if session.hint == hint:
+                    self._keys[hint] = session.key
 
     def open(self, datagram: bytes) -> DecodedDatagram:
         """Decrypt and decode `datagram`. Raise `Dropped` if no member encrypted it."""
         form, nonce = datagram[:1], nonce_of(datagram)
         if form not in (SESSION_FORM, INTRODUCTION_FORM):
             return decode_datagram(self._sealer.open(datagram))
-        ciphertext = datagram[HEAD_BYTES + INTRODUCTION_OVERHEAD * (form == INTRODUCTION_FORM) :]
+        overhead = INTRODUCTION_OVERHEAD if form == INTRODUCTION_FORM else 0
+        ciphertext = datagram[HEAD_BYTES + overhead :]
         key = self._keys.get(nonce[:HINT_BYTES])
         plaintext = None if key is None else self._cipher.open(ciphertext, form, nonce, key)
         if plaintext is None:

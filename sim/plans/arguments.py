@@ -1,10 +1,15 @@
-"""Validators for the arguments of plan actions."""
+"""The argument types of plan actions.
+
+An action annotates each parameter with one of the types at the end of this module, or with `str` or
+`bool`. The type carries the function that validates the argument.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, fields
-from typing import Any
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 from coterie.crdt.values import normalise, pack
 from coterie.gossip.members.tag_sync import encode_tags
@@ -56,10 +61,10 @@ def _integer_between(low: int, high: int = 2**63 - 1) -> Check:
     return check
 
 
-def _one_of(known: Collection[str], kind: str) -> Check:
+def _one_of(known: Collection[str], noun: str) -> Check:
     def check(value: Any, label: str, _: set[str]) -> None:
         if type(value) is not str or value not in known:
-            raise SimError(f"{label}: unknown {kind} {value!r}; expected one of {', '.join(known)}")
+            raise SimError(f"{label}: unknown {noun} {value!r}; expected one of {', '.join(known)}")
 
     return check
 
@@ -97,13 +102,18 @@ def _boolean(value: Any, label: str, _: set[str]) -> None:
         raise SimError(f"{label} must be true or false, got {value!r}")
 
 
-def duration(value: Any, label: str, _: set[str]) -> None:
-    """Check that `value` is a non-negative number of seconds."""
+def _duration(value: Any, label: str, _: set[str]) -> None:
     nanoseconds(value, label)
 
 
-def _seconds(value: Any, label: str, _: set[str]) -> None:
+def _signed_seconds(value: Any, label: str, _: set[str]) -> None:
     check_finite(value, f"{label} must be a number of seconds")
+
+
+def _nodes(value: Any, label: str, nodes: set[str]) -> None:
+    if type(value) is not list:
+        raise SimError(f"{label} must be a list of nodes, got {value!r}")
+    _groups([value], label, nodes)
 
 
 def _two_or_more_nodes(value: Any, label: str, nodes: set[str]) -> None:
@@ -124,15 +134,15 @@ def _pairs(value: Any, label: str, nodes: set[str]) -> None:
 def _durations(value: Any, label: str, _: set[str]) -> None:
     if type(value) is not list:
         raise SimError(f"{label} must be a list of durations in seconds, got {value!r}")
-    for each in value:
-        nanoseconds(each, label)
+    for item in value:
+        nanoseconds(item, label)
 
 
-def _rate(value: Any, _label: str, _: set[str]) -> None:
+def _drift_rate(value: Any, _label: str, _: set[str]) -> None:
     drift_rate(value)
 
 
-def _value(value: Any, label: str, _: set[str]) -> None:
+def _plain_data(value: Any, label: str, _: set[str]) -> None:
     try:
         normalise(value)
     except (TypeError, ValueError) as error:
@@ -144,10 +154,7 @@ def _table(value: Any, label: str, nodes: set[str]) -> None:
         raise SimError(f"{label} must be a table with string keys, got {value!r}")
     for key in value:
         _string(key, f"a key of {label}", nodes)
-    _value(value, label, nodes)
-
-
-# Events, queries and tags.
+    _plain_data(value, label, nodes)
 
 
 def _topic(value: Any, label: str, nodes: set[str]) -> None:
@@ -157,7 +164,7 @@ def _topic(value: Any, label: str, nodes: set[str]) -> None:
 
 
 def _payload(value: Any, label: str, nodes: set[str]) -> None:
-    _value(value, label, nodes)
+    _plain_data(value, label, nodes)
     # Reserve space for the node names that a filtered query carries with its payload.
     max_bytes = MAX_PAYLOAD // 2
     if len(pack(normalise(value))) > max_bytes:
@@ -167,12 +174,6 @@ def _payload(value: Any, label: str, nodes: set[str]) -> None:
 def _timeout(value: Any, label: str, _: set[str]) -> None:
     if not 1 <= nanoseconds(value, label) // MILLISECOND <= MAX_TIMEOUT_MS:
         raise SimError(f"{label} must be 0.001 to {MAX_TIMEOUT_MS // 1000} seconds, got {value!r}")
-
-
-def _nodes(value: Any, label: str, nodes: set[str]) -> None:
-    if type(value) is not list:
-        raise SimError(f"{label} must be a list of nodes, got {value!r}")
-    _groups([value], label, nodes)
 
 
 def _tags(value: Any, label: str, nodes: set[str]) -> None:
@@ -185,52 +186,54 @@ def _tags(value: Any, label: str, nodes: set[str]) -> None:
         raise SimError(f"{label}: {error}") from None
 
 
-def field_arguments(record: type[Faults | Health]) -> dict[str, Any]:
-    """Return an optional argument for each field of `record`, validated by its constructor."""
+def field_arguments(settings: type[Faults | Health]) -> dict[str, Argument]:
+    """Return an optional argument for each field of `settings`, validated by its constructor."""
 
     def argument_for(name: str) -> Argument:
         def check(value: Any, _label: str, _: set[str]) -> None:
-            record(**{name: value})
+            settings(**{name: value})
 
         return Argument(check, required=False)
 
-    return {each.name: argument_for(each.name) for each in fields(record)}
+    return {field.name: argument_for(field.name) for field in fields(settings)}
 
 
-CHECKS: Mapping[str, Check] = {
-    name: check
-    for names, check in {
-        "node a b to clone about accuser who": _node,
-        "nodes": _two_or_more_nodes,
-        "only": _nodes,
-        "groups": _groups,
-        "pairs": _pairs,
-        "name visitor snapshot path source target entry element key secret hostname zone": _string,
-        "topic": _topic,
-        "payload": _payload,
-        "tags": _tags,
-        "value": _value,
-        "entries": _table,
-        "power lose_disk monotonic forwarded one_way decline exact regret": _boolean,
-        "refuses majority diskless late expects_all": _boolean,
-        "seconds": _seconds,
-        "flap think handover": duration,
-        "arrives": _durations,
-        "timeout per": _timeout,
-        "rate": _rate,
-        "amount": _integer_between(0),
-        "inbox records memory_limit": _integer_between(1),
-        "relays": _integer_between(0, MAX_RELAYS),
-        "times": _integer_between(1, MAX_EVENTS_PER_STEP),
-        "size": _integer_between(1, MAX_PADDING_CHARS),
-        "shape": _one_of(SHAPES, "shape"),
-        "address": _one_of(("configured", "guessed", "dual", "translated"), "address"),
-        "what": _one_of(LIES, "lie"),
-        "verb": _one_of(("put", "get", "list", "delete", "increment"), "verb"),
-    }.items()
-    for name in names.split()
-}
-"""The validator for each argument name."""
+def argument_of(annotation: Any, *, required: bool = True) -> Argument:
+    """Return the argument that `annotation` declares. Raise `TypeError` if it has no validator."""
+    if get_origin(annotation) in (Union, UnionType):
+        # In `X | None`, None is only the default. A plan cannot pass it.
+        annotation, _ = get_args(annotation)
+    if get_origin(annotation) is Annotated:
+        return Argument(get_args(annotation)[1], required)
+    if annotation not in (str, bool):
+        raise TypeError(f"{annotation!r} has no validator; use a type from {__name__}")
+    return Argument(_string if annotation is str else _boolean, required)
+
+
+NodeName = Annotated[str, _node]
+NodeNames = Annotated[Sequence[str], _nodes]
+TwoOrMoreNodes = Annotated[Sequence[str], _two_or_more_nodes]
+NodeGroups = Annotated[list[list[str]], _groups]
+NodePairs = Annotated[list[list[str]], _pairs]
+Topic = Annotated[str, _topic]
+Payload = Annotated[object, _payload]
+Tags = Annotated[dict[str, str], _tags]
+PlainData = Annotated[object, _plain_data]
+Table = Annotated[dict[str, object], _table]
+SignedSeconds = Annotated[float, _signed_seconds]
+Duration = Annotated[float, _duration]
+Durations = Annotated[Sequence[float], _durations]
+Timeout = Annotated[float, _timeout]
+DriftRate = Annotated[float, _drift_rate]
+Amount = Annotated[int, _integer_between(0)]
+PositiveInt = Annotated[int, _integer_between(1)]
+RelayCount = Annotated[int, _integer_between(0, MAX_RELAYS)]
+RepeatCount = Annotated[int, _integer_between(1, MAX_EVENTS_PER_STEP)]
+PaddingSize = Annotated[int, _integer_between(1, MAX_PADDING_CHARS)]
+ShapeName = Annotated[str, _one_of(SHAPES, "shape")]
+AddressMode = Annotated[str, _one_of(("configured", "guessed", "dual", "translated"), "address")]
+LieName = Annotated[str, _one_of(LIES, "lie")]
+ShardedVerb = Annotated[str, _one_of(("put", "get", "list", "delete", "increment"), "verb")]
 
 FREE_TEXT_CHECKS = frozenset({_string, _topic, _tags, _payload})
 """The validators of free-form text, in which a string such as "n1" does not refer to a node."""

@@ -16,10 +16,13 @@ from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
 from coterie.sim.value_paths import ValuePath
 
-SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
+COUNTER_SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
 """The sign with which each action adds its amount to a counter."""
 
 UNKNOWN_TTL = -1
+"""The TTL of an undeleted session, whose deadline the step does not reveal."""
+
+UNRESETTABLE_TYPES = ("gcounter", "bounded")
 
 
 class Client:
@@ -27,91 +30,97 @@ class Client:
 
     def __init__(self, sim: Simulation, step: Step) -> None:
         self._step = step
-        self._host = host = sim._hosts[step.arguments["node"]]
-        self._oracle, self._now = sim._driver.checkers.oracle, sim._driver.queue.now
-        self._peer = host.process
-        self._oracle.prepare(host)
-        self._updates = self._peer.context().last(self._peer.store.replica)
+        self._host = sim._hosts[step.arguments["node"]]
+        self._oracle = sim._driver.checkers.oracle
+        self._now = sim._driver.queue.now
+        self._peer = self._host.process
+        self._oracle.prepare(self._host)
+        self._last_counter = self._peer.context().last(self._peer.store.replica)
         self._erases_map_key = (
             step.do == "erase"
             and "key" in step.arguments
             and self._peer.names().get(step.arguments["name"], "map") == "map"
         )
-        self._before = {cell: self._read(cell) for cell in self._affected_cells()}
+        self._values_before = {cell: self._read(cell) for cell in self._affected_cells()}
 
     def after_step(self) -> None:
         """Record the step. Called only if the step had an effect."""
-        step, replica = self._step, self._peer.store.replica
-        arguments = step.arguments
-        if step.do == "expire":
-            after = nanoseconds(arguments["seconds"], "") if "seconds" in arguments else None
-            self._oracle.on_expire(self._host, arguments["name"], after, self._now)
+        action_name, arguments = self._step.do, self._step.arguments
+        if action_name == "expire":
+            ttl = nanoseconds(arguments["seconds"], "") if "seconds" in arguments else None
+            self._oracle.on_expire(self._host, arguments["name"], ttl, self._now)
             return
-        updates = replica, self._updates + 1, self._peer.context().last(replica)
-        if updates[1] > updates[2]:
+        replica = self._peer.store.replica
+        last_counter = self._peer.context().last(replica)
+        if last_counter <= self._last_counter:
             return  # The call created no updates.
+        updates = replica, self._last_counter + 1, last_counter
         syncing = is_syncing(self._peer.store)
         self._oracle.record(self._host, [*self._changes()], updates, self._now, is_syncing=syncing)
-        if (
-            SIGNS.get(step.do, 1) < 1
-            and (target := write_target(step.do, arguments)).kind == "bounded"
-        ):
-            self._oracle.on_rights_spent(self._host, target, arguments["amount"], self._now)
+        if action_name in ("decrement", "transfer"):
+            target = write_target(action_name, arguments)
+            if target.kind == "bounded":
+                self._oracle.on_rights_spent(self._host, target, arguments["amount"], self._now)
 
     def _affected_cells(self) -> Iterator[Cell]:
         """Yield the cells that the step may change, for actions that do not name each cell."""
-        do, arguments, cells = self._step.do, self._step.arguments, self._oracle.histories
-        if do == "undelete":
+        action_name, arguments = self._step.do, self._step.arguments
+        cells = self._oracle.histories
+        if action_name == "undelete":
             yield from cells
-        elif do == "clear":
-            yield from (cell for cell in cells if cell.place == write_target(do, arguments))
-        elif do == "delete" and (outer := write_target(do, arguments)).kind == "ormap":
+        elif action_name == "clear":
+            target = write_target(action_name, arguments)
+            yield from (cell for cell in cells if cell.place == target)
+        elif (
+            action_name == "delete"
+            and (outer := write_target(action_name, arguments)).kind == "ormap"
+        ):
             yield from (cell for cell in cells if outer.contains(cell.place, arguments["key"]))
-        elif do in ("drop", "erase"):
+        elif action_name in ("drop", "erase"):
             key, outer = arguments.get("key"), ValuePath("ormap", arguments["name"])
             for cell in cells:
                 is_entry = cell.key == key and not cell.place.path
-                if cell.place.name == outer.name and (
-                    key is None or is_entry or outer.contains(cell.place, key)
-                ):
+                is_selected = key is None or is_entry or outer.contains(cell.place, key)
+                if cell.place.name == outer.name and is_selected:
                     yield cell
 
     def _changes(self) -> Iterator[Change]:
-        do, arguments = self._step.do, self._step.arguments
-        if do == "undelete":
-            yield from self._undeleted()
-        elif do == "visit":
-            cell, ttl = Cell(ValuePath("map", SESSIONS), arguments["visitor"]), arguments["seconds"]
-            yield Change(cell, Effect.WRITE, self._read(cell), nanoseconds(ttl, "seconds"))
-        elif do == "move":
-            amount, accounts = arguments["amount"], (arguments["source"], arguments["target"])
-            for account, change in zip(accounts, (-amount, amount), strict=True):
+        action_name, arguments = self._step.do, self._step.arguments
+        if action_name == "undelete":
+            yield from self._undeletions()
+        elif action_name == "visit":
+            cell = Cell(ValuePath("map", SESSIONS), arguments["visitor"])
+            ttl = nanoseconds(arguments["seconds"], "seconds")
+            yield Change(cell, Effect.WRITE, self._read(cell), ttl)
+        elif action_name == "move":
+            amount = arguments["amount"]
+            for account, delta in ((arguments["source"], -amount), (arguments["target"], amount)):
                 yield Change(
-                    Cell(ValuePath("counter", ACCOUNT_PREFIX + account)), Effect.ADD, change
+                    Cell(ValuePath("counter", ACCOUNT_PREFIX + account)), Effect.ADD, delta
                 )
-            for key, noted in (("in", amount), ("out", -amount)):
-                yield Change(Cell(ValuePath("map", LEDGER), key), Effect.WRITE, noted)
+            for key, entry in (("in", amount), ("out", -amount)):
+                yield Change(Cell(ValuePath("map", LEDGER), key), Effect.WRITE, entry)
         elif self._erases_map_key:
             yield from _simple_changes("delete", ValuePath("map", arguments["name"]), arguments)
-        elif do in ("clear", "drop", "erase") or arguments.get("type") == "ormap":
-            yield from self._removed()
+        elif action_name in ("clear", "drop", "erase") or arguments.get("type") == "ormap":
+            yield from self._removals()
         else:
-            yield from _simple_changes(do, write_target(do, arguments), arguments)
+            yield from _simple_changes(action_name, write_target(action_name, arguments), arguments)
 
-    def _removed(self) -> Iterator[Change]:
-        for cell, before in self._before.items():
-            if cell.place.kind in ("gcounter", "bounded"):
+    def _removals(self) -> Iterator[Change]:
+        for cell, before in self._values_before.items():
+            if cell.place.kind in UNRESETTABLE_TYPES:
                 self._oracle.histories[cell].exemption = "a counter without resets was dropped"
             # An absent map entry is skipped, because removal leaves its tombstone in place.
             elif cell.place.kind != "map" or before is not ABSENT:
                 yield Change(cell, Effect.REMOVE)
 
-    def _undeleted(self) -> Iterator[Change]:
-        for cell, before in self._before.items():
+    def _undeletions(self) -> Iterator[Change]:
+        for cell, before in self._values_before.items():
             after, kind = self._read(cell), cell.place.kind
             if after is ABSENT or after == before:
                 continue
-            if kind in ("gcounter", "bounded"):
+            if kind in UNRESETTABLE_TYPES:
                 self._oracle.histories[cell].exemption = "a counter without resets was dropped"
             elif kind == "counter":
                 yield Change(cell, Effect.ADD, after)
@@ -128,11 +137,11 @@ class Client:
         return ABSENT
 
 
-def _simple_changes(do: str, target: ValuePath, arguments: Any) -> Iterator[Change]:
+def _simple_changes(action_name: str, target: ValuePath, arguments: Any) -> Iterator[Change]:
     """Yield the changes of a step whose arguments name each cell."""
-    match do:
+    match action_name:
         case "increment" | "decrement" | "transfer":
-            yield Change(Cell(target), Effect.ADD, SIGNS[do] * arguments["amount"])
+            yield Change(Cell(target), Effect.ADD, COUNTER_SIGNS[action_name] * arguments["amount"])
         case "reset" | "disable":
             yield Change(Cell(target), Effect.REMOVE)
         case "enable" | "assign":
@@ -142,9 +151,8 @@ def _simple_changes(do: str, target: ValuePath, arguments: Any) -> Iterator[Chan
         case "discard" | "remove":
             yield Change(Cell(target, arguments["element"]), Effect.REMOVE)
         case "put" | "delete":
-            yield Change(
-                Cell(target, arguments["key"]), Effect.WRITE, arguments.get("value", ABSENT)
-            )
+            value = arguments.get("value", ABSENT)
+            yield Change(Cell(target, arguments["key"]), Effect.WRITE, value)
         case "update":
             for key, value in arguments["entries"].items():
                 yield Change(Cell(target, key), Effect.WRITE, value)

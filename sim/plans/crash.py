@@ -50,19 +50,16 @@ def _to_violation(sim: Simulation, error: Exception) -> InvariantViolation:
         if str(frame.f_globals.get("__name__")).startswith(PACKAGE_PREFIX)
     ]
     nodes = (name for frame, _ in frames for name in _node_names(frame))
-    last, line = frames[-1]
-    kind, module = type(error).__name__, last.f_globals["__name__"].removeprefix(PACKAGE_PREFIX)
-    name = f"{NO_CRASH.name} ({kind} in {module}.{last.f_code.co_qualname})"
-    summary = shorten(f"{kind}: {error}", MAX_DETAIL_CHARS, placeholder=" …")
-    return sim._violation(
-        Violation(
-            Invariant(name, NO_CRASH.words),
-            # The outermost frame with a node belongs to the node that was handling the event.
-            next(nodes, "no node"),
-            sim._driver.queue.now,
-            f"{summary} ({module}, line {line})",
-        )
-    )
+    # The outermost frame with a node belongs to the node that was handling the event.
+    node = next(nodes, "no node")
+    innermost, line = frames[-1]
+    error_type = type(error).__name__
+    module = innermost.f_globals["__name__"].removeprefix(PACKAGE_PREFIX)
+    name = f"{NO_CRASH.name} ({error_type} in {module}.{innermost.f_code.co_qualname})"
+    summary = shorten(f"{error_type}: {error}", MAX_DETAIL_CHARS, placeholder=" …")
+    detail = f"{summary} ({module}, line {line})"
+    invariant = Invariant(name, NO_CRASH.words)
+    return sim._violation(Violation(invariant, node, sim._driver.queue.now, detail))
 
 
 def _node_names(frame: FrameType) -> Iterator[str]:

@@ -57,5 +57,5 @@ def override_next_datagram(sim: Simulation, a: str, b: str, arrives: Sequence[fl
         overrides = PacketOverrides(driver.network)
         # Patch only this instance, so that other simulations are unaffected.
         setattr(driver.network, "carry", overrides.carry)  # noqa: B010
-    index = {host.name: host.index for host in driver.hosts}
-    overrides.add((index[a], index[b]), tuple(nanoseconds(each, "arrives") for each in arrives))
+    delays = tuple(nanoseconds(delay, "arrives") for delay in arrives)
+    overrides.add((sim._indices[a], sim._indices[b]), delays)

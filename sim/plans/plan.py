@@ -55,9 +55,8 @@ class Plan:
     thresholds: Mapping[str, float] = field(default_factory=dict)
     """Lowered size and time thresholds. See `thresholds.py`."""
     settle: float = 0.0
-    """The virtual seconds after the end of the plan in which a healed core must converge.
-
-    Zero skips this check. See `liveness.py`.
+    """The virtual seconds after the end of the plan in which the healed nodes must converge. Zero
+    skips this check. See `liveness.py`.
     """
     steps: tuple[Step, ...] = ()
 
@@ -72,8 +71,6 @@ class Plan:
             check_thresholds(self.thresholds)
             for number, step in enumerate(self.steps, 1):
                 _check_step(number, step, names)
-        except PlanError:
-            raise
         except SimError as error:
             raise PlanError(str(error)) from None
 
@@ -85,11 +82,13 @@ class Plan:
         """Return the plan as plain data, omitting settings that have their default values."""
         defaults = Plan()
         data: dict[str, Any] = {"version": VERSION}
-        for each in fields(self):
-            value = getattr(self, each.name)
+        for declared in fields(self):
+            value = getattr(self, declared.name)
             value = dict(value) if isinstance(value, Mapping) else value
-            if each.name not in {"steps", "faults"} and value != getattr(defaults, each.name):
-                data[each.name] = value
+            if declared.name not in {"steps", "faults"} and value != getattr(
+                defaults, declared.name
+            ):
+                data[declared.name] = value
         faults = {
             name: value for name, value in asdict(self.faults).items()
             if value != getattr(defaults.faults, name)
@@ -97,13 +96,15 @@ class Plan:
         if faults:
             data["faults"] = faults
         if self.steps:
-            data["steps"] = [{"at": s.at, "do": s.do, **s.arguments} for s in self.steps]
+            data["steps"] = [
+                {"at": step.at, "do": step.do, **step.arguments} for step in self.steps
+            ]
         return data
 
     @classmethod
     def from_data(cls, data: Any) -> Self:
         """Parse the output of `to_data` or a hand-written plan. Raise `PlanError` if invalid."""
-        known = {each.name for each in fields(cls)} | {"version"}
+        known = {declared.name for declared in fields(cls)} | {"version"}
         check_table(data, "a plan", known)
         version = data.get("version", VERSION)
         # JSON has a single number type, and some tools write 1 as 1.0.
@@ -111,8 +112,10 @@ class Plan:
             raise PlanError(f"unsupported plan version {version!r}; expected version {VERSION}")
         values = {key: value for key, value in data.items() if key != "version"}
         faults = values.get("faults", {})
-        check_table(faults, "faults", {each.name for each in fields(Faults)})
-        check_table(values.get("timing", {}), "timing", {each.name for each in fields(Timing)})
+        check_table(faults, "faults", {declared.name for declared in fields(Faults)})
+        check_table(
+            values.get("timing", {}), "timing", {declared.name for declared in fields(Timing)}
+        )
         check_table(values.get("thresholds", {}), "thresholds", {*THRESHOLDS})
         steps = values.get("steps", [])
         if type(steps) is not list:

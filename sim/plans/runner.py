@@ -10,6 +10,7 @@ from functools import partial
 from time import perf_counter
 
 from coterie.sim.errors import InvariantViolation
+from coterie.sim.plans.actions import Category
 from coterie.sim.plans.clients import Client
 from coterie.sim.plans.crash import exceptions_as_violations
 from coterie.sim.plans.liveness import settle
@@ -78,16 +79,22 @@ def run_plan(
     marks: Counter[str] = Counter()
     core: Sequence[str] = ()
     capacities = {name: value for name, value in plan.thresholds.items() if name in CAPACITIES}
-    others = {name: value for name, value in plan.thresholds.items() if name not in CAPACITIES}
+    other_thresholds = {
+        name: value for name, value in plan.thresholds.items() if name not in CAPACITIES
+    }
     try:
-        with lowered_thresholds(others), ExitStack() as lowered, exceptions_as_violations(sim):
-            lowered.enter_context(lowered_thresholds(capacities))
+        with (
+            lowered_thresholds(other_thresholds),
+            ExitStack() as capacity_patches,
+            exceptions_as_violations(sim),
+        ):
+            capacity_patches.enter_context(lowered_thresholds(capacities))
             _start(sim, plan, marks)
             if begin is not None:
                 begin(sim)
             core = _run(sim, plan, marks, progress, to_end=to_end)
             if core and plan.faults.bandwidth:
-                lowered.close()
+                capacity_patches.close()
                 check_throughput(sim, core, plan.faults)
             violations = sim.violations()
     except InvariantViolation as violation:
@@ -101,13 +108,13 @@ def _start(sim: Simulation, plan: Plan, marks: Counter[str]) -> None:
     `fate` and `configure` steps at time 0 run first, because they affect how the nodes start.
     """
     steps = plan.in_order()
-    early = [step for step in steps if step.do in ("fate", "configure") and not step.at]
-    for step in early:
-        perform(step, marks, plan.seconds, sim)
+    initial_steps = [step for step in steps if step.do in ("fate", "configure") and not step.at]
+    for step in initial_steps:
+        _perform_step(step, marks, plan.seconds, sim)
     sim.boot()
     for step in steps:
-        if step not in early:
-            sim.at(step.at, partial(perform, step, marks, plan.seconds))
+        if step not in initial_steps:
+            sim.at(step.at, partial(_perform_step, step, marks, plan.seconds))
 
 
 def _run(
@@ -118,7 +125,7 @@ def _run(
     *,
     to_end: bool,
 ) -> Sequence[str]:
-    """Run to the end of the plan and return the core. Raise the first `InvariantViolation`."""
+    """Run the plan and return the nodes that converged. Raise the first `InvariantViolation`."""
     while (remaining := round(plan.seconds - sim.now, 9)) > 0:
         sim.run(min(SLICE_SECONDS, remaining))
         if sim.found() and not to_end:
@@ -135,16 +142,19 @@ def _run(
     return core
 
 
-def perform(step: Step, marks: Counter[str], until: float, sim: Simulation) -> None:
+def _perform_step(step: Step, marks: Counter[str], plan_end: float, sim: Simulation) -> None:
     """Perform `step` unless the plan has ended, and pass its writes to the checkers."""
-    if sim.now > until:
+    if sim.now > plan_end:
         return
     action = step.action()
-    checker = OwnWriteCheck(sim, step) if action.data else None
-    is_client = (action.data or action.batch) and sim[step.arguments["node"]].running
-    client = Client(sim, step) if is_client else None
+    # Each observer reads the state before the step when it is created.
+    observers: list[Client | OwnWriteCheck] = []
+    if action.category is Category.WRITE:
+        observers.append(OwnWriteCheck(sim, step))
+    if action.category in (Category.WRITE, Category.BATCH) and sim[step.arguments["node"]].running:
+        observers.append(Client(sim, step))
     had_effect = action.perform(sim, **step.arguments)
-    for observer in (client, checker):
-        if had_effect and observer is not None:
+    if had_effect:
+        for observer in reversed(observers):
             observer.after_step()
     marks[step.do if had_effect else f"{step.do} (nothing to do)"] += 1

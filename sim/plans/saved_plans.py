@@ -24,6 +24,8 @@ SAVED_PLANS_DIR = Path("tests/seeds")
 MAX_FILE_BYTES = 16 * 1024 * 1024
 """The maximum size of a plan file. A larger file was almost certainly given by mistake."""
 
+RESULT_FIELDS = ("invariant", "trace_hash", "canary")
+
 
 @dataclass(frozen=True, slots=True)
 class SavedPlan:
@@ -39,11 +41,7 @@ class SavedPlan:
 
     def to_data(self) -> dict[str, Any]:
         """Return the plan and the `found` table as plain data."""
-        found = {
-            name: value
-            for name in ("invariant", "trace_hash", "canary")
-            if (value := getattr(self, name))
-        }
+        found = {name: getattr(self, name) for name in RESULT_FIELDS if getattr(self, name)}
         data = self.plan.to_data()
         return {"version": data.pop("version"), **({"found": found} if found else {}), **data}
 
@@ -53,7 +51,7 @@ class SavedPlan:
         if type(data) is not dict:
             raise PlanError(f"a plan must be a table, got {data!r}")
         found = data.get("found", {})
-        check_table(found, "found", {"invariant", "trace_hash", "canary"})
+        check_table(found, "found", {*RESULT_FIELDS})
         if not all(type(value) is str for value in found.values()):
             raise PlanError(f"found must contain only strings, got {found!r}")
         plan = Plan.from_data({key: value for key, value in data.items() if key != "found"})
@@ -75,8 +73,7 @@ def is_toml(path: Path) -> bool:
 def load(path: Path) -> SavedPlan:
     """Read a plan file. Raise a `PlanError` that names the file if it is unreadable or invalid."""
     try:
-        # Limit the read instead of checking the size, because a device has no size and may never
-        # end.
+        # Limit the read instead of checking the size, because a device may be endless.
         with path.open("rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
@@ -106,11 +103,8 @@ def to_toml(data: Mapping[str, Any]) -> str:
     lines = []
     for key, value in data.items():
         if type(value) is list and value and type(value[0]) is dict:
-            lines += [
-                f"{_toml_key(key)} = [",
-                *(f"  {_toml_value(entry)}," for entry in value),
-                "]",
-            ]
+            entries = [f"  {_toml_value(entry)}," for entry in value]
+            lines += [f"{_toml_key(key)} = [", *entries, "]"]
         else:
             lines.append(f"{_toml_key(key)} = {_toml_value(value)}")
     return "\n".join(lines) + "\n"

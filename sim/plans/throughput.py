@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict
+from itertools import permutations
 
 from coterie.crdt import CrdtError
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
@@ -28,13 +29,13 @@ ENTRY_BYTES = 2_000
 DATA_SECONDS = 5
 """The data fills a link for this long, unless that exceeds `MAX_DATA_BYTES`."""
 
-SLOWDOWN = 3
+MAX_SLOWDOWN = 3
 """The transfer may take this many times as long as the bandwidth requires."""
 
-ROUND_TRIPS = 40
+STARTUP_ROUND_TRIPS = 40
 """The round trips allowed for measuring the link, and for the congestion window to grow."""
 
-PROBE_INTERVALS = 10
+DETECTION_PROBE_INTERVALS = 10
 """The probe intervals allowed for a member to notice that it is behind."""
 
 
@@ -44,10 +45,8 @@ def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> No
     if len(core) < 2 or faults.bandwidth < MIN_BANDWIDTH or queue < 2 * MAX_DATAGRAM:
         return
     link = asdict(Faults(delay=faults.delay, bandwidth=faults.bandwidth, queue=queue))
-    for a in core:
-        for b in core:
-            if a != b:
-                sim.link(a, b, **link)
+    for a, b in permutations(core, 2):
+        sim.link(a, b, **link)
     random = stream(sim.seed, "throughput")
     writer = random.choice(core)
     size = min(MAX_DATA_BYTES, int(DATA_SECONDS * faults.bandwidth))
@@ -59,18 +58,18 @@ def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> No
         # The plan has given the writer a memory limit.
         return
     source = sim._hosts[writer].process
-    written, rtt = source.context(), 2 * faults.delay
-    limit = SLOWDOWN * size / faults.bandwidth + ROUND_TRIPS * rtt
-    limit += PROBE_INTERVALS * source._timing.probe_interval / 1e9
-    deadline = sim.now + limit
+    written = source.context()
+    rtt = 2 * faults.delay
+    time_limit = MAX_SLOWDOWN * size / faults.bandwidth + STARTUP_ROUND_TRIPS * rtt
+    time_limit += DETECTION_PROBE_INTERVALS * source._timing.probe_interval / 1e9
+    deadline = sim.now + time_limit
     sim._driver.checkers.report.checked("throughput")
     for name in core:
         while sim[name].running and not sim._hosts[name].process.store.context.covers(written):
             if sim.now >= deadline:
                 detail = (
-                    f"{size} bytes from {writer} have not arrived after {limit:.1f} s, at "
+                    f"{size} bytes from {writer} have not arrived after {time_limit:.1f} s, at "
                     f"{faults.bandwidth:g} bytes per second and a round-trip time of {rtt:g} s"
                 )
                 sim.broke(invariant_of("throughput"), name, detail)
-                return
             sim.run(POLL_SECONDS)

@@ -19,8 +19,7 @@ from coterie.sim.simulation import Simulation
 WRITES_PER_SECOND = 10.0
 """The mean write rate of the whole cluster, in virtual time.
 
-The rate is low enough for the cluster to go quiet between writes, but high enough that writes
-regularly coincide with faults.
+The cluster goes quiet between writes at this rate, but writes still regularly coincide with faults.
 """
 
 WORKLOAD_KEY_COUNT = 20
@@ -66,7 +65,7 @@ ARGUMENT_GENERATORS: Mapping[str, Callable[[Random, int, Sequence[str]], Any]] =
     "key": lambda _, key, __: f"cardamom-{key}",
     "value": lambda random, *_: draw_value(random),
     "entries": lambda random, key, _: {
-        f"cardamom-{each}": draw_value(random) for each in range(key, key + 3)
+        f"cardamom-{number}": draw_value(random) for number in range(key, key + 3)
     },
 }
 """The generator of each argument, called with (random stream, key number, node names)."""
@@ -89,22 +88,22 @@ def draw_write(
     names = TYPE_WORKLOADS[kind].names
     arguments: dict[str, Any] = {"node": random.choice(nodes), "name": names[key % len(names)]}
     if kind == "ormap" and is_addition:
-        kind, is_addition = random.choice(NESTED_TYPES), random.random() < 0.6
+        kind = random.choice(NESTED_TYPES)
+        is_addition = random.random() < 0.6
         arguments["path"] = "/".join(draw_path(random, key, kind))
     elif kind == "ormap":
         path = draw_path(random, key, random.choice(NESTED_TYPES))
         *parents, last = path[: random.randint(1, len(path))]
         arguments |= {"type": kind, "key": last} | ({"path": "/".join(parents)} if parents else {})
         return "delete", arguments
-    do = random.choice(
-        TYPE_WORKLOADS[kind].additions if is_addition else TYPE_WORKLOADS[kind].removals
-    )
-    kinds, parameters = CHANGES[do]
-    if kind != kinds.split()[0]:
+    workload = TYPE_WORKLOADS[kind]
+    action_name = random.choice(workload.additions if is_addition else workload.removals)
+    spec = CHANGES[action_name]
+    if kind != spec.types[0]:
         arguments["type"] = kind
-    return do, arguments | {
-        name: ARGUMENT_GENERATORS[name](random, key, nodes) for name in parameters.split()
-    }
+    for name in spec.parameters:
+        arguments[name] = ARGUMENT_GENERATORS[name](random, key, nodes)
+    return action_name, arguments
 
 
 # Events, queries and tags.
@@ -116,21 +115,22 @@ MESSAGING_WEIGHTS: Mapping[str, float] = {"broadcast": 6.0, "query": 2.0, "set_t
 
 def draw_message(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a broadcast, a query or a tag change at a random node."""
-    do, node = (
-        random.choices([*MESSAGING_WEIGHTS], [*MESSAGING_WEIGHTS.values()])[0],
-        random.choice(nodes),
-    )
-    if do == "set_tags":
+    (action_name,) = random.choices([*MESSAGING_WEIGHTS], [*MESSAGING_WEIGHTS.values()])
+    node = random.choice(nodes)
+    if action_name == "set_tags":
         names = random.sample(["rack", "zone", "colour"], random.randint(0, 3))
         # The largest tags do not fit inline in a claim.
         size = random.choice([60, 60, 1300])
-        return do, {"node": node, "tags": {name: draw_text(random, size) for name in names}}
+        return action_name, {
+            "node": node,
+            "tags": {name: draw_text(random, size) for name in names},
+        }
     arguments: dict[str, Any] = {"node": node, "topic": random.choice(TOPICS)}
     arguments["payload"] = draw_value(random) if random.random() < 0.7 else draw_text(random, 300)
-    if do == "broadcast":
-        return do, arguments | (
-            {"times": log_uniform_int(random, 2, 60)} if random.random() < 0.05 else {}
-        )
+    if action_name == "broadcast":
+        if random.random() < 0.05:
+            arguments["times"] = log_uniform_int(random, 2, 60)
+        return action_name, arguments
     arguments["timeout"] = round(log_uniform(random, 0.05, 6.0), 3)
     if random.random() < 0.3:
         arguments["only"] = random.sample(nodes, random.randint(1, len(nodes)))
@@ -140,37 +140,33 @@ def draw_message(random: Random, nodes: Sequence[str]) -> Operation:
         arguments["think"] = round(log_uniform(random, 0.001, 3.0), 3)
     if random.random() < 0.1:
         arguments["decline"] = True
-    return do, arguments | (
-        {"zone": random.choice(["*", "nut*g ?*", "1"])} if random.random() < 0.2 else {}
-    )
+    if random.random() < 0.2:
+        arguments["zone"] = random.choice(["*", "nut*g ?*", "1"])
+    return action_name, arguments
 
 
 def draw_presence_or_election(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a presence change or an election step at a random node."""
     arguments = {"node": random.choice(nodes)}
     if random.random() < 0.4:
-        do = random.choice(["stand", "stand", "resign"])
-        return do, arguments | {"name": random.choice(["kitchen", "cellar"])}
-    entry = f"guest-{random.randrange(2)}"
-    return random.choice(["arrive", "arrive", "depart"]), arguments | {
-        "topic": "lobby",
-        "entry": entry,
-    }
+        action_name = random.choice(["stand", "stand", "resign"])
+        return action_name, arguments | {"name": random.choice(["kitchen", "cellar"])}
+    arguments |= {"topic": "lobby", "entry": f"guest-{random.randrange(2)}"}
+    return random.choice(["arrive", "arrive", "depart"]), arguments
 
 
 def draw_service_change(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a service registration or deregistration at a random node."""
-    do = random.choice(["offer", "offer", "withdraw"])
-    return do, {"node": random.choice(nodes), "name": random.choice(["oven", "grill"])}
+    action_name = random.choice(["offer", "offer", "withdraw"])
+    return action_name, {"node": random.choice(nodes), "name": random.choice(["oven", "grill"])}
 
 
 def draw_shard_operation(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a read or a write of a sharded map at a random node."""
     verb = random.choice(["get"] * 4 + ["put"] * 5 + ["delete", "increment"])
     verb = "list" if verb == "get" and random.random() < 0.1 else verb
-    key = (
-        f"tally-{random.randrange(2)}" if verb == "increment" else f"paprika-{random.randrange(20)}"
-    )
+    prefix, key_count = ("tally", 2) if verb == "increment" else ("paprika", 20)
+    key = f"{prefix}-{random.randrange(key_count)}"
     arguments: dict[str, Any] = {"node": random.choice(nodes), "verb": verb, "key": key}
     if verb == "put" and random.random() < 0.4:
         arguments["seconds"] = random.choice([round(log_uniform(random, 0.2, 20.0), 1), 3600.0])
@@ -191,10 +187,8 @@ def draw_batch(random: Random, nodes: Sequence[str]) -> Operation:
     node = random.choice(nodes)
     if random.random() < 0.1:
         kinds = [kind for kind in TYPE_WORKLOADS if kind not in ("gcounter", "bounded")]
-        return "drop", {
-            "node": node,
-            "name": random.choice(TYPE_WORKLOADS[random.choice(kinds)].names),
-        }
+        names = TYPE_WORKLOADS[random.choice(kinds)].names
+        return "drop", {"node": node, "name": random.choice(names)}
     source, target = random.sample("abcde", 2)
     arguments = {"node": node, "amount": random.randint(1, 9), "source": source, "target": target}
     return "move", arguments | ({"regret": True} if random.random() < 0.1 else {})
@@ -228,15 +222,12 @@ class Workload:
         sim.at(sim.now + self._random.expovariate(WRITES_PER_SECOND), self._write)
 
     def _write(self, sim: Simulation) -> None:
-        """Perform a write and schedule the next write.
-
-        The write is generated even if its node is not running, so that a crash does not shift later
-        draws.
-        """
+        # Generate the write even if its node is down, so that a crash does not shift later draws.
         random = Random(self._random.getrandbits(64))
-        kind, more = random.choice([*TYPE_WORKLOADS]), random.random() < 0.65
-        do, arguments = draw_write(
-            random, kind, random.randrange(WORKLOAD_KEY_COUNT), self._names, is_addition=more
-        )
-        self.changes += ACTIONS[do].perform(sim, **arguments)
+        kind = random.choice([*TYPE_WORKLOADS])
+        is_addition = random.random() < 0.65
+        key = random.randrange(WORKLOAD_KEY_COUNT)
+        action_name, arguments = draw_write(random, kind, key, self._names, is_addition=is_addition)
+        if ACTIONS[action_name].perform(sim, **arguments):
+            self.changes += 1
         self._schedule_next(sim)
