@@ -427,7 +427,7 @@ class Driver:
         self.messages += 1
         now = self.queue.now
         if self.trace.log is not None:
-            self.wiretap.on_sent(host.process, datagram)
+            self.wiretap.sent(host.process, datagram)
         self.checkers.encryption.on_send(host, datagram, now, calm=self.calm)
         target = self._hosts_by_address.get(address)
         if target is None:

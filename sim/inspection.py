@@ -23,23 +23,30 @@ WINDOW_NS = 2 * SECOND
 MAX_WATCHED_KEYS = 50
 """The maximum number of changed keys that a resumed watch accepts in place of a snapshot."""
 
+Checks = Iterator[tuple[str, bool]]
+"""For each comparison, its subject and whether the views agree."""
+
 
 def inspect(node: Handle) -> bool:
     """Check that the views of `node` agree, and request the other members' configured secrets."""
-    peer, host, world = node._unpaused_peer(), node._host, node._driver
-    world.checkers.report.checked("sound")
-    checks = (*_members(peer), *_coordination(peer), *_services(peer), *_data(peer, host))
+    peer, host, driver = node._unpaused_peer(), node._host, node._driver
+    driver.checkers.report.checked("sound")
+    checks = (
+        *_member_checks(peer),
+        *_coordination_checks(peer),
+        *_service_checks(peer),
+        *_data_checks(peer, host),
+    )
     for subject, is_consistent in checks:
         if not is_consistent:
-            world.checkers.report(
-                "sound", host.name, world.queue.now, f"the views of {subject} differ"
-            )
+            detail = f"the views of {subject} differ"
+            driver.checkers.report("sound", host.name, driver.queue.now, detail)
     peer.keys.request_secret_ids()
-    node._perform(peer)
+    node._perform_effects(peer)
     return True
 
 
-def _members(peer: Peer) -> Iterator[tuple[str, bool]]:
+def _member_checks(peer: Peer) -> Checks:
     members, absent = peer.members(), peer.absent()
     others = [member for member in members if member.name != peer.name]
     running = {member.name for member in others if member.state in ("alive", "suspect")}
@@ -58,7 +65,7 @@ def _members(peer: Peer) -> Iterator[tuple[str, bool]]:
             yield "a round-trip time", rtt is None or rtt >= 0
 
 
-def _coordination(peer: Peer) -> Iterator[tuple[str, bool]]:
+def _coordination_checks(peer: Peer) -> Checks:
     presences, elections, ownership = peer.presences, peer.elections, peer.ownership
     for topic, count in presences.topics().items():
         entries = presences.entries(topic)
@@ -74,15 +81,15 @@ def _coordination(peer: Peer) -> Iterator[tuple[str, bool]]:
         yield "an owner", ownership.owners(key, 2)[:1] == [ownership.owner(key)]
 
 
-def _services(peer: Peer) -> Iterator[tuple[str, bool]]:
+def _service_checks(peer: Peer) -> Checks:
     services = peer.services
     for name in services.names():
-        for found in services.find_instances(name):
-            yield name, services.member_with(found.id) is not None
+        for instance in services.find_instances(name):
+            yield name, services.member_with(instance.id) is not None
     yield "the local services", services.count_own() >= len(services.own())
     for member in peer.members():
-        for found in services.offered_by(member.name):
-            yield found.record.name, found in services.find_instances(found.record.name)
+        for instance in services.offered_by(member.name):
+            yield instance.record.name, instance in services.find_instances(instance.record.name)
 
 
 def _is_known_to_ends_at(entries: LWWMap, key: str) -> bool:
@@ -94,16 +101,14 @@ def _is_known_to_ends_at(entries: LWWMap, key: str) -> bool:
     return True
 
 
-def _data(peer: Peer, host: Host) -> Iterator[tuple[str, bool]]:
+def _data_checks(peer: Peer, host: Host) -> Checks:
     store, names = peer.store, peer.names()
     yield "the names", peer.names("s") == {k: v for k, v in names.items() if k.startswith("s")}
     for name in [name for name, kind in names.items() if kind == LWWMap.NAME]:
         entries = peer.open_value(name, LWWMap)
         for entry in ("visitor-0", "visitor-1", "cardamom-0", "cardamom-1"):
-            yield (
-                f"the expiry of {entry}",
-                _is_known_to_ends_at(entries, entry) == (entry in entries),
-            )
+            is_known = _is_known_to_ends_at(entries, entry)
+            yield f"the expiry of {entry}", is_known == (entry in entries)
     peer.shards.check()
     view = peer.shards.view()
     yield "the shards", view.held == peer.shards.replicas.complete.bit_count()
@@ -116,7 +121,9 @@ def _data(peer: Peer, host: Host) -> Iterator[tuple[str, bool]]:
         written = {
             key
             for key, entry in store.entries.items()
-            if any(write[1:3] not in seen and write[1:3] in store.context for write in entry)
+            for dot in (write[1:3] for write in entry)
+            if dot not in seen and dot in store.context
         }
         yield "a resumed watch", changed is None or written <= {*changed}
-    host.watch_position = store.position(seen := peer.context()), seen
+    context = peer.context()
+    host.watch_position = store.position(context), context

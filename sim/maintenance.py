@@ -18,6 +18,7 @@ from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
 from coterie.gossip.coordination.services import provider_of
 from coterie.gossip.sharding.snapshots import excluded_sections
+from coterie.sim.driver import LatestErasure
 from coterie.sim.environment import byzantine
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.environment.random_streams import stream
@@ -36,20 +37,20 @@ def erase(node: Handle, name: str, key: str | None) -> bool:
     if not store.remove(keys) and not is_deleted:
         return False
     replica, counter = write_barrier(store)
-    node._driver.erasures[name] = (replica, counter), key
+    node._driver.erasures[name] = LatestErasure((replica, counter), key)
     return True
 
 
 def purge(node: Handle, name: str) -> bool:
     """Remove the invisible leaves of the latest erasure of `name`, if that erasure is stable."""
     store = node._unpaused_peer().store
-    dot, key = node._driver.erasures.get(name, (None, None))
-    if dot is None or dot not in store.stable:
+    erasure = node._driver.erasures.get(name)
+    if erasure is None or erasure.barrier_dot not in store.stable:
         return False
     checker = node._driver.checkers.data.lanes
     checker.is_purging = True
     try:
-        remove_invisible_leaves(store, name, key, prefix=False)
+        remove_invisible_leaves(store, name, erasure.key, prefix=False)
     finally:
         checker.is_purging = False
     return True
@@ -59,7 +60,7 @@ def verify(node: Handle, other: Handle) -> bool:
     """Start a range sync with `other`. Return False if the node cannot start one now."""
     peer = node._unpaused_peer()
     has_started = node.name != other.name and peer.verify(other._host.member, node._clock)
-    node._perform(peer)
+    node._perform_effects(peer)
     return has_started
 
 
@@ -71,20 +72,20 @@ def join(node: Handle, other: Handle) -> bool:
     # Simulate a changed DNS record for the join addresses.
     peer.join(addresses, node._clock, gone=addresses)
     peer.call_again(peer.silent(addresses), node._clock)
-    node._perform(peer)
+    node._perform_effects(peer)
     return True
 
 
 def notice_exit(node: Handle, other: Handle) -> bool:
     """Notify `node` that the process of `other` has exited. Return False if it has not exited."""
     peer, checkers = node._unpaused_peer(), node._driver.checkers
-    boot = checkers.exemptions.boots.get(other._host.index)
-    if boot is None or boot.exited is None:
+    process = checkers.exemptions.boots.get(other._host.index)
+    if process is None or process.exited is None:
         return False
-    node._disturb(Kind.SAY, f"learns that {other.name} has exited")
-    checkers.suspicions.on_exit_reported(node._host, boot.peer._membership.me)
-    peer.ended(boot.peer.store.replica, node._clock)
-    node._perform(peer)
+    node._record_fault(Kind.SAY, f"learns that {other.name} has exited")
+    checkers.suspicions.on_exit_reported(node._host, process.peer._membership.me)
+    peer.ended(process.peer.store.replica, node._clock)
+    node._perform_effects(peer)
     return True
 
 
@@ -92,18 +93,18 @@ def lose_services(node: Handle) -> bool:
     """Remove the service records of the other running members. Return False if there are none."""
     peer = node._unpaused_peer()
     services, others = peer.services, peer._membership.others()
-    held = [
+    keys = [
         key for other in others for key in services._records_by_provider.get(provider_of(other), ())
     ]
-    node._disturb(Kind.SAY, f"removes {len(held)} service records")
-    peer.store.remove([services._map.full(key) for key in held])
-    return bool(held)
+    node._record_fault(Kind.SAY, f"removes {len(keys)} service records")
+    peer.store.remove([services._map.full(key) for key in keys])
+    return bool(keys)
 
 
 def garble(node: Handle, frames: int) -> bool:
     """Make the node send a malformed variant before each of its next `frames` frames."""
     peer, driver = node._unpaused_peer(), node._driver
-    node._disturb(Kind.SAY, f"garbles {frames} messages")
+    node._record_fault(Kind.SAY, f"garbles {frames} messages")
     driver.network.intact = False
     byzantine.garble(peer, stream(driver.seed, node.name, "garble", driver.queue.now), frames)
     return True
@@ -120,7 +121,9 @@ def back_up(node: Handle) -> list[bytes]:
 def restore(node: Handle, chunks: list[bytes]) -> bool:
     """Merge a backup. Return False if the node is busy with a range sync."""
     peer = node._unpaused_peer()
-    announcements, context = peer.shards.placement.announcements, next(ranges(chunks))[1].known
+    _, first_fragment = next(ranges(chunks))
+    context = first_fragment.known
+    announcements = peer.shards.placement.announcements
     sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
     checkers = node._driver.checkers
 
@@ -129,29 +132,26 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
             checkers.data.damaged_keys[key] = "a restore skipped another cluster's shard state"
         return key.startswith(sections)
 
-    parts = exclude_leaves(ranges(chunks), is_excluded, CausalContext(), peer.store)
-    state = peer.whole_state()
-    if not state.begin():
+    backup_ranges = exclude_leaves(ranges(chunks), is_excluded, CausalContext(), peer.store)
+    restoration = peer.whole_state()
+    if not restoration.begin():
         return False
     node._record_action("restores a backup")
     checkers.exemptions.on_copy_restored(context, None, node._driver.queue.now)
-    while state.merge_next_range(parts):
+    while restoration.merge_next_range(backup_ranges):
         pass
-    state.end(node._clock)
+    restoration.end(node._clock)
     peer.wake(node._clock)
-    node._perform(peer)
+    node._perform_effects(peer)
     return True
 
 
 def undelete(node: Handle, chunks: list[bytes]) -> bool:
-    """Rewrite the entries of a backup that the node has deleted. Return whether there were any.
-
-    A real node merges the backup first, so this stops if the node is missing any of the backup's
-    updates.
-    """
+    """Rewrite the entries of a backup that the node has deleted. Return whether there were any."""
     store = node._unpaused_peer().store
     undeleter = Undelete(store)
     for _, fragment in ranges(chunks):
+        # A real node would have merged the backup first.
         if not store.context.covers(fragment.known):
             return False
         undeleter.take(fragment)
@@ -167,7 +167,7 @@ def expire(node: Handle, name: str, seconds: float | None) -> bool:
         peer.expire(name, None if seconds is None else nanoseconds(seconds, "seconds"), node._clock)
     except KeyError:
         return False
-    node._perform(peer)
+    node._perform_effects(peer)
     return True
 
 

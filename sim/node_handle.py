@@ -17,13 +17,14 @@ from coterie.gossip import (
     UserEvent,
     UserEventsLost,
 )
+from coterie.gossip.coordination.elections import Candidacy
 from coterie.gossip.coordination.quota_borrowing import Hit
 from coterie.gossip.encryption.keyring import MAX_SECRETS
 from coterie.gossip.member import Recipient, State
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import encode_claims
 from coterie.gossip.wire.query_filter import where
-from coterie.sim.driver import Driver
+from coterie.sim.driver import Driver, QueryBehavior
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.environment.clocks import drift
 from coterie.sim.environment.disk import Health, Snapshot, check_record_count
@@ -70,10 +71,7 @@ class Handle(NamedValues):
 
     @property
     def trouble(self) -> str:
-        """The error that stopped the node or prevented its start, or an empty string.
-
-        Can be read at any time.
-        """
+        """The error that stopped the node or prevented its start, or "". Readable at any time."""
         return self._host.exit_reason
 
     # Data, membership and messaging.
@@ -101,12 +99,13 @@ class Handle(NamedValues):
         Remote nodes see either all of the changes or none. If the block raises an exception, the
         changes are discarded. Virtual time must not advance inside the block.
         """
-        store, data = self._peer().store, self._driver.checkers.data
-        since, outermost = store.context.last(store.replica), not store.in_batch
+        store = self._peer().store
+        last_counter = store.context.last(store.replica)
+        is_outermost = not store.in_batch
         with store.batch():
             yield
-        if outermost:
-            data.batches.on_batch(self._host, store, since)
+        if is_outermost:
+            self._driver.checkers.data.batches.on_batch(self._host, store, last_counter)
 
     def drop(self, name: str) -> None:
         """Remove everything that this node has seen under `name`.
@@ -143,7 +142,7 @@ class Handle(NamedValues):
             raise SimError(f"{self.name}: {error}") from None
         self._record_action(f"{number} {topic} {payload!r}")
         self._driver.checkers.broadcasts.on_send(self._host, peer, number, topic, payload, now)
-        self._perform(peer)
+        self._perform_effects(peer)
         return number
 
     def query(
@@ -177,7 +176,8 @@ class Handle(NamedValues):
             The query number, for use with `answers`.
         """
         peer, driver, host = self._unpaused_peer(), self._driver, self._host
-        response_delay, timeout_ns = nanoseconds(think, "think"), nanoseconds(timeout, "timeout")
+        behavior = QueryBehavior(nanoseconds(think, "think"), decline)
+        timeout_ns = nanoseconds(timeout, "timeout")
         names = tuple(map(driver.member_of, only))
         patterns = {"zone": zone} if zone else None
         query_filter = where(names=names, patterns=patterns) if names or zone else None
@@ -188,17 +188,17 @@ class Handle(NamedValues):
         except TooManyEvents as error:
             raise SimError(f"{self.name}: {error}") from None
         self._record_action(f"{number} {topic} {payload!r}?")
-        driver.query_behaviors[peer.name, number] = response_delay, decline
+        driver.query_behaviors[peer.name, number] = behavior
         driver.checkers.broadcasts.on_send(
             host, peer, number, topic, payload, driver.queue.now, names, is_filtered=bool(zone)
         )
         driver.checkers.queries.on_query_sent(host, number, self._clock + timeout_ns)
-        self._perform(peer)
+        self._perform_effects(peer)
         return number
 
     def answers(self, query: int) -> dict[str, Any]:
         """Return the responses received so far to this process's query `query`, by responder."""
-        self._peer()
+        self._require_running()
         return {
             effect.responder: effect.payload
             for effect in self._host.received
@@ -257,7 +257,7 @@ class Handle(NamedValues):
 
     def offering(self, name: str) -> list[str]:
         """Return the nodes known to provide the service `name`, including recently failed nodes."""
-        return sorted(found.member for found in self._peer().services.find_instances(name))
+        return sorted(instance.member for instance in self._peer().services.find_instances(name))
 
     def owner(self, key: str) -> str | None:
         """Return the name of the node that owns `key` in this node's view."""
@@ -265,51 +265,49 @@ class Handle(NamedValues):
 
     def stand(self, name: str, *, majority: bool = False) -> bool:
         """Become a candidate in the election `name`. Return False if already a candidate."""
-        peer, driver, host = self._unpaused_peer(), self._driver, self._host
-        candidacies = driver.checkers.coordination.candidacies.setdefault(
-            (host.index, host.boots), {}
-        )
-        if name in candidacies and not candidacies[name].end_reason:
+        peer, candidacies = self._unpaused_peer(), self._candidacies()
+        if self._is_candidate(name):
             return False
 
-        def notify() -> None:
+        def on_change() -> None:
             if candidacies[name].leads:
-                driver.checkers.coordination.on_elected(
-                    host, peer, candidacies[name], driver.queue.now
-                )
+                checker, now = self._driver.checkers.coordination, self._driver.queue.now
+                checker.on_elected(self._host, peer, candidacies[name], now)
 
         self._record_action(f"stands for {name}")
         candidacies[name] = peer.elections.stand(
-            name, self._clock, majority=majority, notify=notify
+            name, self._clock, majority=majority, notify=on_change
         )
-        self._perform(peer)
+        self._perform_effects(peer)
         return True
 
     def resign(self, name: str) -> bool:
         """Withdraw from the election `name`. Return False if this process is not a candidate."""
-        peer, host = self._unpaused_peer(), self._host
-        candidacies = self._driver.checkers.coordination.candidacies.get(
-            (host.index, host.boots), {}
-        )
-        if name not in candidacies or candidacies[name].end_reason:
+        peer = self._unpaused_peer()
+        if not self._is_candidate(name):
             return False
         self._record_action(f"resigns from {name}")
-        peer.elections.resign(candidacies[name])
-        self._perform(peer)
+        peer.elections.resign(self._candidacies()[name])
+        self._perform_effects(peer)
         return True
 
     def leader(self, name: str) -> str | None:
         """Return the leader of the election `name` in this node's view, or None."""
-        found = self._peer().elections.leader(name)
-        return None if found is None else found[0]
+        leadership = self._peer().elections.leader(name)
+        return None if leadership is None else leadership[0]
 
     def leads(self, name: str) -> bool:
         """Return whether this process believes that it is the leader of the election `name`."""
-        self._peer()
-        candidacies = self._driver.checkers.coordination.candidacies.get(
-            (self._host.index, self._host.boots)
-        )
-        return candidacies is not None and name in candidacies and candidacies[name].leads
+        self._require_running()
+        return name in self._candidacies() and self._candidacies()[name].leads
+
+    def _candidacies(self) -> dict[str, Candidacy]:
+        """Return this process's latest candidacy in each election."""
+        process = self._host.index, self._host.boots
+        return self._driver.checkers.coordination.candidacies.setdefault(process, {})
+
+    def _is_candidate(self, name: str) -> bool:
+        return name in self._candidacies() and not self._candidacies()[name].end_reason
 
     def hit(self, name: str, n: int = 1, *, exact: bool = False, per: float = 2.0) -> bool:
         """Count `n` hits against the rate limit `name`, which allows ten hits per `per` seconds.
@@ -321,32 +319,26 @@ class Handle(NamedValues):
         peer, driver, host = self._unpaused_peer(), self._driver, self._host
         check_record_count(n)
         window_ns = nanoseconds(per, "per")
+        checker, limit, key = driver.checkers.limits, (name, window_ns), rate_limit_key(name)
         self._record_action(f"{n} uses of {name}")
         if not exact:
-            counted = peer.counts.add(rate_limit_key(name), window_ns, n, HITS_PER_WINDOW)
-            if counted is not None:
-                now, calm = driver.queue.now, driver.calm
-                driver.checkers.limits.on_approximate_hits(
-                    host, peer, (name, window_ns), n, now, calm=calm
+            is_admitted = peer.counts.add(key, window_ns, n, HITS_PER_WINDOW) is not None
+            if is_admitted:
+                checker.on_approximate_hits(
+                    host, peer, limit, n, driver.queue.now, calm=driver.calm
                 )
-            return counted is not None
-        hits: list[Hit] = []
+            return is_admitted
+        hit: Hit | None = None
 
         def on_decided() -> None:
-            if hits and hits[0].admitted:
-                driver.checkers.limits.on_exact_hits(
-                    host, peer, (name, window_ns), n, driver.queue.now
-                )
+            if hit is not None and hit.admitted:
+                checker.on_exact_hits(host, peer, limit, n, driver.queue.now)
 
-        hits.append(
-            peer.shares.hit(
-                rate_limit_key(name), window_ns, HITS_PER_WINDOW, n, self._clock, on_decided
-            )
-        )
-        # The hit may have been decided synchronously, before it was added to `hits`.
+        hit = peer.shares.hit(key, window_ns, HITS_PER_WINDOW, n, self._clock, on_decided)
+        # The hit may have been decided synchronously, before `hit` was assigned.
         on_decided()
-        self._perform(peer)
-        return hits[0].admitted is True
+        self._perform_effects(peer)
+        return hit.admitted is True
 
     def sharded(self, verb: str, key: str, ttl: float | None = None) -> bool:
         """Perform `verb` ("put", "get", "list", "delete" or "increment") on a sharded map.
@@ -358,7 +350,7 @@ class Handle(NamedValues):
         self._record_action(f"{verb} {key}")
         client = ShardedClient(self._driver, self._host, key, round((ttl or 0) * SECOND))
         peer.use_shards(partial(client.perform, verb), self._clock)
-        self._perform(peer)
+        self._perform_effects(peer)
         return True
 
     def force_leave(self, name: str) -> bool:
@@ -370,7 +362,7 @@ class Handle(NamedValues):
             self._driver.checkers.on_forced_leave(name)
             self._record_action(f"{name} is to be gone")
         # A rejected call also pushes the pending local writes.
-        self._perform(peer)
+        self._perform_effects(peer)
         return was_forced
 
     # Cluster secrets.
@@ -384,7 +376,7 @@ class Handle(NamedValues):
         """
         peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
         is_keyring_full = len(peer.keys.ring.secrets) == MAX_SECRETS
-        if key in peer.keys.ring.secrets or is_keyring_full or not self._keyring_covers_all():
+        if key in peer.keys.ring.secrets or is_keyring_full or not self._is_keyring_complete():
             return False
         self._record_action(f"adds the secret {secret}")
         peer.keys.add(key, self._clock)
@@ -400,7 +392,7 @@ class Handle(NamedValues):
             members, because the new keyring would lock out the unknown members.
         """
         peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
-        if not self._keyring_covers_all():
+        if not self._is_keyring_complete():
             return False
         if {*peer.keys.ring.secrets} <= {key} or key not in peer.keys.ring.secrets:
             return False
@@ -421,9 +413,9 @@ class Handle(NamedValues):
             know all members. Unknown members would be expelled too.
         """
         peer, key = self._unpaused_peer(), self._driver.secret_of(secret)
-        if name == self.name or key in peer.keys.ring.secrets or not self._keyring_covers_all():
+        if name == self.name or key in peer.keys.ring.secrets or not self._is_keyring_complete():
             return False
-        self._disturb(Kind.SAY, f"expels {name} with the secret {secret}")
+        self._record_fault(Kind.SAY, f"expels {name} with the secret {secret}")
         self._driver.expelled.add(name)
         self._driver.checkers.sharding.expelled.add(name)
         self._driver.checkers.on_forced_leave(self._driver.member_of(name))
@@ -431,20 +423,20 @@ class Handle(NamedValues):
         self._after_keyring_change(peer)
         return True
 
-    def _keyring_covers_all(self) -> bool:
+    def _is_keyring_complete(self) -> bool:
         """Return whether a keyring from this node would list every member that is not expelled.
 
         A keyring omits members that this node does not know, or that were forced to leave.
         """
         keys = self._peer().keys
-        named = {claim.name for claim in keys._known() if keys._stays(claim)}
+        listed = {claim.name for claim in keys._known() if keys._stays(claim)}
         hosts, expelled = self._driver.hosts, self._driver.expelled
-        return all(host.member in named or host.name in expelled for host in hosts)
+        return all(host.member in listed or host.name in expelled for host in hosts)
 
     def _after_keyring_change(self, peer: Peer) -> None:
         # Members that learn of the change late will drop some datagrams.
         self._driver.network.intact = False
-        self._perform(peer)
+        self._perform_effects(peer)
 
     def lie(self, what: str, about: str, accuser: str) -> bool:
         """Send a forged claim to all members, as a Byzantine member would.
@@ -459,15 +451,15 @@ class Handle(NamedValues):
         """
         peer, driver = self._unpaused_peer(), self._driver
         about, accuser = driver.member_of(about), driver.member_of(accuser)
-        known, liar = peer._membership.get(about), peer._membership.identity
+        victim, liar = peer._membership.get(about), peer._membership.identity
         # After a disk is cloned, the liar and the victim may have the same key.
-        if known is None or known.key == liar.key:
+        if victim is None or victim.key == liar.key:
             return False
-        self._disturb(Kind.SAY, f"lies: {what} {about} as {accuser}")
+        self._record_fault(Kind.SAY, f"lies: {what} {about} as {accuser}")
         # Members are expected to drop some of these datagrams.
         driver.network.intact = False
-        record = known._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
-        driver.checkers.keys.lied_about.add((known.key, known.epoch))
+        record = victim._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
+        driver.checkers.keys.lied_about.add((victim.key, victim.epoch))
         claim = LIES[what](record, liar, accuser)
         # The accuser may be a clone of the liar, in which case the signature is valid.
         accuser_claim = peer._membership.get(accuser)
@@ -477,34 +469,15 @@ class Handle(NamedValues):
             if other is not self._host:
                 recipient = Recipient(other.address, other.member)
                 peer._outbox.send(recipient, encode_claims([encode_claim(claim)]))
-        self._perform(peer)
+        self._perform_effects(peer)
         return True
-
-    def _unpaused_peer(self) -> Peer:
-        peer = self._peer()
-        if self._host.paused:
-            raise SimError(f"{self.name} cannot send while it is paused")
-        return peer
-
-    @property
-    def _clock(self) -> int:
-        return self._host.clocks.monotonic()
-
-    def _record_action(self, description: str) -> None:
-        self._driver.record_action(self._host, description)
-
-    def _perform(self, peer: Peer) -> None:
-        self._driver.perform(self._host, peer, self._clock)
-
-    def _disturb(self, kind: Kind, payload: object = "") -> None:
-        self._driver.disturb(kind, self._host.index, payload=str(payload).encode())
 
     def heard(self, topic: str | None = None) -> list[tuple[str, Any]]:
         """Return the user events that this process has received, in order, as (origin, payload).
 
         If `topic` is given, return only the events with that topic.
         """
-        self._peer()
+        self._require_running()
         return [
             (effect.origin, effect.payload)
             for effect in self._host.received
@@ -513,9 +486,9 @@ class Handle(NamedValues):
 
     def unheard(self) -> int:
         """Return the number of user events that were reported to this process as lost."""
-        self._peer()
-        lost = (each for each in self._host.received if isinstance(each, UserEventsLost))
-        return sum(effect.missed for effect in lost)
+        self._require_running()
+        received = self._host.received
+        return sum(effect.missed for effect in received if isinstance(effect, UserEventsLost))
 
     # Process faults.
 
@@ -525,10 +498,11 @@ class Handle(NamedValues):
         Args:
             power: Also cut the host's power, which loses unsynced disk writes.
         """
-        self._peer()
+        self._require_running()
         driver, host = self._driver, self._host
-        now, is_only_fault = driver.queue.now, not power and driver.is_undisturbed
-        self._disturb(Kind.POWER_LOSS if power else Kind.CRASH)
+        now = driver.queue.now
+        is_only_fault = not power and driver.is_undisturbed
+        self._record_fault(Kind.POWER_LOSS if power else Kind.CRASH)
         if is_only_fault:
             delay = nanoseconds(driver.network.faults.delay, "delay")
             driver.checkers.departures.on_crash(host, now, delay)
@@ -570,21 +544,21 @@ class Handle(NamedValues):
         if lose_disk:
             host.disk.wipe()
         if disk is not None:
-            self._disturb(Kind.RESTORE, sorted(disk.records))
+            self._record_fault(Kind.RESTORE, sorted(disk.records))
             host.disk.restore(disk)
         driver.restart(host)
 
     def pause(self) -> None:
         """Pause the process. Has no effect if the process is already paused."""
-        self._peer()
+        self._require_running()
         if not self._host.paused:
-            self._disturb(Kind.PAUSE)
+            self._record_fault(Kind.PAUSE)
             self._host.paused = True
             self._host.timer_due = None
 
     def resume(self) -> None:
         """Resume the process. Has no effect if the process is not paused."""
-        self._peer()
+        self._require_running()
         if self._host.paused:
             self._driver.resume(self._host)
 
@@ -605,32 +579,29 @@ class Handle(NamedValues):
             raise SimError(f"{self.name} cannot leave while it is paused; call resume() first")
         driver.record_action(self._host, "", Kind.LEAVE)
         handover_ns = nanoseconds(handover, "handover")
+        deadline = self._clock + handover_ns
         driver.checkers.departures.on_leave(
-            self._host,
-            peer,
-            self._clock + handover_ns,
-            calm=driver.calm,
-            has_handover=bool(handover_ns),
+            self._host, peer, deadline, calm=driver.calm, has_handover=bool(handover_ns)
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
         peer.leave(self._clock, handover=handover_ns)
         self._host.running = False
-        self._perform(peer)
+        self._perform_effects(peer)
 
     def skew(self, seconds: float) -> None:
         """Set the wall clock `seconds` ahead of the true time, or behind it if negative."""
-        self._peer()
+        self._require_running()
         offset = round(check_finite(seconds, "skew must be a number of seconds") * SECOND)
-        self._disturb(Kind.SKEW, offset)
+        self._record_fault(Kind.SKEW, offset)
         self._host.clocks.set_wall(offset)
 
     # Host faults.
 
     def drift(self, rate: float) -> None:
         """Make both clocks gain `rate` seconds per second. A negative rate slows the clocks."""
-        gained = drift(rate)
-        self._disturb(Kind.DRIFT, gained)
-        self._host.clocks.set_drift(gained)
+        rate_ns = drift(rate)
+        self._record_fault(Kind.DRIFT, rate_ns)
+        self._host.clocks.set_drift(rate_ns)
         # A faster clock reaches the timer's deadline sooner.
         self._driver.set_timer(self._host)
 
@@ -642,13 +613,13 @@ class Handle(NamedValues):
             monotonic: Also move the monotonic clock, as when a host wakes from a suspend that the
                 process did not notice. `seconds` must not be negative.
         """
-        by = round(check_finite(seconds, "jump must be a number of seconds") * SECOND)
-        if monotonic and by < 0:
+        offset = round(check_finite(seconds, "jump must be a number of seconds") * SECOND)
+        if monotonic and offset < 0:
             raise SimError(f"a monotonic clock cannot go backward, got a jump of {seconds!r} s")
-        self._disturb(Kind.JUMP, f"{by} {monotonic:d}")
-        self._host.clocks.jump(by, monotonic=monotonic)
+        self._record_fault(Kind.JUMP, f"{offset} {monotonic:d}")
+        self._host.clocks.jump(offset, monotonic=monotonic)
         if monotonic:
-            self._driver.checkers.exemptions.on_suspend(by)
+            self._driver.checkers.exemptions.on_suspend(offset)
         self._driver.set_timer(self._host)
 
     def slow(self, seconds: float, inbox: int = DEFAULT_INBOX_CAPACITY) -> None:
@@ -660,9 +631,10 @@ class Handle(NamedValues):
         """
         if type(inbox) is not int or inbox < 1:
             raise SimError(f"inbox must be a positive integer, got {inbox!r}")
-        service = nanoseconds(seconds, "seconds")
-        self._disturb(Kind.SLOW, f"{service} {inbox}")
-        self._host.service_time_ns, self._host.inbox_capacity = service, inbox
+        service_time_ns = nanoseconds(seconds, "seconds")
+        self._record_fault(Kind.SLOW, f"{service_time_ns} {inbox}")
+        self._host.service_time_ns = service_time_ns
+        self._host.inbox_capacity = inbox
 
     def rebind(self, forwarded: bool = True) -> None:
         """Give the node a new source address, as when a NAT mapping changes.
@@ -696,7 +668,7 @@ class Handle(NamedValues):
             if key not in known:
                 raise SimError(f"unknown disk setting {key!r}; expected one of {', '.join(known)}")
         settings = Health(**health)
-        self._disturb(Kind.DISK, astuple(settings))
+        self._record_fault(Kind.DISK, astuple(settings))
         self._host.disk.health = settings
         self._driver.checkers.data.allow_data_loss(self._host)
         if not self._host.disk.is_healthy:
@@ -712,7 +684,7 @@ class Handle(NamedValues):
         """
         driver = self._driver
         corrupted_keys = self._host.disk.rot(check_record_count(records), driver.queue.now)
-        self._disturb(Kind.ROT, corrupted_keys)
+        self._record_fault(Kind.ROT, corrupted_keys)
         driver.fault_counts["rotten"] += len(corrupted_keys)
         return len(corrupted_keys)
 
@@ -731,19 +703,41 @@ class Handle(NamedValues):
         host_a, host_b, checkers = self._host, other._host, self._driver.checkers
         if bool(host_a.hostname) != bool(host_b.hostname):
             return False
-        if any(
-            host.peer is not None or not host.boots or host.diskless for host in (host_a, host_b)
-        ):
-            return False
+        for host in (host_a, host_b):
+            if host.peer is not None or not host.boots or host.diskless:
+                return False
         self._driver.disturb(Kind.SWAP, host_a.index, host_b.index)
         host_a.disk, host_b.disk = host_b.disk, host_a.disk
         checkers.data.on_disks_swapped(host_a, host_b)
         checkers.services.on_directories_moved(host_a.disk.identity, host_b.disk.identity)
         return True
 
-    def _peer(self) -> Peer:
-        peer = self._host.peer
-        if peer is None or not self._host.running:
+    # Access to the process. The plan steps in `maintenance.py` and its siblings use these too.
+
+    def _require_running(self) -> None:
+        if not self._host.running:
             reason = self._host.exit_reason or "it crashed or left"
             raise SimError(f"{self.name} is not running: {reason}; call restart() to start it")
+
+    def _peer(self) -> Peer:
+        self._require_running()
+        return self._host.process
+
+    def _unpaused_peer(self) -> Peer:
+        peer = self._peer()
+        if self._host.paused:
+            raise SimError(f"{self.name} cannot send while it is paused")
         return peer
+
+    @property
+    def _clock(self) -> int:
+        return self._host.clocks.monotonic()
+
+    def _record_action(self, description: str) -> None:
+        self._driver.record_action(self._host, description)
+
+    def _perform_effects(self, peer: Peer) -> None:
+        self._driver.perform(self._host, peer, self._clock)
+
+    def _record_fault(self, kind: Kind, payload: object = "") -> None:
+        self._driver.disturb(kind, self._host.index, payload=str(payload).encode())

@@ -55,11 +55,11 @@ def bridge(names: Sequence[str]) -> dict[str, frozenset[str]]:
 
 def ring(names: Sequence[str]) -> dict[str, frozenset[str]]:
     """Connect each node to a different majority, made up of its neighbors in a ring."""
-    count = len(names)
-    majority = count // 2 + 1
+    size = len(names)
+    majority = size // 2 + 1
     cut: dict[str, frozenset[str]] = {}
     for index, source in enumerate(names):
-        reached = {names[(index + step - (majority - 1) // 2) % count] for step in range(majority)}
+        reached = {names[(index + step - (majority - 1) // 2) % size] for step in range(majority)}
         cut[source] = frozenset(names) - reached
     return cut
 
@@ -87,15 +87,8 @@ class ActivePartition:
     """
 
     def __init__(
-        self,
-        name: str,
-        cut: Mapping[int, frozenset[int]],
-        since: int,
-        flap: int,
-        *,
-        refuses: bool = False,
+        self, cut: Mapping[int, frozenset[int]], since: int, flap: int, *, refuses: bool = False
     ) -> None:
-        self.name = name
         self.refuses = refuses
         """Whether the sender of a blocked datagram receives ICMP port unreachable."""
         self._cut = cut
@@ -159,11 +152,11 @@ def check_cut(cut: object, hosts: Mapping[str, int]) -> dict[int, frozenset[int]
     if isinstance(cut, str | bytes) or not isinstance(cut, Iterable):
         raise SimError(f"a cut must be a set of (from, to) pairs or a grudge, got {cut!r}")
     if isinstance(cut, Mapping):
-        lists = [(source, _check_names(others)) for source, others in cut.items()]
+        targets_by_source = [(source, _check_names(others)) for source, others in cut.items()]
     else:
-        lists = [(source, [other]) for source, other in map(_check_pair, cut)]
+        targets_by_source = [(source, [other]) for source, other in map(_check_pair, cut)]
     blocked: dict[int, frozenset[int]] = {}
-    for source, others in lists:
+    for source, others in targets_by_source:
         index = look_up_node(source, hosts)
         destinations = frozenset(look_up_node(other, hosts) for other in others)
         if index in destinations:

@@ -1,7 +1,7 @@
 """Plan steps that back up, restore and erase sharded maps.
 
 Each function sends the requests of the corresponding `Node` method once, without its retries. The
-checkers verify that members carry out erasures, that the replicas still converge, and that no other
+checkers verify that members apply erasures, that the replicas still converge, and that no other
 entry is lost or revived.
 """
 
@@ -25,12 +25,13 @@ from coterie.sim.sharded_client import SHARD_REQUEST_TIMEOUT_NS
 ERASABLE_MAP = "drafts"
 """The sharded map that plans erase. Only `ErasureChecker` looks at its entries."""
 
-States = dict[int, ReplicaState] | None
+ReplicaStates = dict[int, ReplicaState] | None
 
 
 def put_erasable(node: Handle, key: str) -> bool:
     """Write the entry `key` of `ERASABLE_MAP`."""
-    peer, full_key = node._unpaused_peer(), map_prefix(ERASABLE_MAP) + encode_key(key)
+    peer = node._unpaused_peer()
+    full_key = map_prefix(ERASABLE_MAP) + encode_key(key)
 
     def put(now: int) -> None:
         peer.shard_names.add(ERASABLE_MAP)
@@ -38,7 +39,7 @@ def put_erasable(node: Handle, key: str) -> bool:
         deadline = now + SHARD_REQUEST_TIMEOUT_NS
         peer.sharded.put(shard_of(full_key), full_key, node.name, 0, deadline, now, lambda *_: None)
 
-    _run(node, f"put {key} of {ERASABLE_MAP}", put)
+    _with_shards(node, f"put {key} of {ERASABLE_MAP}", put)
     return True
 
 
@@ -50,8 +51,10 @@ def erase(node: Handle, key: str | None) -> bool:
     peer = node._unpaused_peer()
     if not peer.shard_names.matching(ERASABLE_MAP):
         return False
-    eraser, selectors = peer.shard_eraser, [selector_for(ERASABLE_MAP, key)]
-    selection, until = Selection(selectors), peer.store.clock.present()
+    eraser = peer.shard_eraser
+    selectors = [selector_for(ERASABLE_MAP, key)]
+    selection = Selection(selectors)
+    until = peer.store.clock.present()
 
     def erase_entries(now: int) -> None:
         for shard_id in [*peer.shards.replicas.copies]:
@@ -69,18 +72,20 @@ def erase(node: Handle, key: str | None) -> bool:
         if key is None:
             peer.shard_names.remove(ERASABLE_MAP)
 
-    _run(node, f"erase {key or 'all'} of {ERASABLE_MAP}", erase_entries)
+    _with_shards(node, f"erase {key or 'all'} of {ERASABLE_MAP}", erase_entries)
     return True
 
 
 def back_up(node: Handle, key: str) -> bool:
     """Take a snapshot of the shard of `key`. Return False if the shard has no complete replica."""
-    requests, shard_id = node._unpaused_peer().shard_snapshots, shard_key_of(key)[0]
-    snapshot, sources = empty_snapshot(), _complete_replicas(node, shard_id)
+    requests = node._unpaused_peer().shard_snapshots
+    shard_id, _ = shard_key_of(key)
+    snapshot = empty_snapshot()
+    sources = _complete_replicas(node, shard_id)
     if not sources:
         return False
 
-    def on_compared(states: States) -> None:
+    def on_compared(states: ReplicaStates) -> None:
         if states and states[shard_id].is_complete:
             fetch(states[shard_id].seen or CausalContext(), [shard_id])
 
@@ -91,18 +96,19 @@ def back_up(node: Handle, key: str) -> bool:
             requests.fetch(sources[0], {shard_id: snapshot}, partial(fetch, required), node._clock)
 
     compare = partial(requests.compare, sources[0], {shard_id: UNSEEN_SUMMARY}, on_compared)
-    _run(node, f"back up shard {shard_id}", compare)
+    _with_shards(node, f"back up shard {shard_id}", compare)
     return True
 
 
 def restore(node: Handle, key: str) -> bool:
     """Merge the latest snapshot of the shard of `key`. Return False if there is no snapshot."""
-    requests, shard_id = node._unpaused_peer().shard_snapshots, shard_key_of(key)[0]
+    requests = node._unpaused_peer().shard_snapshots
+    shard_id, _ = shard_key_of(key)
     snapshot = node._driver.shard_snapshots.get(shard_id)
     if snapshot is None:
         return False
 
-    def on_compared(name: str, states: States) -> None:
+    def on_compared(name: str, states: ReplicaStates) -> None:
         if states and (seen := states[shard_id].seen) is not None:
             requests.push(name, [(shard_id, snapshot, seen)], partial(on_pushed, name), node._clock)
 
@@ -113,7 +119,7 @@ def restore(node: Handle, key: str) -> bool:
         for name in _complete_replicas(node, shard_id):
             requests.compare(name, {shard_id: snapshot.summary()}, partial(on_compared, name), now)
 
-    _run(node, f"restore shard {shard_id}", compare)
+    _with_shards(node, f"restore shard {shard_id}", compare)
     return True
 
 
@@ -123,8 +129,8 @@ def _complete_replicas(node: Handle, shard_id: int) -> list[str]:
     return [*placement.complete_replica_members(shard_id)]
 
 
-def _run(node: Handle, description: str, action: Callable[[int], None]) -> None:
+def _with_shards(node: Handle, description: str, action: Callable[[int], None]) -> None:
     peer = node._unpaused_peer()
     node._record_action(description)
     peer.use_shards(lambda _, now: action(now), node._clock)
-    node._perform(peer)
+    node._perform_effects(peer)

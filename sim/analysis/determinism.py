@@ -35,7 +35,7 @@ class Variant(NamedTuple):
 
     name: str
     hash_seed: str
-    perturbed: int = 0
+    heap_seed: int = 0
     """The seed passed to `perturb`, or 0 to leave the heap unchanged."""
     flags: tuple[str, ...] = ()
 
@@ -43,22 +43,22 @@ class Variant(NamedTuple):
 VARIANTS = (
     Variant("with hash seed 0", "0"),
     Variant("with a random hash seed", "random"),
-    Variant("with another heap", "random", perturbed=1),
-    Variant("with another heap, under -O", "random", perturbed=2, flags=("-O",)),
+    Variant("with another heap", "random", heap_seed=1),
+    Variant("with another heap, under -O", "random", heap_seed=2, flags=("-O",)),
 )
 """The process configurations. The first is the reference for the comparison."""
 
 
-class Difference(NamedTuple):
+class Mismatch(NamedTuple):
     """A trace hash mismatch in one process. `plan` is the index of the plan."""
 
     plan: int
     variant: str
     expected: str
-    found: str
+    actual: str
 
 
-def differences(plans: Sequence[Plan], canary: str = "") -> list[Difference]:
+def find_mismatches(plans: Sequence[Plan], canary: str = "") -> list[Mismatch]:
     """Run `plans` in every variant, with `canary` planted if given, and return the mismatches."""
     request = json.dumps([plan.to_data() for plan in plans])
     results: list[list[str]] = []
@@ -78,14 +78,14 @@ def differences(plans: Sequence[Plan], canary: str = "") -> list[Difference]:
             results += [_read_hashes(process, len(plans)) for process in started]
     expected = results[0]
     return [
-        Difference(index, variant.name, expected[index], found)
+        Mismatch(index, variant.name, expected[index], actual)
         for variant, hashes in zip(VARIANTS[1:], results[1:], strict=True)
-        for index, found in enumerate(hashes)
-        if found != expected[index]
+        for index, actual in enumerate(hashes)
+        if actual != expected[index]
     ]
 
 
-def perturb(kind: int) -> object:
+def perturb(seed: int) -> object:
     """Perturb the heap layout and garbage collector settings. The caller must keep the result.
 
     The child process receives the source of this function and runs it before importing coterie, so
@@ -95,7 +95,7 @@ def perturb(kind: int) -> object:
     from importlib import import_module
     from random import Random
 
-    random = Random(kind)
+    random = Random(seed)
     modules = "argparse ast calendar csv decimal difflib email fractions html locale mailbox"
     for name in random.sample(modules.split(), 5):
         import_module(name)
@@ -117,9 +117,9 @@ def main(canary: str) -> None:
 
 
 def _spawn(variant: Variant, canary: str) -> subprocess.Popen[str]:
-    perturbing = f"kept = perturb({variant.perturbed})\n" if variant.perturbed else ""
-    play_all = f"from coterie.sim.analysis.determinism import main\nmain({canary!r})\n"
-    code = f"{getsource(perturb)}\n{perturbing}{play_all}"
+    setup = f"padding =  perturb({variant.heap_seed})\n" if variant.heap_seed else ""
+    run_all = f"from coterie.sim.analysis.determinism import main\nmain({canary!r})\n"
+    code = f"{getsource(perturb)}\n{setup}{run_all}"
     return subprocess.Popen(
         [sys.executable, *variant.flags, "-c", code],
         env=os.environ | {"PYTHONHASHSEED": variant.hash_seed},
@@ -129,11 +129,11 @@ def _spawn(variant: Variant, canary: str) -> subprocess.Popen[str]:
     )
 
 
-def _read_hashes(process: subprocess.Popen[str], plans: int) -> list[str]:
+def _read_hashes(process: subprocess.Popen[str], plan_count: int) -> list[str]:
     """Return the hashes printed by `process`. Raise `RuntimeError` unless every plan has one."""
     hashes = process.communicate(timeout=PROCESS_TIMEOUT_SECONDS)[0].split()
-    if process.returncode or len(hashes) != plans:
+    if process.returncode or len(hashes) != plan_count:
         raise RuntimeError(
-            f"a child process ran {len(hashes)} of {plans} plans; see its output above"
+            f"a child process ran {len(hashes)} of {plan_count} plans; see its output above"
         )
     return hashes

@@ -11,6 +11,8 @@ import math
 from collections import Counter, deque
 from collections.abc import Sequence
 from heapq import heappop, heappush
+from itertools import count
+from typing import NamedTuple
 
 import trio
 
@@ -30,6 +32,17 @@ def reject_unsupported_faults(faults: Faults) -> None:
             raise SimError(f"{name} is not supported by sim.app; use sim.Simulation")
 
 
+class InFlight(NamedTuple):
+    """A datagram or an ICMP error in flight. The first two fields define the order of arrival."""
+
+    due: int
+    sequence: int
+    source: int
+    target: int
+    datagram: bytes
+    is_icmp_error: bool
+
+
 class Wire:
     """The network between the hosts, which are identified by index."""
 
@@ -43,9 +56,8 @@ class Wire:
         self._trace = trace
         self._index = {address: index for index, address in enumerate(addresses)}
         self._sockets: dict[int, WireSocket] = {}
-        # (time, sequence, source, target, datagram, whether it comes back as refused)
-        self._in_flight: list[tuple[int, int, int, int, bytes, bool]] = []
-        self._sequence = 0
+        self._in_flight: list[InFlight] = []
+        self._sequence = count()
         self._waiting_until = math.inf
         self._wakeup = trio.Event()
 
@@ -62,25 +74,25 @@ class Wire:
     def send(self, source: int, datagram: bytes, address: Address) -> None:
         """Send a datagram, deciding immediately whether and when it will arrive."""
         self.messages += 1
-        at, target = now(), self._index.get(address, NO_INDEX)
-        copies = self.network.carry(source, target, datagram, at) if target != NO_INDEX else ()
-        if not copies:
+        at = now()
+        target = self._index.get(address, NO_INDEX)
+        if target == NO_INDEX:
             self._trace.record(at, Kind.LOSE, source, target, datagram)
-            delay = (
-                None if target == NO_INDEX else self.network.firewall_icmp_delay(source, target, at)
-            )
+            return
+        arrivals = self.network.carry(source, target, datagram, at)
+        for arrival in arrivals:
+            self._enqueue(at + arrival.delay, source, target, arrival.datagram)
+        if not arrivals:
+            self._trace.record(at, Kind.LOSE, source, target, datagram)
+            delay = self.network.firewall_icmp_delay(source, target, at)
             if delay is not None:
-                self._enqueue(
-                    at + delay, target, source, datagram[:ICMP_QUOTED_BYTES], refused=True
-                )
-        for copy in copies:
-            self._enqueue(at + copy.delay, source, target, copy.datagram)
+                self._enqueue(at + delay, target, source, datagram, is_icmp_error=True)
 
     def _enqueue(
-        self, due: int, source: int, target: int, datagram: bytes, *, refused: bool = False
+        self, due: int, source: int, target: int, datagram: bytes, *, is_icmp_error: bool = False
     ) -> None:
-        self._sequence += 1
-        heappush(self._in_flight, (due, self._sequence, source, target, datagram, refused))
+        entry = InFlight(due, next(self._sequence), source, target, datagram, is_icmp_error)
+        heappush(self._in_flight, entry)
         if due < self._waiting_until:
             self._wakeup.set()
 
@@ -88,28 +100,29 @@ class Wire:
         """Deliver datagrams until the task is cancelled."""
         while True:
             self._wakeup = trio.Event()
-            self._waiting_until = self._in_flight[0][0] if self._in_flight else math.inf
+            self._waiting_until = self._in_flight[0].due if self._in_flight else math.inf
             with trio.move_on_at(self._waiting_until / SECOND):
                 await self._wakeup.wait()
             at = now()
-            while self._in_flight and self._in_flight[0][0] <= at:
-                self._arrive(*heappop(self._in_flight)[2:], at)
+            while self._in_flight and self._in_flight[0].due <= at:
+                self._arrive(heappop(self._in_flight), at)
 
-    def _arrive(self, source: int, target: int, datagram: bytes, refused: bool, at: int) -> None:
+    def _arrive(self, entry: InFlight, at: int) -> None:
+        _, _, source, target, datagram, is_icmp_error = entry
         sock = self._sockets.get(target)
-        if refused:
+        if is_icmp_error:
             if sock is not None:
-                self._trace.record(at, Kind.BOUNCE, target, source, datagram)
-                sock.on_refused(datagram)
-            return
-        kind = Kind.REFUSE if sock is None else Kind.DELIVER
-        self._trace.record(at, kind, target, source, datagram)
-        if sock is not None:
+                quoted = datagram[:ICMP_QUOTED_BYTES]
+                self._trace.record(at, Kind.BOUNCE, target, source, quoted)
+                sock.on_refused(quoted)
+        elif sock is not None:
+            self._trace.record(at, Kind.DELIVER, target, source, datagram)
             sock.on_datagram(datagram, self._addresses[source])
-            return
-        delay = self.network.icmp_delay(target, source, at)
-        if delay is not None:
-            self._enqueue(at + delay, target, source, datagram[:ICMP_QUOTED_BYTES], refused=True)
+        else:
+            self._trace.record(at, Kind.REFUSE, target, source, datagram)
+            delay = self.network.icmp_delay(target, source, at)
+            if delay is not None:
+                self._enqueue(at + delay, target, source, datagram, is_icmp_error=True)
 
 
 class WireSocket:

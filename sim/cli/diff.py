@@ -12,8 +12,9 @@ from coterie.sim.analysis.timeline import BEFORE, around, first_difference
 from coterie.sim.canaries import planted
 from coterie.sim.cli.sources import add_canary, load_seed_or_file
 from coterie.sim.errors import SimError
-from coterie.sim.plans.runner import Outcome, run_plan
+from coterie.sim.plans.runner import run_plan
 from coterie.sim.plans.saved_plans import SavedPlan
+from coterie.sim.simulation import Simulation
 
 
 def add(subparsers: Any) -> None:
@@ -22,8 +23,8 @@ def add(subparsers: Any) -> None:
     diff.add_argument("a", metavar="A", help="a seed, or the file of a saved plan")
     diff.add_argument("b", metavar="B", help="the seed or plan file to compare with A")
     add_canary(diff)
-    text = f"number of preceding events to show (default {BEFORE})"
-    diff.add_argument("--before", type=int, default=BEFORE, metavar="N", help=text)
+    help_text = f"number of preceding events to show (default {BEFORE})"
+    diff.add_argument("--before", type=int, default=BEFORE, metavar="N", help=help_text)
     diff.set_defaults(run=run)
 
 
@@ -31,17 +32,18 @@ def run(args: argparse.Namespace) -> int:
     """Run both plans and compare their logs. `--canary` applies only to B."""
     if args.before < 0:
         raise SimError(f"--before must be a non-negative integer, got {args.before}")
-    a, b = load_seed_or_file(args.a), load_seed_or_file(args.b)
-    one, other = run_with_log(a, a.canary), run_with_log(b, args.canary or b.canary)
-    index = first_difference(one.simulation.log, other.simulation.log)
+    plan_a, plan_b = load_seed_or_file(args.a), load_seed_or_file(args.b)
+    run_a = run_with_log(plan_a, plan_a.canary)
+    run_b = run_with_log(plan_b, args.canary or plan_b.canary)
+    index = first_difference(run_a.log, run_b.log)
     if index is None:
-        print(f"equal: {len(one.simulation.log):,} events, trace hash {one.trace_hash}")
+        print(f"equal: {len(run_a.log):,} events, trace hash {run_a.trace_hash}")
         return 0
     print(f"the runs differ from event {index:,}")
     last_lines = set()
-    for name, word, outcome in (("A", args.a, one), ("B", args.b, other)):
-        print(f"{name}: {word}, trace hash {outcome.trace_hash}")
-        lines = around(outcome.simulation.log, index, outcome.simulation.wiretap, args.before)
+    for heading, sim in ((f"A: {args.a}", run_a), (f"B: {args.b}", run_b)):
+        print(f"{heading}, trace hash {sim.trace_hash}")
+        lines = around(sim.log, index, sim.wiretap, args.before)
         print("\n".join(lines))
         last_lines.add(lines[-1])
     if len(last_lines) == 1:
@@ -49,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
     return 1
 
 
-def run_with_log(saved: SavedPlan, canary: str) -> Outcome:
+def run_with_log(saved: SavedPlan, canary: str) -> Simulation:
     """Run a saved plan with `canary` planted, keeping the log."""
     with planted(canary):
-        return run_plan(saved.plan, keep=True)
+        return run_plan(saved.plan, keep=True).simulation

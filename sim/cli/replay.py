@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.sim.analysis.timeline import LINES, failure, format_timeline
 from coterie.sim.canaries import planted
-from coterie.sim.cli.sources import add_source, selected_run, source
+from coterie.sim.cli.sources import add_source, selected_run, source_arguments
 from coterie.sim.errors import InvariantViolation, SimError
 from coterie.sim.plans.runner import Outcome, run_plan
 from coterie.sim.plans.saved_plans import SavedPlan
@@ -22,8 +22,8 @@ def add(subparsers: Any) -> None:
     """Register the `replay` subcommand."""
     replay = subparsers.add_parser("replay", help="rerun a seed or a saved plan")
     add_source(replay)
-    text = f"number of events to show before a violation, 0 for all (default {LINES})"
-    replay.add_argument("--story", type=int, default=LINES, metavar="N", help=text)
+    help_text = f"number of events to show before a violation, 0 for all (default {LINES})"
+    replay.add_argument("--story", type=int, default=LINES, metavar="N", help=help_text)
     replay.add_argument("-o", dest="output", default="table", choices=["table", "json"])
     replay.set_defaults(run=run)
 
@@ -35,20 +35,20 @@ def run(args: argparse.Namespace) -> int:
     saved = selected_run(args)
     with planted(saved.canary):
         outcome = run_plan(saved.plan, keep=True)
-    command = f"coterie sim replay {source(args, saved.canary)}"
+    command = f"coterie sim replay {source_arguments(args, saved.canary)}"
     show = show_json if args.output == "json" else show_text
     show(saved, outcome, command, args.story)
     return 1 if outcome.violations else 0
 
 
-def show_json(saved: SavedPlan, outcome: Outcome, command: str, story: int) -> None:
+def show_json(saved: SavedPlan, outcome: Outcome, command: str, max_events: int) -> None:
     """Print one JSON object on one line."""
     result = {
         "trace_hash": outcome.trace_hash,
         "saved_hash": saved.trace_hash or None,
         "same": outcome.trace_hash == saved.trace_hash if saved.trace_hash else None,
         "violations": [
-            {**violation.to_data(), "story": violation_timeline(outcome, violation, story)}
+            {**violation.to_data(), "story": timeline_lines(outcome, violation, max_events)}
             for violation in outcome.violations
         ],
         "virtual_seconds": outcome.simulation.now,
@@ -57,23 +57,25 @@ def show_json(saved: SavedPlan, outcome: Outcome, command: str, story: int) -> N
     print(json.dumps(result))
 
 
-def show_text(saved: SavedPlan, outcome: Outcome, command: str, story: int) -> None:
+def show_text(saved: SavedPlan, outcome: Outcome, command: str, max_events: int) -> None:
     """Print each violation with the events before it, and compare the run with the saved one."""
     for violation in outcome.violations:
         print(failure(violation, command))
-        for line in violation_timeline(outcome, violation, story):
+        for line in timeline_lines(outcome, violation, max_events):
             print(f"  {line}")
         if violation.__cause__:
             print_exception(violation.__cause__)
     if not outcome.violations:
-        expected = f"; when saved, it broke {saved.invariant}" * bool(saved.invariant)
+        expected = f"; when saved, it violated {saved.invariant}" if saved.invariant else ""
         print(f"every invariant held, to {outcome.simulation.now:g} s{expected}")
     print(f"trace hash {outcome.trace_hash}{compare_with_saved(saved, outcome)}")
 
 
-def violation_timeline(outcome: Outcome, violation: InvariantViolation, lines: int) -> list[str]:
-    """Describe the last `lines` events at the nodes involved in `violation`."""
-    return format_timeline(outcome.simulation.log, outcome.simulation.wiretap, violation, lines)
+def timeline_lines(outcome: Outcome, violation: InvariantViolation, max_events: int) -> list[str]:
+    """Describe the last `max_events` events at the nodes involved in `violation`."""
+    return format_timeline(
+        outcome.simulation.log, outcome.simulation.wiretap, violation, max_events
+    )
 
 
 def compare_with_saved(saved: SavedPlan, outcome: Outcome) -> str:

@@ -1,6 +1,6 @@
-"""`coterie sim shrink`: finds the smallest plan that still breaks the same invariant, and saves it.
+"""`coterie sim shrink`: saves the smallest plan that still violates the same invariant.
 
-Exit codes: 0 when it was saved, 1 when the plan breaks nothing, 2 for invalid arguments.
+Exit codes: 0 if the plan was saved, 1 if the plan violates no invariant, 2 for invalid arguments.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -19,26 +20,25 @@ from coterie.sim.cli.sources import add_source, selected_run
 from coterie.sim.errors import SimError
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.plans.saved_plans import SAVED_PLANS_DIR, SavedPlan, to_toml
-from coterie.sim.search.shrink import BUDGET_SECONDS, Shrinker, judge
+from coterie.sim.search.shrink import BUDGET_SECONDS, Shrinker, find_failure
 
 BAR_WIDTH_CHARS = 20
-"""Width of the progress bar, in characters."""
 
 
 def add(subparsers: Any) -> None:
     """Register the `shrink` subcommand."""
-    shrink = subparsers.add_parser(
+    parser = subparsers.add_parser(
         "shrink", help="find the smallest plan that fails in the same way"
     )
-    add_source(shrink)
-    text = f"time limit in real seconds (default {BUDGET_SECONDS:g})"
-    shrink.add_argument(
-        "--budget", type=float, default=BUDGET_SECONDS, metavar="SECONDS", help=text
+    add_source(parser)
+    help_text = f"time limit in real seconds (default {BUDGET_SECONDS:g})"
+    parser.add_argument(
+        "--budget", type=float, default=BUDGET_SECONDS, metavar="SECONDS", help=help_text
     )
-    shrink.add_argument(
+    parser.add_argument(
         "--out", metavar="FILE", help=f"output file (default in {SAVED_PLANS_DIR}/)"
     )
-    shrink.set_defaults(run=run)
+    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -49,19 +49,14 @@ def run(args: argparse.Namespace) -> int:
         raise SimError(f"cannot write {args.out}: it is a directory")
     saved = selected_run(args)
     with planted(saved.canary):
-        failure = judge(saved.invariant)(saved.plan)
+        failure = find_failure(saved.plan, saved.invariant)
         if failure is None:
-            what = saved.invariant or "every invariant"
-            print(f"coterie: {what} held: there is nothing to shrink", file=sys.stderr)
+            subject = saved.invariant or "every invariant"
+            print(f"coterie: {subject} held: there is nothing to shrink", file=sys.stderr)
             return 1
-        on_progress = Bar().update if sys.stderr.isatty() else None
-        shrinker = Shrinker(
-            saved.plan,
-            failure,
-            judge(failure.invariant),
-            budget=args.budget,
-            on_progress=on_progress,
-        )
+        on_progress = ProgressBar().update if sys.stderr.isatty() else None
+        test = partial(find_failure, invariant=failure.invariant)
+        shrinker = Shrinker(saved.plan, failure, test, budget=args.budget, on_progress=on_progress)
         shrinker.shrink()
         if on_progress is not None:
             write_status("")
@@ -92,10 +87,12 @@ def file_name(result: SavedPlan) -> str:
 def show(saved: SavedPlan, shrinker: Shrinker, result: SavedPlan, path: Path) -> None:
     """Print the shrunk plan, its violation and the replay command."""
     before, after = len(saved.plan.steps), len(result.plan.steps)
-    rest = "" if shrinker.complete else "; the budget ran out before all candidates were tried"
+    incomplete_note = (
+        "" if shrinker.is_complete else "; the budget ran out before all candidates were tried"
+    )
     print(
         f"# {before} steps became {after}, {saved.plan.nodes} nodes {result.plan.nodes}, "
-        f"in {shrinker.tries} tries and {shrinker.seconds:.1f} s{rest}"
+        f"in {shrinker.attempts} tries and {shrinker.seconds:.1f} s{incomplete_note}"
     )
     print(to_toml(result.to_data()), end="")
     outcome = run_plan(result.plan)
@@ -105,21 +102,21 @@ def show(saved: SavedPlan, shrinker: Shrinker, result: SavedPlan, path: Path) ->
             break
 
 
-class Bar:
+class ProgressBar:
     """A terminal progress bar that shows the elapsed time, plan size and number of attempts."""
 
     def __init__(self) -> None:
-        self._shown = 0.0
+        self._shown_at = 0.0
 
     def update(self, shrinker: Shrinker) -> None:
         """Redraw the bar, at most once every `REFRESH_SECONDS`."""
-        if perf_counter() - self._shown < REFRESH_SECONDS:
+        if perf_counter() - self._shown_at < REFRESH_SECONDS:
             return
-        self._shown = perf_counter()
-        done = min(BAR_WIDTH_CHARS, int(BAR_WIDTH_CHARS * shrinker.seconds / shrinker.budget))
-        text = (
-            f"[{'#' * done}{'.' * (BAR_WIDTH_CHARS - done)}] {shrinker.seconds:.0f} of "
+        self._shown_at = perf_counter()
+        filled = min(BAR_WIDTH_CHARS, int(BAR_WIDTH_CHARS * shrinker.seconds / shrinker.budget))
+        status = (
+            f"[{'#' * filled}{'.' * (BAR_WIDTH_CHARS - filled)}] {shrinker.seconds:.0f} of "
             f"{shrinker.budget:g} s, {len(shrinker.plan.steps)} steps, {shrinker.plan.nodes} "
-            f"nodes, {shrinker.plan.seconds:g} virtual s, {shrinker.tries} tries"
+            f"nodes, {shrinker.plan.seconds:g} virtual s, {shrinker.attempts} tries"
         )
-        write_status(text)
+        write_status(status)

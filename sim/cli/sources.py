@@ -12,9 +12,9 @@ from coterie.sim.search.swarm import draw
 
 def add_source(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that name one run."""
-    which = parser.add_mutually_exclusive_group(required=True)
-    which.add_argument("file", nargs="?", metavar="FILE", help="a saved plan, JSON or TOML")
-    which.add_argument("--seed", type=int, metavar="K", help="use the sweep plan for seed K")
+    selection = parser.add_mutually_exclusive_group(required=True)
+    selection.add_argument("file", nargs="?", metavar="FILE", help="a saved plan, JSON or TOML")
+    selection.add_argument("--seed", type=int, metavar="K", help="use the sweep plan for seed K")
     add_canary(parser)
 
 
@@ -28,16 +28,18 @@ def selected_run(args: argparse.Namespace) -> SavedPlan:
     saved = load(Path(args.file)) if args.seed is None else SavedPlan(draw(args.seed))
     if not args.canary:
         return saved
-    known = saved if saved.canary == args.canary else SavedPlan(saved.plan)
-    return SavedPlan(saved.plan, known.invariant, known.trace_hash, args.canary)
+    recorded = saved if saved.canary == args.canary else SavedPlan(saved.plan)
+    return SavedPlan(saved.plan, recorded.invariant, recorded.trace_hash, args.canary)
 
 
-def load_seed_or_file(word: str) -> SavedPlan:
-    """Return the run for `word`, which is a seed if numeric and a file name otherwise."""
-    return SavedPlan(draw(int(word))) if re.fullmatch(r"-?\d+", word) else load(Path(word))
+def load_seed_or_file(argument: str) -> SavedPlan:
+    """Return the run for `argument`, which is a seed if numeric and a file name otherwise."""
+    return (
+        SavedPlan(draw(int(argument))) if re.fullmatch(r"-?\d+", argument) else load(Path(argument))
+    )
 
 
-def source(args: argparse.Namespace, canary: str) -> str:
+def source_arguments(args: argparse.Namespace, canary: str) -> str:
     """Return the command-line arguments that select the same run."""
-    which = args.file if args.seed is None else f"--seed {args.seed}"
-    return f"{which} --canary {canary}" if canary and args.seed is not None else str(which)
+    selection = args.file if args.seed is None else f"--seed {args.seed}"
+    return f"{selection} --canary {canary}" if canary and args.seed is not None else str(selection)

@@ -24,15 +24,15 @@ from coterie.sim.cli.run import REFRESH_SECONDS, write_status
 from coterie.sim.errors import SimError
 from coterie.sim.invariants.catalog import INVARIANT_DESCRIPTIONS
 from coterie.sim.plans.plan import VERSION
-from coterie.sim.search.coverage import missing
+from coterie.sim.search.coverage import missing_marks
 from coterie.sim.search.sweep import (
     Row,
-    Rows,
+    RowBatches,
     UnreachableError,
     WorkersLostError,
-    batches,
     run_locally,
     run_on_dask,
+    split_into_batches,
 )
 
 PROGRESS_SECONDS = 30.0
@@ -44,24 +44,24 @@ MAX_SWEEP_SEEDS = 100_000_000
 ROW_PREFIX = b'{"version": '
 """The prefix of every line in a results file."""
 
-REPLAY = "coterie sim replay --seed"
+REPLAY_COMMAND = "coterie sim replay --seed"
 
 
 def add(subparsers: Any) -> None:
     """Register the `sweep` subcommand."""
     parser = subparsers.add_parser("sweep", help="run random plans until an invariant fails")
     parser.add_argument("--seeds", required=True, metavar="A:B", help="the seeds from A to B - 1")
-    text = "processes (default: one per core)"
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help=text)
-    text = "write the result of each seed, as JSON lines"
-    parser.add_argument("--out", metavar="FILE", help=text)
-    text = "skip the seeds that are in FILE, and append the rest"
-    parser.add_argument("--resume", action="store_true", help=text)
+    help_text = "processes (default: one per core)"
+    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help=help_text)
+    help_text = "write the result of each seed, as JSON lines"
+    parser.add_argument("--out", metavar="FILE", help=help_text)
+    help_text = "skip the seeds that are in FILE, and append the rest"
+    parser.add_argument("--resume", action="store_true", help=help_text)
     parser.add_argument("--keep-going", action="store_true", help="do not stop at a violation")
-    text = "stop after this time, when the next batch of seeds ends"
-    parser.add_argument("--wall-seconds", type=float, default=inf, metavar="N", help=text)
-    text = "run on this Dask cluster (`local` starts one)"
-    parser.add_argument("--dask", metavar="ADDRESS", help=text)
+    help_text = "stop after this time, when the next batch of seeds ends"
+    parser.add_argument("--wall-seconds", type=float, default=inf, metavar="N", help=help_text)
+    help_text = "run on this Dask cluster (`local` starts one)"
+    parser.add_argument("--dask", metavar="ADDRESS", help=help_text)
     parser.add_argument("-o", dest="output", default="table", choices=["table", "json"])
     parser.set_defaults(run=run)
 
@@ -69,21 +69,21 @@ def add(subparsers: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run the sweep and report violations."""
     try:
-        seeds, sweep = parse_seeds(args), Sweep(args.keep_going, args.wall_seconds)
+        seeds = parse_seeds(args)
+        sweep = Sweep(args.keep_going, args.wall_seconds)
         if args.out and args.resume:
             sweep.resume(Path(args.out))
-        rest = [seed for seed in seeds if seed not in sweep.known]
-        work = batches(rest, args.jobs)
+        remaining = [seed for seed in seeds if seed not in sweep.finished_seeds]
+        batches = split_into_batches(remaining, args.jobs)
         with open_results(args) as out:
             if args.dask is not None:
-                source = run_on_dask(work, args.dask, args.jobs, keep_going=args.keep_going)
+                source = run_on_dask(batches, args.dask, args.jobs, keep_going=args.keep_going)
             else:
-                source = run_locally(work, args.jobs, keep_going=args.keep_going)
-            sweep.follow(source, out, len(rest), tty=sys.stderr.isatty())
+                source = run_locally(batches, args.jobs, keep_going=args.keep_going)
+            sweep.collect(source, out, len(remaining), tty=sys.stderr.isatty())
     except UnreachableError as error:
-        print(
-            f"coterie: {error}; try: pass its scheduler's address, tcp://HOST:8786", file=sys.stderr
-        )
+        hint = "pass its scheduler's address, tcp://HOST:8786"
+        print(f"coterie: {error}; try: {hint}", file=sys.stderr)
         return 3
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] not in {"dask", "distributed"}:
@@ -136,8 +136,7 @@ class Sweep:
     def __init__(self, keep_going: bool, max_wall_seconds: float = inf) -> None:
         self.keep_going = keep_going
         self.max_wall_seconds = max_wall_seconds
-        self.known: set[int] = set()
-        """The seeds that have a result."""
+        self.finished_seeds: set[int] = set()
         self.failures: list[Row] = []
         self.marks: Counter[str] = Counter()
         self.checks: Counter[str] = Counter()
@@ -145,9 +144,9 @@ class Sweep:
         self.exemptions: Counter[str] = Counter()
         """How often each exemption from an invariant applied."""
         self.interrupted = False
-        self.wall = 0.0
+        self.wall_seconds = 0.0
         """Elapsed real seconds, excluding earlier sweeps in a resumed file."""
-        self.virtual = 0.0
+        self.virtual_seconds = 0.0
         self._messages = 0
         # Seeds loaded from a resumed file are not counted.
         self._completed = 0
@@ -165,75 +164,78 @@ class Sweep:
         for number, line in enumerate([*lines, last] if last and not truncated else lines, 1):
             try:
                 row = json.loads(line)
+                # These lookups also check that the required fields exist, with a numeric seed.
                 version, _, _ = row["version"], row["seed"] + 0, row["verdict"]
             except (ValueError, KeyError, TypeError):
                 raise SimError(f"{path}: line {number} is not from a sweep") from None
             if version != VERSION:
                 raise SimError(f"{path}: line {number} is of version {version}, this is {VERSION}")
-            self.count(row)
+            self.add_row(row)
         if truncated:
             os.truncate(path, len(data) - len(last))
         elif last:
             with path.open("ab") as file:
                 file.write(b"\n")
 
-    def count(self, row: Row) -> None:
+    def add_row(self, row: Row) -> None:
         """Add the result of a seed."""
-        self.known.add(row["seed"])
+        self.finished_seeds.add(row["seed"])
         self.marks.update(row.get("marks", {}))
         self.checks.update(row.get("checks", {}))
         self.exemptions.update(row.get("exemptions", {}))
-        self.virtual += row.get("virtual_seconds", 0.0)
+        self.virtual_seconds += row.get("virtual_seconds", 0.0)
         self._messages += row.get("messages", 0)
         if row["verdict"] != "held":
             self.failures.append(row)
 
-    def follow(self, source: Rows, out: TextIO, total: int, *, tty: bool) -> None:
+    def collect(self, source: RowBatches, out: TextIO, total: int, *, tty: bool) -> None:
         """Collect results until the sweep completes, a seed fails or time runs out."""
-        began = shown = perf_counter()
+        started_at = shown_at = perf_counter()
         write = write_status if tty else lambda text: print(text, file=sys.stderr)
         try:
             with closing(source):
                 for rows in source:
                     for row in rows:
-                        self.count(row)
+                        self.add_row(row)
                         self._completed += 1
                         out.write(json.dumps(row) + "\n")
                     out.flush()
-                    timed_out = perf_counter() - began > self.max_wall_seconds
+                    timed_out = perf_counter() - started_at > self.max_wall_seconds
                     if timed_out or (self.failures and not self.keep_going):
                         break
-                    if perf_counter() - shown > (REFRESH_SECONDS if tty else PROGRESS_SECONDS):
-                        shown = perf_counter()
-                        write(self.progress(total, shown - began))
+                    if perf_counter() - shown_at > (REFRESH_SECONDS if tty else PROGRESS_SECONDS):
+                        shown_at = perf_counter()
+                        write(self.progress(total, shown_at - started_at))
         except KeyboardInterrupt:
             self.interrupted = True
         finally:
-            self.wall = perf_counter() - began
+            self.wall_seconds = perf_counter() - started_at
             if tty:
                 write("")
 
-    def progress(self, total: int, wall: float) -> str:
+    def progress(self, total: int, wall_seconds: float) -> str:
         """Format the seeds completed, throughput, violations and estimated time remaining."""
-        rate = self._completed / wall
-        left = (total - self._completed) / rate if rate else 0.0
-        found = f"{len(self.failures)} violated" if self.failures else "none violated"
+        rate = self._completed / wall_seconds
+        seconds_left = (total - self._completed) / rate if rate else 0.0
+        failed = f"{len(self.failures)} violated" if self.failures else "none violated"
         done = f"{self._completed:,} of {total:,} seeds"
-        return f"{done}, {rate:.1f} a second, {found}, {left:.0f} s left"
+        return f"{done}, {rate:.1f} a second, {failed}, {seconds_left:.0f} s left"
 
     def result(self) -> dict[str, Any]:
         """Return the summary as JSON-compatible data."""
         return {
-            "seeds": len(self.known),
+            "seeds": len(self.finished_seeds),
             "failures": sorted(self.failures, key=lambda row: int(row["seed"])),
             "marks": dict(sorted(self.marks.items())),
-            "never": missing(self.marks),
+            "never": missing_marks(self.marks),
             "checks": {name: self.checks[name] for name in sorted(INVARIANT_DESCRIPTIONS)},
             "exemptions": dict(sorted(self.exemptions.items())),
             "messages": self._messages,
-            "virtual_seconds": round(self.virtual, 3),
-            "wall_seconds": round(self.wall, 3),
-            "seeds_per_second": round(self._completed / self.wall, 1) if self.wall else 0.0,
+            "virtual_seconds": round(self.virtual_seconds, 3),
+            "wall_seconds": round(self.wall_seconds, 3),
+            "seeds_per_second": round(self._completed / self.wall_seconds, 1)
+            if self.wall_seconds
+            else 0.0,
             "interrupted": self.interrupted,
         }
 
@@ -247,21 +249,21 @@ def is_truncated(line: bytes) -> bool:
     return False
 
 
-def failure(row: Row) -> str:
+def format_failure(row: Row) -> str:
     """Format a failed seed and its replay command on one line."""
     where = f" at {row['node']}, {row['time']:.3f} s" if "node" in row else ""
     seen = f"{row['words']}; seen: {row['detail']}"
-    return f"{row['invariant']} is broken{where}: {seen}; replay: {REPLAY} {row['seed']}"
+    return f"{row['invariant']} is broken{where}: {seen}; replay: {REPLAY_COMMAND} {row['seed']}"
 
 
 def show_text(sweep: Sweep) -> None:
     """Print a line for each failure, a summary, the checks, the exemptions and the marks."""
     result = sweep.result()
     for row in result["failures"]:
-        print(failure(row))
-    ended = ", interrupted" if sweep.interrupted else ""
+        print(format_failure(row))
+    suffix = ", interrupted" if sweep.interrupted else ""
     print(
-        f"{result['seeds']:,} seeds, {len(result['failures'])} failed{ended}: "
+        f"{result['seeds']:,} seeds, {len(result['failures'])} failed{suffix}: "
         f"{result['virtual_seconds'] / 3600:,.1f} virtual hours, {result['messages']:,} datagrams "
         f"in {result['wall_seconds']:,.1f} s, {result['seeds_per_second']:,.1f} seeds a second"
     )
@@ -269,12 +271,12 @@ def show_text(sweep: Sweep) -> None:
         key: [f"{name} {count:,}" for name, count in result[key].items() if count]
         for key in ("checks", "exemptions", "marks")
     }
-    for words, names in (
+    for heading, names in (
         ("checked", counts["checks"]),
         ("never checked", [name for name, count in result["checks"].items() if not count]),
         ("exempted", counts["exemptions"]),
-        ("met", counts["marks"]),
-        ("never met", result["never"]),
+        ("reached", counts["marks"]),
+        ("never reached", result["never"]),
     ):
         if names:
-            print(fill(f"{words}: {', '.join(names)}", width=100, subsequent_indent="  "))
+            print(fill(f"{heading}: {', '.join(names)}", width=100, subsequent_indent="  "))

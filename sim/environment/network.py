@@ -141,7 +141,7 @@ class Network:
         `cut` maps each source to its blocked destinations. With `flap`, the cut switches on and off
         every `flap` nanoseconds.
         """
-        self.cuts[name] = ActivePartition(name, cut, now, flap, refuses=refuses)
+        self.cuts[name] = ActivePartition(cut, now, flap, refuses=refuses)
         blocked = [(source, sorted(cut[source])) for source in sorted(cut)]
         return repr((name, blocked, flap, refuses) if refuses else (name, blocked, flap)).encode()
 

@@ -25,7 +25,7 @@ class Wiretap:
         self._keys: dict[bytes, bytes] = {}
         """The session keys, by key hint."""
 
-    def on_sent(self, peer: Peer, datagram: bytes) -> None:
+    def sent(self, peer: Peer, datagram: bytes) -> None:
         """Copy the session key that `peer` used to encrypt `datagram`, if the key is new."""
         hint = nonce_of(datagram)[:HINT_BYTES]
         if datagram[:1] in (SESSION_FORM, INTRODUCTION_FORM) and hint not in self._keys:

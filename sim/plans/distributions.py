@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import exp, log
 from random import Random
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def weighted_choice(random: Random, weights: Mapping[T, float]) -> T:
+    """Return a key of `weights`, with a probability proportional to its value."""
+    return random.choices([*weights], [*weights.values()])[0]
 
 
 def log_uniform(random: Random, low: float, high: float) -> float:
@@ -11,8 +20,8 @@ def log_uniform(random: Random, low: float, high: float) -> float:
     return exp(random.uniform(log(low), log(high)))
 
 
-def draw_probability(random: Random, low: float = 0.002, high: float = 0.3) -> float:
-    """Return a log-uniform probability, rounded to two significant digits."""
+def draw_intensity(random: Random, low: float = 0.002, high: float = 0.3) -> float:
+    """Return a log-uniform fault intensity, by default a probability, to two significant digits."""
     return float(f"{log_uniform(random, low, high):.2g}")
 
 

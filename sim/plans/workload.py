@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.plans.actions import ACTIONS, CHANGES
-from coterie.sim.plans.distributions import log_uniform, log_uniform_int
+from coterie.sim.plans.distributions import log_uniform, log_uniform_int, weighted_choice
 from coterie.sim.simulation import Simulation
 
 WRITES_PER_SECOND = 10.0
@@ -115,7 +115,7 @@ MESSAGING_WEIGHTS: Mapping[str, float] = {"broadcast": 6.0, "query": 2.0, "set_t
 
 def draw_message(random: Random, nodes: Sequence[str]) -> Operation:
     """Return a broadcast, a query or a tag change at a random node."""
-    (action_name,) = random.choices([*MESSAGING_WEIGHTS], [*MESSAGING_WEIGHTS.values()])
+    action_name = weighted_choice(random, MESSAGING_WEIGHTS)
     node = random.choice(nodes)
     if action_name == "set_tags":
         names = random.sample(["rack", "zone", "colour"], random.randint(0, 3))

@@ -14,18 +14,18 @@ from functools import partial
 
 from coterie.gossip import MemberFailed, MemberJoined, MemberLeft, MemberRecovered, MemberSuspected
 from coterie.sim.environment.faults import FAULT_SPECS, Faults
-from coterie.sim.plans.actions import ACTIONS
+from coterie.sim.plans.actions import ACTIONS, Category
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome
 from coterie.sim.simulation import Simulation
 
 REQUIRED_FAULT_MARKS = (
-    *(row.mark for row in FAULT_SPECS.values() if row.mark),
+    *(spec.mark for spec in FAULT_SPECS.values() if spec.mark),
     *("cut", "rotten", "inbox full", "writes lost"),
 )
 """The datagram, disk and process faults that a sweep must trigger."""
 
-REQUIRED_ACTIONS = tuple(name for name, action in ACTIONS.items() if action.drawn)
+REQUIRED_ACTIONS = tuple(name for name, action in ACTIONS.items() if action.is_generated)
 """The actions that must take effect in a sweep."""
 
 REFUTED = "a suspicion was refuted"
@@ -35,6 +35,15 @@ DIFFERED = "a partition healed with differing data"
 CAUGHT_UP = "what was missed in a partition was pulled"
 REFUSED = "a datagram was refused"
 STOPPED = "a node stopped over its disk"
+
+TRANSITION_MARKS: Mapping[tuple[type | None, type], str] = {
+    (MemberSuspected, MemberRecovered): REFUTED,
+    (MemberFailed, MemberRecovered): RETURNED,
+    (MemberFailed, MemberJoined): RETURNED,
+    (MemberLeft, MemberJoined): REJOINED,
+}
+"""The marks for two consecutive events about the same member at the same node."""
+
 MESSAGING_MARKS = {
     "in parts": "a large broadcast arrived",
     "repaired": "a broadcast was repaired",
@@ -45,34 +54,26 @@ MESSAGING_MARKS = {
 }
 """The marks for broadcasts and queries, keyed by the name of the member's counter."""
 
-CONSEQUENCE_MARKS = (
-    REFUTED,
-    RETURNED,
-    REJOINED,
-    DIFFERED,
-    CAUGHT_UP,
-    REFUSED,
-    STOPPED,
-    *MESSAGING_MARKS.values(),
-)
+CONSEQUENCE_MARKS = (REFUTED, RETURNED, REJOINED, DIFFERED, CAUGHT_UP, REFUSED, STOPPED)
 """The consequences of faults that a sweep must observe."""
 
 REQUIRED_MARKS = (
     *(f"did {name}" for name in REQUIRED_ACTIONS),
     *REQUIRED_FAULT_MARKS,
     *CONSEQUENCE_MARKS,
+    *MESSAGING_MARKS.values(),
     "settled",
     "nothing went wrong",
 )
 """The marks that a sweep has to reach."""
 
 
-class Marks:
-    """Collects the coverage marks of a run. Pass `begin` to `play`, and the outcome to `of`."""
+class MarkCollector:
+    """Collects the coverage marks of a run. Pass `begin` to `run_plan`, then call `collect`."""
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        self._differed = 0
+        self._divergent_heals = 0
 
     def begin(self, sim: Simulation) -> None:
         """Schedule a check for divergent data at each heal. The checks do not affect the trace."""
@@ -80,15 +81,15 @@ class Marks:
             if step.do in {"mend", "heal"}:
                 sim.at(step.at, partial(self._check_divergence, step))
 
-    def of(self, outcome: Outcome) -> dict[str, int]:
+    def collect(self, outcome: Outcome) -> dict[str, int]:
         """Return the count of every mark that the run reached, sorted by name."""
         sim = outcome.simulation
         marks = Counter({f"did {name}": count for name, count in outcome.marks.items()})
         marks["settled"] = marks.pop("did settled", 0)
         marks.update(sim.befell)
         marks.update(member_marks(sim))
-        marks[DIFFERED] = self._differed
-        marks[CAUGHT_UP] = int(self._differed > 0 and marks["settled"] > 0)
+        marks[DIFFERED] = self._divergent_heals
+        marks[CAUGHT_UP] = int(self._divergent_heals > 0 and marks["settled"] > 0)
         marks[STOPPED] = sum(bool(host.exit_reason) for host in sim._driver.hosts)
         marks["nothing went wrong"] = int(is_fault_free(self._plan))
         return {name: marks[name] for name in sorted(marks) if marks[name]}
@@ -96,34 +97,34 @@ class Marks:
     def _check_divergence(self, step: Step, sim: Simulation) -> None:
         if step.do == "heal" or step.arguments["name"] in sim.cuts:
             digests = {node.digest() for node in sim.nodes if node.running}
-            self._differed += len(digests) > 1
+            if len(digests) > 1:
+                self._divergent_heals += 1
 
 
 def is_fault_free(plan: Plan) -> bool:
     """Return whether `plan` is free of faults."""
-    return plan.faults == Faults() and not any(step.action().fault for step in plan.steps)
+    categories = {step.action().category for step in plan.steps}
+    return plan.faults == Faults() and Category.FAULT not in categories
 
 
 def member_marks(sim: Simulation) -> Counter[str]:
     """Count the marks derived from membership events, dropped datagrams and user events."""
     marks: Counter[str] = Counter()
-    before: dict[tuple[str, str], type] = {}
+    latest_events: dict[tuple[str, str], type] = {}
     for _, node, event in sim.events:
-        pair, kind = (node, event.member.name), type(event)
-        last = before.get(pair)
-        before[pair] = kind
-        marks[REFUTED] += last is MemberSuspected and kind is MemberRecovered
-        marks[RETURNED] += last is MemberFailed and kind in {MemberRecovered, MemberJoined}
-        marks[REJOINED] += last is MemberLeft and kind is MemberJoined
+        previous = latest_events.get((node, event.member.name))
+        latest_events[node, event.member.name] = type(event)
+        if mark := TRANSITION_MARKS.get((previous, type(event))):
+            marks[mark] += 1
     for host in sim._driver.hosts:
         if host.peer is not None:
             dropped = host.peer.statistics().dropped
             marks[REFUSED] += sum(dropped.values()) - dropped.get("refusal unknown", 0)
-            users = host.peer.user_counts()
-            marks.update({mark: users.get(name, 0) for name, mark in MESSAGING_MARKS.items()})
+            counts = host.peer.user_counts()
+            marks.update({mark: counts.get(name, 0) for name, mark in MESSAGING_MARKS.items()})
     return marks
 
 
-def missing(marks: Mapping[str, int]) -> list[str]:
+def missing_marks(marks: Mapping[str, int]) -> list[str]:
     """Return the required marks that are absent from `marks`."""
     return [name for name in REQUIRED_MARKS if not marks.get(name)]

@@ -4,7 +4,8 @@ Background faults (`BACKGROUND_FAULTS`) affect the network for the entire run, w
 (`EPISODES`) have a start and an end. Each class picks its own intensity, and `swarm.py` decides
 which classes a plan includes.
 
-The names and order of the classes determine the plan for a seed, so add new classes at the end.
+The names and order of the classes determine the plan for a seed, so add new classes at the end. An
+episode's class is named after its function.
 """
 
 from __future__ import annotations
@@ -16,47 +17,47 @@ from typing import Any, NamedTuple
 from coterie.sim.driver import INITIAL_SECRET_NAME
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.partitions import SHAPES
-from coterie.sim.plans.distributions import draw_probability, log_uniform
+from coterie.sim.plans.distributions import draw_intensity, log_uniform
 
 ActionCall = tuple[str, dict[str, Any]]
 """An action name and its arguments."""
 
-Episode = tuple[list[ActionCall], list[ActionCall]]
+Episode = tuple[Sequence[ActionCall], Sequence[ActionCall]]
 """The actions that start an episode, and the actions that end it."""
 
 # Background faults.
 
 BACKGROUND_FAULTS: dict[str, Callable[[Random], dict[str, float]]] = {
-    "loss": lambda random: {"loss": draw_probability(random)},
+    "loss": lambda random: {"loss": draw_intensity(random)},
     "bursts": lambda random: {
-        "burst": draw_probability(random, 0.001, 0.05),
+        "burst": draw_intensity(random, 0.001, 0.05),
         "burst_length": random.randint(3, 40),
     },
-    "duplicates": lambda random: {"duplicate": draw_probability(random)},
-    "reordering": lambda random: {"reorder": draw_probability(random)},
-    "corruption": lambda random: {"corrupt": draw_probability(random, 0.002, 0.1)},
-    "crossed wires": lambda random: {"crosswire": draw_probability(random, 0.002, 0.1)},
+    "duplicates": lambda random: {"duplicate": draw_intensity(random)},
+    "reordering": lambda random: {"reorder": draw_intensity(random)},
+    "corruption": lambda random: {"corrupt": draw_intensity(random, 0.002, 0.1)},
+    "crossed wires": lambda random: {"crosswire": draw_intensity(random, 0.002, 0.1)},
     "delay": lambda random: {
-        "delay": draw_probability(random, 0.0001, 0.1),
-        "jitter": draw_probability(random, 0.001, 0.1),
+        "delay": draw_intensity(random, 0.0001, 0.1),
+        "jitter": draw_intensity(random, 0.001, 0.1),
     },
     "long tail": lambda random: {
-        "tail": draw_probability(random, 0.001, 0.1),
-        "slow": draw_probability(random, 0.002, 0.1),
-        "slow_delay": draw_probability(random, 0.1, 3.0),
+        "tail": draw_intensity(random, 0.001, 0.1),
+        "slow": draw_intensity(random, 0.002, 0.1),
+        "slow_delay": draw_intensity(random, 0.1, 3.0),
     },
     "small datagrams": lambda random: {"mtu": random.randint(600, 1400)},
     "narrow": lambda random: {
         "bandwidth": round(log_uniform(random, 1_000, 50_000)),
         "queue": round(log_uniform(random, 1_000, 32_000)),
     },
-    "send errors": lambda random: {"send_error": draw_probability(random)},
-    "forgetful NAT": lambda random: {"rebind": draw_probability(random, 0.0005, 0.02)},
-    "firewalls": lambda random: {"silent": random.choice([1.0, draw_probability(random)])},
-    "replays": lambda random: {"replay": draw_probability(random, 0.01, 0.5)},
-    "distance": lambda random: {"delay": draw_probability(random, 0.05, 0.4)},
+    "send errors": lambda random: {"send_error": draw_intensity(random)},
+    "forgetful NAT": lambda random: {"rebind": draw_intensity(random, 0.0005, 0.02)},
+    "firewalls": lambda random: {"silent": random.choice([1.0, draw_intensity(random)])},
+    "replays": lambda random: {"replay": draw_intensity(random, 0.01, 0.5)},
+    "distance": lambda random: {"delay": draw_intensity(random, 0.05, 0.4)},
     "wide area": lambda random: {
-        "delay": draw_probability(random, 0.02, 1.0),
+        "delay": draw_intensity(random, 0.02, 1.0),
         "bandwidth": round(log_uniform(random, 10_000, 10_000_000)),
         "queue": round(log_uniform(random, 2_400, 250_000)),
     },
@@ -91,25 +92,23 @@ def crash(context: FaultContext) -> Episode:
 def power(context: FaultContext) -> Episode:
     """Cut the power to one host or all hosts, losing unsynced writes."""
     nodes = list(context.names) if context.random.random() < 0.1 else [context.node()]
-    down: list[ActionCall] = [("crash", {"node": node, "power": True}) for node in nodes]
+    down = [("crash", {"node": node, "power": True}) for node in nodes]
     return down, [("restart", {"node": node}) for node in nodes]
 
 
 def wipe(context: FaultContext) -> Episode:
     """Restart a host with an empty disk."""
     node = context.node()
-    begin: list[ActionCall] = [("crash", {"node": node, "power": True})]
+    begin = [("crash", {"node": node, "power": True})]
     return begin, [("restart", {"node": node, "lose_disk": True})]
 
 
 def rollback(context: FaultContext) -> Episode:
     """Restart a host from an old disk snapshot."""
     node = context.node()
-    begin: list[ActionCall] = [("snapshot", {"node": node, "name": context.tag})]
-    return begin, [
-        ("crash", {"node": node, "power": True}),
-        ("restart", {"node": node, "snapshot": context.tag}),
-    ]
+    power_loss = ("crash", {"node": node, "power": True})
+    restart = ("restart", {"node": node, "snapshot": context.tag})
+    return [("snapshot", {"node": node, "name": context.tag})], [power_loss, restart]
 
 
 def clone(context: FaultContext) -> Episode:
@@ -132,41 +131,42 @@ def pause(context: FaultContext) -> Episode:
 
 def slow(context: FaultContext) -> Episode:
     """Slow down a process so that its receive buffer overflows."""
-    node, delay = context.node(), draw_probability(context.random, 0.001, 0.5)
+    node = context.node()
+    delay = draw_intensity(context.random, 0.001, 0.5)
     inbox = context.random.choice([4, 64, 256])
-    begin: list[ActionCall] = [("slow", {"node": node, "seconds": delay, "inbox": inbox})]
+    begin = [("slow", {"node": node, "seconds": delay, "inbox": inbox})]
     return begin, [("slow", {"node": node, "seconds": 0.0})]
 
 
 def wall(context: FaultContext) -> Episode:
     """Offset a wall clock by anything from milliseconds to months, then correct it."""
-    node, by = (
-        context.node(),
-        draw_probability(context.random, 0.001, 1e7) * context.random.choice([1, -1]),
-    )
-    return [("jump", {"node": node, "seconds": by})], [("jump", {"node": node, "seconds": -by})]
+    node = context.node()
+    offset = draw_intensity(context.random, 0.001, 1e7) * context.random.choice([1, -1])
+    return [("jump", {"node": node, "seconds": offset})], [
+        ("jump", {"node": node, "seconds": -offset})
+    ]
 
 
 def drift(context: FaultContext) -> Episode:
     """Make a host's clocks run fast or slow."""
-    node, rate = (
-        context.node(),
-        draw_probability(context.random, 0.0001, 0.1) * context.random.choice([1, -1]),
-    )
+    node = context.node()
+    rate = draw_intensity(context.random, 0.0001, 0.1) * context.random.choice([1, -1])
     return [("drift", {"node": node, "rate": rate})], [("drift", {"node": node, "rate": 0.0})]
 
 
 def sleep(context: FaultContext) -> Episode:
     """Advance both clocks of a host, as after an undetected suspend."""
-    node, by = context.node(), draw_probability(context.random, 0.1, 1e4)
-    return [("jump", {"node": node, "seconds": by, "monotonic": True})], []
+    node = context.node()
+    offset = draw_intensity(context.random, 0.1, 1e4)
+    return [("jump", {"node": node, "seconds": offset, "monotonic": True})], []
 
 
 def liar(context: FaultContext) -> Episode:
     """Make a member lie about another, in its own name or in a third member's name."""
     node, about, third = context.random.sample(context.names, 3)
-    what, accuser = context.random.choice([*LIES]), context.random.choice([node, third])
-    return [("lie", {"node": node, "what": what, "about": about, "accuser": accuser})], []
+    lie = context.random.choice([*LIES])
+    accuser = context.random.choice([node, third])
+    return [("lie", {"node": node, "what": lie, "about": about, "accuser": accuser})], []
 
 
 def nat(context: FaultContext) -> Episode:
@@ -180,20 +180,20 @@ def bad_disk(context: FaultContext) -> Episode:
     node = context.node()
     health: dict[str, float] = context.random.choice(
         [
-            {"sync": draw_probability(context.random, 0.5, 5.0)},
-            {"torn": draw_probability(context.random, 0.1, 0.9)},
-            {"error": draw_probability(context.random, 0.005, 0.5)},
+            {"sync": draw_intensity(context.random, 0.5, 5.0)},
+            {"torn": draw_intensity(context.random, 0.1, 0.9)},
+            {"error": draw_intensity(context.random, 0.005, 0.5)},
             {"capacity": context.random.randint(200, 5000)},
         ]
     )
-    begin: list[ActionCall] = [("disk", {"node": node, **health})]
+    begin = [("disk", {"node": node, **health})]
     return begin, [("disk", {"node": node}), ("restart", {"node": node})]
 
 
 def rot(context: FaultContext) -> Episode:
     """Corrupt records on a disk, then restart the process so that it reads them."""
     node = context.node()
-    begin: list[ActionCall] = [("rot", {"node": node, "records": context.random.randint(1, 3)})]
+    begin = [("rot", {"node": node, "records": context.random.randint(1, 3)})]
     return begin, [("crash", {"node": node}), ("restart", {"node": node})]
 
 
@@ -207,9 +207,8 @@ def damaged_memory(context: FaultContext) -> Episode:
 def all_but_one(context: FaultContext) -> Episode:
     """Crash all processes but one simultaneously, then restart them."""
     rest = context.random.sample(context.names, len(context.names) - 1)
-    return [("crash", {"node": node}) for node in rest], [
-        ("restart", {"node": node}) for node in rest
-    ]
+    crashes = [("crash", {"node": node}) for node in rest]
+    return crashes, [("restart", {"node": node}) for node in rest]
 
 
 # Network faults.
@@ -223,8 +222,8 @@ def partition(context: FaultContext) -> Episode:
 
 def rejecting_firewall(context: FaultContext) -> Episode:
     """Partition the network with a firewall that responds with port unreachable."""
-    ((do, given),), end = partition(context)
-    return [(do, given | {"refuses": True})], end
+    ((action_name, arguments),), end = partition(context)
+    return [(action_name, arguments | {"refuses": True})], end
 
 
 def one_way(context: FaultContext) -> Episode:
@@ -234,11 +233,8 @@ def one_way(context: FaultContext) -> Episode:
 
 def flapping(context: FaultContext) -> Episode:
     """Create a partition that repeatedly starts and heals."""
-    return _cut(
-        context,
-        context.random.choice(list(SHAPES)),
-        flap=draw_probability(context.random, 0.1, 5.0),
-    )
+    shape = context.random.choice(list(SHAPES))
+    return _cut(context, shape, flap=draw_intensity(context.random, 0.1, 5.0))
 
 
 def grudge(context: FaultContext) -> Episode:
@@ -252,25 +248,16 @@ def bad_link(context: FaultContext) -> Episode:
     """Add loss or latency to one directed link."""
     a, b = context.random.sample(context.names, 2)
     kind = context.random.choice(["loss", "delay"])
-    worse = (
-        draw_probability(context.random, 0.1, 1.0)
-        if kind == "loss"
-        else draw_probability(context.random, 0.01, 2.0)
-    )
-    return [("link", {"a": a, "b": b, kind: worse})], [("link", {"a": a, "b": b})]
+    low, high = (0.1, 1.0) if kind == "loss" else (0.01, 2.0)
+    intensity = draw_intensity(context.random, low, high)
+    return [("link", {"a": a, "b": b, kind: intensity})], [("link", {"a": a, "b": b})]
 
 
 def moved_volumes(context: FaultContext) -> Episode:
     """Restart two hosts with their disks swapped."""
     a, b = context.random.sample(context.names, 2)
-    down: list[ActionCall] = [
-        (context.random.choice(["crash", "leave"]), {"node": node}) for node in (a, b)
-    ]
-    return down, [
-        ("swap", {"a": a, "b": b}),
-        ("restart", {"node": a}),
-        ("restart", {"node": b}),
-    ]
+    stops = [(context.random.choice(["crash", "leave"]), {"node": node}) for node in (a, b)]
+    return stops, [("swap", {"a": a, "b": b}), ("restart", {"node": a}), ("restart", {"node": b})]
 
 
 # Operator actions.
@@ -278,9 +265,10 @@ def moved_volumes(context: FaultContext) -> Episode:
 
 def further_secret(context: FaultContext) -> Episode:
     """Add a secret, then remove either the new secret or the original."""
-    node, gone = context.node(), context.random.choice([context.tag, INITIAL_SECRET_NAME])
-    begin: list[ActionCall] = [("add_secret", {"node": node, "secret": context.tag})]
-    return begin, [("remove_secret", {"node": node, "secret": gone})]
+    node = context.node()
+    removed = context.random.choice([context.tag, INITIAL_SECRET_NAME])
+    begin = [("add_secret", {"node": node, "secret": context.tag})]
+    return begin, [("remove_secret", {"node": node, "secret": removed})]
 
 
 def expulsion(context: FaultContext) -> Episode:
@@ -311,11 +299,8 @@ def expulsion(context: FaultContext) -> Episode:
 
 def _cut(context: FaultContext, shape: str, flap: float = 0.0) -> Episode:
     order = context.random.sample(context.names, len(context.names))
-    flap_arguments = {"flap": flap} if flap else {}
-    begin: list[ActionCall] = [
-        ("sever", {"name": context.tag, "shape": shape, "nodes": order, **flap_arguments})
-    ]
-    return begin, [("mend", {"name": context.tag})]
+    cut = {"name": context.tag, "shape": shape, "nodes": order} | ({"flap": flap} if flap else {})
+    return [("sever", cut)], [("mend", {"name": context.tag})]
 
 
 EPISODES: dict[str, Callable[[FaultContext], Episode]] = {
@@ -331,12 +316,11 @@ EPISODES: dict[str, Callable[[FaultContext], Episode]] = {
 DATA_LOSING_CLASSES = frozenset({"wipe", "rollback", "clone", "rot", "bad disk"})
 """The classes that may lose a write without a bug in coterie."""
 
-KEYED = frozenset({"further secret", "expulsion"})
-"""The classes that change secrets."""
+SECRET_CHANGING_CLASSES = frozenset({"further secret", "expulsion"})
 
 RARE_CLASSES = (
     "replays",
-    *sorted(KEYED),
+    *sorted(SECRET_CHANGING_CLASSES),
     "distance",
     "rejecting firewall",
     "damaged memory",

@@ -17,15 +17,15 @@ AddStep = Callable[..., None]
 """Adds a step with the given action and arguments at a random node, after the previous step."""
 
 
-def settings(
+def node_settings(
     random: Random, names: Sequence[str], seconds: float, faults: Collection[str]
 ) -> list[Step]:
     """Generate nodes that are diskless, unnamed, low on memory or late to join."""
     steps: list[Step] = []
 
-    def configure(share: float, nodes: Sequence[str], **setting: Any) -> list[str]:
+    def configure(probability: float, nodes: Sequence[str], **setting: Any) -> list[str]:
         chosen = random.sample(nodes, random.randint(1, len(nodes)))
-        chosen = chosen if random.random() < share else []
+        chosen = chosen if random.random() < probability else []
         steps.extend(Step(0.0, "configure", {"node": node, **setting}) for node in chosen)
         return chosen
 
@@ -37,9 +37,8 @@ def settings(
     configure(0.12, names, diskless=True)
     configure(0.08, names, hostname="web")
     late = configure(0.15, names[len(names) // 2 :], late=True)
-    return steps + [
-        Step(draw_time(random, 1.0, seconds), "restart", {"node": node}) for node in late
-    ]
+    steps += [Step(draw_time(random, 1.0, seconds), "restart", {"node": node}) for node in late]
+    return steps
 
 
 def operations(random: Random, names: Sequence[str], seconds: float) -> list[Step]:
@@ -47,16 +46,16 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
     steps: list[Step] = []
     at = 0.0
 
-    def add(do: str, **arguments: Any) -> None:
+    def add(action_name: str, **arguments: Any) -> None:
         nonlocal at
         at = round(at + log_uniform(random, 0.01, seconds / 4), 3)
         if at < seconds:
-            steps.append(Step(at, do, {"node": random.choice(names), **arguments}))
+            steps.append(Step(at, action_name, {"node": random.choice(names), **arguments}))
 
-    for draw in (_backups, _erasures, _expiring_names, _large_values, _invalidations):
+    for generate in (_backups, _erasures, _expiring_names, _large_values, _invalidations):
         if random.random() < OPERATION_PROBABILITY:
             at = random.uniform(0.5, seconds / 2)
-            draw(random, add)
+            generate(random, add)
     return steps
 
 
@@ -65,8 +64,8 @@ def chunked_writes(random: Random, names: Sequence[str], seconds: float) -> list
     steps = []
     for number in range(log_uniform_int(random, 1, 8)):
         value = "x" * log_uniform_int(random, 1500, 60_000)
-        given = {"node": random.choice(names), "name": "prices", "key": f"item-{number % 3}"}
-        steps.append(Step(draw_time(random, 0.5, seconds), "put", given | {"value": value}))
+        arguments = {"node": random.choice(names), "name": "prices", "key": f"item-{number % 3}"}
+        steps.append(Step(draw_time(random, 0.5, seconds), "put", arguments | {"value": value}))
     return steps
 
 
@@ -74,34 +73,35 @@ def rare_operations(
     random: Random, names: Sequence[str], seconds: float, steps: Sequence[Step]
 ) -> list[Step]:
     """Generate unusual addresses, operator commands, malformed messages and sequels to `steps`."""
-    drawn: list[Step] = []
+    added: list[Step] = []
 
-    def add(at: float, do: str, **arguments: Any) -> None:
+    def add(at: float, action_name: str, **arguments: Any) -> None:
         if at < seconds:
-            drawn.append(Step(round(at, 3), do, {"node": random.choice(names), **arguments}))
+            added.append(
+                Step(round(at, 3), action_name, {"node": random.choice(names), **arguments})
+            )
 
-    def times(maximum: int) -> list[float]:
+    def draw_times(maximum: int) -> list[float]:
         count = random.randint(1, maximum) if random.random() < 0.5 else 0
         return [random.uniform(0.5, seconds) for _ in range(count)]
 
     for name in names if random.random() < 0.4 else ():
         if address := random.choice(["", "configured", "guessed", "dual", "translated"]):
             add(0.0, "configure", node=name, address=address)
-    for at in times(20):
+    for at in draw_times(20):
         add(at, "inspect")
-    for at in times(3):
+    for at in draw_times(3):
         add(at, "verify", who=random.choice(names))
-    for at in times(3):
+    for at in draw_times(3):
         add(at, "join", who=random.choice(names))
-    for at in times(4):
+    for at in draw_times(4):
         add(at, "stand", name="council", majority=True)
-    for at in times(4):
-        add(at, "garble", times=log_uniform_int(random, 50, 500))
+    for at in draw_times(4):
+        add(at, "garble", draw_times=log_uniform_int(random, 50, 500))
     for step in steps:
         if step.do == "crash" and random.random() < 0.2:
-            add(
-                step.at + log_uniform(random, 0.001, 2.0), "notice_exit", who=step.arguments["node"]
-            )
+            at = step.at + log_uniform(random, 0.001, 2.0)
+            add(at, "notice_exit", who=step.arguments["node"])
         elif step.do == "restart" and random.random() < 0.1:
             add(step.at + 0.001, "join", node=step.arguments["node"], who=random.choice(names))
         elif step.do == "offer" and random.random() < 0.1:
@@ -112,7 +112,7 @@ def rare_operations(
             for name in names:
                 at = step.at + log_uniform(random, 0.5, 8.0)
                 add(at, "purge", node=name, name=step.arguments["name"])
-    return drawn
+    return added
 
 
 def _backups(random: Random, add: AddStep) -> None:
@@ -126,18 +126,14 @@ def _backups(random: Random, add: AddStep) -> None:
 def _erasures(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 4)):
         key = random.randrange(WORKLOAD_KEY_COUNT // 4)
-        add(
-            "erase",
-            **random.choice(
-                [
-                    {"name": random.choice(["settings", "shopping", "catalogue"])},
-                    {"name": "settings", "key": f"cardamom-{key}"},
-                    {"name": "shopping", "key": f"marmalade-{key}"},
-                    {"name": "catalogue", "key": f"aisle-{key % 2}"},
-                    {"name": "downloads"},
-                ]
-            ),
-        )
+        targets = [
+            {"name": random.choice(["settings", "shopping", "catalogue"])},
+            {"name": "settings", "key": f"cardamom-{key}"},
+            {"name": "shopping", "key": f"marmalade-{key}"},
+            {"name": "catalogue", "key": f"aisle-{key % 2}"},
+            {"name": "downloads"},
+        ]
+        add("erase", **random.choice(targets))
 
 
 def _expiring_names(random: Random, add: AddStep) -> None:
@@ -149,20 +145,14 @@ def _expiring_names(random: Random, add: AddStep) -> None:
 
 
 def _large_values(random: Random, add: AddStep) -> None:
-    add(
-        "update",
-        name="prices",
-        entries={f"item-{n}": n for n in range(log_uniform_int(random, 20, 150))},
-    )
+    count = log_uniform_int(random, 20, 150)
+    add("update", name="prices", entries={f"item-{number}": number for number in range(count)})
     for _ in range(random.randint(1, 3)):
-        add(
-            "put", name="prices", key=f"item-{random.randrange(3)}", value=draw_text(random, 20_000)
-        )
+        key = f"item-{random.randrange(3)}"
+        add("put", name="prices", key=key, value=draw_text(random, 20_000))
 
 
 def _invalidations(random: Random, add: AddStep) -> None:
     for _ in range(random.randint(1, 4)):
-        add(
-            "invalidate",
-            **({"key": f"page-{random.randrange(3)}"} if random.random() < 0.7 else {}),
-        )
+        arguments = {"key": f"page-{random.randrange(3)}"} if random.random() < 0.7 else {}
+        add("invalidate", **arguments)

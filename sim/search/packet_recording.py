@@ -25,11 +25,10 @@ class PacketRecorder:
     def __init__(self, base_delay: int) -> None:
         self.steps: list[Step] = []
         self._base_delay = base_delay
-        # Per link: the latest send time, the number of datagrams sent then, and how many of them
-        # have a step.
-        self._sent: dict[Direction, tuple[int, int, int]] = {}
+        # Per link: the latest send time, and the datagrams sent at that time since the last step.
+        self._unrecorded: dict[Direction, tuple[int, int]] = {}
 
-    def listen(self, sim: Simulation) -> None:
+    def attach(self, sim: Simulation) -> None:
         """Record the datagrams of a run from now on."""
         self._network: Network = sim._driver.network
         self._carry = self._network.carry
@@ -38,12 +37,12 @@ class PacketRecorder:
     def _carry_and_record(
         self, source: int, destination: int, datagram: bytes, now: int = 0
     ) -> Sequence[Arrival]:
-        cut = self._network.fault_counts["cut"]
-        copies = self._carry(source, destination, datagram, now)
-        if self._network.fault_counts["cut"] == cut:
-            good = [copy.delay for copy in copies if copy.datagram is datagram]
-            self._record((source, destination), good, now)
-        return copies
+        cut_count = self._network.fault_counts["cut"]
+        arrivals = self._carry(source, destination, datagram, now)
+        if self._network.fault_counts["cut"] == cut_count:
+            intact_delays = [arrival.delay for arrival in arrivals if arrival.datagram is datagram]
+            self._record((source, destination), intact_delays, now)
+        return arrivals
 
     def _record(self, link: Direction, arrives: list[int], now: int) -> None:
         """Record the step for a datagram.
@@ -52,18 +51,20 @@ class PacketRecorder:
         send. If several datagrams are sent in the same nanosecond, the unaffected ones before an
         affected datagram need steps too.
         """
-        at, count, recorded = self._sent.get(link, (-1, 0, 0))
-        count, recorded = (count + 1, recorded) if at == now else (1, 0)
-        if arrives != [self._base_delay]:
-            before = now - 1 if now else 0
-            good = self._step(before, link, [self._base_delay])
-            self.steps += [good] * (count - 1 - recorded)
-            self.steps.append(self._step(before, link, arrives))
-            recorded = count
-        self._sent[link] = now, count, recorded
+        sent_at, unaffected = self._unrecorded.get(link, (now, 0))
+        if sent_at != now:
+            unaffected = 0
+        if arrives == [self._base_delay]:
+            self._unrecorded[link] = now, unaffected + 1
+            return
+        at = max(0, now - 1)
+        self.steps += [self._step(at, link, [self._base_delay])] * unaffected
+        self.steps.append(self._step(at, link, arrives))
+        self._unrecorded[link] = now, 0
 
     def _step(self, at: int, link: Direction, arrives: list[int]) -> Step:
-        arguments: dict[str, Any] = {"a": f"n{link[0]}", "b": f"n{link[1]}"}
+        source, destination = link
+        arguments: dict[str, Any] = {"a": f"n{source}", "b": f"n{destination}"}
         if arrives:
             arguments["arrives"] = [delay / SECOND for delay in arrives]
         return Step(at / SECOND, "fate", arguments)
@@ -72,5 +73,5 @@ class PacketRecorder:
 def record_packet_outcomes(plan: Plan) -> tuple[Step, ...]:
     """Run `plan` and return a `fate` step for each datagram affected by a fault."""
     recorder = PacketRecorder(nanoseconds(plan.faults.delay, "delay"))
-    run_plan(plan, before=recorder.listen)
+    run_plan(plan, before=recorder.attach)
     return tuple(recorder.steps)

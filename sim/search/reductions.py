@@ -13,7 +13,7 @@ from typing import Any
 
 from coterie.sim.environment.faults import Faults
 from coterie.sim.errors import SimError
-from coterie.sim.plans.actions import ACTIONS
+from coterie.sim.plans.actions import ACTIONS, Category
 from coterie.sim.plans.arguments import FREE_TEXT_CHECKS
 from coterie.sim.plans.plan import Plan, Step
 
@@ -24,7 +24,7 @@ SEPARATELY_REDUCED_FIELDS = frozenset({"nodes", "seconds", "seed", "steps", "fau
 """Plan fields that have dedicated reductions instead of being reset to their defaults."""
 
 
-def changed(plan: Plan, **values: Any) -> Iterator[Plan]:
+def _variant(plan: Plan, **values: Any) -> Iterator[Plan]:
     """Yield `plan` with `values` replaced, if the result is valid and different."""
     try:
         candidate = replace(plan, **values)
@@ -37,64 +37,65 @@ def changed(plan: Plan, **values: Any) -> Iterator[Plan]:
 # Fewer parts.
 
 
-def cut(plan: Plan, time: float) -> Iterator[Plan]:
+def truncated(plan: Plan, time: float) -> Iterator[Plan]:
     """Yield `plan` truncated after the failure at `time`."""
     end = min(plan.seconds, float(ceil(time)))
     before = tuple(step for step in plan.in_order() if step.at <= time)
     settle = plan.settle if time > plan.seconds else 0.0
-    yield from changed(plan, seconds=end, steps=before, settle=settle)
+    yield from _variant(plan, seconds=end, steps=before, settle=settle)
 
 
 def without_classes(plan: Plan) -> Iterator[Plan]:
     """Yield plans with a fault class removed or a setting reset to its default."""
-    yield from changed(plan, faults=Faults())
-    for sort in ("fault", "data", "messaging"):
-        kept = tuple(step for step in plan.steps if getattr(step.action(), sort))
-        yield from changed(plan, steps=kept)
-    for sort in ("data", "messaging"):
-        kept = tuple(step for step in plan.steps if not getattr(step.action(), sort))
-        yield from changed(plan, steps=kept)
-    for each in fields(Plan):
-        if each.name not in SEPARATELY_REDUCED_FIELDS:
-            yield from changed(plan, **{each.name: getattr(Plan(), each.name)})
-            yield from _without_keys(plan, each.name)
-    for each in fields(Faults):
-        default = getattr(Faults(), each.name)
-        yield from changed(plan, faults=replace(plan.faults, **{each.name: default}))
+    yield from _variant(plan, faults=Faults())
+    for category in (Category.FAULT, Category.WRITE, Category.CALL):
+        kept = tuple(step for step in plan.steps if step.action().category is category)
+        yield from _variant(plan, steps=kept)
+    for category in (Category.WRITE, Category.CALL):
+        kept = tuple(step for step in plan.steps if step.action().category is not category)
+        yield from _variant(plan, steps=kept)
+    for field in fields(Plan):
+        if field.name not in SEPARATELY_REDUCED_FIELDS:
+            yield from _variant(plan, **{field.name: getattr(Plan(), field.name)})
+            yield from _without_keys(plan, field.name)
+    for field in fields(Faults):
+        default = getattr(Faults(), field.name)
+        yield from _variant(plan, faults=replace(plan.faults, **{field.name: default}))
     for name in dict.fromkeys(step.do for step in plan.steps):
         kept = tuple(step for step in plan.steps if step.do != name)
-        yield from changed(plan, steps=kept)
+        yield from _variant(plan, steps=kept)
 
 
 def _without_keys(plan: Plan, name: str) -> Iterator[Plan]:
     """Yield plans with one entry removed from the mapping field `name`."""
     table = getattr(plan, name)
     for removed in table if isinstance(table, Mapping) else ():
-        yield from changed(plan, **{name: {k: v for k, v in table.items() if k != removed}})
+        yield from _variant(plan, **{name: {k: v for k, v in table.items() if k != removed}})
 
 
 def fewer_nodes(plan: Plan) -> Iterator[Plan]:
     """Yield plans without unreferenced nodes, then plans without one node and its steps."""
-    named = [int(name[1:]) for step in plan.steps for name in _names(step, plan)]
-    for count in dict.fromkeys((2, 3, 1 + max(named, default=0))):
-        if count < plan.nodes and count > max(named, default=0):
-            yield from changed(plan, nodes=count)
+    referenced = [int(name[1:]) for step in plan.steps for name in _referenced_nodes(step, plan)]
+    min_count = 1 + max(referenced, default=0)
+    for count in dict.fromkeys((2, 3, min_count)):
+        if min_count <= count < plan.nodes:
+            yield from _variant(plan, nodes=count)
     for removed in range(plan.nodes - 1, -1, -1):
         yield from _renamed(plan, _remove_node(removed), plan.nodes - 1)
 
 
-def units(steps: Iterable[Step]) -> list[tuple[Step, ...]]:
+def fault_groups(steps: Iterable[Step]) -> list[tuple[Step, ...]]:
     """Pair the steps that start and end each fault, and return the groups in start order."""
     groups: list[list[Step]] = []
     for step in steps:
-        started = step.action().ends
-        for unit in reversed(groups):
-            if len(unit) == 1 and unit[0].do in started and _has_same_target(step, unit[0]):
-                unit.append(step)
+        undone = step.action().undoes
+        for group in reversed(groups):
+            if len(group) == 1 and group[0].do in undone and _has_same_target(step, group[0]):
+                group.append(step)
                 break
         else:
             groups.append([step])
-    return [tuple(unit) for unit in groups]
+    return [tuple(group) for group in groups]
 
 
 # Simpler values.
@@ -107,20 +108,19 @@ def simpler_values(plan: Plan) -> Iterator[Plan]:
         for at in _rounder(step.at):
             yield from _with_step(plan, position, replace(step, at=at))
         for key, value in step.arguments.items():
-            less = {k: v for k, v in step.arguments.items() if k != key}
-            yield from _with_step(plan, position, replace(step, arguments=less))
-            for other in _smaller(value):
-                yield from _with_step(
-                    plan, position, replace(step, arguments={**step.arguments, key: other})
-                )
-    for each in fields(Faults):
-        given = getattr(plan.faults, each.name)
-        for value in _smaller(given) if given != getattr(Faults(), each.name) else ():
+            remaining = {k: v for k, v in step.arguments.items() if k != key}
+            yield from _with_step(plan, position, replace(step, arguments=remaining))
+            for smaller in _smaller(value):
+                arguments = {**step.arguments, key: smaller}
+                yield from _with_step(plan, position, replace(step, arguments=arguments))
+    for field in fields(Faults):
+        current = getattr(plan.faults, field.name)
+        for value in _smaller(current) if current != getattr(Faults(), field.name) else ():
             try:
-                faults = replace(plan.faults, **{each.name: value})
+                faults = replace(plan.faults, **{field.name: value})
             except SimError:
                 continue
-            yield from changed(plan, faults=faults)
+            yield from _variant(plan, faults=faults)
     yield from _lower_numbers(plan)
 
 
@@ -131,28 +131,28 @@ def _shorter(plan: Plan) -> Iterator[Plan]:
     failed.
     """
     steps = tuple(plan.in_order())
-    moments = [0.0, *(step.at for step in steps), plan.seconds]
-    for position in range(1, len(moments)):
-        gap = moments[position] - moments[position - 1]
-        for surplus in (floor(gap), floor(gap - 1), floor(gap / 2)):
-            if surplus > 0:
-                later = tuple(
-                    step if index < position - 1 else replace(step, at=round(step.at - surplus, 9))
+    times = [0.0, *(step.at for step in steps), plan.seconds]
+    for position in range(1, len(times)):
+        gap = times[position] - times[position - 1]
+        for saving in (floor(gap), floor(gap - 1), floor(gap / 2)):
+            if saving > 0:
+                shifted = tuple(
+                    step if index < position - 1 else replace(step, at=round(step.at - saving, 9))
                     for index, step in enumerate(steps)
                 )
-                yield from changed(plan, steps=later, seconds=round(plan.seconds - surplus, 9))
+                yield from _variant(plan, steps=shifted, seconds=round(plan.seconds - saving, 9))
 
 
 def _with_step(plan: Plan, position: int, step: Step) -> Iterator[Plan]:
     steps = (*plan.steps[:position], step, *plan.steps[position + 1 :])
-    yield from changed(plan, steps=tuple(sorted(steps, key=lambda each: each.at)))
+    yield from _variant(plan, steps=tuple(sorted(steps, key=lambda other: other.at)))
 
 
 def _rounder(value: float) -> Iterator[float]:
     """Yield `value` rounded to integers, then to fewer digits. Yield nothing for an integer."""
     if value != int(value):
         yield from dict.fromkeys((float(round(value)), float(floor(value)), float(ceil(value))))
-        yield from (each for each in (round(value, 1), round(value, 2)) if each != value)
+        yield from (rounded for rounded in (round(value, 1), round(value, 2)) if rounded != value)
 
 
 def _smaller(value: Any) -> Iterator[Any]:
@@ -166,12 +166,14 @@ def _smaller(value: Any) -> Iterator[Any]:
     if isinstance(value, bool) or not isinstance(value, int | float) or not value:
         return
     if isinstance(value, int):
-        yield from dict.fromkeys(less for less in (0, 1, value // 2) if abs(less) < abs(value))
+        yield from dict.fromkeys(
+            number for number in (0, 1, value // 2) if abs(number) < abs(value)
+        )
         return
     yield 0.0
     yield from _rounder(value)
     rough = float(f"{value:.1g}")
-    yield from dict.fromkeys(less for less in (rough, rough / 2) if abs(less) < abs(value))
+    yield from dict.fromkeys(number for number in (rough, rough / 2) if abs(number) < abs(value))
 
 
 # The names of nodes.
@@ -179,17 +181,17 @@ def _smaller(value: Any) -> Iterator[Any]:
 
 def _lower_numbers(plan: Plan) -> Iterator[Plan]:
     """Yield plans that swap a referenced node with a lower-numbered unreferenced node."""
-    named = {name for step in plan.steps for name in _names(step, plan)}
+    referenced = {name for step in plan.steps for name in _referenced_nodes(step, plan)}
     for high in range(plan.nodes - 1, 0, -1):
         for low in range(high):
-            if f"n{high}" in named and f"n{low}" not in named:
+            if f"n{high}" in referenced and f"n{low}" not in referenced:
                 yield from _renamed(plan, _swap_nodes(f"n{high}", f"n{low}"), plan.nodes)
 
 
 def _swap_nodes(a: str, b: str) -> Rename:
     """Return a renaming that swaps nodes `a` and `b`."""
-    places = {a: b, b: a}
-    return lambda name: places.get(name, name)
+    swapped = {a: b, b: a}
+    return lambda name: swapped.get(name, name)
 
 
 def _remove_node(removed: int) -> Rename:
@@ -197,7 +199,9 @@ def _remove_node(removed: int) -> Rename:
 
     def rename(name: str) -> str | None:
         index = int(name[1:])
-        return None if index == removed else f"n{index - (index > removed)}"
+        if index == removed:
+            return None
+        return f"n{index - 1}" if index > removed else name
 
     return rename
 
@@ -209,7 +213,7 @@ def _renamed(plan: Plan, rename: Rename, nodes: int) -> Iterator[Plan]:
     for step in plan.steps:
         try:
             arguments = {
-                key: value if _is_text(step, key) else _rename(value, rename, plan)
+                key: value if _is_free_text(step, key) else _rename(value, rename, plan)
                 for key, value in step.arguments.items()
             }
             step.action().check(arguments, names)
@@ -217,7 +221,7 @@ def _renamed(plan: Plan, rename: Rename, nodes: int) -> Iterator[Plan]:
             continue
         steps.append(replace(step, arguments=arguments))
     if nodes:
-        yield from changed(plan, steps=tuple(steps), nodes=nodes)
+        yield from _variant(plan, steps=tuple(steps), nodes=nodes)
 
 
 def _rename(value: Any, rename: Rename, plan: Plan) -> Any:
@@ -226,8 +230,8 @@ def _rename(value: Any, rename: Rename, plan: Plan) -> Any:
     Raises `KeyError` if `value` itself is a removed node.
     """
     if isinstance(value, list):
-        kept = (each for each in value if not _is_node(each, plan) or rename(each) is not None)
-        return [_rename(each, rename, plan) for each in kept]
+        kept = (item for item in value if not _is_node(item, plan) or rename(item) is not None)
+        return [_rename(item, rename, plan) for item in kept]
     if not _is_node(value, plan):
         return value
     name = rename(value)
@@ -236,17 +240,17 @@ def _rename(value: Any, rename: Rename, plan: Plan) -> Any:
     return name
 
 
-def _names(step: Step, plan: Plan) -> Iterator[str]:
+def _referenced_nodes(step: Step, plan: Plan) -> Iterator[str]:
     """Yield the nodes that `step` refers to."""
     for key, value in step.arguments.items():
-        if not _is_text(step, key):
+        if not _is_free_text(step, key):
             yield from _nodes_in(value, plan)
 
 
 def _nodes_in(value: Any, plan: Plan) -> Iterator[str]:
     if isinstance(value, list):
-        for each in value:
-            yield from _nodes_in(each, plan)
+        for item in value:
+            yield from _nodes_in(item, plan)
     elif _is_node(value, plan):
         yield value
 
@@ -256,15 +260,15 @@ def _is_node(value: Any, plan: Plan) -> bool:
     return digits.isdecimal() and int(digits) < plan.nodes
 
 
-def _is_text(step: Step, key: str) -> bool:
+def _is_free_text(step: Step, key: str) -> bool:
     """Return whether an argument is free text, in which "n1" is not a node name."""
     return ACTIONS[step.do].arguments[key].check in FREE_TEXT_CHECKS
 
 
 def _has_same_target(end: Step, start: Step) -> bool:
     """Return whether two steps target the same node, link or cut. An untargeted end matches all."""
-    return _subject(end) in {(), _subject(start)}
+    return _target(end) in {(), _target(start)}
 
 
-def _subject(step: Step) -> tuple[Any, ...]:
+def _target(step: Step) -> tuple[Any, ...]:
     return tuple(step.arguments[key] for key in ("node", "a", "b", "name") if key in step.arguments)

@@ -43,15 +43,17 @@ def sharded_maps(
         if tags:
             steps.append(Step(0.5, "set_tags", {"node": name, "tags": tags}))
     for _ in range(log_uniform_int(random, 20, MAX_OPERATIONS)):
-        at, (do, given) = draw_time(random, 0.5, seconds), draw_shard_operation(random, names)
-        steps.append(Step(at, do, given))
-        soon = round(at + log_uniform(random, 0.001, 1.0), 3)
-        if given["verb"] in ("put", "delete") and random.random() < 0.5:
+        at = draw_time(random, 0.5, seconds)
+        action_name, arguments = draw_shard_operation(random, names)
+        steps.append(Step(at, action_name, arguments))
+        follow_up_at = round(at + log_uniform(random, 0.001, 1.0), 3)
+        if arguments["verb"] in ("put", "delete") and random.random() < 0.5:
+            read = {"node": arguments["node"], "verb": "get", "key": arguments["key"]}
+            steps.append(Step(follow_up_at, action_name, read))
+        elif arguments["verb"] == "increment":
             steps.append(
-                Step(soon, do, {"node": given["node"], "verb": "get", "key": given["key"]})
+                Step(follow_up_at, action_name, arguments | {"node": random.choice(names)})
             )
-        elif given["verb"] == "increment":
-            steps.append(Step(soon, do, given | {"node": random.choice(names)}))
     if has_faults and seconds >= 10 and random.random() < OUTAGE_PROBABILITY:
         steps += _outage(random, names, seconds, hosts or len(names))
     if random.random() < MAINTENANCE_PROBABILITY:
@@ -62,31 +64,31 @@ def sharded_maps(
 def isolated_writer(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a member that writes in a partition, while the others delete and erase its entries.
 
-    The partition lasts long enough for the others to purge their tombstones, were that allowed.
+    The partition outlasts the time after which the others would normally purge their tombstones.
     """
     story = Story(random, names, ["map"])
     writer, *others = story.shuffled()
     keys = [f"saffron-{number}" for number in range(random.randint(4, 12))]
-    story.do("shard_put", node=writer, key="draft-0")
+    story.add("shard_put", node=writer, key="draft-0")
     story.wait(2.0, 4.0)
     story.isolate(writer)
     # The writer needs no second replica once it has declared the others failed.
     story.wait(15.0, 20.0)
     for key in keys:
-        story.do("sharded", node=writer, verb="put", key=key)
-    story.do("shard_put", node=writer, key="draft-1")
+        story.add("sharded", node=writer, verb="put", key=key)
+    story.add("shard_put", node=writer, key="draft-1")
     story.wait(1.0, 3.0)
     if story.maybe(0.25):
         story.stop(writer, graceful=0.3)
     for key in keys[::2]:
-        story.do("sharded", node=random.choice(others), verb="delete", key=key)
-    story.do("shard_erase", node=random.choice(others))
+        story.add("sharded", node=random.choice(others), verb="delete", key=key)
+    story.add("shard_erase", node=random.choice(others))
     story.wait(26.0, 32.0)
     story.heal()
-    story.do("restart", node=writer)
+    story.add("restart", node=writer)
     story.wait(8.0, 12.0)
     for key in keys:
-        story.do("sharded", node=random.choice(names), verb="get", key=key)
+        story.add("sharded", node=random.choice(names), verb="get", key=key)
     return story.steps
 
 
@@ -94,15 +96,17 @@ def _maintenance(random: Random, names: list[str], seconds: float) -> list[Step]
     """Generate backups that are restored later, and entries that are erased later."""
     steps: list[Step] = []
 
-    def add(at: float, do: str, **arguments: str) -> None:
-        steps.append(Step(round(at, 3), do, {"node": random.choice(names), **arguments}))
+    def add(at: float, action_name: str, **arguments: str) -> None:
+        steps.append(Step(round(at, 3), action_name, {"node": random.choice(names), **arguments}))
 
     for _ in range(random.randint(1, 6)):
-        at, key = draw_time(random, 2.0, seconds), f"paprika-{random.randrange(20)}"
+        at = draw_time(random, 2.0, seconds)
+        key = f"paprika-{random.randrange(20)}"
         add(at, "shard_backup", key=key)
         add(random.uniform(at, seconds), "shard_restore", key=key)
     for _ in range(random.randint(1, 6)):
-        at, key = draw_time(random, 0.5, seconds), f"draft-{random.randrange(4)}"
+        at = draw_time(random, 0.5, seconds)
+        key = f"draft-{random.randrange(4)}"
         add(at, "shard_put", key=key)
         if random.random() < 0.7:
             erased_at = min(seconds, at + log_uniform(random, 0.001, 5.0))
@@ -114,8 +118,10 @@ def _outage(random: Random, names: list[str], seconds: float, hosts: int) -> lis
     """Crash all members or the members of one host, and restart them one at a time."""
     victims = names if random.random() < 0.5 else names[::hosts]
     survivors = [name for name in names if name not in victims]
-    begin, power = draw_time(random, 3.0, seconds - 4.0), random.random() < 0.5
-    is_forced, steps = bool(survivors) and random.random() < 0.5, list[Step]()
+    begin = draw_time(random, 3.0, seconds - 4.0)
+    power = random.random() < 0.5
+    is_forced = bool(survivors) and random.random() < 0.5
+    steps = []
     for name in victims:
         end = draw_time(random, begin + 0.1, seconds)
         steps.append(Step(begin, "crash", {"node": name, "power": power}))

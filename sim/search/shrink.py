@@ -17,8 +17,10 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
+from math import ceil
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from coterie.sim.environment.faults import Faults
 from coterie.sim.plans.plan import Plan, Step
@@ -30,7 +32,6 @@ T = TypeVar("T")
 
 BUDGET_SECONDS = 60.0
 """Default limit on the real seconds that shrinking takes."""
-
 
 MAX_FATE_STEPS = 10
 """Maximum number of `fate` steps in a plan. More would be harder to read than a probability."""
@@ -45,7 +46,7 @@ class Failure:
     trace_hash: str
 
 
-Judge = Callable[[Plan], Failure | None]
+FailureTest = Callable[[Plan], Failure | None]
 """Runs a plan and returns its failure, or None if it passes."""
 
 ProgressCallback = Callable[["Shrinker"], None]
@@ -56,17 +57,13 @@ class OutOfTimeError(Exception):
     """Ends shrinking when the budget is spent; the smallest plan so far is kept."""
 
 
-def judge(invariant: str = "") -> Judge:
-    """Return a judge that checks for a violation of `invariant`, or of any invariant if empty."""
-
-    def judged(plan: Plan) -> Failure | None:
-        outcome = run_plan(plan)
-        for violation in outcome.violations:
-            if invariant in {"", violation.invariant}:
-                return Failure(violation.invariant, violation.time, outcome.trace_hash)
-        return None
-
-    return judged
+def find_failure(plan: Plan, invariant: str = "") -> Failure | None:
+    """Run `plan` and return its violation of `invariant`, or of any invariant if that is empty."""
+    outcome = run_plan(plan)
+    for violation in outcome.violations:
+        if invariant in {"", violation.invariant}:
+            return Failure(violation.invariant, violation.time, outcome.trace_hash)
+    return None
 
 
 class Shrinker:
@@ -76,22 +73,22 @@ class Shrinker:
         self,
         plan: Plan,
         failure: Failure,
-        judged: Judge,
+        test: FailureTest,
         *,
         budget: float,
         on_progress: ProgressCallback | None = None,
     ) -> None:
-        """Start from `plan` and its `failure`. `judged` must accept only the same failure."""
+        """Start from `plan` and its `failure`. `test` must accept only the same failure."""
         self.plan = plan
         self.failure = failure
-        self.tries = 0
+        self.attempts = 0
         self.budget = budget
-        self.complete = False
+        self.is_complete = False
         """Whether shrinking tried every candidate before the budget ran out."""
-        self._judged = judged
+        self._test = test
         self._started_at = perf_counter()
         self._on_progress = on_progress
-        self._known: dict[str, bool] = {_key(plan): True}
+        self._results: dict[str, bool] = {_cache_key(plan): True}
 
     @property
     def seconds(self) -> float:
@@ -104,68 +101,65 @@ class Shrinker:
             before = None
             while before != self.plan:
                 before = self.plan
-                self._round()
-            self.complete = True
+                self._run_round()
+            self.is_complete = True
         except OutOfTimeError:
             pass
         return self.plan
 
-    def _round(self) -> None:
-        self._descend(lambda plan: reductions.cut(plan, self.failure.time))
-        self._descend(reductions.without_classes)
-        self._descend(reductions.fewer_nodes)
+    def _run_round(self) -> None:
+        self._reduce_greedily(lambda plan: reductions.truncated(plan, self.failure.time))
+        self._reduce_greedily(reductions.without_classes)
+        self._reduce_greedily(reductions.fewer_nodes)
         steps = self.plan.in_order()
-        ddmin(reductions.units(steps), lambda kept: self._with_steps(_in_order(kept)))
-        ddmin(self.plan.in_order(), self._with_steps)
-        self._single_datagrams()
-        self._descend(reductions.simpler_values)
+        ddmin(reductions.fault_groups(steps), lambda kept: self._try_steps(_in_order(kept)))
+        ddmin(self.plan.in_order(), self._try_steps)
+        self._isolate_datagram_faults()
+        self._reduce_greedily(reductions.simpler_values)
 
-    def _single_datagrams(self) -> None:
+    def _isolate_datagram_faults(self) -> None:
         """Replace fault probabilities with a minimal set of `fate` steps.
 
         If more than `MAX_FATE_STEPS` remain, the result is no simpler and the previous plan is
         kept.
         """
-        before = self.plan, self.failure
-        bad = [step for step in self.plan.steps if step.do == "link"]
-        if not (self.plan.faults.chancy or bad):
+        plan, failure = self.plan, self.failure
+        other_steps = [step for step in plan.in_order() if step.do != "link"]
+        has_link_steps = len(other_steps) < len(plan.steps)
+        if not (plan.faults.chancy or has_link_steps):
             return
-        steps = [step for step in self.plan.in_order() if step.do != "link"]
-        fates = record_packet_outcomes(self.plan)
-        faults = self.plan.faults
-        kept = Faults(delay=faults.delay, silent=faults.silent)
-        self._deterministic_plan = replace(self.plan, faults=kept)
+        fates = record_packet_outcomes(plan)
+        faults = Faults(delay=plan.faults.delay, silent=plan.faults.silent)
+
+        def try_fates(kept: Sequence[Step]) -> bool:
+            return self._try(replace(plan, faults=faults, steps=_in_order([other_steps, kept])))
+
         try:
-            if fates and self._with_fates(steps, fates):
-                ddmin(fates, lambda kept: self._with_fates(steps, kept))
+            if fates and try_fates(fates):
+                ddmin(fates, try_fates)
         finally:
             if sum(step.do == "fate" for step in self.plan.steps) > MAX_FATE_STEPS:
-                self.plan, self.failure = before
+                self.plan, self.failure = plan, failure
 
-    def _with_fates(self, steps: Sequence[Step], fates: Sequence[Step]) -> bool:
-        return self._fails(
-            replace(self._deterministic_plan, steps=tuple(_in_order([steps, fates])))
-        )
-
-    def _descend(self, candidates: Callable[[Plan], Iterable[Plan]]) -> None:
+    def _reduce_greedily(self, candidates: Callable[[Plan], Iterable[Plan]]) -> None:
         """Replace the plan by the first candidate that still fails; repeat until none does."""
         improved = True
         while improved:
-            improved = any(self._fails(candidate) for candidate in candidates(self.plan))
+            improved = any(self._try(candidate) for candidate in candidates(self.plan))
 
-    def _with_steps(self, steps: Sequence[Any]) -> bool:
-        return self._fails(replace(self.plan, steps=tuple(steps)))
+    def _try_steps(self, steps: Sequence[Step]) -> bool:
+        return self._try(replace(self.plan, steps=tuple(steps)))
 
-    def _fails(self, candidate: Plan) -> bool:
+    def _try(self, candidate: Plan) -> bool:
         """Return whether `candidate` fails in the same way, and adopt it if so."""
-        key = _key(candidate)
-        if key in self._known:
-            return self._known[key] and candidate == self.plan
+        key = _cache_key(candidate)
+        if key in self._results:
+            return self._results[key] and candidate == self.plan
         if self.seconds > self.budget:
             raise OutOfTimeError
-        self.tries += 1
-        failure = self._judged(candidate)
-        self._known[key] = failure is not None
+        self.attempts += 1
+        failure = self._test(candidate)
+        self._results[key] = failure is not None
         if failure is not None:
             self.plan, self.failure = candidate, failure
         if self._on_progress is not None:
@@ -183,7 +177,7 @@ def ddmin(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[
         return ()
     parts = 2
     while len(items) >= 2:
-        size = -(-len(items) // parts)
+        size = ceil(len(items) / parts)
         for start in range(0, len(items), size):
             kept = [*items[:start], *items[start + size :]]
             if fails(kept):
@@ -196,9 +190,9 @@ def ddmin(items: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> Sequence[
     return items
 
 
-def _in_order(kept: Iterable[Sequence[Any]]) -> list[Any]:
-    return sorted((step for unit in kept for step in unit), key=lambda step: step.at)
+def _in_order(groups: Iterable[Sequence[Step]]) -> tuple[Step, ...]:
+    return tuple(sorted(chain.from_iterable(groups), key=lambda step: step.at))
 
 
-def _key(plan: Plan) -> str:
+def _cache_key(plan: Plan) -> str:
     return json.dumps(plan.to_data())

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
-from coterie.sim.plans.distributions import draw_probability, log_uniform, log_uniform_int
+from coterie.sim.plans.distributions import draw_intensity, log_uniform, log_uniform_int
 from coterie.sim.plans.plan import Step
 
 MAX_STORY_RESTARTS = 40
@@ -20,7 +20,7 @@ MAX_STORY_RESTARTS = 40
 NARROW_MTU = 576
 """The MTU of a link that passes membership messages, but no large writes."""
 
-CONTESTED = ("contested-0", "contested-1", "contested-2")
+CONTESTED_KEYS = ("contested-0", "contested-1", "contested-2")
 """The map keys that stories change."""
 
 
@@ -35,16 +35,16 @@ class Story:
         self.at = round(random.uniform(1.0, 5.0), 3)
         self.steps: list[Step] = []
 
-    def do(self, do: str, **arguments: Any) -> None:
+    def add(self, action_name: str, **arguments: Any) -> None:
         """Add a step at the current time."""
-        self.steps.append(Step(self.at, do, arguments))
+        self.steps.append(Step(self.at, action_name, arguments))
 
     def wait(self, low: float, high: float) -> None:
         """Advance the time by a random interval between `low` and `high` seconds."""
         self.at = round(self.at + log_uniform(self.random, low, high), 3)
 
     def maybe(self, probability: float) -> bool:
-        """Return True with this probability."""
+        """Return True with the given `probability`."""
         return self.random.random() < probability
 
     def shuffled(self, without: str = "") -> list[str]:
@@ -58,79 +58,82 @@ class Story:
             OPERATIONS[self.subject](self, self.random.choice(nodes))
             self.wait(0.001, 0.05)
 
-    def supply(self, node: str, padding: int = 0) -> None:
+    def seed_data(self, node: str, padding: int = 0) -> None:
         """Add operations that give the other nodes something to delete, reset or inherit."""
         if self.subject == "map":
-            for key in CONTESTED:
+            for key in CONTESTED_KEYS:
                 value = f"{self.random.randrange(10**6):{padding}}"
-                self.do("put", node=node, name="settings", key=key, value=value)
+                self.add("put", node=node, name="settings", key=key, value=value)
         elif self.subject == "rights":
-            self.do("increment", node=node, name="tickets", type="bounded", amount=10)
-            self.do("transfer", node=node, name="tickets", amount=3, to=self.shuffled(node)[0])
+            self.add("increment", node=node, name="tickets", type="bounded", amount=10)
+            self.add("transfer", node=node, name="tickets", amount=3, to=self.shuffled(node)[0])
         else:
-            self.do("increment", node=node, name="visitors", amount=self.random.randint(1, 999))
+            self.add("increment", node=node, name="visitors", amount=self.random.randint(1, 999))
 
     def isolate(self, node: str) -> None:
         """Cut a node off, until `heal`."""
         shape = self.random.choice(["isolate", "isolate", "mute"])
         rejects = {"refuses": True} if self.maybe(0.25) else {}
-        self.do("sever", name="story", shape=shape, nodes=[node, *self.shuffled(node)], **rejects)
+        self.add("sever", name="story", shape=shape, nodes=[node, *self.shuffled(node)], **rejects)
 
     def heal(self) -> None:
         """End the cut that `isolate` began."""
-        self.do("mend", name="story")
+        self.add("mend", name="story")
 
     def stop(self, node: str, graceful: float) -> None:
         """Stop `node`, by leaving with probability `graceful` and by crashing otherwise."""
         if self.maybe(graceful):
-            handover = (
-                {"handover": draw_probability(self.random, 0.5, 4.0)} if self.maybe(0.2) else {}
-            )
-            self.do("leave", node=node, **handover)
+            wait = {"handover": draw_intensity(self.random, 0.5, 4.0)} if self.maybe(0.2) else {}
+            self.add("leave", node=node, **wait)
         else:
-            self.do("crash", node=node, **({"power": True} if self.maybe(0.3) else {}))
+            self.add("crash", node=node, **({"power": True} if self.maybe(0.3) else {}))
 
 
 # Operations.
 
 
-def _count(story: Story, node: str) -> None:
-    do = story.random.choice(["increment"] * 4 + ["decrement"] + ["reset"] * 2)
-    arguments = {} if do == "reset" else {"amount": story.random.randint(1, 999)}
-    story.do(do, node=node, name="visitors", **arguments)
+def _change_counter(story: Story, node: str) -> None:
+    action_name = story.random.choice(["increment"] * 4 + ["decrement"] + ["reset"] * 2)
+    arguments = {} if action_name == "reset" else {"amount": story.random.randint(1, 999)}
+    story.add(action_name, node=node, name="visitors", **arguments)
 
 
 def _put_or_delete(story: Story, node: str) -> None:
-    arguments = {"node": node, "name": "settings", "key": story.random.choice(CONTESTED)}
+    arguments = {"node": node, "name": "settings", "key": story.random.choice(CONTESTED_KEYS)}
     if story.maybe(0.3):
-        story.do("put", **arguments, value=story.random.randrange(10**6))
+        story.add("put", **arguments, value=story.random.randrange(10**6))
     else:
-        story.do("delete", **arguments)
+        story.add("delete", **arguments)
 
 
-def _trade(story: Story, node: str) -> None:
-    do = story.random.choice(["increment", "increment", "decrement", "transfer"])
-    arguments = {"to": story.shuffled(node)[0]} if do == "transfer" else {"type": "bounded"}
-    story.do(do, node=node, name="tickets", amount=story.random.randint(1, 9), **arguments)
+def _change_rights(story: Story, node: str) -> None:
+    action_name = story.random.choice(["increment", "increment", "decrement", "transfer"])
+    arguments = (
+        {"to": story.shuffled(node)[0]} if action_name == "transfer" else {"type": "bounded"}
+    )
+    story.add(
+        action_name, node=node, name="tickets", amount=story.random.randint(1, 9), **arguments
+    )
 
 
-def _visit(story: Story, node: str) -> None:
-    visitor, ttl = f"regular-{story.random.randrange(6)}", log_uniform(story.random, 5.0, 600.0)
-    story.do("visit", node=node, visitor=visitor, seconds=round(ttl, 1))
+def _extend_session(story: Story, node: str) -> None:
+    visitor = f"regular-{story.random.randrange(6)}"
+    ttl = log_uniform(story.random, 5.0, 600.0)
+    story.add("visit", node=node, visitor=visitor, seconds=round(ttl, 1))
 
 
-def _pay(story: Story, node: str) -> None:
+def _hit_rate_limit(story: Story, node: str) -> None:
     for _ in range(4):
-        story.do("hit", node=node, name="payments", exact=True, per=20.0)
+        story.add("hit", node=node, name="payments", exact=True, per=20.0)
         story.wait(0.005, 0.02)
 
 
 OPERATIONS: dict[str, Callable[[Story, str], None]] = {
-    "counter": _count,
+    "counter": _change_counter,
     "map": _put_or_delete,
-    "rights": _trade,
-    "sessions": _visit,
-    "limit": _pay,
+    "rights": _change_rights,
+    "sessions": _extend_session,
+    "limit": _hit_rate_limit,
 }
 """For each subject, a function that adds one operation at a node."""
 
@@ -144,7 +147,7 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     absent, *others = story.shuffled()
     story.burst(story.names, 6)
     story.burst([absent])
-    story.supply(absent)
+    story.seed_data(absent)
     story.wait(0.3, 1.5)
     is_cut_off = story.maybe(0.65)
     # On a narrow link the leave message gets through, but the data does not.
@@ -152,15 +155,15 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     if is_cut_off:
         story.isolate(absent)
     for other in others if is_narrow else ():
-        story.do("link", a=absent, b=other, mtu=NARROW_MTU)
+        story.add("link", a=absent, b=other, mtu=NARROW_MTU)
     story.burst([absent], 2)
-    story.supply(absent, padding=NARROW_MTU * is_narrow)
+    story.seed_data(absent, padding=NARROW_MTU if is_narrow else 0)
     if not is_cut_off or story.maybe(0.75):
         story.wait(0.001, 0.5)
         story.stop(absent, graceful=0.9 if is_narrow else 0.4)
         # A second member stops before noticing the first departure.
         if story.maybe(0.4):
-            story.supply(others[0])
+            story.seed_data(others[0])
             story.wait(0.001, 0.05)
             story.stop(others[0], graceful=0.8)
         story.wait(0.1, 4.0)
@@ -170,16 +173,16 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
         story.burst(others)
         story.wait(1.0, 4.0)
         if story.maybe(0.3):
-            story.do("force_leave", node=random.choice(others), who=absent)
+            story.add("force_leave", node=random.choice(others), who=absent)
         # Rights may be in flight to the process that exits.
         if story.subject == "rights":
             _restart(story, random.choice(others), graceful=0.5)
         elif story.maybe(0.3):
             _restart(story, random.choice(others), lose_disk=story.maybe(0.4))
     for other in others if is_narrow else ():
-        story.do("link", a=absent, b=other)
+        story.add("link", a=absent, b=other)
     for node in story.shuffled():
-        story.do("restart", node=node)
+        story.add("restart", node=node)
         story.burst([node], 1)
         story.wait(0.01, 3.0)
     story.heal()
@@ -191,27 +194,27 @@ def failed_handoff(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a member that leaves with unsent puts, whose keys are deleted before it returns."""
     story = Story(random, names, ["map"])
     leaver, *others = story.shuffled()
-    story.supply(leaver)
+    story.seed_data(leaver)
     story.wait(0.3, 1.5)
     for other in others:
-        story.do("link", a=leaver, b=other, mtu=NARROW_MTU)
-    story.supply(leaver, padding=NARROW_MTU)
+        story.add("link", a=leaver, b=other, mtu=NARROW_MTU)
+    story.seed_data(leaver, padding=NARROW_MTU)
     story.wait(0.001, 0.5)
-    story.do("leave", node=leaver)
+    story.add("leave", node=leaver)
     for _ in range(2):
         story.wait(1.0, 4.0)
         story.burst(others)
     story.wait(3.0, 8.0)
     for other in others:
-        story.do("link", a=leaver, b=other)
-    story.do("restart", node=leaver)
+        story.add("link", a=leaver, b=other)
+    story.add("restart", node=leaver)
     return story.steps
 
 
 def _restart(story: Story, node: str, *, lose_disk: bool = False, graceful: float = 0.85) -> None:
     story.stop(node, graceful)
     story.wait(0.15, 0.6)
-    story.do("restart", node=node, **({"lose_disk": True} if lose_disk else {}))
+    story.add("restart", node=node, **({"lose_disk": True} if lose_disk else {}))
     story.wait(0.01, 0.4)
 
 
@@ -220,45 +223,45 @@ def restarts(random: Random, names: Sequence[str]) -> list[Step]:
     story = Story(random, names, ["counter", "counter", "counter", "rights"])
     bystander, *others = story.shuffled()
     restarted = others[: random.randint(1, len(others))]
-    boots = log_uniform_int(random, 4, MAX_STORY_RESTARTS)
-    goes, returns = sorted(random.sample(range(boots + 1), 2))
+    restart_count = log_uniform_int(random, 4, MAX_STORY_RESTARTS)
+    leaves_at, returns_at = sorted(random.sample(range(restart_count + 1), 2))
     story.burst([bystander])
-    for boot in range(boots):
-        if boot == goes and story.maybe(0.5):
+    for number in range(restart_count):
+        if number == leaves_at and story.maybe(0.5):
             story.isolate(bystander)
             story.burst([bystander])
-        elif boot == goes:
+        elif number == leaves_at:
             story.stop(bystander, graceful=0.7)
-        if boot == returns:
+        if number == returns_at:
             story.heal()
-            story.do("restart", node=bystander)
+            story.add("restart", node=bystander)
         node = random.choice(restarted)
         # If the node is muted, one other member misses its last increments.
         is_muted = story.maybe(0.25)
         if is_muted:
-            story.do("cut", name="mute", pairs=[[node, min(story.shuffled(node))]])
+            story.add("cut", name="mute", pairs=[[node, min(story.shuffled(node))]])
         story.burst([node], 2)
         if is_muted:
             story.wait(0.03, 0.1)
-            story.do("mend", name="mute")
+            story.add("mend", name="mute")
         _restart(story, node, lose_disk=story.maybe(0.03))
     story.heal()
-    story.do("restart", node=bystander)
+    story.add("restart", node=bystander)
     story.burst(story.names)
     return story.steps
 
 
-def full_stop(random: Random, names: Sequence[str]) -> list[Step]:
+def full_shutdown(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a full cluster shutdown, after which members may restart from snapshots."""
     story = Story(random, names, ["counter", "counter", "counter", "counter", "rights"])
     order = story.shuffled()
-    _stop_all(story, order, in_turn=0.6)
+    _stop_all(story, order, one_by_one_probability=0.6)
     _start_all(story, {})
     for _ in range(random.randint(0, 2)):
         has_power = story.maybe(0.4)
         rolled_back = order[-1:] if story.maybe(0.6) else story.shuffled()[: len(order) // 2 + 1]
         for node in order if story.maybe(0.7) else rolled_back:
-            story.do("crash", node=node, **({} if has_power else {"power": True}))
+            story.add("crash", node=node, **({} if has_power else {"power": True}))
         if story.maybe(0.5):
             story.isolate(random.choice(order))
         story.wait(0.05, 0.5)
@@ -278,59 +281,58 @@ def rollback(random: Random, names: Sequence[str]) -> list[Step]:
     """
     story = Story(random, names, ["counter"])
     order = story.shuffled()
-    keeper = order[-1]
-    _stop_all(story, order, in_turn=1.0)
+    last_member = order[-1]
+    _stop_all(story, order, one_by_one_probability=1.0)
     _start_all(story, {})
     story.wait(0.5, 2.0)
-    story.isolate(keeper)
-    story.supply(keeper)
+    story.isolate(last_member)
+    story.seed_data(last_member)
     story.burst(order)
-    story.do("crash", node=keeper)
+    story.add("crash", node=last_member)
     story.wait(0.05, 0.5)
-    story.do("restart", node=keeper, snapshot=f"stopped {keeper}")
+    story.add("restart", node=last_member, snapshot=f"stopped {last_member}")
     # A member stops waiting for the others after ten seconds.
     story.wait(*((10.0, 12.0) if story.maybe(0.7) else (0.1, 10.0)))
     # On a narrow link, the keeper sees the acceptors before it learns of the earlier claim.
     narrow = order[:-1] if story.maybe(0.7) else []
     for other in narrow:
-        story.do("put", node=other, name="settings", key=CONTESTED[0], value="x" * NARROW_MTU)
-        story.do("link", a=other, b=keeper, mtu=NARROW_MTU)
+        story.add("put", node=other, name="settings", key=CONTESTED_KEYS[0], value="x" * NARROW_MTU)
+        story.add("link", a=other, b=last_member, mtu=NARROW_MTU)
     story.heal()
     for _ in range(3):
         story.wait(0.5, 3.0)
         story.burst(order)
     for other in narrow:
-        story.do("link", a=other, b=keeper)
+        story.add("link", a=other, b=last_member)
     return story.steps
 
 
-def _stop_all(story: Story, order: Sequence[str], in_turn: float) -> None:
-    """Stop all members, one at a time with probability `in_turn`, and take snapshots."""
+def _stop_all(story: Story, order: Sequence[str], one_by_one_probability: float) -> None:
+    """Stop all members, either together or one by one, and take snapshots."""
     for node in order:
         story.burst([node], 2)
     story.wait(0.2, 1.0)
-    one_by_one = story.maybe(in_turn)
+    one_by_one = story.maybe(one_by_one_probability)
     for node in order:
-        story.do("leave", node=node)
+        story.add("leave", node=node)
         if one_by_one:
             story.wait(0.2, 0.6)
     story.wait(1.0, 3.0)
     for node in order:
-        story.do("snapshot", node=node, name=f"stopped {node}")
+        story.add("snapshot", node=node, name=f"stopped {node}")
 
 
 def _start_all(story: Story, snapshots: dict[str, str]) -> None:
     is_staggered = story.maybe(0.3)
     for node in story.shuffled():
-        story.do(
-            "restart", node=node, **({"snapshot": snapshots[node]} if node in snapshots else {})
-        )
+        arguments = {"snapshot": snapshots[node]} if node in snapshots else {}
+        story.add("restart", node=node, **arguments)
         if is_staggered:
             story.burst([node], 1)
             story.wait(0.05, 1.5)
     story.wait(0.03, 1.5)
     for node in story.shuffled():
-        story.do("increment", node=node, name="visitors", amount=story.random.randint(1, 999))
+        story.add("increment", node=node, name="visitors", amount=story.random.randint(1, 999))
     story.burst(story.names, 2)
 
 
@@ -338,47 +340,47 @@ def late_transfer(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a transfer of rights that arrives after its recipient has exited."""
     story = Story(random, names, ["rights"])
     sender, recipient, *others = story.shuffled()
-    story.supply(sender)
+    story.seed_data(sender)
     story.burst(story.names)
     story.wait(0.3, 1.5)
     story.isolate(sender)
-    story.do("increment", node=sender, name="tickets", type="bounded", amount=2)
-    story.do("transfer", node=sender, name="tickets", amount=2, to=recipient)
+    story.add("increment", node=sender, name="tickets", type="bounded", amount=2)
+    story.add("transfer", node=sender, name="tickets", amount=2, to=recipient)
     story.wait(0.001, 0.5)
     has_left = story.maybe(0.5)
-    story.stop(recipient, graceful=float(has_left))
+    story.stop(recipient, graceful=1.0 if has_left else 0.0)
     story.wait(3.0, 6.0)
     # The heir may exit too. After a crash, the heir is the next process in the same directory.
     if not has_left:
-        story.do("restart", node=recipient)
+        story.add("restart", node=recipient)
         story.wait(0.5, 3.0)
         _restart(story, recipient, graceful=0.2)
     elif others and story.maybe(0.3):
         _restart(story, random.choice(others))
     story.heal()
     story.wait(0.1, 2.0)
-    story.do("restart", node=recipient)
+    story.add("restart", node=recipient)
     story.burst(story.names)
     return story.steps
 
 
 def erased_counter(random: Random, names: Sequence[str]) -> list[Step]:
-    """Generate a counter that is erased while a member that nobody waits for keeps changing it."""
+    """Generate a counter that is erased while a member that was forced to leave changes it."""
     story = Story(random, names, ["counter"])
     absent, *others = story.shuffled()
     story.steps.append(Step(0.0, "configure", {"node": absent, "diskless": True}))
     story.burst(story.names, 6)
-    story.supply(absent)
+    story.seed_data(absent)
     story.wait(0.3, 1.5)
     story.isolate(absent)
-    story.supply(absent)
+    story.seed_data(absent)
     story.wait(6.0, 16.0)
-    story.do("force_leave", node=random.choice(others), who=absent)
+    story.add("force_leave", node=random.choice(others), who=absent)
     for _ in range(random.randint(1, 2)):
-        story.do("erase", node=random.choice(others), name="visitors")
+        story.add("erase", node=random.choice(others), name="visitors")
         story.wait(2.0, 4.0)
         for node in others:
-            story.do("purge", node=node, name="visitors")
+            story.add("purge", node=node, name="visitors")
             story.wait(0.001, 0.5)
         if story.maybe(0.4):
             _restart(story, random.choice(others), lose_disk=story.maybe(0.3))
@@ -396,15 +398,15 @@ def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a member whose clock is wrong at startup, or during restarts and partitions."""
     story = Story(random, names, ["sessions"])
     node, *others = story.shuffled()
-    error = draw_probability(random, 3.0, 1e6) * random.choice([1, 1, -1])
+    error = draw_intensity(random, 3.0, 1e6) * random.choice([1, 1, -1])
     story.burst([node], 8)
     story.burst(story.names)
     story.wait(0.1, 1.0)
     if story.maybe(0.8):
         story.stop(node, graceful=0.3)
         story.wait(0.1, 0.5)
-    story.do("jump", node=node, seconds=error)
-    story.do("restart", node=node, **({"lose_disk": True} if story.maybe(0.4) else {}))
+    story.add("jump", node=node, seconds=error)
+    story.add("restart", node=node, **({"lose_disk": True} if story.maybe(0.4) else {}))
     for _ in range(random.randint(1, 3)):
         story.wait(0.05, 1.0)
         story.burst(story.names)
@@ -413,7 +415,7 @@ def wrong_clock(random: Random, names: Sequence[str]) -> list[Step]:
             story.isolate(node)
         elif story.maybe(0.5):
             _restart(story, random.choice(others))
-    story.do("jump", node=node, seconds=-error)
+    story.add("jump", node=node, seconds=-error)
     story.heal()
     story.wait(0.1, 2.0)
     story.burst([node], 8)
@@ -427,20 +429,19 @@ def restart_in_window(random: Random, names: Sequence[str]) -> list[Step]:
     """
     story = Story(random, names, ["limit"])
     node, *others = story.shuffled()
-    error = draw_probability(random, 20.0, 1e6) * (-1 if story.maybe(0.85) else 1)
+    error = draw_intensity(random, 20.0, 1e6) * (-1 if story.maybe(0.85) else 1)
     # The rate limiter's first window is not usable.
     story.at = round(random.uniform(20.0, 23.0), 3)
-    story.do(
-        "cut", name="mute", pairs=[[node, other] for other in others[: max(1, len(others) // 2)]]
-    )
+    minority = others[: max(1, len(others) // 2)]
+    story.add("cut", name="mute", pairs=[[node, other] for other in minority])
     story.burst([node])
     story.stop(node, graceful=0.2)
     story.wait(0.1, 0.5)
-    story.do("mend", name="mute")
-    story.do("jump", node=node, seconds=error)
-    story.do("restart", node=node)
+    story.add("mend", name="mute")
+    story.add("jump", node=node, seconds=error)
+    story.add("restart", node=node)
     story.wait(0.5, 4.0)
-    story.do("jump", node=node, seconds=-error)
+    story.add("jump", node=node, seconds=-error)
     for _ in range(2):
         story.wait(0.1, 2.0)
         for member in (node, *others):
@@ -451,7 +452,7 @@ def restart_in_window(random: Random, names: Sequence[str]) -> list[Step]:
 STORIES: dict[Callable[[Random, Sequence[str]], list[Step]], int] = {
     absence: 4,
     restarts: 2,
-    full_stop: 3,
+    full_shutdown: 3,
     wrong_clock: 2,
     rollback: 2,
     late_transfer: 2,

@@ -23,16 +23,16 @@ from coterie.sim.errors import SimError
 from coterie.sim.plans.crash import NO_CRASH
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.plans.runner import run_plan
-from coterie.sim.search.coverage import Marks
+from coterie.sim.search.coverage import MarkCollector
 from coterie.sim.search.swarm import draw
 
 MAX_BATCH_SEEDS = 5
 """Maximum number of seeds in a batch."""
 
 Row = dict[str, Any]
-"""The result of one seed: see `row`."""
+"""The result of one seed: see `run_seed`."""
 
-Rows = Generator[list[Row], None, None]
+RowBatches = Generator[list[Row], None, None]
 """The rows of each batch as it ends; closing the generator stops the workers."""
 
 Batches = Iterable[Sequence[int]]
@@ -46,23 +46,20 @@ class UnreachableError(SimError):
     """No usable Dask cluster responded at the address."""
 
 
-def row(seed: int) -> Row:
-    """Run the plan for `seed` and return the result.
-
-    An unexpected exception counts as a failure.
-    """
+def run_seed(seed: int) -> Row:
+    """Run the plan for `seed` and return the result. An exception counts as a failure."""
     plan = draw(seed)
-    marks = Marks(plan)
-    began = perf_counter()
+    collector = MarkCollector(plan)
+    started_at = perf_counter()
     result: Row = {"version": VERSION, "seed": seed, "verdict": "held"}
     try:
-        outcome = run_plan(plan, begin=marks.begin)
-        reached = marks.of(outcome)
+        outcome = run_plan(plan, begin=collector.begin)
+        marks = collector.collect(outcome)
     except Exception as error:  # noqa: BLE001  # The row must identify the seed for any error.
         result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.words}
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        detail = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"
-        return result | {"detail": detail, "wall_seconds": round(perf_counter() - began, 3)}
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        detail = f"{type(error).__name__}: {error} ({frame.name}, line {frame.lineno})"
+        return result | {"detail": detail, "wall_seconds": round(perf_counter() - started_at, 3)}
     for violation in outcome.violations[:1]:
         verdict = "crashed" if violation.__cause__ else "broken"
         result |= {"verdict": verdict, **violation.to_data()}
@@ -72,19 +69,19 @@ def row(seed: int) -> Row:
         "messages": outcome.simulation.messages,
         "virtual_seconds": outcome.simulation.now,
         "wall_seconds": round(outcome.wall_seconds, 3),
-        "marks": reached,
+        "marks": marks,
         "checks": dict(sorted(report.checks.items())),
         "exemptions": dict(sorted(report.exemptions.items())),
     }
 
 
-def batch(seeds: Sequence[int], keep_going: bool, stopped: Callable[[], bool]) -> list[Row]:
+def run_batch(seeds: Sequence[int], keep_going: bool, is_stopped: Callable[[], bool]) -> list[Row]:
     """Run `seeds` until the sweep is stopped or, unless `keep_going` is set, a seed fails."""
     rows: list[Row] = []
     for seed in seeds:
-        if stopped():
+        if is_stopped():
             break
-        rows.append(row(seed))
+        rows.append(run_seed(seed))
         # Collect only between runs, because each run discards its entire heap.
         gc.collect()
         if rows[-1]["verdict"] != "held" and not keep_going:
@@ -92,7 +89,7 @@ def batch(seeds: Sequence[int], keep_going: bool, stopped: Callable[[], bool]) -
     return rows
 
 
-def batches(seeds: Sequence[int], jobs: int) -> list[Sequence[int]]:
+def split_into_batches(seeds: Sequence[int], jobs: int) -> list[Sequence[int]]:
     """Split `seeds`, in order, into batches small enough that every job gets several."""
     size = max(1, min(MAX_BATCH_SEEDS, len(seeds) // (4 * jobs)))
     return [seeds[start : start + size] for start in range(0, len(seeds), size)]
@@ -105,15 +102,15 @@ _stop: Event | None = None
 
 def _init_worker(stop: Event) -> None:
     """Initialize a worker. Ctrl-C reaches every process, but only the parent handles it."""
-    global _stop  # noqa: PLW0603  # set once, before any batch comes
+    global _stop  # noqa: PLW0603  # Set once, before the first batch.
     _stop = stop
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.disable()
     gc.freeze()
 
 
-def _batch(seeds: Sequence[int], keep_going: bool) -> list[Row]:
-    return batch(seeds, keep_going, lambda: _stop is not None and _stop.is_set())
+def _run_local_batch(seeds: Sequence[int], keep_going: bool) -> list[Row]:
+    return run_batch(seeds, keep_going, lambda: _stop is not None and _stop.is_set())
 
 
 @contextmanager
@@ -127,14 +124,14 @@ def _sigint_blocked() -> Iterator[None]:
     if not hasattr(signal, "pthread_sigmask"):
         yield
         return
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> Rows:
+def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> RowBatches:
     """Run the batches in local worker processes.
 
     Closing the generator stops each worker after its current seed. Ctrl-C does the same, but still
@@ -142,20 +139,20 @@ def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> Rows:
     """
     context = multiprocessing.get_context("spawn")
     stop = context.Event()
-    rest = iter(work)
+    remaining = iter(work)
     with ProcessPoolExecutor(jobs, context, _init_worker, (stop,)) as pool:
         # Queue only two batches per worker, because pending batches must be cancelled on exit.
         running: set[Future[list[Row]]] = set()
         try:
-            for seeds in islice(rest, 2 * jobs):
+            for seeds in islice(remaining, 2 * jobs):
                 with _sigint_blocked():
-                    running.add(pool.submit(_batch, seeds, keep_going))
+                    running.add(pool.submit(_run_local_batch, seeds, keep_going))
             while running:
                 done, running = wait(running, return_when=FIRST_COMPLETED)
                 for future in done:
-                    for seeds in islice(rest, 1):
+                    for seeds in islice(remaining, 1):
                         with _sigint_blocked():
-                            running.add(pool.submit(_batch, seeds, keep_going))
+                            running.add(pool.submit(_run_local_batch, seeds, keep_going))
                     yield future.result()
         except KeyboardInterrupt:
             stop.set()
@@ -175,11 +172,11 @@ DASK_CONNECT_TIMEOUT_SECONDS = 10.0
 """Timeout for connecting to a Dask cluster."""
 
 
-def _remote(seeds: Sequence[int], keep_going: bool) -> list[Row]:
-    return batch(seeds, keep_going, lambda: False)
+def _run_dask_batch(seeds: Sequence[int], keep_going: bool) -> list[Row]:
+    return run_batch(seeds, keep_going, lambda: False)
 
 
-def run_on_dask(work: Batches, address: str, jobs: int, *, keep_going: bool) -> Rows:
+def run_on_dask(work: Batches, address: str, jobs: int, *, keep_going: bool) -> RowBatches:
     """Run the batches on a Dask cluster. The address `local` starts `jobs` local processes.
 
     Raises:
@@ -190,34 +187,34 @@ def run_on_dask(work: Batches, address: str, jobs: int, *, keep_going: bool) -> 
     from distributed.scheduler import KilledWorker
 
     with ExitStack() as stack:
-        client = _client(stack, address, jobs)
+        client = _connect(stack, address, jobs)
         try:
-            futures = client.map(_remote, list(work), keep_going=keep_going, pure=False)
+            futures = client.map(_run_dask_batch, list(work), keep_going=keep_going, pure=False)
             for future in as_completed(futures, loop=client.loop):
                 yield future.result()
         except (OSError, ImportError, CancelledError, KilledWorker) as error:
             raise _unreachable(address, error) from None
 
 
-def _client(stack: ExitStack, address: str, jobs: int) -> Any:
+def _connect(stack: ExitStack, address: str, jobs: int) -> Any:
     from distributed import Client, LocalCluster
     from distributed.comm import get_address_host_port
 
     try:
-        where = address
+        target = address
         if address != "local" and not address.startswith("inproc:"):
             # Check the address first: a client with an invalid one logs an error again when freed.
             get_address_host_port(address)
         if address == "local":
             cluster = LocalCluster(jobs, threads_per_worker=1, dashboard_address=None)
-            where = stack.enter_context(cluster)
+            target = stack.enter_context(cluster)
         return stack.enter_context(
-            Client(where, timeout=DASK_CONNECT_TIMEOUT_SECONDS, set_as_default=False)
+            Client(target, timeout=DASK_CONNECT_TIMEOUT_SECONDS, set_as_default=False)
         )
     except (OSError, ValueError) as error:  # ValueError: an unknown kind of address
         raise _unreachable(address, error) from None
 
 
 def _unreachable(address: str, error: Exception) -> UnreachableError:
-    why = str(error).partition("\n")[0] or type(error).__name__
-    return UnreachableError(f"no Dask cluster can be used at {address or 'no address'}: {why}")
+    reason = str(error).partition("\n")[0] or type(error).__name__
+    return UnreachableError(f"no Dask cluster can be used at {address or 'no address'}: {reason}")
