@@ -103,7 +103,7 @@ class Driver:
         self._nat_addresses: dict[Address, Host] = {}
         """Every address that a NAT has ever assigned, with its host."""
         self._secret = derive_bytes(seed, "cluster secret")
-        self.names = {host.name for host in self.hosts}
+        self.hosts_by_name = {host.name: host for host in self.hosts}
         self.expelled: set[str] = set()
         """The nodes that an operator has expelled, on any side of a partition."""
         self.erasures: dict[str, LatestErasure] = {}
@@ -123,7 +123,7 @@ class Driver:
 
     def member_of(self, node: str) -> str:
         """Return the member name of a node. Any other string is returned unchanged."""
-        return next((host.member for host in self.hosts if host.name == node), node)
+        return self.hosts_by_name[node].member if node in self.hosts_by_name else node
 
     def _configured_secret(self) -> bytes:
         """Return the secret that a starting process finds in its configuration.
@@ -177,7 +177,7 @@ class Driver:
             peer = host.boot(self.seed, self._configured_secret(), self.queue.now)
             peer.on_write = partial(self._on_write, host, peer)
             peer.store.refusal = lambda _: _exited_error(host)
-            peer.quotas.expect([other.name for other in self.hosts])
+            peer.quotas.expect([*self.hosts_by_name])
             self.checkers.on_start(host, peer, self.queue.now)
             peer.start(host.clocks.monotonic(), join, has_fixed_port=host.boots > 1)
         except CrdtError as error:
@@ -547,7 +547,7 @@ class Driver:
 
 
 def _is_reliable(faults: Faults) -> bool:
-    return not faults.chancy and nanoseconds(faults.delay, "delay") <= MAX_FAULT_FREE_DELAY_NS
+    return not faults.has_faults and nanoseconds(faults.delay, "delay") <= MAX_FAULT_FREE_DELAY_NS
 
 
 def _exited_error(host: Host) -> SimError:

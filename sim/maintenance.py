@@ -56,18 +56,19 @@ def purge(node: Handle, name: str) -> bool:
     return True
 
 
-def verify(node: Handle, other: Handle) -> bool:
+def verify(node: Handle, other: str) -> bool:
     """Start a range sync with `other`. Return False if the node cannot start one now."""
     peer = node._unpaused_peer()
-    has_started = node.name != other.name and peer.verify(other._host.member, node._clock)
+    has_started = node.name != other and peer.verify(node._driver.member_of(other), node._clock)
     node._perform_effects(peer)
     return has_started
 
 
-def join(node: Handle, other: Handle) -> bool:
+def join(node: Handle, other: str) -> bool:
     """Send join requests to the address of `other`. Return False if that is the node itself."""
-    peer, addresses = node._unpaused_peer(), [other._host.address]
-    if node.name == other.name:
+    peer = node._unpaused_peer()
+    addresses = [node._driver.hosts_by_name[other].address]
+    if node.name == other:
         return False
     # Simulate a changed DNS record for the join addresses.
     peer.join(addresses, node._clock, gone=addresses)
@@ -76,13 +77,13 @@ def join(node: Handle, other: Handle) -> bool:
     return True
 
 
-def notice_exit(node: Handle, other: Handle) -> bool:
+def notice_exit(node: Handle, other: str) -> bool:
     """Notify `node` that the process of `other` has exited. Return False if it has not exited."""
     peer, checkers = node._unpaused_peer(), node._driver.checkers
-    process = checkers.exemptions.boots.get(other._host.index)
+    process = checkers.exemptions.boots.get(node._driver.hosts_by_name[other].index)
     if process is None or process.exited is None:
         return False
-    node._record_fault(Kind.SAY, f"learns that {other.name} has exited")
+    node._record_fault(Kind.SAY, f"learns that {other} has exited")
     checkers.suspicions.on_exit_reported(node._host, process.peer._membership.me)
     peer.ended(process.peer.store.replica, node._clock)
     node._perform_effects(peer)

@@ -44,10 +44,7 @@ def put_erasable(node: Handle, key: str) -> bool:
 
 
 def erase(node: Handle, key: str | None) -> bool:
-    """Erase `ERASABLE_MAP` or one of its entries locally, and leave orders for the other members.
-
-    Return False if the node does not know the map.
-    """
+    """Erase `ERASABLE_MAP` or one entry at all members. Return False if the map is unknown."""
     peer = node._unpaused_peer()
     if not peer.shard_names.matching(ERASABLE_MAP):
         return False

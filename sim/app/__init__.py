@@ -22,24 +22,8 @@ network, the disks and randomness are simulated, and all derive from the seed.
 With `backend="asyncio"`, `main` is asyncio code, which runs on the loop in `event_loop.py`.
 
 Equal hashes mean that two runs were identical, down to each task step. A seed produces the same run
-in any process and under any `PYTHONHASHSEED`, provided that the program avoids these sources of
-nondeterminism:
-
-* Threads (`trio.to_thread`, `trio.from_thread`), which race the virtual clock. This includes
-  files, databases and resolvers accessed from a thread.
-* Real sockets, processes and signals. `trio.socket` is blocked; the rest are not detected.
-* Real time and randomness: `time.time()`, `uuid4`, `os.urandom`, `secrets`. Use
-  `trio.current_time()` and the `random` module, which is seeded for the run.
-* The order of sets of strings or bytes, `sorted(key=id)` and `hash(text)`. Sort before iterating.
-* `__del__`, `weakref` callbacks and unfinished generators in reference cycles, which run during
-  garbage collection. The collector is disabled during a run for this reason.
-* State left behind by an earlier run in the same process, such as caches and class attributes.
-
-A run temporarily overrides two trio internals: `_ALLOW_DETERMINISTIC_SCHEDULING` and the seed of
-the scheduler's random generator. Both are required, although a test may appear to work without them
-because `import hypothesis` and pytest-trio enable the first for the whole process. Virtual time is
-trio's floating-point seconds, so after about twenty virtual days it loses nanosecond resolution and
-two events may swap order.
+in any process and under any `PYTHONHASHSEED`, provided that the program avoids threads, real I/O,
+real time and the other sources of nondeterminism that `docs/reference/simulator.md` lists.
 """
 
 from coterie.sim.app.cluster import SimulatedCluster

@@ -73,9 +73,8 @@ def show_text(saved: SavedPlan, outcome: Outcome, command: str, max_events: int)
 
 def timeline_lines(outcome: Outcome, violation: InvariantViolation, max_events: int) -> list[str]:
     """Describe the last `max_events` events at the nodes involved in `violation`."""
-    return format_timeline(
-        outcome.simulation.log, outcome.simulation.wiretap, violation, max_events
-    )
+    sim = outcome.simulation
+    return format_timeline(sim.log, sim.wiretap, violation, max_events)
 
 
 def compare_with_saved(saved: SavedPlan, outcome: Outcome) -> str:

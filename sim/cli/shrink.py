@@ -27,17 +27,15 @@ BAR_WIDTH_CHARS = 20
 
 def add(subparsers: Any) -> None:
     """Register the `shrink` subcommand."""
-    parser = subparsers.add_parser(
-        "shrink", help="find the smallest plan that fails in the same way"
-    )
+    help_text = "find the smallest plan that fails in the same way"
+    parser = subparsers.add_parser("shrink", help=help_text)
     add_source(parser)
     help_text = f"time limit in real seconds (default {BUDGET_SECONDS:g})"
     parser.add_argument(
         "--budget", type=float, default=BUDGET_SECONDS, metavar="SECONDS", help=help_text
     )
-    parser.add_argument(
-        "--out", metavar="FILE", help=f"output file (default in {SAVED_PLANS_DIR}/)"
-    )
+    help_text = f"output file (default in {SAVED_PLANS_DIR}/)"
+    parser.add_argument("--out", metavar="FILE", help=help_text)
     parser.set_defaults(run=run)
 
 
@@ -87,12 +85,10 @@ def file_name(result: SavedPlan) -> str:
 def show(saved: SavedPlan, shrinker: Shrinker, result: SavedPlan, path: Path) -> None:
     """Print the shrunk plan, its violation and the replay command."""
     before, after = len(saved.plan.steps), len(result.plan.steps)
-    incomplete_note = (
-        "" if shrinker.is_complete else "; the budget ran out before all candidates were tried"
-    )
+    note = "" if shrinker.is_complete else "; the budget ran out before all candidates were tried"
     print(
         f"# {before} steps became {after}, {saved.plan.nodes} nodes {result.plan.nodes}, "
-        f"in {shrinker.attempts} tries and {shrinker.seconds:.1f} s{incomplete_note}"
+        f"in {shrinker.attempts} tries and {shrinker.seconds:.1f} s{note}"
     )
     print(to_toml(result.to_data()), end="")
     outcome = run_plan(result.plan)

@@ -34,9 +34,8 @@ def selected_run(args: argparse.Namespace) -> SavedPlan:
 
 def load_seed_or_file(argument: str) -> SavedPlan:
     """Return the run for `argument`, which is a seed if numeric and a file name otherwise."""
-    return (
-        SavedPlan(draw(int(argument))) if re.fullmatch(r"-?\d+", argument) else load(Path(argument))
-    )
+    is_seed = re.fullmatch(r"-?\d+", argument)
+    return SavedPlan(draw(int(argument))) if is_seed else load(Path(argument))
 
 
 def source_arguments(args: argparse.Namespace, canary: str) -> str:

@@ -223,6 +223,7 @@ class Sweep:
 
     def result(self) -> dict[str, Any]:
         """Return the summary as JSON-compatible data."""
+        rate = self._completed / self.wall_seconds if self.wall_seconds else 0.0
         return {
             "seeds": len(self.finished_seeds),
             "failures": sorted(self.failures, key=lambda row: int(row["seed"])),
@@ -233,9 +234,7 @@ class Sweep:
             "messages": self._messages,
             "virtual_seconds": round(self.virtual_seconds, 3),
             "wall_seconds": round(self.wall_seconds, 3),
-            "seeds_per_second": round(self._completed / self.wall_seconds, 1)
-            if self.wall_seconds
-            else 0.0,
+            "seeds_per_second": round(rate, 1),
             "interrupted": self.interrupted,
         }
 
@@ -251,9 +250,9 @@ def is_truncated(line: bytes) -> bool:
 
 def format_failure(row: Row) -> str:
     """Format a failed seed and its replay command on one line."""
-    where = f" at {row['node']}, {row['time']:.3f} s" if "node" in row else ""
-    seen = f"{row['words']}; seen: {row['detail']}"
-    return f"{row['invariant']} is broken{where}: {seen}; replay: {REPLAY_COMMAND} {row['seed']}"
+    where = f" on {row['node']} at {row['time']:.3f} s" if "node" in row else ""
+    summary = f"invariant violated{where}: {row['words']} [{row['invariant']}]"
+    return f"{summary}; seen: {row['detail']}; replay: {REPLAY_COMMAND} {row['seed']}"
 
 
 def show_text(sweep: Sweep) -> None:

@@ -49,7 +49,6 @@ def part(record: Claim, liar: Identity, _: str) -> Claim:
 LIES: Mapping[str, Lie] = {lie.__name__: lie for lie in (condemn, dismiss, retag, part)}
 """All lies, by the name used in plans."""
 
-
 WRONG_VALUES: tuple[object, ...] = (
     *(None, -1, 2**63, 0.5, "", "\0", b"", b"\xff" * 3, bytes(1000)),
     *((), (0,), ((0,),) * 300, {}),

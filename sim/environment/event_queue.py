@@ -57,10 +57,7 @@ MAX_SECONDS = 1e9
 
 
 def check_finite(value: Any, requirement: str) -> float:
-    """Return `value` as a float if it is a number no larger in magnitude than `MAX_SECONDS`.
-
-    Otherwise raise a `SimError` whose message starts with `requirement`.
-    """
+    """Return `value` if it is within ±`MAX_SECONDS`. Otherwise raise `SimError(requirement)`."""
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if not is_number or not isfinite(value) or abs(value) > MAX_SECONDS:
         raise SimError(f"{requirement}, got {value!r}")

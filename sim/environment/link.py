@@ -31,13 +31,9 @@ This is long enough for several round trips to overtake the datagram.
 """
 
 DEFAULT_BURST_LENGTH = 10
-"""The mean number of datagrams in a burst, unless `Faults.burst_length` is set."""
-
-DEFAULT_SLOW_DELAY_NS = SECOND
-"""The delay of the slow path, unless `Faults.slow_delay` is set. Exceeds the probe timeout."""
-
+DEFAULT_SLOW_DELAY_NS = SECOND  # Exceeds the probe timeout.
 DEFAULT_QUEUE_BYTES = 64 << 10
-"""The queue capacity of a link with limited bandwidth, unless `Faults.queue` is set."""
+"""These apply if the corresponding field of `Faults` is zero."""
 
 MICROSECOND = 1000
 
@@ -131,13 +127,13 @@ class Link:
         """Apply `faults` to all future datagrams."""
         self.faults = faults
         self.delay = nanoseconds(faults.delay, "delay")
-        self.has_faults = faults.chancy
+        self.has_faults = faults.has_faults
         self._in_burst = self._in_burst and faults.burst > 0
         self._needs_draw = any((faults.loss, faults.corrupt, faults.reorder, faults.duplicate))
         corruption = (faults.flip, faults.truncate, faults.crosswire)
         extra_delay = (faults.jitter, faults.tail, faults.slow)
         self._needs_extra_draw = any((faults.send_error, faults.burst, *corruption, *extra_delay))
-        self._can_corrupt = faults.bending
+        self._can_corrupt = faults.can_corrupt
 
     def skip(self) -> None:
         """Count a datagram whose outcome was decided elsewhere, by a cut or a `fate` step."""

@@ -37,7 +37,7 @@ class Network:
         """The number of times that each fault has occurred."""
         self.cuts: dict[str, ActivePartition] = {}
         """The active cuts, by name."""
-        self.intact = not (faults.bending or faults.replay)
+        self.intact = not (faults.can_corrupt or faults.replay)
         """Whether every datagram so far must have arrived unaltered and at its intended member."""
         self.has_link_overrides = False
         """Whether `set_link` has ever been called."""
@@ -45,7 +45,7 @@ class Network:
         """Called with the index of a host whose NAT mapping changed."""
         self._host_count = hosts
         self._seed = seed
-        self._fault_free_delay = None if faults.chancy else nanoseconds(faults.delay, "delay")
+        self._fault_free_delay = None if faults.has_faults else nanoseconds(faults.delay, "delay")
         self._links: dict[Direction, Link] = {}
         self._has_crosswire = bool(faults.crosswire)
         self._recent: deque[tuple[Direction, bytes]] = deque(maxlen=MAX_RECENT_DATAGRAMS)
@@ -118,10 +118,7 @@ class Network:
         return repr((groups, one_way)).encode()
 
     def firewall_icmp_delay(self, source: int, destination: int, now: int) -> int | None:
-        """Return the nanoseconds until a firewall's ICMP error reaches `source`.
-
-        Return None if the direction is not cut, or if the cut drops datagrams silently.
-        """
+        """Return the nanoseconds until a rejecting firewall's ICMP error arrives, if any does."""
         for cut in self.cuts.values():
             if cut.refuses and cut.blocks(source, destination, now):
                 return self._link((source, destination)).delay
@@ -153,7 +150,7 @@ class Network:
         """Override the faults of the link from `source` to `destination`."""
         self._link((source, destination)).set(faults)
         self.has_link_overrides = True
-        self.intact = self.intact and not (faults.bending or faults.replay)
+        self.intact = self.intact and not (faults.can_corrupt or faults.replay)
         self._has_crosswire = self._has_crosswire or bool(faults.crosswire)
 
     def _link(self, direction: Direction) -> Link:

@@ -20,10 +20,7 @@ class PacketOverrides:
         self._pending: dict[Direction, deque[tuple[int, ...]]] = {}
 
     def add(self, direction: Direction, delays: tuple[int, ...]) -> None:
-        """Override the next datagram in `direction` that has no override yet.
-
-        The datagram arrives once for each entry of `delays`, which are in nanoseconds.
-        """
+        """Make the next datagram without an override arrive once per delay, in nanoseconds."""
         self._pending.setdefault(direction, deque()).append(delays)
 
     def carry(
@@ -46,10 +43,7 @@ class PacketOverrides:
 
 
 def override_next_datagram(sim: Simulation, a: str, b: str, arrives: Sequence[float]) -> None:
-    """Deliver the next datagram from `a` to `b` once per delay in `arrives`, given in seconds.
-
-    If `arrives` is empty, the datagram is lost.
-    """
+    """Deliver the next datagram from `a` to `b` once per delay in `arrives`, given in seconds."""
     driver = sim._driver
     driver.calm = False
     overrides = getattr(driver.network.carry, "__self__", None)

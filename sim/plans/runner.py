@@ -103,11 +103,9 @@ def run_plan(
 
 
 def _start(sim: Simulation, plan: Plan, marks: Counter[str]) -> None:
-    """Start the nodes and schedule the steps.
-
-    `fate` and `configure` steps at time 0 run first, because they affect how the nodes start.
-    """
+    """Start the nodes and schedule the steps."""
     steps = plan.in_order()
+    # These steps affect how the nodes start.
     initial_steps = [step for step in steps if step.do in ("fate", "configure") and not step.at]
     for step in initial_steps:
         _perform_step(step, marks, plan.seconds, sim)

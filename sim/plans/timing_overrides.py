@@ -19,7 +19,6 @@ POSITIVE_COUNTS = frozenset(
     "indirect_probes gossip_fanout retransmit_mult health_max confirmations verdicts "
     "horizon_events".split()
 )
-"""The settings that are positive integers."""
 
 NON_NEGATIVE_COUNTS = frozenset({"witnesses", "refusals"})
 """The integer settings for which zero disables the feature."""

@@ -31,13 +31,11 @@ Operation = tuple[str, dict[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class TypeWorkload:
-    """The value names and write actions for one replicated type."""
+    """The value names and write actions for one type. Repeating an action increases its weight."""
 
     names: Sequence[str]
     additions: Sequence[str]
-    """The actions that add data. Repeating an action increases its weight."""
     removals: Sequence[str]
-    """The actions that remove data. Repeating an action increases its weight."""
 
 
 TYPE_WORKLOADS: Mapping[str, TypeWorkload] = {

@@ -26,7 +26,6 @@ REQUIRED_FAULT_MARKS = (
 """The datagram, disk and process faults that a sweep must trigger."""
 
 REQUIRED_ACTIONS = tuple(name for name, action in ACTIONS.items() if action.is_generated)
-"""The actions that must take effect in a sweep."""
 
 REFUTED = "a suspicion was refuted"
 RETURNED = "a failed member came back"
@@ -55,7 +54,6 @@ MESSAGING_MARKS = {
 """The marks for broadcasts and queries, keyed by the name of the member's counter."""
 
 CONSEQUENCE_MARKS = (REFUTED, RETURNED, REJOINED, DIFFERED, CAUGHT_UP, REFUSED, STOPPED)
-"""The consequences of faults that a sweep must observe."""
 
 REQUIRED_MARKS = (
     *(f"did {name}" for name in REQUIRED_ACTIONS),
@@ -65,7 +63,6 @@ REQUIRED_MARKS = (
     "settled",
     "nothing went wrong",
 )
-"""The marks that a sweep has to reach."""
 
 
 class MarkCollector:

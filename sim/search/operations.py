@@ -97,7 +97,7 @@ def rare_operations(
     for at in draw_times(4):
         add(at, "stand", name="council", majority=True)
     for at in draw_times(4):
-        add(at, "garble", draw_times=log_uniform_int(random, 50, 500))
+        add(at, "garble", times=log_uniform_int(random, 50, 500))
     for step in steps:
         if step.do == "crash" and random.random() < 0.2:
             at = step.at + log_uniform(random, 0.001, 2.0)

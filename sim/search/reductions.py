@@ -166,14 +166,12 @@ def _smaller(value: Any) -> Iterator[Any]:
     if isinstance(value, bool) or not isinstance(value, int | float) or not value:
         return
     if isinstance(value, int):
-        yield from dict.fromkeys(
-            number for number in (0, 1, value // 2) if abs(number) < abs(value)
-        )
+        yield from dict.fromkeys(lower for lower in (0, 1, value // 2) if abs(lower) < abs(value))
         return
     yield 0.0
     yield from _rounder(value)
     rough = float(f"{value:.1g}")
-    yield from dict.fromkeys(number for number in (rough, rough / 2) if abs(number) < abs(value))
+    yield from dict.fromkeys(lower for lower in (rough, rough / 2) if abs(lower) < abs(value))
 
 
 # The names of nodes.

@@ -50,7 +50,7 @@ FailureTest = Callable[[Plan], Failure | None]
 """Runs a plan and returns its failure, or None if it passes."""
 
 ProgressCallback = Callable[["Shrinker"], None]
-"""Progress callback, called after every attempt."""
+"""Called after every attempt."""
 
 
 class OutOfTimeError(Exception):
@@ -118,15 +118,11 @@ class Shrinker:
         self._reduce_greedily(reductions.simpler_values)
 
     def _isolate_datagram_faults(self) -> None:
-        """Replace fault probabilities with a minimal set of `fate` steps.
-
-        If more than `MAX_FATE_STEPS` remain, the result is no simpler and the previous plan is
-        kept.
-        """
+        """Replace fault probabilities with a minimal set of at most `MAX_FATE_STEPS` steps."""
         plan, failure = self.plan, self.failure
         other_steps = [step for step in plan.in_order() if step.do != "link"]
         has_link_steps = len(other_steps) < len(plan.steps)
-        if not (plan.faults.chancy or has_link_steps):
+        if not (plan.faults.has_faults or has_link_steps):
             return
         fates = record_packet_outcomes(plan)
         faults = Faults(delay=plan.faults.delay, silent=plan.faults.silent)

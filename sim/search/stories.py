@@ -107,13 +107,9 @@ def _put_or_delete(story: Story, node: str) -> None:
 
 
 def _change_rights(story: Story, node: str) -> None:
-    action_name = story.random.choice(["increment", "increment", "decrement", "transfer"])
-    arguments = (
-        {"to": story.shuffled(node)[0]} if action_name == "transfer" else {"type": "bounded"}
-    )
-    story.add(
-        action_name, node=node, name="tickets", amount=story.random.randint(1, 9), **arguments
-    )
+    action = story.random.choice(["increment", "increment", "decrement", "transfer"])
+    arguments = {"to": story.shuffled(node)[0]} if action == "transfer" else {"type": "bounded"}
+    story.add(action, node=node, name="tickets", amount=story.random.randint(1, 9), **arguments)
 
 
 def _extend_session(story: Story, node: str) -> None:
@@ -293,7 +289,7 @@ def rollback(random: Random, names: Sequence[str]) -> list[Step]:
     story.add("restart", node=last_member, snapshot=f"stopped {last_member}")
     # A member stops waiting for the others after ten seconds.
     story.wait(*((10.0, 12.0) if story.maybe(0.7) else (0.1, 10.0)))
-    # On a narrow link, the keeper sees the acceptors before it learns of the earlier claim.
+    # On a narrow link, the last member sees the acceptors before it learns of the earlier claim.
     narrow = order[:-1] if story.maybe(0.7) else []
     for other in narrow:
         story.add("put", node=other, name="settings", key=CONTESTED_KEYS[0], value="x" * NARROW_MTU)

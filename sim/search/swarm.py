@@ -77,7 +77,6 @@ DETECTOR_OVERRIDE_PROBABILITY = 0.15
 """Probability that each constant of failure detection is changed, in plans that change any."""
 
 RARE_CLASS_PROBABILITY = 0.05
-"""Probability of each of the classes in `RARE_CLASSES`."""
 
 SOLE_CLASS_WEIGHTS = {"crash": 15.0, "leave": 4.0, "pause": 2.0, "liar": 2.0}
 """Weights for choosing a plan's only fault class (default 1). Some invariants apply only to runs

@@ -27,7 +27,6 @@ from coterie.sim.search.coverage import MarkCollector
 from coterie.sim.search.swarm import draw
 
 MAX_BATCH_SEEDS = 5
-"""Maximum number of seeds in a batch."""
 
 Row = dict[str, Any]
 """The result of one seed: see `run_seed`."""
@@ -169,7 +168,6 @@ def run_locally(work: Batches, jobs: int, *, keep_going: bool) -> RowBatches:
 # Dask workers.
 
 DASK_CONNECT_TIMEOUT_SECONDS = 10.0
-"""Timeout for connecting to a Dask cluster."""
 
 
 def _run_dask_batch(seeds: Sequence[int], keep_going: bool) -> list[Row]:
