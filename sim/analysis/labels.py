@@ -291,7 +291,8 @@ def describe_message(message: wire.Message) -> str:
     """Summarize `message`, with few unique details so that many datagrams share a label."""
     if isinstance(message, wire.Claims) and message.claims:
         return ", ".join(
-            f"{claim.name} {claim.state.name.lower()} (incarnation {claim.incarnation})"
+            f"{claim.name} {claim.state.name.lower()}"
+            + (f" (incarnation {claim.incarnation})" if claim.incarnation else "")
             for claim in message.claims
         )
     if isinstance(message, wire.Delta) and message.session:
