@@ -49,7 +49,6 @@ def part(record: Claim, liar: Identity, _: str) -> Claim:
 LIES: Mapping[str, Lie] = {lie.__name__: lie for lie in (condemn, dismiss, retag, part)}
 """All lies, by the name used in plans."""
 
-
 WRONG_VALUES: tuple[object, ...] = (
     *(None, -1, 2**63, 0.5, "", "\0", b"", b"\xff" * 3, bytes(1000)),
     *((), (0,), ((0,),) * 300, {}),
@@ -90,18 +89,18 @@ def stop_garbling(peer: Peer) -> None:
 
 def _mutated(frame: bytes, random: Random) -> bytes:
     """Return `frame` with one value replaced, or with one byte of a value changed."""
-    fields = parent = msgpack.unpackb(frame, strict_map_key=False)
+    frame_fields = parent = msgpack.unpackb(frame, strict_map_key=False)
     index = random.randrange(len(parent))
     while type(parent[index]) is list and parent[index] and random.random() < 0.8:
         parent = parent[index]
         index = random.randrange(len(parent))
     value = parent[index]
     if type(value) is bytes and value and random.random() < 0.7:
-        at = random.randrange(len(value))
-        parent[index] = value[:at] + random.randbytes(1) + value[at + 1 :]
+        offset = random.randrange(len(value))
+        parent[index] = value[:offset] + random.randbytes(1) + value[offset + 1 :]
     else:
         parent[index] = random.choice(WRONG_VALUES)
-    mutated: bytes = msgpack.packb(fields)
+    mutated: bytes = msgpack.packb(frame_fields)
     return mutated
 
 
