@@ -1,0 +1,95 @@
+"""Regenerates the table in docs/reference/settings.md from the fields of `Settings`."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from dataclasses import MISSING, Field, fields
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from coterie.node.configuration.settings import OPTIONS, Settings, Syntax
+
+PAGE = Path(__file__).parent.parent / "docs" / "reference" / "settings.md"
+
+HEADER = """\
+| Setting | Type | Default | Variable | Flag | Meaning |
+| --- | --- | --- | --- | --- | --- |
+"""
+
+TOML_TYPES = {
+    "bool": "boolean",
+    "float": "number",
+    "int": "integer",
+    "Mapping": "table",
+    "Sequence": "list",
+    "str": "string",
+}
+"""The name in TOML of each Python type that a configuration file can express."""
+
+
+def read_docstrings() -> dict[str, str]:
+    """Return the docstring of each field. Python does not keep these, so parse the source."""
+    (definition,) = ast.parse(inspect.getsource(Settings)).body
+    assert isinstance(definition, ast.ClassDef)
+    docstrings = {}
+    for statements in pairwise(definition.body):
+        match statements:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
+                docstrings[name] = text
+    return docstrings
+
+
+def first_sentence(docstring: str) -> str:
+    """Return the first sentence of `docstring` as one line of Markdown, without the period."""
+    text = " ".join(docstring.split()).replace("``", "`")
+    return re.split(r"\.(?: |$)", text)[0]
+
+
+def format_type(annotation: str) -> str:
+    """Return the TOML types that a field with `annotation` accepts."""
+    outer_types = (part.partition("[")[0] for part in annotation.split(" | "))
+    return ", ".join(TOML_TYPES[name] for name in outer_types if name in TOML_TYPES)
+
+
+def format_default(setting: Field[Any]) -> str:
+    """Return the default of `setting` in TOML syntax, or "" if it is unset, empty or computed."""
+    default = setting.default
+    if default in (MISSING, None, ()):
+        return ""
+    if isinstance(default, str):
+        return f'`"{default}"`'
+    return f"`{str(default).lower().removesuffix('.0')}`"
+
+
+def format_row(setting: Field[Any], docstring: str) -> str:
+    """Return the table row of `setting`."""
+    option = OPTIONS[setting.name]
+    variable = f"COTERIE_{setting.name.upper()}"
+    flag = option.flag or f"--{setting.name.replace('_', '-')}"
+    if option.syntax is Syntax.SECRET:
+        flag += "-file"
+    cells = [
+        f"`{setting.name}`",
+        format_type(str(setting.type)),
+        format_default(setting),
+        f"`{variable}`" if option.has_variable else "",
+        f"`{flag}`" if option.has_flag else "",
+        first_sentence(docstring),
+    ]
+    return f"| {' | '.join(cells)} |\n"
+
+
+def updated_page() -> str:
+    """Return the text of the page, with its table replaced by a current one."""
+    docstrings = read_docstrings()
+    rows = "".join(format_row(setting, docstrings[setting.name]) for setting in fields(Settings))
+    before, rest = PAGE.read_text("utf-8").split(HEADER)
+    after = rest.partition("\n\n")[2]
+    return f"{before}{HEADER}{rows}\n{after}"
+
+
+if __name__ == "__main__":
+    PAGE.write_text(updated_page(), "utf-8")
