@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from coterie.node.configuration.settings import OPTIONS, Settings, Syntax
+from coterie.node.configuration.settings import OPTIONS, Option, Settings, Syntax
 
 PAGE = Path(__file__).parent.parent / "docs" / "reference" / "settings.md"
 
@@ -42,10 +42,14 @@ def read_docstrings() -> dict[str, str]:
     return docstrings
 
 
-def first_sentence(docstring: str) -> str:
-    """Return the first sentence of `docstring` as one line of Markdown, without the period."""
-    text = " ".join(docstring.split()).replace("``", "`")
-    return re.split(r"\.(?: |$)", text)[0]
+def format_meaning(option: Option, docstring: str) -> str:
+    """Return the help text of `option`, or else the first sentence of `docstring`."""
+    # The help text of a secret describes the flag, which takes a file instead of the value.
+    if not option.summary or option.syntax is Syntax.SECRET:
+        text = " ".join(docstring.split()).replace("``", "`")
+        return re.split(r"\.(?: |$)", text)[0]
+    # Markdown would read the asterisk in a pattern such as OTEL_* as emphasis.
+    return option.summary[0].upper() + option.summary[1:].replace("*", r"\*")
 
 
 def format_type(annotation: str) -> str:
@@ -71,13 +75,15 @@ def format_row(setting: Field[Any], docstring: str) -> str:
     flag = option.flag or f"--{setting.name.replace('_', '-')}"
     if option.syntax is Syntax.SECRET:
         flag += "-file"
+    default = format_default(setting)
+    bare_default = default.strip('`"')
     cells = [
         f"`{setting.name}`",
-        format_type(str(setting.type)),
-        format_default(setting),
+        "seconds" if option.metavar == "SECONDS" else format_type(str(setting.type)),
+        default,
         f"`{variable}`" if option.has_variable else "",
         f"`{flag}`" if option.has_flag else "",
-        first_sentence(docstring),
+        format_meaning(option, docstring).removesuffix(f" (default: {bare_default})"),
     ]
     return f"| {' | '.join(cells)} |\n"
 
