@@ -14,12 +14,14 @@ The driver implements the contract in the docstring of `coterie.gossip`, and not
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from hashlib import blake2b
 from heapq import heappop, heappush
+from itertools import chain, count
 from random import Random
 from typing import Any, TypeVar
+from zlib import crc32
 
 from coterie.crdt import HybridClock, Store
 from coterie.gossip import (
@@ -38,28 +40,51 @@ from coterie.gossip import (
     UserEventsLost,
 )
 from coterie.gossip.effects import Trouble
+from coterie.gossip.encryption.sessions import Session, SessionTable
 from coterie.gossip.identity import Identity
-from coterie.gossip.member import PROTOCOL, Claim, State
+from coterie.gossip.lifecycle.readiness import AdmissionStatus
+from coterie.gossip.member import (
+    OLDEST_PROTOCOL,
+    PROTOCOL,
+    REPLICA_BYTES,
+    Claim,
+    State,
+    encode_session_key,
+    public_key,
+)
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.gossip.members.quorum import ExpectedMembers
 from coterie.gossip.members.reconnect import WellKnownPorts
-from coterie.gossip.wire.envelope import JOIN_FORM, Sealer, decode_notice
+from coterie.gossip.transport.receiver import Receiver
+from coterie.gossip.transport.send_queue import Transfer
+from coterie.gossip.wire.envelope import JOIN_FORM, Dropped, Sealer, decode_notice, derive_join_key
 from coterie.gossip.wire.messages import (
     HASH_BYTES,
     Ack,
     Admission,
     AdmissionRequest,
+    Chunk,
     Claims,
+    DecodedDatagram,
+    Delta,
     Join,
     Message,
     Nack,
     Position,
     Probe,
+    RangeData,
+    ResponderState,
+    Segment,
+    SegmentAck,
     Table,
     decode_datagram,
+    decode_reassembled,
     encode_datagram,
+    encode_fingerprint,
+    encode_plain,
     encode_sender,
 )
+from coterie.gossip.wire.user_messages import UserMessage
 from coterie.sim.environment.wiretap import Wiretap
 from tests.gossip.frames import frame
 
@@ -82,6 +107,18 @@ def identity(name: str) -> Identity:
     return Identity(blake2b(name.encode(), digest_size=32, person=b"coterie tests").digest())
 
 
+def _session_table(name: str, epoch: int) -> SessionTable:
+    """Return an empty session table, whose key pair depends only on `name` and `epoch`."""
+    return SessionTable(Random(f"session {name} {epoch}").randbytes)
+
+
+@cache
+def extensions_of(name: str, epoch: int = WALL) -> bytes:
+    """Return the replica ID and the session key of the process of `name` that began at `epoch`."""
+    replica = Random(f"replica {name} {epoch}").randbytes(REPLICA_BYTES)
+    return replica + encode_session_key(_session_table(name, epoch).public)
+
+
 def claim(
     name: str,
     *,
@@ -93,19 +130,29 @@ def claim(
     accuser: str = "sue",
     refused: bool = False,
     holder: str = "",
-    more: bytes = b"",
+    extensions: bytes | None = None,
+    oldest: int = OLDEST_PROTOCOL,
     newest: int = PROTOCOL,
 ) -> Claim:
     """Return a signed claim about `name`, which need not be a real peer.
 
     The record is signed with the key of `holder`, by default `name`. An accusation is signed by
-    `accuser`.
+    `accuser`. The default `extensions` are those of a puppet with the same name and epoch.
     """
-    where = address or Address("10.9.9.9", 7847)
-    said = State.LEFT if state is State.LEFT else State.ALIVE
-    key = identity(holder or name).key
-    record = Claim(said, name, key, where, epoch, incarnation, tags, newest=newest, extensions=more)
-    record = identity(holder or name).signed(record)
+    signer = identity(holder or name)
+    record = Claim(
+        State.LEFT if state is State.LEFT else State.ALIVE,
+        name,
+        signer.key,
+        address or Address("10.9.9.9", 7847),
+        epoch,
+        incarnation,
+        tags,
+        oldest=oldest,
+        newest=newest,
+        extensions=extensions_of(holder or name, epoch) if extensions is None else extensions,
+    )
+    record = signer.signed(record)
     if state in (State.SUSPECT, State.FAILED):
         return accused(record, by=accuser, state=state, refused=refused)
     return record
@@ -128,26 +175,65 @@ def resigned(known: Claim, holder: str = "", **changes: Any) -> Claim:
 NOTHING = Store("nobody", HybridClock(lambda: 1)).summary()
 """The encoded causal context of a member without data."""
 
+ADMISSION = Admission(
+    AdmissionStatus.ADMITTED.value,
+    blake2b(NOTHING, digest_size=HASH_BYTES).digest(),
+    NOTHING,
+    ResponderState.READY,
+)
+"""The admission that a ready member without data grants."""
+
+HANDSHAKE_REQUEST_ID = 2**61
+"""The ID of the join request with which a puppet opens a session. Tests never see the response."""
+
+SEGMENT_CAPACITY_BYTES = 1000
+"""The size of the frames in one segment of a puppet's reliable stream."""
+
+DataMessage = Delta | RangeData | UserMessage
+"""The messages that a puppet sends in segments."""
+
 
 class Puppet:
-    """A fake member with an address and the secret, whose messages the test controls."""
+    """A fake member whose messages the test controls.
+
+    The puppet handles the layers below the messages as a real member does. It opens a session with
+    each peer, sends data in segments, acknowledges segments and reassembles chunks. It never
+    retransmits, and sends no gossip: a peer lists the puppet only after the test has sent its
+    claim.
+    """
 
     def __init__(
         self, net: VirtualNetwork, name: str, address: Address, secret: bytes, epoch: int
     ) -> None:
-        self.name, self.address, self.epoch = name, address, epoch
-        self.sealer = Sealer(secret, Random(f"puppet {name}").randbytes)
+        self.name = name
+        self.address = address
+        self.epoch = epoch
+        """A test may raise the epoch. The puppet keeps its replica ID and its sessions."""
+        self.extensions = extensions_of(name, epoch)
+        """The replica ID and the public session key in the puppet's claim."""
         self.acks_probes = False
         """Whether the puppet acks probes automatically, echoing the prober's hashes."""
+        self.acks_segments = True
+        """Whether the puppet acknowledges segments automatically."""
         self.admits = True
         """Whether the puppet grants admission requests automatically."""
-        self._talk = net
-        self._received: list[tuple[str, Message]] = []
+        self._net = net
+        self._join_key = derive_join_key(secret)
+        self.join_sealer = Sealer(secret, Random(f"puppet {name}").randbytes)
+        self._sessions = _session_table(name, epoch)
+        self._introduced_as: dict[Session, tuple[str, int]] = {}
+        """The name and the epoch in the latest join request of each session."""
+        self._segment_numbers = count(1)
+        self._stream_positions: Counter[Peer] = Counter()
+        """The position of the latest segment in the reliable stream to each peer."""
+        self._receivers: dict[tuple[str, int], Receiver] = {}
+        """The receiving side of the transport, by the name and the epoch of the sender."""
+        self._received: list[Message] = []
 
     @property
     def claim(self) -> Claim:
         """The puppet's own alive claim."""
-        return claim(self.name, address=self.address, epoch=self.epoch)
+        return claim(self.name, address=self.address, epoch=self.epoch, extensions=self.extensions)
 
     def accuses(
         self, about: Claim, state: State = State.SUSPECT, *, refused: bool = False
@@ -159,36 +245,115 @@ class Puppet:
         """Return a signed nack for the member `about`."""
         return Nack(sequence, int(refused), self.accuses(about, refused=refused).proof)
 
-    def sealed(self, *frames: bytes, to: str = "") -> bytes:
-        """Return an encrypted datagram with `frames`, for the member `to` or for any member."""
-        sender = encode_sender(self.name, self.epoch)
-        return self.sealer.seal(encode_datagram(sender, to, list(frames)))
+    # Sending.
 
     def sends(self, peer: Peer, *messages: Message) -> None:
-        """Deliver one datagram with `messages` to `peer` immediately."""
-        self._talk.deliver(peer, self.sealed(*map(frame, messages)), self.address)
+        """Deliver one datagram with `messages` to `peer` immediately. Data goes in a segment."""
+        if messages and all(isinstance(message, DataMessage) for message in messages):
+            messages = (Segment(next(self._segment_numbers)), *messages)
+        self._net.deliver(peer, self.datagram(peer, *map(frame, messages)), self.address)
+
+    def streams(self, peer: Peer, *messages: Message) -> None:
+        """Deliver `messages` to `peer` in the reliable stream, in chunks where necessary."""
+        transfer = Transfer([frame(message) for message in messages], SEGMENT_CAPACITY_BYTES)
+        while not transfer.is_sent:
+            frames = transfer.take()
+            self._stream_positions[peer] += 1
+            segment = Segment(
+                next(self._segment_numbers),
+                self._stream_positions[peer],
+                has_more=int(not transfer.is_sent),
+            )
+            self._net.deliver(peer, self.datagram(peer, frame(segment), *frames), self.address)
+
+    def datagram(self, peer: Peer, *frames: bytes) -> bytes:
+        """Return a session datagram for `peer` that contains `frames`, without sending it."""
+        sender = encode_sender(self.name, self.epoch)
+        return self.encrypt(peer, encode_plain(sender, encode_fingerprint(0), frames))
+
+    def encrypt(self, peer: Peer, plaintext: bytes) -> bytes:
+        """Encrypt `plaintext` in the session with `peer`, which is opened first if necessary."""
+        # `sends` takes no virtual time, so the puppet cannot wait for the key in the join response.
+        session = self._sessions.session_for(public_key(peer._membership.me.extensions))
+        if self._introduced_as.get(session) != (self.name, self.epoch):
+            self._introduced_as[session] = self.name, self.epoch
+            self._net.deliver(peer, self.join_request(HANDSHAKE_REQUEST_ID), self.address)
+        return self._sessions.seal(session, plaintext, self._join_key)
+
+    def join_request(self, request_id: int = 1, *, to: str = "") -> bytes:
+        """Return a join request for the member `to`, or for any member, without sending it."""
+        return self.join_datagram(frame(Join(self.claim, request_id)), to=to)
+
+    def join_datagram(self, *frames: bytes, to: str = "") -> bytes:
+        """Return a datagram with `frames` that is encrypted with the join key."""
+        sender = encode_sender(self.name, self.epoch)
+        return self.join_sealer.seal(encode_datagram(sender, to, frames))
+
+    # Receiving.
 
     def on_datagram(self, datagram: bytes) -> None:
-        """Process a datagram sent to the puppet."""
-        if decode_notice(datagram) is not None or datagram[:1] != JOIN_FORM:
-            # A puppet has no session key, so it can only decrypt the join form.
+        """Process a datagram that the network has delivered to the puppet."""
+        decoded = self._decrypt(datagram)
+        if decoded is None or any(map(_is_handshake_response, decoded.messages)):
             return
-        sender, _, _, messages, _ = decode_datagram(self.sealer.open(datagram))
+        sender = decoded.sender
+        for index, message in enumerate(decoded.messages):
+            if isinstance(message, Segment):
+                self._on_segment(sender, decoded.epoch, message, decoded.messages[index + 1 :])
+                break
+            self._on_message(sender, message)
+
+    def _decrypt(self, datagram: bytes) -> DecodedDatagram | None:
+        """Return the contents of `datagram`, or None if it is a notice or a duplicate."""
+        if decode_notice(datagram) is not None:
+            return None
+        if datagram.startswith(JOIN_FORM):
+            return decode_datagram(self.join_sealer.open(datagram))
+        try:
+            plaintext, session, number = self._sessions.open(datagram, lambda: [self._join_key])
+        except Dropped as dropped:
+            # Ignoring other failures would let `expects` miss messages that the peer has sent.
+            if dropped.reason != "repeated":
+                raise
+            return None
+        self._sessions.accept(session, number)
+        return decode_datagram(plaintext)
+
+    def _on_segment(
+        self, sender: str, epoch: int, segment: Segment, messages: Sequence[Message]
+    ) -> None:
+        receiver = self._receivers.setdefault((sender, epoch), Receiver(epoch))
+        receiver.record(segment.number)
+        if segment.position:
+            messages = [*chain(*receiver.reorder(segment, messages, self._net.now))]
         for message in messages:
-            if isinstance(message, AdmissionRequest):
-                held = blake2b(NOTHING, digest_size=HASH_BYTES).digest()
+            is_chunked = isinstance(message, Chunk)
+            self._on_message(sender, decode_reassembled(message.data) if is_chunked else message)
+        if self.acks_segments:
+            self._respond(sender, receiver.take_ack())
+
+    def _on_message(self, sender: str, message: Message) -> None:
+        match message:
+            case SegmentAck():
+                pass
+            case AdmissionRequest():
                 if self.admits:
-                    self.sends(self._talk.peers[sender], Admission(1, held, NOTHING))
-            elif isinstance(message, Probe) and self.acks_probes:
-                ack = Ack(message.sequence, message.data, message.table)
-                self.sends(self._talk.peers[sender], ack)
-            else:
-                self._received.append((sender, message))
+                    self._respond(sender, ADMISSION)
+            case Probe() if self.acks_probes:
+                self._respond(sender, Ack(message.sequence, message.data, message.table))
+            case _:
+                self._received.append(message)
+
+    def _respond(self, name: str, response: Message) -> None:
+        """Send `response` to the member `name`, unless the test has killed it."""
+        for peer in self._net.peers.values():
+            if peer.name == name:
+                self.sends(peer, response)
 
     def take_received(self, kind: type[M]) -> list[M]:
         """Return the received messages of type `kind`, and clear all received messages."""
-        heard, self._received = self._received, []
-        return [message for _, message in heard if isinstance(message, kind)]
+        received, self._received = self._received, []
+        return [message for message in received if isinstance(message, kind)]
 
     def expects(self, *expected: Message) -> None:
         """Assert that exactly `expected` was received, in order, and clear the received messages.
@@ -196,13 +361,17 @@ class Puppet:
         `ANY` matches any field. Piggybacked claims and coordinates are ignored unless `expected`
         contains a message of that type.
         """
-        piggybacked = {Claims, Position}.difference(map(type, expected))
-        heard = [message for _, message in self._received if type(message) not in piggybacked]
+        ignored = {Claims, Position}.difference(map(type, expected))
+        received = [message for message in self._received if type(message) not in ignored]
         self._received = []
-        kinds = [type(message) for message in expected]
-        as_expected = [type(message) for message in heard] == kinds and heard == list(expected)
-        described = "\n".join(map(str, heard)) or "nothing"
-        assert as_expected, f"{self.name} received:\n{described}"
+        failure = f"{self.name} received:\n" + ("\n".join(map(str, received)) or "nothing")
+        # Messages are tuples, so two messages of different types can be equal.
+        assert [*map(type, received)] == [*map(type, expected)], failure
+        assert received == [*expected], failure
+
+
+def _is_handshake_response(message: Message) -> bool:
+    return isinstance(message, Table) and message.request_id == HANDSHAKE_REQUEST_ID
 
 
 class Quoted(bytes):
@@ -530,8 +699,9 @@ class VirtualNetwork:
 
 def where(name: str) -> Address:
     """Return the default address for the member `name`."""
-    host = int.from_bytes(name.encode()[-2:], "big")
-    return Address(f"10.0.{host >> 8}.{host & 255}", 7847)
+    prefix, suffix = name.encode()[:-2], name.encode()[-2:]
+    host = int.from_bytes(suffix, "big")
+    return Address(f"10.{crc32(prefix) & 255}.{host >> 8}.{host & 255}", 7847)
 
 
 def hashes(peer: Peer) -> tuple[bytes, bytes]:

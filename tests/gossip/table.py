@@ -11,10 +11,14 @@ from coterie.gossip.member import Claim, State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.timers import Timers
 from tests.gossip.components import NullHooks
-from tests.gossip.conversation import SECOND, accused, claim, identity, resigned
+from tests.gossip.conversation import SECOND, accused, claim, extensions_of, identity, resigned
 
 ALIVE, SUSPECT, FAILED, LEFT = State
-ME = claim("me", address=Address("10.0.0.1", 1), epoch=5)
+ME = claim(
+    "me", address=Address("10.0.0.1", 1), epoch=5, extensions=b"\0" + extensions_of("me")[1:]
+)
+"""The local member. Its replica ID starts with 0, so it raises its epoch in steps of 1."""
+
 LAN = Timing.lan()
 CROWD = ("sue", "ann", "joe", "kim")
 """Established members that can act as accusers."""
@@ -36,6 +40,7 @@ class Table(Membership):
         self.clock = Timers()
         self.ear = NullHooks()
         self.ear.on_member_event = self._record_event  # type: ignore[method-assign]
+        self.ear.extensions_after_failure = lambda _: me.extensions
         vivaldi = Vivaldi(Random(1))
         super().__init__(me, identity("me"), timing or LAN, self.clock, self.ear, set(), vivaldi)
         # Add these members in the past, because accusations from new members are ignored.

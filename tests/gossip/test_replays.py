@@ -102,6 +102,8 @@ def test_table_sync_response_to_an_unadvertised_address_is_limited() -> None:
     friend = net.friend(peer)
     for number in range(250):
         friend.sends(peer, Claims((claim(f"m{number}"),)))
-    request = friend.sealed(frame(Buckets((b"01234567",) * BUCKETS)))
-    assert size(responses_to(net, peer, request, THIRD_PARTY)) <= 2 * MAX_DATAGRAM
-    assert size(responses_to(net, peer, request, friend.address)) > 20 * MAX_DATAGRAM
+    request = frame(Buckets((b"01234567",) * BUCKETS))
+    redirected = responses_to(net, peer, friend.datagram(peer, request), THIRD_PARTY)
+    assert 0 < size(redirected) <= 2 * MAX_DATAGRAM
+    direct = responses_to(net, peer, friend.datagram(peer, request), friend.address)
+    assert size(direct) > 20 * MAX_DATAGRAM

@@ -7,7 +7,7 @@ import pytest
 from coterie.gossip import Peer, QuorumView
 from coterie.gossip.lifecycle.auto_naming import numbered_name
 from coterie.gossip.wire.messages import Join
-from tests.gossip.conversation import SECOND, VirtualNetwork, frame, where
+from tests.gossip.conversation import SECOND, VirtualNetwork, where
 
 HOST = "web"
 
@@ -209,7 +209,7 @@ def test_request_for_a_previous_name_is_answered_with_the_new_name() -> None:
     for name, answers in (("web", 1), ("web-2", 0), ("db", 0)):
         net.run(1)
         old.take_received(Join)
-        net.deliver(second, old.sealed(frame(Join(old.claim, 1)), to=name), old.address)
+        net.deliver(second, old.join_request(to=name), old.address)
         net.run(0.01)
         assert [join.claim.name for join in old.take_received(Join)] == ["web-2"] * answers, name
 

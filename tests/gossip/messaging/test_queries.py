@@ -17,6 +17,7 @@ from coterie.gossip import (
     where,
 )
 from coterie.gossip.messaging.queries import MAX_INCOMING_QUERIES, MAX_OPEN_QUERIES
+from coterie.gossip.wire.messages import Claims
 from coterie.gossip.wire.user_messages import (
     MAX_LARGE_PAYLOAD,
     MAX_PAYLOAD,
@@ -25,7 +26,7 @@ from coterie.gossip.wire.user_messages import (
     QueryResponse,
     QueryResponseAck,
 )
-from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork
+from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork, resigned
 from tests.gossip.conversation import where as address
 
 NIL = b"\xc0"
@@ -203,8 +204,9 @@ def peer_with_friend() -> tuple[VirtualNetwork, Peer, Puppet]:
 def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
     net, peer, friend = peer_with_friend()
     epoch = peer._membership.me.epoch
-    net.query(peer, "q", timeout=1, where=where(names=[friend.name, "late"]))
-    friend.take_received(Query)
+    # A query that selects only by name would be sent as an RPC.
+    friend.sends(peer, Claims((resigned(friend.claim, incarnation=1, tags=(("role", "db"),)),)))
+    net.query(peer, "q", timeout=1, where=where(tags={"role": "db"}))
     friend.sends(peer, QueryResponse("n0", epoch, 7, friend.name, NIL))
     friend.sends(peer, QueryResponse("n0", epoch + 1, 1, friend.name, NIL))
     friend.sends(peer, QueryResponse("n0", epoch, 1, "nobody", NIL))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coterie.gossip.messaging.transmit_queue import MAX_QUEUED_EVENTS, TransmitQueue
 from coterie.gossip.wire.claims import encode_claim
-from coterie.gossip.wire.messages import Claims, decode_datagram
+from coterie.gossip.wire.messages import Claims
 from coterie.gossip.wire.user_messages import Broadcast, encode_user
 from tests.gossip.conversation import WALL, VirtualNetwork, claim
 
@@ -57,7 +57,7 @@ def test_rumors_and_events_do_not_starve_each_other() -> None:
             membership.rumors.spread(f"m{number}", encoded_claim(number))
         outbox.send(friend.claim)
         *_, transmit = peer.effects()
-        messages = decode_datagram(friend.sealer.open(transmit.datagram)).messages  # type: ignore[union-attr]
+        messages = net.wiretap.open(transmit.datagram).messages
         rumors += sum(len(m.claims) > 4 for m in messages if isinstance(m, Claims))
         events += sum(isinstance(message, Broadcast) for message in messages)
     assert events == 10

@@ -175,7 +175,7 @@ def test_malformed_coordinate_or_unknown_sender_is_ignored() -> None:
     before = peer.statistics().dropped
     good = Coordinate().packed()
     for bad in (b"\x92\x1e\xc4\x16\x0a" + good[1:], b"\x92\x1e\xc4\x02ab", b"\x91\x1e"):
-        net.deliver(peer, friend.sealed(bad), friend.address)
+        net.deliver(peer, friend.datagram(peer, bad), friend.address)
     assert peer.statistics().dropped == {**before, "malformed": 3}
     net.puppet("stranger").sends(peer, Position(REMOTE_COORDINATE))
     assert peer._coordinates._known.keys() == {"friend"}

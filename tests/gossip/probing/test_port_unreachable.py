@@ -167,7 +167,8 @@ def test_port_unreachable_alone_does_not_start_a_suspicion() -> None:
 def test_unmatched_error_is_counted_and_has_no_effect() -> None:
     net, _, other, datagram, _ = start_probe()
     n0 = net.peers["n0"]
-    for quoted in (b"", datagram[: MIN_QUOTED_BYTES - 1], datagram[:-1] + b"x", other.sealed(b"x")):
+    foreign = other.datagram(n0, b"x")
+    for quoted in (b"", datagram[: MIN_QUOTED_BYTES - 1], datagram[:-1] + b"x", foreign):
         n0.refused(quoted, net.now)
     assert n0.effects() == []
     net.run(0.01)

@@ -15,7 +15,7 @@ from coterie.crdt.values import pack
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.replicas import ShardReplicas
-from coterie.gossip.sharding.requests import SHARD_RPC_KIND, RequestType, ShardRequests
+from coterie.gossip.sharding.requests import SHARD_RPC_KIND, RequestType
 from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
 from coterie.gossip.sharding.transfers import Move
@@ -85,19 +85,21 @@ LEAF, SUMMARY = foreign_shard().leaf(KEY), foreign_shard().summary()
 MISSING = foreign_shard().encode_missing(CausalContext())
 STAMP = WALL + 60 * SECOND
 PUT = [4, 0, KEY, pack(2), 0, STAMP, 2]
+"""The fields that start a write request."""
+
+PUT_OPTIONS = [0, "id", Operation.PUT, b"", STAMP, []]
+"""The remaining fields of an unconditional write request."""
 
 REQUESTS = {
     "compare contexts": [1, [0, 0], [b"", SUMMARY]],
     "fetch": [2, [0], [SUMMARY]],
     "push": [3, [[0, MISSING], [0, MISSING]]],
-    "put of 0.3.0": PUT,
+    "put without a TTL": [*PUT, *PUT_OPTIONS],
     "put": [4, 0, KEY, pack([2]), STAMP // 10**8, STAMP, 2, SECOND, "id", 0, b"", STAMP, []],
     "increment": [*PUT, 0, "id", 2, b"", STAMP, ["n0", "n1"]],
     "replicate": [5, 0, LEAF],
     "replicate atomic": [5, 0, LEAF, ["id", True, STAMP, 0], SECOND],
-    "read of 0.3.0": [6, [[0, KEY]], [[]]],
     "read": [6, [[0, KEY]], [[["foreign", 1]]], WALL],
-    "list of 0.3.0": [7, [[0, b""]], [[]]],
     "list": [7, [[0, b""]], [[]], WALL, [b""]],
     "compare hashes": [8, [0], [b"12345678"]],
 }
@@ -163,18 +165,16 @@ ENTRIES = [[KEY, pack([1])]]
 
 RESPONSES = {
     "stored": (write, RequestType.PUT, [1, "replica", 1, None]),
-    "stored by 0.3.0": (write, RequestType.PUT, [1, "replica", 1]),
+    "stored without a result": (write, RequestType.PUT, [1, "replica", 1]),
     "superseded": (write, RequestType.PUT, [2, STAMP, True]),
-    "superseded by 0.3.0": (write, RequestType.PUT, [2, STAMP]),
+    "superseded without a flag": (write, RequestType.PUT, [2, STAMP]),
     "store full": (write, RequestType.PUT, [3, "reason"]),
     "uncertain": (increment, RequestType.PUT, [4, STAMP]),
     "confirmation": (write, RequestType.REPLICATE, [STAMP]),
     "survey": (increment, RequestType.READ, RESULTS),
     "read": (read, RequestType.READ, RESULTS),
     "list": (list_entries, RequestType.LIST, [[ENTRIES, False]]),
-    "list by 0.3.0": (list_entries, RequestType.LIST, [ENTRIES]),
     "compare": (compare, RequestType.COMPARE_HASHES, [False, b"table", [[3, SUMMARY]]]),
-    "compare by 0.3.0": (compare, RequestType.COMPARE_CONTEXTS, [False, b"", [[3, SUMMARY]]]),
     "fetch": (fetch, RequestType.FETCH, [[0, MISSING], [0, MISSING]]),
     "push": (push, RequestType.PUSH, []),
     "compare snapshot": (compare_snapshot, RequestType.COMPARE_CONTEXTS, [True, b"", [[1, b""]]]),
@@ -198,7 +198,6 @@ def intercept(pair, case):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(peer._rpc, "call", call)
-        patch.setattr(ShardRequests, "is_old_release", lambda *_: "0.3.0" in case)
         start(peer, other.name, pair.talk.now)
     return peer, lambda body: dict(callbacks)[request_type](body, pair.talk.now)
 
@@ -333,9 +332,20 @@ def test_mutated_response_is_either_handled_or_counted_without_effect(case, data
 )
 def test_write_that_a_replica_cannot_store_is_malformed(fields):
     pair = Pair()
-    pair.request(msgpack.packb([RequestType.PUT, 0, *fields, 2]))
+    pair.request(msgpack.packb([RequestType.PUT, 0, *fields, 2, *PUT_OPTIONS]))
     assert malformed(pair.first) == 1
     pair.check_replicas()
+
+
+@pytest.mark.parametrize(
+    "request_fields",
+    [PUT, [6, [[0, KEY]], [[]]], [7, [[0, b""]], [[]]]],
+    ids=["put", "read", "list"],
+)
+def test_short_request_of_release_0_3_is_malformed(request_fields):
+    pair = Pair()
+    assert pair.request(msgpack.packb(request_fields)) == []
+    assert malformed(pair.first) == 1
 
 
 @pytest.mark.parametrize("operation", [Operation.PUT, Operation.TOUCH])
@@ -352,7 +362,7 @@ def test_write_to_an_entry_with_the_maximum_timestamp_fails(operation):
 
 def test_atomic_write_cannot_exceed_the_maximum_timestamp():
     pair = Pair()
-    fields = [0, KEY, pack(1), 0, MAX_TIMESTAMP, 2, 0, "id", Operation.INCREMENT, b"", STAMP]
+    fields = [0, KEY, pack(1), 0, MAX_TIMESTAMP, 2, 0, "id", Operation.INCREMENT, b"", STAMP, []]
     responses = pair.request(msgpack.packb([RequestType.PUT, *fields]))
     pair.check_replicas()
     assert [*map(msgpack.unpackb, responses)] == [[2, MAX_TIMESTAMP, False]]
