@@ -3,8 +3,8 @@
 Tests follow the style of mitmproxy's playbooks:
 
 * *Given* real peers (`net.peer("n0")`, `net.cluster(5)`) and puppets (`net.puppet("p")`). A puppet
-  is a fake member that has the secret and sends what the test specifies.
-* *When* a message is sent (`puppet.says(peer, Probe(…))`), data is written, time passes
+  is a fake member that speaks the current protocol and sends what the test specifies.
+* *When* a message is sent (`puppet.sends(peer, Probe(…))`), data is written, time passes
   (`net.run(2.0)`), or the network fails (`net.loss = 0.3`, `net.cut(…)`).
 * *Then* check what a puppet received (`puppet.expects(Ack(7, ANY, ANY))`), or the peers' state.
 
@@ -20,7 +20,7 @@ from hashlib import blake2b
 from heapq import heappop, heappush
 from itertools import chain, count
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
 
 from coterie.crdt import HybridClock, Store
@@ -92,7 +92,7 @@ SECOND = 1_000_000_000
 WALL = 10**18
 """The wall-clock time at the start of a test. It is in 2001, so that clocks can also step back."""
 
-MOMENT = SECOND // 20
+CHECK_INTERVAL_NS = SECOND // 20
 """Minimum virtual time between invariant checks, which would dominate tests with much data."""
 
 SECRET = b"a secret for tests, of 32 bytes."
@@ -136,7 +136,7 @@ def claim(
 ) -> Claim:
     """Return a signed claim about `name`, which need not be a real peer.
 
-    The record is signed with the key of `holder`, by default `name`. An accusation is signed by
+    The claim is signed with the key of `holder`, by default `name`. An accusation is signed by
     `accuser`. The default `extensions` are those of a puppet with the same name and epoch.
     """
     signer = identity(holder or name)
@@ -167,18 +167,18 @@ def accused(
 
 def resigned(known: Claim, holder: str = "", **changes: Any) -> Claim:
     """Return `known` with `changes` applied, signed again by its subject or by `holder`."""
-    usual: dict[str, Any] = {"state": State.ALIVE, "accuser": "", "refused": False, "proof": b""}
+    defaults: dict[str, Any] = {"state": State.ALIVE, "accuser": "", "refused": False, "proof": b""}
     name = holder or changes.get("name", known.name)
-    return identity(name).signed(known._replace(**usual | {"key": identity(name).key} | changes))
+    return identity(name).signed(known._replace(**defaults | {"key": identity(name).key} | changes))
 
 
-NOTHING = Store("nobody", HybridClock(lambda: 1)).summary()
+EMPTY_SUMMARY = Store("nobody", HybridClock(lambda: 1)).summary()
 """The encoded causal context of a member without data."""
 
 ADMISSION = Admission(
     AdmissionStatus.ADMITTED.value,
-    blake2b(NOTHING, digest_size=HASH_BYTES).digest(),
-    NOTHING,
+    blake2b(EMPTY_SUMMARY, digest_size=HASH_BYTES).digest(),
+    EMPTY_SUMMARY,
     ResponderState.READY,
 )
 """The admission that a ready member without data grants."""
@@ -217,9 +217,10 @@ class Puppet:
         """Whether the puppet acknowledges segments automatically."""
         self.admits = True
         """Whether the puppet grants admission requests automatically."""
+        self.join_sealer = Sealer(secret, Random(f"puppet {name}").randbytes)
+        """Encrypts and decrypts the datagrams outside a session."""
         self._net = net
         self._join_key = derive_join_key(secret)
-        self.join_sealer = Sealer(secret, Random(f"puppet {name}").randbytes)
         self._sessions = _session_table(name, epoch)
         self._introduced_as: dict[Session, tuple[str, int]] = {}
         """The name and the epoch in the latest join request of each session."""
@@ -374,8 +375,19 @@ def _is_handshake_response(message: Message) -> bool:
     return isinstance(message, Table) and message.request_id == HANDSHAKE_REQUEST_ID
 
 
-class Quoted(bytes):
-    """A datagram quoted in an ICMP port unreachable error."""
+class IcmpError(bytes):
+    """An ICMP port unreachable error. The bytes are the datagram that it quotes."""
+
+
+class Scheduled(NamedTuple):
+    """A future delivery of a datagram or an ICMP error, or a future wake-up of a peer."""
+
+    at: int
+    order: int
+    """Keeps the entries of one instant in the order in which they were scheduled."""
+    destination: Address
+    item: bytes | Peer
+    source: Address
 
 
 class VirtualNetwork:
@@ -392,29 +404,36 @@ class VirtualNetwork:
         self.events: list[tuple[float, str, str, str]] = []
         """Membership events, as (seconds, observer, event class name, subject)."""
         self.conflicts: list[NameConflict] = []
-        self.users: list[tuple[float, str, UserEffect]] = []
+        self.user_effects: list[tuple[float, str, UserEffect]] = []
         """User events, queries, responses and warnings, as (seconds, observer, effect)."""
         self.sent = 0
+        """The number of datagrams that peers have sent."""
         self.wiretap = Wiretap(SECRET)
-        self.woken: Counter[str] = Counter()
+        self.wakeups: Counter[str] = Counter()
         self.wire: list[bytes] = []
         """Every datagram sent while `capturing` is true."""
         self.capturing = False
-        self.refuses = False
+        self.sends_icmp_errors = False
         """Whether datagrams that cannot be delivered cause an ICMP error instead of silent loss."""
-        self.ahead: Counter[str] = Counter()
+        self.clock_offsets: Counter[str] = Counter()
         """The offset of each peer's wall clock, in nanoseconds."""
-        self.loss = self.duplicate = self.jitter = 0.0
+        self.loss = 0.0
+        """The probability that a datagram from a peer is lost."""
+        self.duplicate = 0.0
+        """The probability that a datagram from a peer is delivered twice."""
+        self.jitter = 0.0
+        """The maximum random addition to the delay, in seconds."""
         self.delay_between: Callable[[Address, Address], float] = lambda _, __: delay
         """The one-way delay between two addresses, in seconds."""
         self.blocked: Callable[[Address, Address], bool] = lambda _, __: False
-        self._checked = -MOMENT
+        self._checked_at = -CHECK_INTERVAL_NS
         self._random = Random(seed)
         self._seed = seed
-        self._agenda: list[tuple[int, int, Address, bytes | Peer, Address]] = []
-        self._count = 0
-        self._boots = 0
-        self._ends: dict[Address, Peer | Puppet] = {}
+        self._schedule: list[Scheduled] = []
+        """A heap, whose entries are never earlier than `now`."""
+        self._entries_scheduled = 0
+        self._peers_started = 0
+        self._endpoints: dict[Address, Peer | Puppet] = {}
 
     # Setup.
 
@@ -442,11 +461,11 @@ class VirtualNetwork:
         If `machine` is given, the peer names itself automatically from that hostname, and `name` is
         only its label in the test. `host` is the hostname of a peer with a configured name.
         """
-        self._boots += 1
-        random = Random(f"{self._seed} {name} {self._boots}")
+        self._peers_started += 1
+        random = Random(f"{self._seed} {name} {self._peers_started}")
         peer = Peer(
             name=machine or name, address=address or where(name), secret=secret,
-            wall=lambda: wall + self.now + self.ahead[name], uptime=lambda: self.now,
+            wall=lambda: wall + self.now + self.clock_offsets[name], uptime=lambda: self.now,
             random=random, entropy=random.randbytes,
             timing=self.timing, tags=tags, recovered=recovered, expected=expected,
             address_from=address_from, spare_names=machine is not None, machine=host,
@@ -455,10 +474,10 @@ class VirtualNetwork:
         )  # fmt: skip
         self.peers[name] = peer
         self._disk_of[peer] = self.disks.setdefault(name, {})
-        self._ends[peer.address] = peer
-        peer.on_write = lambda: self._plan_wake(peer)
+        self._endpoints[peer.address] = peer
+        peer.on_write = lambda: self._schedule_wakeup(peer)
         peer.start(self.now, list(join))
-        self._perform(peer)
+        self.perform_effects(peer)
         return peer
 
     def cluster(self, count: int) -> list[Peer]:
@@ -470,7 +489,9 @@ class VirtualNetwork:
     def puppet(self, name: str, *, secret: bytes = SECRET, epoch: int = WALL) -> Puppet:
         """Create a puppet at the default address for `name`."""
         puppet = Puppet(self, name, where(name), secret, epoch)
-        self._ends[puppet.address] = puppet
+        previous = self._endpoints.get(puppet.address)
+        assert previous is None or previous.name == name, f"{name} has another member's address"
+        self._endpoints[puppet.address] = puppet
         return puppet
 
     def friend(self, peer: Peer, name: str = "friend") -> Puppet:
@@ -486,81 +507,85 @@ class VirtualNetwork:
 
     def run(self, seconds: float) -> None:
         """Advance time, and check the peers' invariants unless they were checked recently."""
-        self._pass(seconds)
-        if self.now - self._checked >= MOMENT:
-            self._check()
+        self._advance(seconds)
+        if self.now - self._checked_at >= CHECK_INTERVAL_NS:
+            self._check_invariants()
 
-    def _pass(self, seconds: float) -> None:
+    def _advance(self, seconds: float) -> None:
         end = self.now + round(seconds * SECOND)
-        while self._agenda and self._agenda[0][0] <= end:
-            self._step()
+        while self._schedule and self._schedule[0].at <= end:
+            self.step()
         self.now = end
 
-    def _check(self) -> None:
-        self._checked = self.now
+    def _check_invariants(self) -> None:
+        self._checked_at = self.now
         for peer in self.peers.values():
             peer.check()
 
-    def until(self, happened: Callable[[], bool], limit: float) -> float:
-        """Advance time until `happened()` is true, and return the elapsed seconds."""
-        began = self.now
-        while not happened():
-            waited = (self.now - began) / SECOND
+    def until(self, condition: Callable[[], bool], limit: float) -> float:
+        """Advance time until `condition()` is true, and return the elapsed seconds."""
+        started_at = self.now
+        while not condition():
+            waited = (self.now - started_at) / SECOND
             assert waited <= limit, f"condition not met within {limit} s: {self.views()}"
-            self._pass(0.05)
-        self._check()
-        return (self.now - began) / SECOND
+            self._advance(0.05)
+        self._check_invariants()
+        return (self.now - started_at) / SECOND
 
     def deliver(self, peer: Peer, datagram: bytes, source: Address) -> None:
         """Deliver `datagram` to `peer` immediately."""
         peer.receive(datagram, source, self.now)
-        self._perform(peer)
+        self.perform_effects(peer)
 
     def leave(self, peer: Peer) -> None:
         """Start a graceful leave of `peer`."""
         peer.leave(self.now)
-        self._perform(peer)
+        self.perform_effects(peer)
 
-    def solicit(self, peer: Peer) -> None:
+    def request_acks(self, peer: Peer) -> None:
         """Make `peer` request acknowledgements of its writes."""
         peer.solicit(self.now)
-        self._perform(peer)
+        self.perform_effects(peer)
 
     def broadcast(self, peer: Peer, topic: str, payload: object = None) -> int:
         """Broadcast a user event from `peer`."""
         number = peer.broadcast(topic, payload, self.now)
-        self._perform(peer)
+        self.perform_effects(peer)
         return number
 
     def query(self, peer: Peer, topic: str, payload: object = None, **options: Any) -> int:
         """Send a query from `peer`. The `timeout` option is in seconds."""
         timeout = round(options.pop("timeout", 1.0) * SECOND)
         number = peer.query(topic, payload, timeout, self.now, **options)
-        self._perform(peer)
+        self.perform_effects(peer)
         return number
 
     def answer(self, peer: Peer, asked: QueryAsked, payload: object) -> bool:
         """Respond to a query on `peer`."""
         answered = peer.answer(asked.id, payload, self.now)
-        self._perform(peer)
+        self.perform_effects(peer)
         return answered
 
     def received(self, name: str, topic: str | None = None) -> list[tuple[str, Any]]:
         """Return the user events delivered to the peer `name`, in order, as (origin, payload)."""
         return [
             (effect.origin, effect.payload)
-            for _, who, effect in self.users
-            if who == name and isinstance(effect, UserEvent) and topic in (None, effect.topic)
+            for _, observer, effect in self.user_effects
+            if observer == name and isinstance(effect, UserEvent) and topic in (None, effect.topic)
         ]
 
     def effects(self, name: str, kind: type[E]) -> list[E]:
         """Return the effects of type `kind` that the peer `name` delivered to its application."""
-        return [effect for _, who, effect in self.users if who == name and isinstance(effect, kind)]
+        return [
+            effect
+            for _, observer, effect in self.user_effects
+            if observer == name and isinstance(effect, kind)
+        ]
 
     def kill(self, name: str) -> Peer:
         """Crash the peer `name`. Its persisted records remain in `disks`."""
         peer = self.peers.pop(name)
-        del self._ends[peer.address]
+        del self._endpoints[peer.address]
         return peer
 
     def cut(self, *groups: Collection[str]) -> None:
@@ -604,9 +629,7 @@ class VirtualNetwork:
     def member_events(
         self, kind: str, about: str | None = None
     ) -> list[tuple[float, str, str, str]]:
-        """Return the membership events of the class `kind`, optionally only for the member
-        `about`.
-        """
+        """Return the membership events of the class `kind`, for the member `about` or for all."""
         return [e for e in self.events if e[2] == kind and about in (None, e[3])]
 
     def failed_since(self, at: float) -> list[tuple[float, str, str, str]]:
@@ -615,37 +638,39 @@ class VirtualNetwork:
 
     # The driver.
 
-    def _step(self) -> None:
-        at, _, address, item, source = heappop(self._agenda)
+    def step(self) -> None:
+        """Advance to the next scheduled delivery or wake-up, and process it."""
+        at, _, address, item, source = heappop(self._schedule)
         self.now = at
-        end = self._ends.get(address)
+        endpoint = self._endpoints.get(address)
         if isinstance(item, Peer):
             due = item.next_wake
-            if end is item and due is not None and due <= at:
-                self.woken[item.name] += 1
+            if endpoint is item and due is not None and due <= at:
+                self.wakeups[item.name] += 1
                 item.wake(at)
-                self._perform(item)
-        elif isinstance(end, Peer) and isinstance(item, Quoted):
-            end.refused(item, at)
-            self._perform(end)
-        elif isinstance(end, Peer):
-            self.deliver(end, item, source)
-        elif end is not None:
-            end.on_datagram(item)
-        elif self.refuses and not isinstance(item, Quoted | Peer):
-            self._plan(at, source, Quoted(item), address)
+                self.perform_effects(item)
+        elif isinstance(endpoint, Peer) and isinstance(item, IcmpError):
+            endpoint.refused(item, at)
+            self.perform_effects(endpoint)
+        elif isinstance(endpoint, Peer):
+            self.deliver(endpoint, item, source)
+        elif endpoint is not None:
+            endpoint.on_datagram(item)
+        elif self.sends_icmp_errors and not isinstance(item, IcmpError | Peer):
+            self._enqueue(at, source, IcmpError(item), address)
 
-    def _perform(self, peer: Peer) -> None:
+    def perform_effects(self, peer: Peer) -> None:
+        """Perform the pending effects of `peer`. Call this after driving a peer directly."""
         for effect in peer.effects():
             match effect:
                 case Transmit():
                     self.wiretap.sent(peer, effect.datagram)
-                    self._carry(effect, peer.address)
+                    self._transmit_datagram(effect, peer.address)
                 case Persist():
                     self._save(self._disk_of[peer], effect)
                     if effect.tells:
                         peer.saved(self.now)
-                        self._perform(peer)
+                        self.perform_effects(peer)
                 case MemberEvent():
                     event = (
                         self.now / SECOND,
@@ -664,22 +689,23 @@ class VirtualNetwork:
                     | QueryDone()
                     | Trouble()
                 ):
-                    self.users.append((self.now / SECOND, peer.name, effect))
-        self._plan_wake(peer)
+                    self.user_effects.append((self.now / SECOND, peer.name, effect))
+        self._schedule_wakeup(peer)
 
-    def _carry(self, transmit: Transmit, source: Address) -> None:
+    def _transmit_datagram(self, transmit: Transmit, source: Address) -> None:
         self.sent += 1
         if self.capturing:
             self.wire.append(transmit.datagram)
         if self.blocked(source, transmit.destination) or self._random.random() < self.loss:
-            if self.refuses:
-                self._plan(self.now, source, Quoted(transmit.datagram), transmit.destination)
+            if self.sends_icmp_errors:
+                self._enqueue(self.now, source, IcmpError(transmit.datagram), transmit.destination)
             return
-        for _ in range(1 + (self._random.random() < self.duplicate)):
+        copies = 2 if self._random.random() < self.duplicate else 1
+        for _ in range(copies):
             delay = self.delay_between(source, transmit.destination)
             seconds = delay + self._random.random() * self.jitter
             at = self.now + round(seconds * SECOND)
-            self._plan(at, transmit.destination, transmit.datagram, source)
+            self._enqueue(at, transmit.destination, transmit.datagram, source)
 
     def _save(self, disk: dict[bytes, bytes], persist: Persist) -> None:
         for key, value in persist.records:
@@ -688,13 +714,13 @@ class VirtualNetwork:
             else:
                 disk[key] = value
 
-    def _plan_wake(self, peer: Peer) -> None:
+    def _schedule_wakeup(self, peer: Peer) -> None:
         if peer.next_wake is not None:
-            self._plan(max(peer.next_wake, self.now), peer.address, peer, peer.address)
+            self._enqueue(max(peer.next_wake, self.now), peer.address, peer, peer.address)
 
-    def _plan(self, at: int, address: Address, item: bytes | Peer, source: Address) -> None:
-        self._count += 1
-        heappush(self._agenda, (at, self._count, address, item, source))
+    def _enqueue(self, at: int, address: Address, item: bytes | Peer, source: Address) -> None:
+        self._entries_scheduled += 1
+        heappush(self._schedule, Scheduled(at, self._entries_scheduled, address, item, source))
 
 
 def where(name: str) -> Address:

@@ -66,13 +66,13 @@ class Transcript(VirtualNetwork):
         found, self.lines = self.lines, []
         assert found == list(expected), "\n".join(f'        "{line}",' for line in found)
 
-    def _carry(self, transmit: Transmit, source: Address) -> None:
+    def _transmit_datagram(self, transmit: Transmit, source: Address) -> None:
         messages = self.wiretap.open(transmit.datagram).messages
         formatted = [self._format_message(m) for m in messages if not isinstance(m, Position)]
         ends = [self._names.get(at, "nobody") for at in (source, transmit.destination)]
         lost = ", lost" if self.blocked(source, transmit.destination) else ""
         self.lines.append(f"{ends[0]} -> {ends[1]}  {' + '.join(formatted)}{lost}")
-        super()._carry(transmit, source)
+        super()._transmit_datagram(transmit, source)
 
     def _format_message(self, message: Message) -> str:
         kind = type(message).__name__

@@ -10,7 +10,7 @@ from coterie.gossip.coordination.ownership import OwnerSelection, Ownership
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.query_filter import where
-from tests.gossip.components import table_of
+from tests.gossip.components import new_membership
 from tests.gossip.conversation import claim, identity
 from tests.gossip.conversation import where as address_of
 
@@ -21,7 +21,7 @@ def ownership_among(*names, me="me", tags=None):
     tags = tags or {}
     pairs = {name: tuple(sorted(member_tags.items())) for name, member_tags in tags.items()}
     own_claim = claim(me, tags=pairs.get(me, ()))
-    members = table_of(own_claim, identity(me), Timing.lan(), Timers())
+    members = new_membership(own_claim, identity(me), Timing.lan(), Timers())
     for name in names:
         members.apply(claim(name, address=address_of(name), tags=pairs.get(name, ())), 0)
     return Ownership(members)

@@ -19,7 +19,7 @@ def test_absent_member_can_be_expelled():
 
     one.keys.expel(["n2"], NEW, net.now)
     one._run_pending_work(net.now)
-    net._perform(one)
+    net.perform_effects(one)
     net.until(lambda: not one.keys.unsynced_members(), 5)
     assert one.absent() == ()
     net.peer("n2", join=[where("n0")], recovered=disks["n2"])

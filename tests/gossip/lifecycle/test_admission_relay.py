@@ -14,7 +14,7 @@ from coterie.gossip.wire.messages import (
     Join,
     ProbeRequest,
 )
-from tests.gossip.conversation import NOTHING, WALL, VirtualNetwork, where
+from tests.gossip.conversation import EMPTY_SUMMARY, WALL, VirtualNetwork, where
 
 
 def is_between_spokes(source: Address, destination: Address) -> bool:
@@ -78,7 +78,7 @@ def test_relay_forwards_only_messages_from_their_author() -> None:
     hub = net.peer("hub")
     north, west, third = (net.friend(hub, name) for name in ("north", "west", "third"))
     request = IndirectAdmissionRequest("west", WALL, "north", bytes(8))
-    response = IndirectAdmission("west", WALL, "north", WALL, 1, bytes(8), NOTHING, 2, b"")
+    response = IndirectAdmission("west", WALL, "north", WALL, 1, bytes(8), EMPTY_SUMMARY, 2, b"")
     third.sends(hub, request, response)
     west.sends(hub, request)
     north.sends(hub, response)
@@ -96,7 +96,7 @@ def test_indirect_admission_for_an_earlier_epoch_is_ignored() -> None:
         puppet.sends(new, Join(puppet.claim, 1))
     net.run(0.01)
     epoch = new._membership.me.epoch
-    response = IndirectAdmission("new", epoch, "north", WALL, 1, bytes(8), NOTHING, 2, b"")
+    response = IndirectAdmission("new", epoch, "north", WALL, 1, bytes(8), EMPTY_SUMMARY, 2, b"")
     hub.sends(new, response._replace(requester_epoch=epoch - 1))
     assert new.readiness.reason == "north has not answered yet"
     hub.sends(new, response)

@@ -82,7 +82,7 @@ def test_eight_concurrent_members_get_distinct_names(through: str, seed: int) ->
 def test_restarted_member_reuses_its_name() -> None:
     """Each restart has a new key and address, like a process without a disk on a random port."""
     net = VirtualNetwork()
-    net.refuses = True
+    net.sends_icmp_errors = True
     unnamed(net, "n0")
     unnamed(net, "n1", "n0")
     assert wait_for_names(net) == ["web", "web-2"]

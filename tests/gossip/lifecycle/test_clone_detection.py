@@ -41,7 +41,7 @@ def wait_ready(net: VirtualNetwork, limit: float = 20) -> None:
 
 def clone_warnings(net: VirtualNetwork) -> list[str]:
     """Return the new names of the members that reported being clones."""
-    return [each.member for _, _, each in net.users if getattr(each, "kind", "") == "copied"]
+    return [each.member for _, _, each in net.user_effects if getattr(each, "kind", "") == "copied"]
 
 
 def start_clone(net: VirtualNetwork, name: str, **options: object) -> Peer:

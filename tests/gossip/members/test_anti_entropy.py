@@ -14,9 +14,9 @@ from coterie.gossip.wire.messages import (
     Claims,
     encode_observed_address,
 )
-from tests.gossip.components import shared
+from tests.gossip.components import peer_context
 from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, claim, hashes, resigned
-from tests.gossip.table import LAN, ME, Table
+from tests.gossip.member_table import LAN, ME, Table
 
 
 def test_table_sync_spreads_a_claim_that_was_never_gossiped() -> None:
@@ -57,7 +57,7 @@ def test_joiner_learns_a_table_larger_than_one_response() -> None:
         net.run(0.5)
         known.append(len(joiner.members()))
         joiner._reconnect.send_join(Recipient(peer.address))
-        net._perform(joiner)
+        net.perform_effects(joiner)
     assert known[0] < 803
     assert known[-1] == 803
 
@@ -75,7 +75,7 @@ class RecordingOutbox(SimpleNamespace):
 def test_join_response_samples_only_as_many_claims_as_fit() -> None:
     outbox = RecordingOutbox()
     table = Table(known=tuple(f"m{i}" for i in range(300)))
-    anti_entropy = AntiEntropy(shared(table, LAN, table.clock, outbox))
+    anti_entropy = AntiEntropy(peer_context(table, LAN, table.timers, outbox))
     sent_claims = []
     for _ in range(40):
         anti_entropy.send_table(Recipient(ME.address), 7, full=False)

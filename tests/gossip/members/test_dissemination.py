@@ -9,7 +9,7 @@ from coterie.gossip.member import Claim, State
 from coterie.gossip.members.dissemination import URGENT_INTERVAL_NS, URGENT_ROUNDS, Dissemination
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
-from tests.gossip.components import shared, table_of
+from tests.gossip.components import new_membership, peer_context
 from tests.gossip.conversation import accused, claim, identity, where
 
 TIMING = Timing.lan()
@@ -22,9 +22,9 @@ class Harness:
         self.timers = Timers()
         self.sent: list[tuple[int, Address]] = []
         self.now = SECOND
-        self.table = table_of(claim("me"), identity("me"), TIMING, self.timers)
+        self.table = new_membership(claim("me"), identity("me"), TIMING, self.timers)
         outbox: Any = self
-        self.dissemination = Dissemination(shared(self.table, TIMING, self.timers, outbox))
+        self.dissemination = Dissemination(peer_context(self.table, TIMING, self.timers, outbox))
         for name in others:
             self.table.apply(claim(name, address=where(name)), 0, second_hand=True)
 

@@ -41,6 +41,6 @@ def test_joiner_is_not_ready_while_its_name_conflicts_with_the_seed() -> None:
     assert first.readiness.ready
     assert second.readiness == Readiness(False, f"{first.address} has this member's name")
     # The seed exits.
-    net._ends.pop(first.address)
+    net._endpoints.pop(first.address)
     net.run(15)
     assert second.readiness.ready

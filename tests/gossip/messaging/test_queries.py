@@ -46,7 +46,7 @@ def answer_all(net: VirtualNetwork, value: Any = None) -> list[str]:
     """Answer every pending query with `value` or the responder's name, and return the
     responders.
     """
-    asked = [(who, effect) for _, who, effect in net.users if isinstance(effect, QueryAsked)]
+    asked = [(who, effect) for _, who, effect in net.user_effects if isinstance(effect, QueryAsked)]
     done = [
         who
         for who, effect in asked
@@ -103,7 +103,7 @@ def test_timed_out_query_lists_the_unresponsive_members() -> None:
     net, peers = cluster(4)
     number = net.query(peers[0], "q", timeout=0.5)
     net.run(0.02)
-    for who, asked in [(w, e) for _, w, e in net.users if isinstance(e, QueryAsked)][:3]:
+    for who, asked in [(w, e) for _, w, e in net.user_effects if isinstance(e, QueryAsked)][:3]:
         net.answer(net.peers[who], asked, 1)
     net.run(0.4)
     assert net.effects("n0", QueryDone) == []
@@ -122,10 +122,10 @@ def test_declined_query_completes_without_a_response() -> None:
     net, peers = cluster(3)
     number = net.query(peers[0], "q", timeout=10)
     net.run(0.02)
-    for _, who, effect in list(net.users):
+    for _, who, effect in list(net.user_effects):
         if isinstance(effect, QueryAsked):
             net.peers[who].decline(effect.id, net.now)
-            net._perform(net.peers[who])
+            net.perform_effects(net.peers[who])
     net.run(0.02)
     assert net.effects("n0", QueryDone) == [QueryDone(number, ())]
     assert answers(net, "n0") == {}
@@ -136,7 +136,7 @@ def test_query_stops_waiting_for_a_member_that_fails() -> None:
     net.query(peers[0], "q", timeout=300)
     net.run(0.02)
     net.kill("n3")
-    net.users = [effect for effect in net.users if effect[1] != "n3"]
+    net.user_effects = [effect for effect in net.user_effects if effect[1] != "n3"]
     answer_all(net)
     net.run(1)
     assert net.effects("n0", QueryDone) == []
@@ -153,7 +153,7 @@ def test_responses_arrive_exactly_once_despite_loss_and_duplication(relays: int)
         answer_all(net)
         net.run(5)
         assert sorted(answers(net, "n0")) == sorted(net.peers)
-        net.users.clear()
+        net.user_effects.clear()
     assert all(not peer._messaging.queries._unacked for peer in peers)
     assert peers[0].statistics().users["known answers"] > 0
 
@@ -166,7 +166,7 @@ def test_response_is_relayed_around_a_one_way_link_failure() -> None:
     answer_all(net)
     net.run(0.02)
     assert "n3" in answers(net, "n0")
-    net.users.clear()
+    net.user_effects.clear()
     net.query(peers[0], "q", timeout=2)
     net.run(0.02)
     answer_all(net)
@@ -279,8 +279,8 @@ def test_queries_and_broadcasts_share_one_sequence() -> None:
     net, peer, friend = peer_with_friend()
     query = Query(friend.name, WALL, 2, "q", NIL, 1000, 0, Where())
     friend.sends(peer, Broadcast(friend.name, WALL, 3, "t", NIL), query)
-    assert net.users == []
+    assert net.user_effects == []
     friend.sends(peer, Broadcast(friend.name, WALL, 1, "t", NIL))
-    kinds = [type(effect).__name__ for _, _, effect in net.users]
+    kinds = [type(effect).__name__ for _, _, effect in net.user_effects]
     assert kinds in (["UserEvent", "QueryAsked", "UserEvent"], [])
     assert kinds

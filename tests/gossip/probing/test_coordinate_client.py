@@ -16,7 +16,7 @@ from coterie.gossip.probing.coordinate_client import (
 )
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Ack, Position, Probe
-from tests.gossip.components import table_of
+from tests.gossip.components import new_membership
 from tests.gossip.conversation import VirtualNetwork, claim, hashes, identity, where
 
 ORIGIN = Coordinate()
@@ -24,7 +24,7 @@ REMOTE_COORDINATE = Coordinate((0.010, *[0.0] * 7), error=0.1)
 
 
 def make_client(*names: str) -> tuple[CoordinateClient, Membership]:
-    membership = table_of(claim("me"), identity("me"), Timing.lan(), Timers())
+    membership = new_membership(claim("me"), identity("me"), Timing.lan(), Timers())
     for name in names:
         membership.apply(claim(name, address=where(name)), 0)
     return CoordinateClient(membership), membership

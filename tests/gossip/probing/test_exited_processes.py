@@ -12,7 +12,7 @@ def cluster(members: int, *, refuses: bool = True) -> VirtualNetwork:
     net = VirtualNetwork()
     net.cluster(members)
     net.run(5.0)
-    net.refuses = refuses
+    net.sends_icmp_errors = refuses
     return net
 
 
@@ -20,7 +20,7 @@ def exit_process(net: VirtualNetwork, name: str, *, reported_to: str = "n0") -> 
     """Kill peer `name`, and report the exit to peer `reported_to`."""
     replica, observer = net.kill(name).store.replica, net.peers[reported_to]
     observer.ended(replica, net.now)
-    net._perform(observer)
+    net.perform_effects(observer)
 
 
 def test_last_process_on_a_host_quickly_detects_that_the_rest_were_killed() -> None:
@@ -44,7 +44,7 @@ def test_falsely_reported_exit_is_refuted_before_the_member_fails() -> None:
     net = cluster(4)
     n0 = net.peers["n0"]
     n0.ended(net.peers["n3"].store.replica, net.now)
-    net._perform(n0)
+    net.perform_effects(n0)
     net.run(DETECTION_TIME_S)
     assert net.member_events("MemberSuspected", "n3")
     assert {view["n3"] for view in net.views().values()} == {"alive"}
@@ -58,7 +58,7 @@ def test_exit_of_a_previous_process_does_not_affect_its_successor() -> None:
     net.run(2.0)
     n0, before = net.peers["n0"], len(net.events)
     n0.ended(previous.store.replica, net.now)
-    net._perform(n0)
+    net.perform_effects(n0)
     net.run(2.0)
     assert net.events[before:] == []
 

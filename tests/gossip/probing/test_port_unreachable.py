@@ -143,7 +143,7 @@ def test_port_unreachable_starts_indirect_probes_immediately() -> None:
     net, _, other, datagram, probe = start_probe()
     n0 = net.peers["n0"]
     n0.refused(datagram, net.now)
-    net._perform(n0)
+    net.perform_effects(n0)
     net.run(0.01)
     assert other.take_received(ProbeRequest) == [ProbeRequest(probe.sequence, probe.target, WALL)]
     net.run(net.timing.probe_timeout / SECOND)

@@ -14,14 +14,14 @@ from coterie.gossip.member import State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.probing.probe_order import ROUND_MODULUS, ProbeOrder, _position
 from coterie.gossip.timers import Timers
-from tests.gossip.components import table_of
+from tests.gossip.components import new_membership
 from tests.gossip.conversation import claim, identity
 
 
 def make_table(me: str, names: list[str]) -> Membership:
     """Return a member table for `me` that contains all of `names`."""
     timing = Timing.lan()
-    table = table_of(claim(me), identity(me), timing, Timers())
+    table = new_membership(claim(me), identity(me), timing, Timers())
     for name in names:
         if name != me:
             table.apply(claim(name), 0)

@@ -166,16 +166,16 @@ def test_rights_of_unlisted_members_are_recovered_once_none_is_missing():
 
 
 def test_force_leave_of_unknown_name_recovers_orphaned_rights():
-    talk = with_seats_at_n1()
-    data = {key: value for key, value in talk.disks["n1"].items() if key.startswith(b"d")}
-    alone = talk.peer("n9", recovered=data)
-    talk.run(0.1)
+    net = with_seats_at_n1()
+    data = {key: value for key, value in net.disks["n1"].items() if key.startswith(b"d")}
+    alone = net.peer("n9", recovered=data)
+    net.run(0.1)
     assert (seats(alone).value, seats(alone).rights) == (7, 0)
-    assert not alone.force_leave("n9", talk.now), "a running member cannot be forced out"
-    assert alone.force_leave("n1", talk.now)
-    talk.run(2)
+    assert not alone.force_leave("n9", net.now), "a running member cannot be forced out"
+    assert alone.force_leave("n1", net.now)
+    net.run(2)
     assert seats(alone).rights == 7
-    assert not alone.force_leave("n1", talk.now), "no rights are left to take"
+    assert not alone.force_leave("n1", net.now), "no rights are left to take"
 
 
 # Cloned data directories, and crashes at arbitrary points.
@@ -187,42 +187,42 @@ def seats(peer):
 
 def with_seats_at_n1():
     """Create three members with disks, and give n1 the rights to seven seats."""
-    talk = VirtualNetwork()
+    net = VirtualNetwork()
     for name in ("n0", "n1", "n2"):
-        talk.peer(name, recovered={}, join=[where("n0")])
-    talk.until(talk.settled, 30)
-    seats(talk.peers["n1"]).increment(7)
-    talk.until(talk.agreed, 5)
-    return talk
+        net.peer(name, recovered={}, join=[where("n0")])
+    net.until(net.settled, 30)
+    seats(net.peers["n1"]).increment(7)
+    net.until(net.agreed, 5)
+    return net
 
 
-def restart(talk, name, disk_of):
+def restart(net, name, disk_of):
     """Start member `name` from a copy of the disk of member `disk_of`, which may be its own."""
-    talk.disks[name] = dict(talk.disks[disk_of])
-    return talk.peer(name, recovered=dict(talk.disks[name]), join=[where("n0")])
+    net.disks[name] = dict(net.disks[disk_of])
+    return net.peer(name, recovered=dict(net.disks[name]), join=[where("n0")])
 
 
-def until_ready(talk, peer):
-    talk.until(lambda: peer.readiness.ready, 15)
-    talk.run(0.1)
+def until_ready(net, peer):
+    net.until(lambda: peer.readiness.ready, 15)
+    net.run(0.1)
 
 
 @pytest.mark.parametrize("partitioned", [False, True])
 def test_cloned_data_directory_grants_no_rights(partitioned):
-    talk = with_seats_at_n1()
-    talk.kill("n0")
+    net = with_seats_at_n1()
+    net.kill("n0")
     if partitioned:
-        talk.cut(["n0"], ["n1", "n2"])
+        net.cut(["n0"], ["n1", "n2"])
     # The second pass restarts the clone from what has become its own disk.
     for disk_of in ("n1", "n0"):
-        until_ready(talk, clone := restart(talk, "n0", disk_of))
+        until_ready(net, clone := restart(net, "n0", disk_of))
         assert (seats(clone).value, seats(clone).rights) == (7, 0)
-    seats(talk.peers["n1"]).transfer(4, "n2")
-    seats(talk.peers["n1"]).decrement(3)
-    talk.heal()
-    talk.until(lambda: talk.settled() and talk.agreed(), 60)
-    seats(talk.peers["n1"]).increment(5)
-    assert {name: seats(peer).rights for name, peer in talk.peers.items()} == {
+    seats(net.peers["n1"]).transfer(4, "n2")
+    seats(net.peers["n1"]).decrement(3)
+    net.heal()
+    net.until(lambda: net.settled() and net.agreed(), 60)
+    seats(net.peers["n1"]).increment(5)
+    assert {name: seats(peer).rights for name, peer in net.peers.items()} == {
         "n0": 0,
         "n1": 5,
         "n2": 4,
@@ -231,29 +231,29 @@ def test_cloned_data_directory_grants_no_rights(partitioned):
 
 @pytest.mark.parametrize("partitioned", [False, True])
 def test_restarted_member_regains_rights_when_ready(partitioned):
-    talk = with_seats_at_n1()
-    talk.kill("n1")
+    net = with_seats_at_n1()
+    net.kill("n1")
     if partitioned:
-        talk.cut(["n1"], ["n0", "n2"])
-    until_ready(talk, restarted := restart(talk, "n1", "n1"))
+        net.cut(["n1"], ["n0", "n2"])
+    until_ready(net, restarted := restart(net, "n1", "n1"))
     assert seats(restarted).rights == 7
 
 
 def test_rights_survive_crash_before_recovery():
-    talk = with_seats_at_n1()
-    restarted = restart(talk, "n1", "n1")
+    net = with_seats_at_n1()
+    restarted = restart(net, "n1", "n1")
     while not restarted.readiness.ready:
-        talk._step()
+        net.step()
     assert seats(restarted).rights == 0
-    until_ready(talk, restarted := restart(talk, "n1", "n1"))
+    until_ready(net, restarted := restart(net, "n1", "n1"))
     assert seats(restarted).rights == 7
 
 
 def test_rights_survive_use_of_directory_under_another_name():
-    talk = with_seats_at_n1()
-    talk.kill("n1")
-    until_ready(talk, other := restart(talk, "n3", "n1"))
+    net = with_seats_at_n1()
+    net.kill("n1")
+    until_ready(net, other := restart(net, "n3", "n1"))
     assert seats(other).rights == 0
-    talk.kill("n3")
-    until_ready(talk, restarted := restart(talk, "n1", "n3"))
+    net.kill("n3")
+    until_ready(net, restarted := restart(net, "n1", "n3"))
     assert seats(restarted).rights == 7

@@ -32,33 +32,33 @@ MANY_KEYS = 3 * MAX_KEYS_WITHOUT_RANGE_HASHES
 
 def partitioned_pair(count, size=8):
     """Create two members with the same entries and empty logs, then partition them."""
-    talk = VirtualNetwork()
-    peers = talk.cluster(2)
+    net = VirtualNetwork()
+    peers = net.cluster(2)
     peers[0].map("m").update({f"{number:05}": "x" * size for number in range(count)})
-    talk.until(lambda: talk.agreed() and not any(peer.store.log for peer in peers), 60)
-    talk.run(5)
-    talk.cut(["n0"], ["n1"])
-    return talk, *(peer.map("m") for peer in peers)
+    net.until(lambda: net.agreed() and not any(peer.store.log for peer in peers), 60)
+    net.run(5)
+    net.cut(["n0"], ["n1"])
+    return net, *(peer.map("m") for peer in peers)
 
 
-def heal_and_sync(talk, after_s=5):
+def heal_and_sync(net, after_s=5):
     """Truncate the log of n1, heal the partition, and return the messages sent until
     convergence.
     """
-    talk.run(after_s)
-    store = talk.peers["n1"].store
+    net.run(after_s)
+    store = net.peers["n1"].store
     while store.cut(store.context.copy()):
         pass
-    talk.capturing = True
-    talk.heal()
-    talk.until(talk.agreed, 60)
-    return [message for _, message in talk.captured_messages()]
+    net.capturing = True
+    net.heal()
+    net.until(net.agreed, 60)
+    return [message for _, message in net.captured_messages()]
 
 
 def test_large_differing_entries_cost_less_than_twice_their_size():
-    talk, ours, theirs = partitioned_pair(100 * KEYS_PER_RANGE)
+    net, ours, theirs = partitioned_pair(100 * KEYS_PER_RANGE)
     theirs.update({f"{number:05}": "y" * 1000 for number in range(0, 100 * KEYS_PER_RANGE, 480)})
-    messages = heal_and_sync(talk)
+    messages = heal_and_sync(net)
     # A section with such an entry exceeds a datagram, so it starts with a first chunk.
     first_chunks = [each for each in messages if isinstance(each, Chunk) and not each.chunk_index]
     kinds = [KINDS[chunk.data[1]][0] for chunk in first_chunks]
@@ -69,40 +69,40 @@ def test_large_differing_entries_cost_less_than_twice_their_size():
 
 
 def test_small_store_skips_range_hashes():
-    talk, ours, theirs = partitioned_pair(100)
+    net, ours, theirs = partitioned_pair(100)
     theirs["00050"] = "new"
     del theirs["00051"]
-    kinds = [type(message) for message in heal_and_sync(talk)]
+    kinds = [type(message) for message in heal_and_sync(net)]
     assert [kinds.count(kind) for kind in (RangeHashRequest, RangeRequest, RangeData)] == [0, 1, 3]
     assert (ours["00050"], "00051" in ours, len(ours)) == ("new", False, 99)
 
 
 def test_mostly_missing_range_is_sent_as_one_chunked_section():
-    talk, ours, theirs = partitioned_pair(10)
+    net, ours, theirs = partitioned_pair(10)
     theirs.update({f"new-{number:05}": "x" * 16 for number in range(2000)})
-    kinds = [type(message) for message in heal_and_sync(talk)]
+    kinds = [type(message) for message in heal_and_sync(net)]
     assert kinds.count(RangeData) <= 4 < 30 <= kinds.count(Chunk), (
         "expected chunks instead of 45 sections"
     )
     assert ours.value == theirs.value
-    talk.run(1)
-    sender = talk.peers["n1"]._transport._senders["n0"]
+    net.run(1)
+    sender = net.peers["n1"]._transport._senders["n0"]
     assert not sender.queue
     assert not sender._segments, "the server must eventually free the response"
 
 
 def test_new_member_persists_same_records_as_writer():
-    talk = VirtualNetwork()
-    writer = talk.peer("n0", recovered={})
+    net = VirtualNetwork()
+    writer = net.peer("n0", recovered={})
     writer.map("m").update({f"{number:05}": number for number in range(3000)})
-    talk.run(60)
+    net.run(60)
     while writer.store.cut(writer.store.context.copy()):
         pass
-    talk.peer("n1", join=[writer.address], recovered={})
-    talk.until(talk.agreed, 60)
-    talk.run(5)
+    net.peer("n1", join=[writer.address], recovered={})
+    net.until(net.agreed, 60)
+    net.run(5)
     on_writer, on_joiner = (
-        {key: value for key, value in talk.disks[name].items() if key.startswith(b"dk")}
+        {key: value for key, value in net.disks[name].items() if key.startswith(b"dk")}
         for name in ("n0", "n1")
     )
     assert len(on_joiner) >= 3000
@@ -114,7 +114,7 @@ def test_new_member_persists_same_records_as_writer():
 def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeypatch):
     monkeypatch.setattr(range_sync_client, "MAX_KEYS_WITHOUT_RANGE_HASHES", 100)
     monkeypatch.setattr(range_hashes, "MAX_HASHED_KEYS_PER_SLICE", 100)
-    talk, ours, theirs = partitioned_pair(count)
+    net, ours, theirs = partitioned_pair(count)
     keys = [f"{number:05}" for number in range(count)]
     expected = dict.fromkeys(keys, "x" * 8)
 
@@ -129,32 +129,32 @@ def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeyp
 
     change(ours, keys[0::97], "ours, apart")
     change(theirs, keys[1::97], "theirs, apart")
-    talk.run(5)
-    store = talk.peers["n1"].store
+    net.run(5)
+    store = net.peers["n1"].store
     while store.cut(store.context.copy()):
         pass
     for name, value in faults.items():
-        setattr(talk, name, value)
-    talk.heal()
-    client, iteration = talk.peers["n0"]._replication.range_sync_client, 0
+        setattr(net, name, value)
+    net.heal()
+    client, iteration = net.peers["n0"]._replication.range_sync_client, 0
     while not client.is_syncing:
-        talk._step()
+        net.step()
     while client.is_syncing:
         iteration += 1
         change(ours, keys[2 + iteration % 40 :: 97], f"ours {iteration}")
         change(theirs, keys[50 + iteration % 40 :: 97], f"theirs {iteration}")
-        end = talk.now + MILLISECOND // 5
-        while talk.now < end:
-            talk._step()
-    assert talk.peers["n0"].store.comparer.compared == 1
+        end = net.now + MILLISECOND // 5
+        while net.now < end:
+            net.step()
+    assert net.peers["n0"].store.comparer.compared == 1
     assert iteration > 1, "the changes must overlap the range sync"
-    talk.until(talk.agreed, 60)
+    net.until(net.agreed, 60)
     assert ours.value == theirs.value == expected
 
 
 def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
-    talk, ours, theirs = partitioned_pair(MANY_KEYS)
-    store, original = talk.peers["n1"].store, RangeSyncClient.on_compared
+    net, ours, theirs = partitioned_pair(MANY_KEYS)
+    store, original = net.peers["n1"].store, RangeSyncClient.on_compared
     theirs["ghost"] = 1
     ((_, old),) = store.fragments(store.take_unsent(), 1000)
     del theirs["ghost"]
@@ -166,8 +166,8 @@ def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
 
     monkeypatch.setattr(RangeSyncClient, "on_compared", on_compared)
     # A failure would cause writes, and a store with gaps rechecks its ranges in any case.
-    heal_and_sync(talk, after_s=1)
-    assert talk.peers["n0"].store.comparer.compared == 1
+    heal_and_sync(net, after_s=1)
+    assert net.peers["n0"].store.comparer.compared == 1
     assert "ghost" not in ours
 
 
@@ -183,34 +183,34 @@ def test_server_processes_large_request_in_slices(monkeypatch):
     monkeypatch.setattr(
         range_hashes, "MAX_HASHED_KEYS_PER_SLICE", MAX_KEYS_WITHOUT_RANGE_HASHES // 2
     )
-    talk, ours, theirs = partitioned_pair(MANY_KEYS)
+    net, ours, theirs = partitioned_pair(MANY_KEYS)
     theirs["00050"] = "new"
-    heal_and_sync(talk)
+    heal_and_sync(net)
     assert ours["00050"] == "new"
     assert len(steps) > 2 * MANY_KEYS / MAX_KEYS_WITHOUT_RANGE_HASHES
 
 
 def peer_with_entries():
-    talk = VirtualNetwork()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
+    net = VirtualNetwork()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
     peer.map("m").update({f"{number:05}": 1 for number in range(3)})
-    talk.run(0.1)
+    net.run(0.1)
     friend.take_received(Delta)
-    return talk, peer, friend
+    return net, peer, friend
 
 
 def syncing_peer():
-    talk = VirtualNetwork()
-    peer = talk.peer("n0")
-    friend = talk.friend(peer)
-    peer._replication.range_sync_client.begin(peer._membership.get("friend"), talk.now)
-    talk._perform(peer)
-    return talk, peer, friend
+    net = VirtualNetwork()
+    peer = net.peer("n0")
+    friend = net.friend(peer)
+    peer._replication.range_sync_client.begin(peer._membership.get("friend"), net.now)
+    net.perform_effects(peer)
+    return net, peer, friend
 
 
 def test_range_sync_records_batches_after_running_out_of_attempts():
-    talk, peer, friend = syncing_peer()
+    net, peer, friend = syncing_peer()
     # In each attempt, the server applies a batch of replica b between its two sections.
     old, new = (
         encode(STORE, Fragment({}, CausalContext([("a", 1, 4), ("b", 1, last)]), batches=batches))
@@ -218,7 +218,7 @@ def test_range_sync_records_batches_after_running_out_of_attempts():
     )
     for _ in range(MAX_SYNC_ATTEMPTS):
         assert peer.store.comparer.compared == 0
-        talk.run(0.001)
+        net.run(0.001)
         (fetch,) = friend.take_received(RangeRequest)
         friend.sends(peer, RangeData(fetch.session, 0, 0, b"", b"m", b"", old))
         friend.sends(peer, RangeData(fetch.session, 1, 0, b"m", b"", b"", new))
@@ -227,11 +227,11 @@ def test_range_sync_records_batches_after_running_out_of_attempts():
 
 
 def test_range_sync_does_not_restart_for_updates_that_the_server_is_missing():
-    talk, peer, friend = syncing_peer()
+    net, peer, friend = syncing_peer()
     # The fourth update of replica b is permanently lost.
     known = CausalContext([("a", 1, 4), ("b", 1, 3), ("b", 5, 9)])
     seen = encode(STORE, Fragment({}, known, batches=[("a", 4, 4), ("b", 9, 9)]))
-    talk.run(0.001)
+    net.run(0.001)
     (fetch,) = friend.take_received(RangeRequest)
     friend.sends(peer, RangeData(fetch.session, 1, 0, b"", b"", b"", seen))
     assert peer.store.comparer.compared == 1
@@ -262,19 +262,19 @@ def test_range_sync_does_not_restart_for_updates_that_the_server_is_missing():
     ],
 )
 def test_malformed_request_is_counted_and_gets_no_response(message):
-    talk, peer, friend = peer_with_entries()
+    net, peer, friend = peer_with_entries()
     friend.sends(peer, message)
-    talk.run(0.1)
+    net.run(0.1)
     friend.expects()
     assert peer.statistics().dropped == {"malformed": 1}
 
 
 def test_fetch_returns_exactly_the_unlisted_leaves():
-    talk, peer, friend = peer_with_entries()
+    net, peer, friend = peer_with_entries()
     (first, hashed), *_ = peer.store.hashes.leaf_hashes(b"", None)
     leaves = b"others" + hashed.to_bytes(16, "big")[:6]
     friend.sends(peer, RangeRequest(5, 32, pack_bounds([b"", b""]), b"\2", leaves))
-    talk.run(0.01)
+    net.run(0.01)
     (section,) = friend.take_received(RangeData)
     assert section[:-1] == (5, 1, 0, b"", b"", pack_bits([False, True]))
     assert peer.store.read(section.fragment).entries.keys() == peer.store.entries.keys() - {first}

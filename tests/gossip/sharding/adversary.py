@@ -16,7 +16,7 @@ To run a range of seeds:
 import sys
 from collections import Counter
 from dataclasses import dataclass
-from heapq import heappop, heappush
+from heapq import heapreplace
 from random import Random
 
 from coterie.crdt.keys import encode_key
@@ -59,20 +59,19 @@ class PausableNetwork(VirtualNetwork):
         super().__init__(**options)
         self.resumes = {}
 
-    def _step(self):
-        at, count, address, what, source = self._agenda[0]
-        resumes = self.resumes.get(address, 0)
-        if at < resumes:
-            heappop(self._agenda)
-            heappush(self._agenda, (resumes, count, address, what, source))
+    def step(self):
+        entry = self._schedule[0]
+        resumes_at = self.resumes.get(entry.destination, 0)
+        if entry.at < resumes_at:
+            heapreplace(self._schedule, entry._replace(at=resumes_at))
         else:
-            super()._step()
+            super().step()
 
 
 class World:
     def __init__(self, seed, copies=2, size=None):
         self.random, self.copies = Random(seed), copies
-        self.talk = PausableNetwork(seed=seed, timing=Timing.local())
+        self.net = PausableNetwork(seed=seed, timing=Timing.local())
         self.zones = self.random.choice([1, 1, 2, 3])
         self.disk, self.gone, self.groups = {}, set(), {}
         self.operations, self.acked, self.problems, self.counters = [], {}, [], Counter()
@@ -86,20 +85,20 @@ class World:
         self.quiet_since = 0.0
         for _ in range(size or copies + 4):
             self.join()
-        self.talk.until(self.talk.settled, 60)
+        self.net.until(self.net.settled, 60)
         for peer in self.running():
-            peer.shards.use(self.talk.now)
-            peer._run_pending_work(self.talk.now)
-            self.talk._perform(peer)
-        self.talk.until(lambda: self.under_replicated_count() == 0, 60)
-        self.talk.loss = self.random.choice([0, 0.02, 0.1])
+            peer.shards.use(self.net.now)
+            peer._run_pending_work(self.net.now)
+            self.net.perform_effects(peer)
+        self.net.until(lambda: self.under_replicated_count() == 0, 60)
+        self.net.loss = self.random.choice([0, 0.02, 0.1])
 
     @property
     def now(self):
-        return self.talk.now / SECOND
+        return self.net.now / SECOND
 
     def running(self):
-        return [peer for peer in self.talk.peers.values() if peer.phase == "running"]
+        return [peer for peer in self.net.peers.values() if peer.phase == "running"]
 
     def join(self):
         name = f"m{len(self.disk)}"
@@ -108,17 +107,17 @@ class World:
 
     def boot(self, name):
         others = [p.address for p in self.running()]
-        self.talk.disks.setdefault(name, {})
-        recovered = dict(self.talk.disks[name]) if self.disk[name] else None
+        self.net.disks.setdefault(name, {})
+        recovered = dict(self.net.disks[name]) if self.disk[name] else None
         number = int(name[1:])
-        peer = self.talk.peer(
+        peer = self.net.peer(
             name, join=others[:3], recovered=recovered, tags={"zone": str(number % self.zones)}
         )
         peer.shards.settings = self.copies, 1.0
 
     def crash(self, name):
         self.crashes.append(self.now)
-        self.talk.kill(name)
+        self.net.kill(name)
 
     def under_replicated_count(self):
         """Return the highest number of under-replicated shards that any running member reports."""
@@ -145,7 +144,7 @@ class World:
                 self.crashes = []
             return len(self.crashes) < self.copies - 1
         recent = sum(self.now - at < 1.0 for at in self.crashes)
-        others = [other for other in self.talk.peers.values() if other is not peer]
+        others = [other for other in self.net.peers.values() if other is not peer]
         return recent < self.copies - 1 and all(
             any(self.holds(other, operation) for other in others)
             for operation in self.acked.values()
@@ -155,7 +154,7 @@ class World:
         self.force_out_departed()
         random, running = self.random, self.running()
         (fault,) = random.choices([*self.fault_weights], [*self.fault_weights.values()])
-        down = [name for name in self.disk if name not in self.talk.peers and name not in self.gone]
+        down = [name for name in self.disk if name not in self.net.peers and name not in self.gone]
         if fault == "crash" and self.may_crash(peer := random.choice(running)):
             self.crash(peer.name)
         elif fault == "restart" and down:
@@ -164,8 +163,8 @@ class World:
             self.join()
         elif fault == "leave" and (max_leavers := len(running) - self.copies - 1) > 0:
             for peer in random.sample(running, min(len(running), random.randint(1, max_leavers))):
-                peer.leave(self.talk.now, handover=600 * SECOND)
-                self.talk._perform(peer)
+                peer.leave(self.net.now, handover=600 * SECOND)
+                self.net.perform_effects(peer)
                 self.gone.add(peer.name)
         elif fault == "cut":
             self.groups = {name: random.randint(0, 1) for name in self.disk}
@@ -179,7 +178,7 @@ class World:
         elif fault == "pause":
             peer = random.choice(running)
             seconds = random.uniform(0.5, 12)
-            self.talk.resumes[peer.address] = self.talk.now + round(seconds * SECOND)
+            self.net.resumes[peer.address] = self.net.now + round(seconds * SECOND)
             self.quiet_since = max(self.quiet_since, self.now + seconds)
         else:
             return
@@ -187,17 +186,17 @@ class World:
 
     def force_out_departed(self):
         """Act as the operator, and force out departed members whose leave announcement was lost."""
-        departed = [name for name in self.gone if self.talk.peers[name].phase == "left"]
+        departed = [name for name in self.gone if self.net.peers[name].phase == "left"]
         for peer in self.running():
             for name in departed:
                 known = next((m for m in peer.members() if m.name == name), None)
                 if known is not None and known.state == "failed":
-                    peer.force_leave(name, self.talk.now)
-                    self.talk._perform(peer)
+                    peer.force_leave(name, self.net.now)
+                    self.net.perform_effects(peer)
 
     def apply_partition(self):
         at = {where(name): group for name, group in self.groups.items()}
-        self.talk.blocked = lambda a, b: at.get(a, 0) != at.get(b, 0)
+        self.net.blocked = lambda a, b: at.get(a, 0) != at.get(b, 0)
         self.quiet_since = max(self.quiet_since, self.now)
 
     # The workload.
@@ -226,10 +225,10 @@ class World:
                     self.acked[operation.key] = operation
 
         value = DELETED if operation.deletes else operation.number
-        until = self.talk.now + 10 * SECOND
-        peer.sharded.put(shard, key, value, 0, until, self.talk.now, done)
-        peer._run_pending_work(self.talk.now)
-        self.talk._perform(peer)
+        until = self.net.now + 10 * SECOND
+        peer.sharded.put(shard, key, value, 0, until, self.net.now, done)
+        peer._run_pending_work(self.net.now)
+        self.net.perform_effects(peer)
 
     def get(self, peer, key, check=None):
         encoded_key = encode_key(key)
@@ -267,9 +266,9 @@ class World:
             if known is not None and number is None and not deleted and self.quiet_since <= began:
                 self.problems.append(f"{now / SECOND:.2f}: {peer.name} does not find {known}")
 
-        peer.sharded.get([location], self.talk.now + 5 * SECOND, self.talk.now, done)
-        peer._run_pending_work(self.talk.now)
-        self.talk._perform(peer)
+        peer.sharded.get([location], self.net.now + 5 * SECOND, self.net.now, done)
+        peer._run_pending_work(self.net.now)
+        self.net.perform_effects(peer)
 
     def required_put(self, key):
         """Return an acknowledged, undeleted put of `key` that every member must find, or None."""
@@ -297,13 +296,13 @@ class World:
         """Heal all faults, then check that exactly the holders have complete, identical
         replicas.
         """
-        self.groups, self.talk.loss, self.talk.resumes = {}, 0, {}
+        self.groups, self.net.loss, self.net.resumes = {}, 0, {}
         self.apply_partition()
         for name in self.disk:
-            if name not in self.talk.peers and name not in self.gone:
+            if name not in self.net.peers and name not in self.gone:
                 self.boot(name)
         for _ in range(4):
-            self.talk.run(10)
+            self.net.run(10)
             self.force_out_departed()
         running = self.running()
         for number in range(SHARDS):
@@ -314,7 +313,7 @@ class World:
                 if number in p.shards.replicas.copies
             }
             there = {
-                name: self.talk.peers[name].shards.replicas.is_complete(number) for name in copies
+                name: self.net.peers[name].shards.replicas.is_complete(number) for name in copies
             }
             if sorted(copies) != holders or not all(there.values()):
                 self.problems.append(f"shard {number} is at {there}, and should be at {holders}")
@@ -325,7 +324,7 @@ class World:
         for peer in running:
             for key, last in self.acked.items():
                 self.get(peer, key, last)
-        self.talk.run(6)
+        self.net.run(6)
 
 
 def run_seed(seed, copies=2, seconds=60):
@@ -334,7 +333,7 @@ def run_seed(seed, copies=2, seconds=60):
     while world.now < end and not world.problems:
         for _ in range(world.random.randint(1, 4)):
             world.run_operation()
-        world.talk.run(world.random.uniform(0.02, 0.4))
+        world.net.run(world.random.uniform(0.02, 0.4))
         if world.random.random() < 0.15:
             world.inject_fault()
     if not world.problems:

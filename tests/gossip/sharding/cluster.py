@@ -13,38 +13,38 @@ class ShardedCluster:
     """A cluster with blocking helpers for reading and writing a sharded map."""
 
     def __init__(self, size, *, disks=False, timing=None):
-        self.talk = VirtualNetwork(timing=timing or Timing.local())
+        self.net = VirtualNetwork(timing=timing or Timing.local())
         for n in range(size):
             join = [where("n0")] if n else []
-            self.talk.peer(f"n{n}", join=join, recovered={} if disks else None)
-        self.talk.until(self.talk.settled, 30)
+            self.net.peer(f"n{n}", join=join, recovered={} if disks else None)
+        self.net.until(self.net.settled, 30)
 
     def __getitem__(self, name):
-        return self.talk.peers[name]
+        return self.net.peers[name]
 
     def put(self, name, key, value, timeout=5.0):
         """Write an entry, and return the error, or None if the write was acknowledged."""
         outcome = []
         full = encode_key(key)
-        until = self.talk.now + round(timeout * SECOND)
+        until = self.net.now + round(timeout * SECOND)
         self[name].sharded.put(
-            shard_of(full), full, value, 0, until, self.talk.now,
+            shard_of(full), full, value, 0, until, self.net.now,
             lambda error, _: outcome.append(error),
         )  # fmt: skip
         self.settle(name)
-        self.talk.until(lambda: outcome, timeout + 1)
+        self.net.until(lambda: outcome, timeout + 1)
         return outcome[0]
 
     def get(self, name, *keys, timeout=5.0):
         """Return the values of `keys`. Raise `KeyError` if any key is unreachable."""
         outcome, full = [], [encode_key(key) for key in keys]
-        until = self.talk.now + round(timeout * SECOND)
+        until = self.net.now + round(timeout * SECOND)
         locations = [(shard_of(key), key) for key in full]
         self[name].sharded.get(
-            locations, until, self.talk.now, lambda found, _: outcome.append(found)
+            locations, until, self.net.now, lambda found, _: outcome.append(found)
         )
         self.settle(name)
-        self.talk.until(lambda: outcome, timeout + 1)
+        self.net.until(lambda: outcome, timeout + 1)
         found = [outcome[0].get(each) for each in locations]
         for each in found:
             if each is None or (each.kind < AUTHORITATIVE and each.value is None):
@@ -52,12 +52,12 @@ class ShardedCluster:
         return [None if each.value is None else unpack(each.value) for each in found]
 
     def settle(self, name):
-        self[name]._run_pending_work(self.talk.now)
-        self.talk._perform(self[name])
+        self[name]._run_pending_work(self.net.now)
+        self.net.perform_effects(self[name])
 
     def is_balanced(self):
         """Return whether every shard has a complete replica on each holder, and none elsewhere."""
-        running = [peer for peer in self.talk.peers.values() if peer.phase == "running"]
+        running = [peer for peer in self.net.peers.values() if peer.phase == "running"]
         for number in range(shard_numbers.SHARDS):
             holders = running[0].shards.placement.holders(number)
             stored_on = [p.name for p in running if number in p.shards.replicas.copies]
@@ -72,5 +72,5 @@ def populated_cluster(size, entries=60):
     cluster = ShardedCluster(size)
     for n in range(entries):
         assert cluster.put(f"n{n % size}", f"k{n}", n) is None
-    cluster.talk.until(cluster.is_balanced, 30)
+    cluster.net.until(cluster.is_balanced, 30)
     return cluster

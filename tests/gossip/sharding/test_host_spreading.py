@@ -59,17 +59,17 @@ def test_only_member_of_a_small_host_gets_twice_its_share():
 
 
 def test_all_members_ignore_hosts_while_one_expects_release_0_3_0(monkeypatch):
-    talk = VirtualNetwork(timing=Timing.local())
+    net = VirtualNetwork(timing=Timing.local())
     for number, host in enumerate("aabb"):
-        talk.peer(f"n{number}", join=[where("n0")] * bool(number), tags={"host": host})
-    talk.until(talk.settled, 30)
-    talk.peers["n0"].use_shards(
-        lambda sharded, now: sharded.get([], now, now, lambda *_: None), talk.now
+        net.peer(f"n{number}", join=[where("n0")] * bool(number), tags={"host": host})
+    net.until(net.settled, 30)
+    net.peers["n0"].use_shards(
+        lambda sharded, now: sharded.get([], now, now, lambda *_: None), net.now
     )
 
     def shards_on_one_host():
-        talk.run(3)
-        placements = [peer.shards.placement for peer in talk.peers.values()]
+        net.run(3)
+        placements = [peer.shards.placement for peer in net.peers.values()]
         return {
             sum(
                 len({each.sites[name].host for name in each.holders(n)}) == 1 for n in range(SHARDS)
@@ -78,7 +78,7 @@ def test_all_members_ignore_hosts_while_one_expects_release_0_3_0(monkeypatch):
         }
 
     assert shards_on_one_host() == {0}
-    informed = talk.peers["n2"].shards.placement.announcements
+    informed = net.peers["n2"].shards.placement.announcements
     with monkeypatch.context() as patch:
         patch.setattr(
             announcements.Announcements, "knows_old_release", lambda self: self is informed

@@ -43,12 +43,12 @@ class Pair(ShardedCluster):
     def __init__(self):
         super().__init__(2)
         assert self.put("n0", "k", 1) is None
-        self.talk.until(self.is_balanced, 20)
+        self.net.until(self.is_balanced, 20)
         self.first, self.second = (self[n] for n in self["n0"].shards.placement.order(0))
 
     def request(self, body):
         """Pass `body` to `first` as a request from `second`, and return the list of responses."""
-        responses, now = [], self.talk.now
+        responses, now = [], self.net.now
         caller = self.first._membership.get(self.second.name)
         handler = self.first._rpc.handlers[SHARD_RPC_KIND]
         handler(caller, body, now + SECOND, lambda body, _: responses.append(body), now)
@@ -58,7 +58,7 @@ class Pair(ShardedCluster):
         """Run the cluster, and check that a restart could load the replicas."""
         for peer in self.first, self.second:
             self.settle(peer.name)
-        self.talk.run(1.5)
+        self.net.run(1.5)
         for peer in self.first, self.second:
             shard = peer.shards.replicas.copies[0].shard
             empty_snapshot().load({key: shard.record(key) for key in shard.all_keys()})
@@ -198,8 +198,8 @@ def intercept(pair, case):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(peer._rpc, "call", call)
-        start(peer, other.name, pair.talk.now)
-    return peer, lambda body: dict(callbacks)[request_type](body, pair.talk.now)
+        start(peer, other.name, pair.net.now)
+    return peer, lambda body: dict(callbacks)[request_type](body, pair.net.now)
 
 
 EDGES = -(2**63), -1, 0, 1, 2, 3, 4, 5, 2**48 - 1, 2**48, MAX_TIMESTAMP, 2**63, 2**64 - 1
@@ -352,7 +352,7 @@ def test_short_request_of_release_0_3_is_malformed(request_fields):
 def test_write_to_an_entry_with_the_maximum_timestamp_fails(operation):
     pair, outcomes = Pair(), []
     pair.request(msgpack.packb([RequestType.REPLICATE, 0, foreign_shard(MAX_TIMESTAMP).leaf(KEY)]))
-    now = pair.talk.now
+    now = pair.net.now
     pair.first.sharded.put(
         0, KEY, 2, 0, now + SECOND, now, lambda got, _: outcomes.append(got), operation=operation
     )
@@ -388,11 +388,11 @@ def test_error_in_a_response_callback_propagates(error, is_timeout):
         raise error("planted")
 
     pair, results = Pair(), []
-    pair.first.shard_snapshots.flush(pair.second.name, 0, fail, pair.talk.now)
+    pair.first.shard_snapshots.flush(pair.second.name, 0, fail, pair.net.now)
     if is_timeout:
-        pair.talk.kill(pair.second.name)
+        pair.net.kill(pair.second.name)
     pair.settle(pair.first.name)
     with pytest.raises(error, match="planted"):
-        pair.talk.run(5)
+        pair.net.run(5)
     assert results == [None if is_timeout else True]
     assert malformed(pair.first) == 0

@@ -12,11 +12,13 @@ from coterie.gossip.probing.port_unreachable import PortUnreachableMatcher
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Message, Nack
-from tests.gossip.components import NullHooks, shared, table_of
+from tests.gossip.components import NullHooks, new_membership, peer_context
 from tests.gossip.conversation import SECOND, WALL, accused, claim, identity, where
 
 TIMING = Timing.lan()
 ORIGIN = Recipient(Address("10.5.5.5", 5))
+"""The member that asks the prober to relay a probe."""
+
 NAMES = ("a", "b", "c", "d", "e", "f", "g")
 
 
@@ -32,18 +34,20 @@ class ProberHarness:
         self.timing = timing
         self.timers = Timers()
         self.probes: list[tuple[int, str]] = []
+        """The sequence number and the target of each probe."""
         self.requests: list[tuple[Address, Message]] = []
-        self.told: list[tuple[Address, Claim]] = []
+        self.sent_claims: list[tuple[Address, Claim]] = []
         me = claim("me")
         hooks = NullHooks()
-        self.membership = table_of(me, identity("me"), timing, self.timers, hooks)
+        self.membership = new_membership(me, identity("me"), timing, self.timers, hooks)
         outbox: Any = self
+        context = peer_context(self.membership, timing, self.timers, outbox)
         self.prober = Prober(
-            shared(self.membership, timing, self.timers, outbox), PortUnreachableMatcher(Counter()),
+            context, PortUnreachableMatcher(Counter()),
             data_hash=lambda: b"", on_rtt_sample=lambda _, __: None,
             send_to_other_address=lambda _: None,
         )  # fmt: skip
-        self.prober.send_probe = self._probe  # type: ignore[method-assign]
+        self.prober.send_probe = self._record_probe  # type: ignore[method-assign]
         hooks.on_name_contested = self.prober.challenge  # type: ignore[method-assign]
         hooks.on_suspicion_started = self.prober.on_suspicion  # type: ignore[method-assign]
         self.now = 0
@@ -51,7 +55,7 @@ class ProberHarness:
             self.membership.apply(claim(name, address=where(name)), -60 * SECOND)
         self.prober.start(0)
 
-    def _probe(self, sequence: int, target: Claim, *_: bytes) -> None:
+    def _record_probe(self, sequence: int, target: Claim, *_: bytes) -> None:
         self.probes.append((sequence, target.name))
 
     def send_message(self, to: Destination, message: Message) -> None:
@@ -61,38 +65,39 @@ class ProberHarness:
         """Do nothing, because this harness has no sessions."""
 
     def send_claim(self, to: Destination, about: Claim) -> None:
-        self.told.append((_recipient_key(to), about))
+        self.sent_claims.append((_recipient_key(to), about))
 
     def send_about(self, to: Destination, about: Claim, message: Message) -> None:
         self.send_claim(to, about)
         self.send_message(to, message)
 
-    def wait(self, until: int) -> None:
+    def run_until(self, until: int) -> None:
         """Advance to `until`, firing each timer on time."""
         while (at := self.timers.next) is not None and at <= until:
-            self.oversleep(at)
+            self.jump_to(at)
         self.now = until
 
-    def oversleep(self, until: int) -> None:
+    def jump_to(self, until: int) -> None:
         """Jump to `until`, and fire all due timers then."""
         self.now = until
         for action in self.timers.due(until):
             action(until)
 
-    def to_first_probe(self) -> int:
+    def run_to_first_probe(self) -> int:
         """Advance until the first probe is sent, and return its sequence number."""
         while not self.probes:
-            self.wait(self.now + SECOND // 100)
+            self.run_until(self.now + SECOND // 100)
         return self.probes[-1][0]
 
-    def answer(self, sequence: int, sender: str, epoch: int = WALL) -> tuple[Address, int] | None:
+    def ack(self, sequence: int, sender: str, epoch: int = WALL) -> tuple[Recipient, int] | None:
+        """Deliver an ack. For a relayed probe, return the requester and its sequence number."""
         return self.prober.on_ack(sequence, sender, epoch, self.now)
 
-    def to_indirect(self) -> tuple[str, list[str]]:
+    def run_to_indirect_probes(self) -> tuple[str, list[str]]:
         """Let the first probe time out, and return the names of its target and of the relays."""
-        self.to_first_probe()
+        self.run_to_first_probe()
         target = self.probes[0][1]
-        self.wait(self.now + self.timing.probe_timeout)
+        self.run_until(self.now + self.timing.probe_timeout)
         by_address = {where(name): name for name in NAMES}
         return target, [by_address[to] for to, _ in self.requests]
 
@@ -102,14 +107,15 @@ class ProberHarness:
         sequence = number or self.probes[0][0]
         self.prober.on_nack(Nack(sequence, int(refused), proof), witness, self.now)
 
-    def refuse(self, sequence: int) -> None:
+    def port_unreachable(self, sequence: int) -> None:
         """Deliver an ICMP port unreachable error for the probe `sequence`."""
         self.prober.on_port_unreachable(sequence, self.now)
 
     def states(self) -> set[State]:
-        return {c.state for c in self.membership.claims() if c.name != "me"}
+        """Return the states in which the other members are."""
+        return {known.state for known in self.membership.claims() if known.name != "me"}
 
     def suspicion(self, name: str) -> Suspicion:
-        found = self.membership.suspicions.get(name)
-        assert found is not None
-        return found
+        suspicion = self.membership.suspicions.get(name)
+        assert suspicion is not None, f"{name} is not suspected"
+        return suspicion

@@ -20,13 +20,13 @@ ME = claim(
 """The local member. Its replica ID starts with 0, so it raises its epoch in steps of 1."""
 
 LAN = Timing.lan()
-CROWD = ("sue", "ann", "joe", "kim")
+ACCUSERS = ("sue", "ann", "joe", "kim")
 """Established members that can act as accusers."""
 
-LONG = LAN.suspicion_timeout(6, 1)
+MAX_SUSPICION_NS = LAN.suspicion_timeout(6, 1)
 """Bob's suspicion timeout with a single accuser."""
 
-SHORT = LAN.suspicion_timeout(6, 4)
+MIN_SUSPICION_NS = LAN.suspicion_timeout(6, 4)
 """Bob's suspicion timeout when the suspicion is fully confirmed."""
 
 
@@ -34,29 +34,33 @@ class Table(Membership):
     """A member table that records its events, and whose timers the test fires."""
 
     def __init__(
-        self, me: Claim = ME, timing: Timing | None = None, known: tuple[str, ...] = CROWD
+        self, me: Claim = ME, timing: Timing | None = None, known: tuple[str, ...] = ACCUSERS
     ) -> None:
-        self.told: list[tuple[str, str]] = []
-        self.clock = Timers()
-        self.ear = NullHooks()
-        self.ear.on_member_event = self._record_event  # type: ignore[method-assign]
-        self.ear.extensions_after_failure = lambda _: me.extensions
+        self._recorded_events: list[tuple[str, str]] = []
+        self.timers = Timers()
+        self.hooks = NullHooks()
+        self.hooks.on_member_event = self._record_event  # type: ignore[method-assign]
+        self.hooks.extensions_after_failure = lambda _: me.extensions
         vivaldi = Vivaldi(Random(1))
-        super().__init__(me, identity("me"), timing or LAN, self.clock, self.ear, set(), vivaldi)
+        super().__init__(me, identity("me"), timing or LAN, self.timers, self.hooks, set(), vivaldi)
         # Add these members in the past, because accusations from new members are ignored.
-        self.hear(*(claim(name, epoch=1) for name in known), now=-60 * SECOND, second_hand=True)
-        self.told.clear()
+        self.receive(*(claim(name, epoch=1) for name in known), now=-60 * SECOND, second_hand=True)
+        self._recorded_events.clear()
 
     def _record_event(self, event: MemberEvent) -> None:
-        self.told.append((type(event).__name__.removeprefix("Member"), event.member.name))
+        self._recorded_events.append(
+            (type(event).__name__.removeprefix("Member"), event.member.name)
+        )
 
-    def hear(self, *claims: Claim, now: int = 0, second_hand: bool = False) -> None:
-        for one in claims:
-            self.apply(one, now, second_hand=second_hand)
+    def receive(self, *claims: Claim, now: int = 0, second_hand: bool = False) -> None:
+        """Apply each of `claims`, and check the invariants after each."""
+        for received in claims:
+            self.apply(received, now, second_hand=second_hand)
             self.check()
 
-    def wait(self, now: int) -> None:
-        for action in self.clock.due(now):
+    def fire_timers(self, now: int) -> None:
+        """Fire the timers that are due by `now`."""
+        for action in self.timers.due(now):
             action(now)
         self.check()
 
@@ -65,18 +69,21 @@ class Table(Membership):
         return None if known is None else known.state
 
     def events(self) -> list[tuple[str, str]]:
-        told, self.told = self.told, []
-        return told
+        """Return and clear the recorded events, as pairs such as `("Joined", "bob")`."""
+        events, self._recorded_events = self._recorded_events, []
+        return events
 
-    def news(self) -> list[bytes]:
+    def take_rumors(self) -> list[bytes]:
+        """Return and clear the encoded claims that wait to be gossiped."""
         return self.rumors.take(10_000, 1)
 
 
 def bob(state: State = ALIVE, incarnation: int = 0, epoch: int = 1, by: str = "sue") -> Claim:
+    """Return a claim about the member bob. `by` is the accuser, if `state` needs one."""
     return claim("bob", state=state, incarnation=incarnation, epoch=epoch, accuser=by)
 
 
-def my(**changes: Any) -> Claim:
+def own_claim(**changes: Any) -> Claim:
     """Return a claim about the local member with `changes` applied, signed with its key."""
     state = changes.pop("state", ALIVE)
     record = resigned(ME, "me", **changes, state=state if state is LEFT else ALIVE)
