@@ -49,6 +49,7 @@ def records(sim):
     return [node._peer().store.lanes.erased for node in sim.nodes if node.running]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("up", "down"), [(5, 0), (0, 7), (0, 0)])
 def test_only_unsent_changes_survive_the_erasure(up, down, restarts):
@@ -95,6 +96,7 @@ def test_erasure_with_all_owners_running_leaves_no_record():
     assert not any(records(sim))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_counter_is_exact_if_the_scan_takes_several_slices(restarts):
     sim = form_cluster()

@@ -167,6 +167,7 @@ def test_entry_written_under_trusted_but_wrong_clock_lives_for_its_ttl():
     assert [len(peer.map("m")) for peer in peers] == [0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong_for", [0.5, 1, 2, 3, 5])
 @pytest.mark.parametrize("error", [-7200, 7200])
 def test_entry_written_during_a_brief_clock_error_lives_for_its_ttl(error, wrong_for):
@@ -213,6 +214,7 @@ def test_newcomers_outvote_a_founder_whose_wrong_clock_is_trusted(error_s):
     assert abs(peers[1].store.clock.present() - peers[1].store.clock.wall()) < SECOND
 
 
+@pytest.mark.slow
 def test_minority_of_wrong_clocks_does_not_outvote_a_trusted_clock_in_a_partition():
     net = VirtualNetwork()
     peers = form_cluster(net, 0, 0, 0)
@@ -285,6 +287,7 @@ def test_forward_clock_step_hides_entries_and_drops_them_once_trusted():
     assert entry_counts([peer]) == [0]
 
 
+@pytest.mark.slow
 def test_wrong_clock_does_not_expire_name():
     net = VirtualNetwork()
     peers = form_cluster(net, 0, 0)

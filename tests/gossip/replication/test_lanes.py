@@ -44,6 +44,7 @@ def parts(node):
     return sum(store.schema.leaf_type(key) is PNCounter for key in store.entries)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lose_disk", [False, True])
 def test_rolling_restarts_add_no_parts(lose_disk):
     sim = form_cluster()
@@ -54,6 +55,7 @@ def test_rolling_restarts_add_no_parts(lose_disk):
     assert parts(sim["n0"]) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 4])
 def test_full_cluster_restarts_add_no_parts(nodes):
     sim = form_cluster(nodes)

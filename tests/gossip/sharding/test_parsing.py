@@ -280,6 +280,7 @@ def test_every_field_of_a_response_is_checked_before_the_callback_runs(case):
         assert response is valid or case == "survey" or state(peer) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REQUESTS)
 def test_mutated_request_is_either_handled_or_counted_without_effect(case):
     # A rejected request has no effect, so its cluster can serve the next example.
@@ -304,6 +305,7 @@ def test_mutated_request_is_either_handled_or_counted_without_effect(case):
     check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RESPONSES)
 @seed(1)
 @settings(EXAMPLES, max_examples=40)
