@@ -7,7 +7,7 @@ import pytest
 from coterie.gossip import Peer, QuorumView
 from coterie.gossip.lifecycle.auto_naming import numbered_name
 from coterie.gossip.wire.messages import Join
-from tests.gossip.conversation import SECOND, VirtualNetwork, frame, where
+from tests.gossip.conversation import SECOND, VirtualNetwork, where
 
 HOST = "web"
 
@@ -82,7 +82,7 @@ def test_eight_concurrent_members_get_distinct_names(through: str, seed: int) ->
 def test_restarted_member_reuses_its_name() -> None:
     """Each restart has a new key and address, like a process without a disk on a random port."""
     net = VirtualNetwork()
-    net.refuses = True
+    net.sends_icmp_errors = True
     unnamed(net, "n0")
     unnamed(net, "n1", "n0")
     assert wait_for_names(net) == ["web", "web-2"]
@@ -209,7 +209,7 @@ def test_request_for_a_previous_name_is_answered_with_the_new_name() -> None:
     for name, answers in (("web", 1), ("web-2", 0), ("db", 0)):
         net.run(1)
         old.take_received(Join)
-        net.deliver(second, old.sealed(frame(Join(old.claim, 1)), to=name), old.address)
+        net.deliver(second, old.join_request(to=name), old.address)
         net.run(0.01)
         assert [join.claim.name for join in old.take_received(Join)] == ["web-2"] * answers, name
 

@@ -15,7 +15,7 @@ from coterie.crdt.values import pack
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.replicas import ShardReplicas
-from coterie.gossip.sharding.requests import SHARD_RPC_KIND, RequestType, ShardRequests
+from coterie.gossip.sharding.requests import SHARD_RPC_KIND, RequestType
 from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
 from coterie.gossip.sharding.transfers import Move
@@ -43,12 +43,12 @@ class Pair(ShardedCluster):
     def __init__(self):
         super().__init__(2)
         assert self.put("n0", "k", 1) is None
-        self.talk.until(self.is_balanced, 20)
+        self.net.until(self.is_balanced, 20)
         self.first, self.second = (self[n] for n in self["n0"].shards.placement.order(0))
 
     def request(self, body):
         """Pass `body` to `first` as a request from `second`, and return the list of responses."""
-        responses, now = [], self.talk.now
+        responses, now = [], self.net.now
         caller = self.first._membership.get(self.second.name)
         handler = self.first._rpc.handlers[SHARD_RPC_KIND]
         handler(caller, body, now + SECOND, lambda body, _: responses.append(body), now)
@@ -58,7 +58,7 @@ class Pair(ShardedCluster):
         """Run the cluster, and check that a restart could load the replicas."""
         for peer in self.first, self.second:
             self.settle(peer.name)
-        self.talk.run(1.5)
+        self.net.run(1.5)
         for peer in self.first, self.second:
             shard = peer.shards.replicas.copies[0].shard
             empty_snapshot().load({key: shard.record(key) for key in shard.all_keys()})
@@ -85,19 +85,21 @@ LEAF, SUMMARY = foreign_shard().leaf(KEY), foreign_shard().summary()
 MISSING = foreign_shard().encode_missing(CausalContext())
 STAMP = WALL + 60 * SECOND
 PUT = [4, 0, KEY, pack(2), 0, STAMP, 2]
+"""The fields that start a write request."""
+
+PUT_OPTIONS = [0, "id", Operation.PUT, b"", STAMP, []]
+"""The remaining fields of an unconditional write request."""
 
 REQUESTS = {
     "compare contexts": [1, [0, 0], [b"", SUMMARY]],
     "fetch": [2, [0], [SUMMARY]],
     "push": [3, [[0, MISSING], [0, MISSING]]],
-    "put of 0.3.0": PUT,
+    "put without a TTL": [*PUT, *PUT_OPTIONS],
     "put": [4, 0, KEY, pack([2]), STAMP // 10**8, STAMP, 2, SECOND, "id", 0, b"", STAMP, []],
     "increment": [*PUT, 0, "id", 2, b"", STAMP, ["n0", "n1"]],
     "replicate": [5, 0, LEAF],
     "replicate atomic": [5, 0, LEAF, ["id", True, STAMP, 0], SECOND],
-    "read of 0.3.0": [6, [[0, KEY]], [[]]],
     "read": [6, [[0, KEY]], [[["foreign", 1]]], WALL],
-    "list of 0.3.0": [7, [[0, b""]], [[]]],
     "list": [7, [[0, b""]], [[]], WALL, [b""]],
     "compare hashes": [8, [0], [b"12345678"]],
 }
@@ -163,18 +165,16 @@ ENTRIES = [[KEY, pack([1])]]
 
 RESPONSES = {
     "stored": (write, RequestType.PUT, [1, "replica", 1, None]),
-    "stored by 0.3.0": (write, RequestType.PUT, [1, "replica", 1]),
+    "stored without a result": (write, RequestType.PUT, [1, "replica", 1]),
     "superseded": (write, RequestType.PUT, [2, STAMP, True]),
-    "superseded by 0.3.0": (write, RequestType.PUT, [2, STAMP]),
+    "superseded without a flag": (write, RequestType.PUT, [2, STAMP]),
     "store full": (write, RequestType.PUT, [3, "reason"]),
     "uncertain": (increment, RequestType.PUT, [4, STAMP]),
     "confirmation": (write, RequestType.REPLICATE, [STAMP]),
     "survey": (increment, RequestType.READ, RESULTS),
     "read": (read, RequestType.READ, RESULTS),
     "list": (list_entries, RequestType.LIST, [[ENTRIES, False]]),
-    "list by 0.3.0": (list_entries, RequestType.LIST, [ENTRIES]),
     "compare": (compare, RequestType.COMPARE_HASHES, [False, b"table", [[3, SUMMARY]]]),
-    "compare by 0.3.0": (compare, RequestType.COMPARE_CONTEXTS, [False, b"", [[3, SUMMARY]]]),
     "fetch": (fetch, RequestType.FETCH, [[0, MISSING], [0, MISSING]]),
     "push": (push, RequestType.PUSH, []),
     "compare snapshot": (compare_snapshot, RequestType.COMPARE_CONTEXTS, [True, b"", [[1, b""]]]),
@@ -198,9 +198,8 @@ def intercept(pair, case):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(peer._rpc, "call", call)
-        patch.setattr(ShardRequests, "is_old_release", lambda *_: "0.3.0" in case)
-        start(peer, other.name, pair.talk.now)
-    return peer, lambda body: dict(callbacks)[request_type](body, pair.talk.now)
+        start(peer, other.name, pair.net.now)
+    return peer, lambda body: dict(callbacks)[request_type](body, pair.net.now)
 
 
 EDGES = -(2**63), -1, 0, 1, 2, 3, 4, 5, 2**48 - 1, 2**48, MAX_TIMESTAMP, 2**63, 2**64 - 1
@@ -281,6 +280,7 @@ def test_every_field_of_a_response_is_checked_before_the_callback_runs(case):
         assert response is valid or case == "survey" or state(peer) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REQUESTS)
 def test_mutated_request_is_either_handled_or_counted_without_effect(case):
     # A rejected request has no effect, so its cluster can serve the next example.
@@ -305,6 +305,7 @@ def test_mutated_request_is_either_handled_or_counted_without_effect(case):
     check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RESPONSES)
 @seed(1)
 @settings(EXAMPLES, max_examples=40)
@@ -333,16 +334,27 @@ def test_mutated_response_is_either_handled_or_counted_without_effect(case, data
 )
 def test_write_that_a_replica_cannot_store_is_malformed(fields):
     pair = Pair()
-    pair.request(msgpack.packb([RequestType.PUT, 0, *fields, 2]))
+    pair.request(msgpack.packb([RequestType.PUT, 0, *fields, 2, *PUT_OPTIONS]))
     assert malformed(pair.first) == 1
     pair.check_replicas()
+
+
+@pytest.mark.parametrize(
+    "request_fields",
+    [PUT, [6, [[0, KEY]], [[]]], [7, [[0, b""]], [[]]]],
+    ids=["put", "read", "list"],
+)
+def test_short_request_of_release_0_3_is_malformed(request_fields):
+    pair = Pair()
+    assert pair.request(msgpack.packb(request_fields)) == []
+    assert malformed(pair.first) == 1
 
 
 @pytest.mark.parametrize("operation", [Operation.PUT, Operation.TOUCH])
 def test_write_to_an_entry_with_the_maximum_timestamp_fails(operation):
     pair, outcomes = Pair(), []
     pair.request(msgpack.packb([RequestType.REPLICATE, 0, foreign_shard(MAX_TIMESTAMP).leaf(KEY)]))
-    now = pair.talk.now
+    now = pair.net.now
     pair.first.sharded.put(
         0, KEY, 2, 0, now + SECOND, now, lambda got, _: outcomes.append(got), operation=operation
     )
@@ -352,7 +364,7 @@ def test_write_to_an_entry_with_the_maximum_timestamp_fails(operation):
 
 def test_atomic_write_cannot_exceed_the_maximum_timestamp():
     pair = Pair()
-    fields = [0, KEY, pack(1), 0, MAX_TIMESTAMP, 2, 0, "id", Operation.INCREMENT, b"", STAMP]
+    fields = [0, KEY, pack(1), 0, MAX_TIMESTAMP, 2, 0, "id", Operation.INCREMENT, b"", STAMP, []]
     responses = pair.request(msgpack.packb([RequestType.PUT, *fields]))
     pair.check_replicas()
     assert [*map(msgpack.unpackb, responses)] == [[2, MAX_TIMESTAMP, False]]
@@ -378,11 +390,11 @@ def test_error_in_a_response_callback_propagates(error, is_timeout):
         raise error("planted")
 
     pair, results = Pair(), []
-    pair.first.shard_snapshots.flush(pair.second.name, 0, fail, pair.talk.now)
+    pair.first.shard_snapshots.flush(pair.second.name, 0, fail, pair.net.now)
     if is_timeout:
-        pair.talk.kill(pair.second.name)
+        pair.net.kill(pair.second.name)
     pair.settle(pair.first.name)
     with pytest.raises(error, match="planted"):
-        pair.talk.run(5)
+        pair.net.run(5)
     assert results == [None if is_timeout else True]
     assert malformed(pair.first) == 0
