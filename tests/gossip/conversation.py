@@ -63,7 +63,7 @@ from coterie.gossip.wire.messages import (
     Ack,
     Admission,
     AdmissionRequest,
-    Chunk,
+    ReassembledFrame,
     Claims,
     DecodedDatagram,
     Delta,
@@ -272,6 +272,12 @@ class Puppet:
         sender = encode_sender(self.name, self.epoch)
         return self.encrypt(peer, encode_plain(sender, encode_fingerprint(0), frames))
 
+    def introduction(self, peer: Peer, *frames: bytes) -> bytes:
+        """Return the first datagram of a session that no join request of the puppet has opened."""
+        session = self._sessions.session_for(public_key(peer._membership.me.extensions))
+        self._introduced_as[session] = self.name, self.epoch
+        return self.datagram(peer, *frames)
+
     def encrypt(self, peer: Peer, plaintext: bytes) -> bytes:
         """Encrypt `plaintext` in the session with `peer`, which is opened first if necessary."""
         # `sends` takes no virtual time, so the puppet cannot wait for the key in the join response.
@@ -328,7 +334,7 @@ class Puppet:
         if segment.position:
             messages = [*chain(*receiver.reorder(segment, messages, self._net.now))]
         for message in messages:
-            is_chunked = isinstance(message, Chunk)
+            is_chunked = isinstance(message, ReassembledFrame)
             self._on_message(sender, decode_reassembled(message.data) if is_chunked else message)
         if self.acks_segments:
             self._respond(sender, receiver.take_ack())
