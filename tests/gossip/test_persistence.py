@@ -27,7 +27,9 @@ def entropy(count: int) -> bytes:
 
 
 def saved(records: Persistence, of: Store | None = None) -> dict[bytes, bytes | None]:
-    return dict(records.take(of or store()))
+    return dict(
+        record for effect in records.take_effects(of or store()) for record in effect.records
+    )
 
 
 def test_first_run_generates_and_saves_a_key_and_an_epoch() -> None:
@@ -164,7 +166,7 @@ def test_records_do_not_accumulate_without_a_disk() -> None:
     records.next_epoch(1, bytes)
     records.remember(bob())
     data.open("s", ORSet).add("x")
-    assert records.take(data) == ()
+    assert records.take_effects(data) == []
     assert data.take_records() == []
     assert records.pending == []
 

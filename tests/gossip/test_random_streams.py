@@ -24,10 +24,10 @@ def test_idle_components_do_not_run() -> None:
     worked: list[str] = []
 
     def instrument(peer: Peer) -> None:
-        peer._steps = tuple(
-            (name, lambda now, name=name, step=step: (worked.append(name), step(now)))
-            for name, step in peer._steps
-        )
+        peer._components._steps = {
+            name: lambda now, name=name, step=step: (worked.append(name), step(now))
+            for name, step in peer._components._steps.items()
+        }
 
     instrument(peer)
     # Only probes and acks are exchanged.
@@ -35,4 +35,4 @@ def test_idle_components_do_not_run() -> None:
     assert worked == []
     net.kill(other.name)
     net.until(lambda: bool(net.member_events("MemberSuspected", other.name)), 10)
-    assert {"news", "quorum", "presence"} <= {*worked}
+    assert {"dissemination", "quorum", "presence"} <= {*worked}

@@ -20,7 +20,13 @@ from coterie.gossip.transport.send_queue import (
     Transfer,
 )
 from coterie.gossip.transport.sender import MAX_TIMEOUTS, MAX_TRANSMISSIONS, Sender
-from coterie.gossip.wire.messages import Chunk, Delta, SegmentAck, decode_reassembled, encode
+from coterie.gossip.wire.messages import (
+    Delta,
+    ReassembledFrame,
+    SegmentAck,
+    decode_reassembled,
+    encode,
+)
 
 CAPACITY = 1000
 
@@ -84,7 +90,8 @@ class Link:
             return
         for ready in self.receiver.reorder(header, rest, self.now) if header.position else [rest]:
             self.delivered += [
-                decode_reassembled(each.data) if isinstance(each, Chunk) else each for each in ready
+                decode_reassembled(each.data) if isinstance(each, ReassembledFrame) else each
+                for each in ready
             ]
         self.receiver.record(header.number)
         self._carry([self.receiver.take_ack()])
