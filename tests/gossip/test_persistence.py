@@ -142,7 +142,7 @@ def test_data_records_are_released_after_loading() -> None:
     restarted = Persistence({k: v for k, v in saved(records, first).items() if v is not None})
     restarted.load_into(store("another"))
     # Only Bob's address and claim records remain.
-    assert len(restarted._recovered) == 2
+    assert len(restarted.recovered) == 2
     assert list(restarted.known_names()) == ["bob"]
 
 
