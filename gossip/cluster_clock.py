@@ -78,9 +78,9 @@ class ClockStep(NamedTuple):
 
     at: int
     """The uptime at the step."""
-    event: int
+    counter: int
     """The counter of this replica's first dot after the step."""
-    before: int
+    previous_offset: int
     """The offset of cluster time before the step."""
     slept: bool
     """Whether the uptime shows that the host was suspended."""
@@ -99,7 +99,7 @@ class ClusterClock:
         wall: Returns the wall-clock time.
         uptime: Reads a clock that cannot be set and that keeps running during suspend. Without it,
             only the readings of other members reveal a step of the wall clock.
-        next_event: Returns the counter of this replica's next dot.
+        next_counter: Returns the counter of this replica's next dot.
         expected: Returns the number of expected members, or None while it is unknown.
     """
 
@@ -107,13 +107,13 @@ class ClusterClock:
         self,
         wall: Callable[[], int],
         uptime: Callable[[], int] | None,
-        next_event: Callable[[], int],
+        next_counter: Callable[[], int],
         expected: Callable[[], int | None] = lambda: 1,
     ) -> None:
-        self._expected = expected
+        self._count_expected = expected
         self._wall = wall
         self._uptime = uptime or wall
-        self._next_event = next_event
+        self._next_counter = next_counter
         self._started_at = self._last_read_at = self._stable_since = self._uptime()
         self._own_offset = wall() - self._last_read_at
         """The offset of the local wall clock."""
@@ -121,18 +121,16 @@ class ClusterClock:
         """The offset of the remote clock being followed, or None if the local clock is used."""
         self._others: dict[str, Clock] = {}
         self._next_request_at: dict[str, int] = {}
-        self._agreed = False
-        """Whether at least `SUFFICIENT_CLOCKS` other clocks are known and all match the local
-        clock.
-        """
-        self._outvoted = False
+        self._is_agreed = False
+        """Whether at least `SUFFICIENT_CLOCKS` other clocks are known, and all match this one."""
+        self._is_outvoted = False
         """Whether a majority of the clocks agree with each other but not with the local clock."""
         self._confirmed_offset: int | None = None
         """The offset a majority of the clocks have reached."""
         self.changes: tuple[ClockStep, ...] = ()
         """The latest steps. Old steps still matter, because a later step may undo them."""
         self.step_count = 0
-        self._slept = False
+        self._is_suspend_suspected = False
         """Whether the local clock was trusted and confirmed when it stepped forward. Either it is
         wrong now, or the uptime missed some time because a virtual machine was suspended.
         """
@@ -148,34 +146,35 @@ class ClusterClock:
         self._last_read_at, self._own_offset = uptime, wall - uptime
         return wall if self._followed_offset is None else uptime + self._followed_offset
 
+    def refresh(self) -> None:
+        """Read the clocks, to update `uptime` and to detect any step."""
+        self()
+
     def _detect_step(self) -> tuple[int, int]:
         """Check for a wall-clock step or a suspend. Return the uptime and the wall-clock time."""
         before, wall, uptime = self._uptime(), self._wall(), self._uptime()
         # Retry if the process was descheduled between the readings, which would look like a step.
         while uptime - before > MIN_CLOCK_STEP_NS // 10:
             before, wall, uptime = self._uptime(), self._wall(), self._uptime()
-        own, offset, slept = (
-            self._own_offset,
-            wall - uptime,
-            uptime - self._last_read_at > SUSPEND_THRESHOLD_NS,
-        )
-        if slept or abs(offset - own) > MIN_CLOCK_STEP_NS:
-            self._confirm()
-            previous, confirmed = self._offset, self._confirmed_offset
-            was_confirmed = confirmed is not None and previous >= confirmed - MIN_CLOCK_STEP_NS
-            # A slow clock that steps up to the time it was following has only been corrected.
-            is_forward = offset > max(own, previous) + MIN_CLOCK_STEP_NS
-            self._slept = self.is_trusted and was_confirmed and is_forward
-            self._own_offset, self._last_read_at, self._stable_since, self._followed_offset = (
-                offset,
-                uptime,
-                uptime,
-                None,
-            )
-            self._others, self._next_request_at, self._agreed = {}, {}, False
-            self._outvoted = False
-            self._confirmed_offset = None if slept else self._confirmed_offset
-            self._record_step(previous, slept=slept, may_have_slept=slept or self._slept)
+        offset = wall - uptime
+        slept = uptime - self._last_read_at > SUSPEND_THRESHOLD_NS
+        if not slept and _is_close(offset, self._own_offset):
+            return uptime, wall
+        self._update_confirmed()
+        previous, confirmed = self._offset, self._confirmed_offset
+        was_confirmed = confirmed is not None and previous >= confirmed - MIN_CLOCK_STEP_NS
+        # A slow clock that steps up to the time it was following has only been corrected.
+        is_forward = offset > max(self._own_offset, previous) + MIN_CLOCK_STEP_NS
+        self._is_suspend_suspected = self.is_trusted and was_confirmed and is_forward
+        # Follow the local clock, and sample the other clocks again.
+        self._own_offset = offset
+        self._followed_offset = None
+        self._last_read_at = self._stable_since = uptime
+        self._others, self._next_request_at = {}, {}
+        self._is_agreed = self._is_outvoted = False
+        if slept:
+            self._confirmed_offset = None
+        self._record_step(previous, slept=slept, may_have_slept=slept or self._is_suspend_suspected)
         return uptime, wall
 
     @property
@@ -184,19 +183,13 @@ class ClusterClock:
         return self._own_offset if self._followed_offset is None else self._followed_offset
 
     def _record_step(
-        self, before: int, *, slept: bool = False, may_have_slept: bool = False
+        self, previous_offset: int, *, slept: bool = False, may_have_slept: bool = False
     ) -> None:
-        """Record a step if the host was suspended or the offset has moved away from `before`."""
-        if slept or abs(self._offset - before) > MIN_CLOCK_STEP_NS:
+        """Record a step if the host was suspended or the offset has changed significantly."""
+        if slept or not _is_close(self._offset, previous_offset):
             self.step_count += 1
-            step = ClockStep(
-                self._last_read_at,
-                self._next_event(),
-                before,
-                slept,
-                may_have_slept,
-                self.step_count,
-            )
+            at, counter = self._last_read_at, self._next_counter()
+            step = ClockStep(at, counter, previous_offset, slept, may_have_slept, self.step_count)
             self.changes = (*self.changes[-MAX_CLOCK_STEPS:], step)
 
     # Queries for entry expiry.
@@ -207,15 +200,16 @@ class ClusterClock:
         return self._is_trusted_by((self._own_clock, *self._others.values()))
 
     def _is_trusted_by(self, clocks: Iterable[Clock]) -> bool:
-        return any(
-            abs(clock.offset - self._offset) <= MIN_CLOCK_STEP_NS
-            and self._last_read_at - clock.stable_since >= TRUSTED_AFTER_NS
-            for clock in clocks
-        )
+        agreeing = (clock for clock in clocks if _is_close(clock.offset, self._offset))
+        return any(map(self._has_been_stable, agreeing))
+
+    def _has_been_stable(self, clock: Clock) -> bool:
+        return self._last_read_at - clock.stable_since >= TRUSTED_AFTER_NS
 
     @property
     def _own_clock(self) -> Clock:
-        return Clock(self._own_offset, self._last_read_at if self._outvoted else self._stable_since)
+        stable_since = self._last_read_at if self._is_outvoted else self._stable_since
+        return Clock(self._own_offset, stable_since)
 
     @property
     def uptime(self) -> int:
@@ -230,10 +224,9 @@ class ClusterClock:
         now, offset = self(), self._offset
         if not self.changes or self._is_trusted_by(self._others.values()):
             return now
-        recent = [
-            each.before for each in self.changes if self._last_read_at - each.at < TRUSTED_AFTER_NS
-        ]
-        return now - max(0, offset - min(recent, default=offset))
+        recent = [step for step in self.changes if self._last_read_at - step.at < TRUSTED_AFTER_NS]
+        lowest = min((step.previous_offset for step in recent), default=offset)
+        return now - max(0, offset - lowest)
 
     def confirmed(self) -> int:
         """Return a lower bound on the true time, provided that most members' clocks are correct.
@@ -242,7 +235,7 @@ class ClusterClock:
         with the uptime, even during a partition.
         """
         certain = self.certain()
-        self._confirm()
+        self._update_confirmed()
         if self._confirmed_offset is None:
             return 0
         is_same = self._confirmed_offset >= self._offset - MIN_CLOCK_STEP_NS
@@ -250,44 +243,43 @@ class ClusterClock:
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether most expected members agree with cluster time, or all of them have been
-        sampled.
-        """
-        expected = self._expected()
+        """Whether most expected members agree with cluster time, or all have been sampled."""
+        expected = self._count_expected()
         if expected is None:
             return False
-        clocks = [self._own_offset, *(clock.offset for clock in self._others.values())]
-        agreeing = sum(abs(offset - self._offset) <= MIN_CLOCK_STEP_NS for offset in clocks)
-        return 2 * agreeing > expected or len(clocks) >= expected
+        offsets = self._offsets()
+        agreeing = [offset for offset in offsets if _is_close(offset, self._offset)]
+        return 2 * len(agreeing) > expected or len(offsets) >= expected
 
-    def _confirm(self) -> None:
+    def _offsets(self) -> list[int]:
+        return [self._own_offset, *(clock.offset for clock in self._others.values())]
+
+    def _update_confirmed(self) -> None:
         """Update the time a majority of the clocks have reached, if enough are known."""
-        expected = self._expected()
+        expected = self._count_expected()
         if expected is None:
             return
-        clocks = sorted(
-            [self._own_offset, *(c.offset for c in self._others.values())], reverse=True
-        )
+        latest_first = sorted(self._offsets(), reverse=True)
         majority = expected // 2 + 1
-        if majority <= len(clocks):
-            self._confirmed_offset = clocks[majority - 1]
+        if majority <= len(latest_first):
+            self._confirmed_offset = latest_first[majority - 1]
 
-    def may_have_slept_since(self, event: int) -> bool:
-        """Return whether the host may have slept after this replica wrote the dot `event`."""
-        return any(each.may_have_slept and event < each.event for each in self.changes)
+    def may_have_slept_since(self, counter: int) -> bool:
+        """Return whether the host may have slept since the local dot with this `counter`."""
+        return any(step.may_have_slept for step in self.steps_since(counter))
 
-    def steps_since(self, event: int) -> list[ClockStep]:
-        """Return the steps since this replica wrote the dot with the counter `event`."""
-        return [each for each in self.changes if event < each.event]
+    def steps_since(self, counter: int) -> list[ClockStep]:
+        """Return the steps since the local dot with this `counter`."""
+        return [step for step in self.changes if counter < step.counter]
 
     def net_step(self, steps: Sequence[ClockStep]) -> int:
         """Return how far `steps`, which must be the most recent steps, have moved the time."""
-        offset = self._offset - steps[0].before if steps else 0
-        if offset < 0 and any(each.slept for each in steps):
+        offset = self._offset - steps[0].previous_offset if steps else 0
+        if offset < 0 and any(step.slept for step in steps):
             # The uptime itself may have jumped during the suspend.
             return 0
-        slept = self._slept and self._followed_offset is None and offset > 0
-        return 0 if slept or abs(offset) <= MIN_CLOCK_STEP_NS else offset
+        is_suspend = self._is_suspend_suspected and self._followed_offset is None and offset > 0
+        return 0 if is_suspend or abs(offset) <= MIN_CLOCK_STEP_NS else offset
 
     def correction(self, steps: Sequence[ClockStep]) -> int | None:
         """Return how far to move an expiry time that was set before `steps`, in nanoseconds.
@@ -298,106 +290,93 @@ class ClusterClock:
         new, possibly wrong time.
         """
         offset = self.net_step(steps)
-        is_risky = offset < 0 or (offset > 0 and any(each.slept for each in steps))
+        is_risky = offset < 0 or (offset > 0 and any(step.slept for step in steps))
         return None if is_risky and not self.is_confirmed else offset
 
     # Exchanging readings with other members.
 
     def request_reading(self, name: str) -> Reading | None:
         """Return a request to piggyback on a probe of `name`, or None if no reading is needed."""
-        is_redundant = (
-            self._agreed
-            and name not in self._others
-            and 2 * (len(self._others) + 1) > (self._expected() or 0)
-        )
+        is_redundant = self._is_agreed and name not in self._others and self._knows_majority()
         if is_redundant or self._last_read_at < self._next_request_at.get(name, 0):
             return None
-        self()
-        now = self._last_read_at
-        return Reading(
-            now - self._started_at + 1,
-            0,
-            now + self._own_offset,
-            now - self._own_clock.stable_since,
-        )
+        self.refresh()
+        return self._reading(request_id=self._last_read_at - self._started_at + 1)
+
+    def _knows_majority(self) -> bool:
+        return 2 * (len(self._others) + 1) > (self._count_expected() or 0)
 
     def respond(self, request_id: int) -> Reading:
         """Return the response to the request with the ID `request_id`."""
-        self()
-        return Reading(
-            0,
-            request_id,
-            self._last_read_at + self._own_offset,
-            self._last_read_at - self._own_clock.stable_since,
-        )
+        self.refresh()
+        return self._reading(response_to=request_id)
+
+    def _reading(self, *, request_id: int = 0, response_to: int = 0) -> Reading:
+        now, clock = self._last_read_at, self._own_clock
+        return Reading(request_id, response_to, now + clock.offset, now - clock.stable_since)
 
     def on_reading(self, name: str, reading: Reading) -> None:
         """Process a clock request or response from the running member `name`."""
-        self()
+        self.refresh()
         now, known = self._last_read_at, self._others.get(name)
         # A request ID encodes the time at which the request was sent.
         rtt = now - self._started_at + 1 - reading.response_to
+        stable_since = now - reading.stable_for
         if reading.request_id:
-            if (
-                known is not None
-                and now - reading.stable_for > known.stable_since + MIN_CLOCK_STEP_NS
-            ):
+            if known is not None and stable_since > known.stable_since + MIN_CLOCK_STEP_NS:
                 # The member's clock has stepped since its last response, so sample it again.
                 self._next_request_at.pop(name, None)
         # Ignore slow responses, which were delayed or replayed.
         elif reading.response_to and 0 <= rtt <= MAX_READING_RTT_NS:
             offset = reading.wall - (now - rtt // 2)
-            self._others[name] = Clock(offset, now - reading.stable_for)
+            self._others[name] = Clock(offset, stable_since)
             self._next_request_at[name] = now + READING_INTERVAL_NS
             self._select_clock()
-            self._confirm()
-            if (
-                known is not None
-                and now - reading.stable_for < known.stable_since - MIN_CLOCK_STEP_NS
-            ):
+            self._update_confirmed()
+            if known is not None and stable_since < known.stable_since - MIN_CLOCK_STEP_NS:
                 # The host was paused, and both local clocks with it. Earlier writes therefore have
                 # the correct expiry time and need no correction.
-                self.changes = tuple(each._replace(before=self._offset) for each in self.changes)
+                self.changes = tuple(
+                    step._replace(previous_offset=self._offset) for step in self.changes
+                )
 
     def forget(self, name: str) -> None:
         """Discard the clock of the member `name`, which is no longer running."""
         self._next_request_at.pop(name, None)
-        self._confirm()
+        self._update_confirmed()
         # A minority keeps its current time, because the remaining clocks may be the wrong ones.
         if self._others.pop(name, None) is not None:
-            self._agreed &= len(self._others) >= SUFFICIENT_CLOCKS
-            if 2 * (len(self._others) + 1) > (self._expected() or 0):
+            self._is_agreed &= len(self._others) >= SUFFICIENT_CLOCKS
+            if self._knows_majority():
                 self._select_clock()
 
     def _select_clock(self) -> None:
         """Follow the median of the trusted clocks, or of all clocks if none is trusted."""
-        before, own = self._offset, self._own_offset
-        differ = any(abs(clock.offset - own) > MIN_CLOCK_STEP_NS for clock in self._others.values())
-        self._agreed = len(self._others) >= SUFFICIENT_CLOCKS and not differ
+        previous_offset = self._offset
         others = sorted(clock.offset for clock in self._others.values())
-        median = others[len(others) // 2] if others else own
-        against = sum(
-            abs(offset - median) <= MIN_CLOCK_STEP_NS < abs(offset - own) for offset in others
-        )
+        differing = [offset for offset in others if not _is_close(offset, self._own_offset)]
+        self._is_agreed = len(others) >= SUFFICIENT_CLOCKS and not differing
+        opposing = [offset for offset in differing if _is_close(offset, others[len(others) // 2])]
         # The clocks of a minority may all be wrong, even if no other clock is reachable.
-        voters = max(len(others) + 1, self._expected() or 0)
-        if 2 * against > voters:
-            self._outvoted = True
-        elif self._outvoted and others and not differ:
-            self._outvoted, self._stable_since = False, self._last_read_at
-        if self._followed_offset is not None or differ:
+        voters = max(len(others) + 1, self._count_expected() or 0)
+        if 2 * len(opposing) > voters:
+            self._is_outvoted = True
+        elif self._is_outvoted and others and not differing:
+            self._is_outvoted = False
+            self._stable_since = self._last_read_at
+        if self._followed_offset is not None or differing:
             clocks = _without_outliers([self._own_clock, *self._others.values()], voters)
-            trusted = [
-                clock
-                for clock in clocks
-                if self._last_read_at - clock.stable_since >= TRUSTED_AFTER_NS
-            ]
-            clocks = sorted(trusted or clocks)
+            clocks = sorted([*filter(self._has_been_stable, clocks)] or clocks)
+            # Of two middle clocks, prefer the clock that has been stable for clearly longer.
             low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
-            middle = high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
-            is_ours = abs(middle.offset - own) <= MIN_CLOCK_STEP_NS
-            self._followed_offset = None if is_ours else middle.offset
-            self._record_step(before)
+            median = high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
+            is_own = _is_close(median.offset, self._own_offset)
+            self._followed_offset = None if is_own else median.offset
+            self._record_step(previous_offset)
+
+
+def _is_close(offset: int, other: int) -> bool:
+    return abs(offset - other) <= MIN_CLOCK_STEP_NS
 
 
 def _without_outliers(clocks: list[Clock], voters: int) -> list[Clock]:
@@ -407,5 +386,5 @@ def _without_outliers(clocks: list[Clock], voters: int) -> list[Clock]:
     can show a clock as trusted that has been outvoted since.
     """
     median = sorted(clocks)[len(clocks) // 2].offset
-    agreeing = [clock for clock in clocks if abs(clock.offset - median) <= MIN_CLOCK_STEP_NS]
+    agreeing = [clock for clock in clocks if _is_close(clock.offset, median)]
     return agreeing if 2 * len(agreeing) > voters else clocks

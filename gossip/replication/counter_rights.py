@@ -49,25 +49,25 @@ class CounterRights:
         self._work = shared.work
         self._horizon = shared.timing.horizon
         self._store = store
-        self._map = maps.open("heirs", self._on_heir)
+        self._map = maps.open("heirs", self._on_entry_changed)
         self._heirs: dict[str, str] = {}
         """The heir that each replica named when it left."""
         self._unread: dict[str, None] = {}
         """Map entries that have changed, or whose writers are ahead of this member."""
         self._adopted: dict[str, bytes] = {}
-        """Earlier replicas of this data directory, and replicas of members that were forced to
-        leave. The latter map to the key of their member.
+        """The replicas whose heir is this process without a record. The replica of a member that
+        was forced to leave maps to that member's key, and an earlier local replica maps to b"".
         """
         self._inherited: set[str] = set()
-        """All replicas that this process is heir to."""
+        """The other replicas whose chain of heirs ends at this process."""
         self._scan: Iterator[BoundedCounter | None] | None = None
-        self._takes_unlisted = False
+        """The values that the running scan has not visited. None stands for any other type."""
+        self._is_taking_unlisted = False
+        """Whether the running scan also takes the rights of replicas without a listed member."""
         self.has_handed_off = False
         """Whether this member is leaving, and takes no more rights."""
         self._recipient = ""
-        """The replica that receives all of this member's rights. It may be unlisted, and may never
-        have written.
-        """
+        """The replica that got this member's rights. It may be unlisted and have no writes."""
 
     @property
     def is_busy(self) -> bool:
@@ -78,24 +78,24 @@ class CounterRights:
 
     def has_counters(self) -> bool:
         """Return True if a bounded counter exists, or if there are too many values to check."""
-        counters = self._store.every(BoundedCounter)
-        return any(each is not None for each in islice(counters, MAX_BLOCKING_SCAN_VALUES)) or any(
-            True for _ in counters
-        )
+        for index, counter in enumerate(self._store.every(BoundedCounter)):
+            if index >= MAX_BLOCKING_SCAN_VALUES or counter is not None:
+                return True
+        return False
 
     def hand_off_to_any(self) -> None:
         """Transfer all rights to another member without its consent, and stop inheriting."""
         self.hand_off(None, self._membership.others(), ())
 
     def hand_off(
-        self, successor: Claim | None, others: Sequence[Claim], former: Sequence[str]
+        self, successor: Claim | None, others: Sequence[Claim], previous_replicas: Sequence[str]
     ) -> bool:
         """Transfer all rights to `successor`, or else to one of `others`, and stop inheriting.
 
         Args:
             successor: The member that has agreed to inherit, if any.
             others: The members that can receive the rights otherwise.
-            former: The earlier replicas of this member, which it adopts only once it is ready.
+            previous_replicas: This member's earlier replicas, which it adopts only once ready.
 
         Returns:
             Whether the successor is now the heir of this replica.
@@ -103,20 +103,22 @@ class CounterRights:
         recipient = successor or min(others, key=lambda other: other.name, default=None)
         if recipient is not None:
             self._transfer_all(recipient)
-        self.has_handed_off, self._scan, self._store.changed_rights = True, None, None
+        self.has_handed_off = True
+        self._scan = self._store.changed_rights = None
         if successor is None or not self.has_counters():
             return False
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
         # The earlier replicas of this directory get a record too, in case it is not used again.
-        adopted = dict.fromkeys(former, b"") | self._adopted
-        earlier = [r for r, key in adopted.items() if not key and r not in self._heirs]
+        adopted = dict.fromkeys(previous_replicas, b"") | self._adopted
+        earlier = [name for name, key in adopted.items() if not key and name not in self._heirs]
         for replica in (self._store.replica, *earlier):
             self._map.keep(replica, replica_name(successor.extensions), ttl)
         return True
 
     def give_back(self, original: Claim) -> None:
         """Return all rights to `original`, the member whose data directory this process cloned."""
-        self._adopted, self._takes_unlisted = {}, False
+        self._adopted = {}
+        self._is_taking_unlisted = False
         self._update_inherited()
         self._transfer_all(original)
 
@@ -124,7 +126,7 @@ class CounterRights:
         if not recipient.extensions or self._store.frozen:
             return
         self._recipient = replica_name(recipient.extensions)
-        counters = (each for each in self._store.every(BoundedCounter) if each is not None)
+        counters = (value for value in self._store.every(BoundedCounter) if value is not None)
         with self._store.unlimited():
             for counter in islice(counters, MAX_BLOCKING_SCAN_VALUES):
                 self._inherit(counter)
@@ -140,25 +142,26 @@ class CounterRights:
         self._adopted |= dict.fromkeys(replicas, b"")
         self._update_inherited()
 
-    def take_from(self, gone: Claim) -> None:
+    def take_from(self, removed: Claim) -> None:
         """Become the heir of a member that an operator has forced to leave."""
-        if gone.extensions:
-            self._adopted[replica_name(gone.extensions)] = gone.key
+        if removed.extensions:
+            self._adopted[replica_name(removed.extensions)] = removed.key
             self._update_inherited()
 
     def member_changed(self, name: str) -> None:
         """Stop being the heir of a member that was forced to leave, if it runs again."""
         claim = self._membership.get(name)
         if claim is not None and claim.state.running and claim.key in self._adopted.values():
-            self._adopted = {r: key for r, key in self._adopted.items() if key != claim.key}
+            adopted = self._adopted.items()
+            self._adopted = {replica: key for replica, key in adopted if key != claim.key}
             self._update_inherited()
 
     def take_unlisted(self) -> None:
         """Take the rights of all replicas that belong to no listed member."""
-        self._takes_unlisted = True
+        self._is_taking_unlisted = True
         self._begin_scan()
 
-    def _on_heir(self, replica: str | bytes) -> None:
+    def _on_entry_changed(self, replica: str | bytes) -> None:
         if isinstance(replica, str):
             self._unread[replica] = None
             self._work.add("rights")
@@ -169,12 +172,15 @@ class CounterRights:
         for replica, heir in self._heirs.items():
             predecessors.setdefault(heir, []).append(replica)
         own = (self._store.replica, *self._adopted)
-        pending, inherited = [replica for replica in own if replica not in self._heirs], set[str]()
+        pending = [replica for replica in own if replica not in self._heirs]
+        inherited: set[str] = set()
         while pending:
-            inherited.add(replica := pending.pop())
+            replica = pending.pop()
+            inherited.add(replica)
             pending += predecessors.pop(replica, ())
         inherited.discard(self._store.replica)
-        has_grown, self._inherited = not inherited <= self._inherited, inherited
+        has_grown = not inherited.issubset(self._inherited)
+        self._inherited = inherited
         if not inherited:
             self._store.changed_rights = None
         elif has_grown:
@@ -219,40 +225,39 @@ class CounterRights:
             is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
             while store.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:
                 prefix, _ = store.changed_rights.popitem()
-                counters.append(
-                    BoundedCounter.over(store, prefix, (BoundedCounter.KIND, len(prefix)))
-                )
+                kind = BoundedCounter.KIND, len(prefix)
+                counters.append(BoundedCounter.over(store, prefix, kind))
             with store.unlimited():
                 for counter in counters:
                     if counter is not None:
                         self._inherit(counter)
             if is_scanned:
-                self._scan, self._takes_unlisted = None, False
+                self._scan = None
+                self._is_taking_unlisted = False
         if self.is_busy:
             self._timers.set("scan", now + SCAN_INTERVAL_NS, self._scan_slice)
 
     def _inherit(self, counter: BoundedCounter) -> None:
-        exited = self._unlisted_in(counter) if self._takes_unlisted else ()
+        exited = self._unlisted_in(counter) if self._is_taking_unlisted else ()
         for replica in (*sorted(self._inherited), *exited):
             counter.inherit(replica)
 
     # Queries.
 
     def has_orphaned_rights(self) -> bool:
-        """Return True if an unlisted replica has rights, or if there are too many values to
-        check.
-        """
-        counters = self._store.every(BoundedCounter)
-        for counter in islice(counters, MAX_BLOCKING_SCAN_VALUES):
+        """Return True if an unlisted replica has rights, or there are too many values to check."""
+        for index, counter in enumerate(self._store.every(BoundedCounter)):
+            if index >= MAX_BLOCKING_SCAN_VALUES:
+                return True
             if counter is not None and any(map(counter.rights_of, self._unlisted_in(counter))):
                 return True
-        return any(True for _ in counters)
+        return False
 
     def replica_of(self, name: str) -> str:
         """Return the replica of the member `name`, or raise `CrdtError` if no such member runs."""
-        me, other = self._membership.me, self._membership.get(name)
-        if name == me.name:
+        if name == self._membership.me.name:
             return self._store.replica
+        other = self._membership.get(name)
         if other is not None and other.state.running and other.extensions:
             return replica_name(other.extensions)
         if name == self._recipient or name in self._listed() or self._store.context.last(name):
@@ -260,14 +265,11 @@ class CounterRights:
             return name
         raise CrdtError(f"cannot transfer rights: no running member is named {name!r}")
 
-    def _listed(self) -> dict[str, None]:
+    def _listed(self) -> set[str]:
         """Return the replicas of the members that are listed and did not leave."""
         claims = (self._membership.me, *self._membership.claims())
-        return {
-            replica_name(c.extensions): None
-            for c in claims
-            if c.extensions and c.state is not State.LEFT
-        }
+        remaining = (claim for claim in claims if claim.state is not State.LEFT)
+        return {replica_name(claim.extensions) for claim in remaining if claim.extensions}
 
     def _unlisted_in(self, counter: BoundedCounter) -> list[str]:
         listed = self._listed()

@@ -59,18 +59,21 @@ class ErasedParts:
         """Check the next slice of keys, and remove the records in the `owned` lanes."""
         store = self._store
         if not self._writer.erased:
-            store.unchecked_keys, self._obsolete = None, []
+            store.unchecked_keys = None
+            self._obsolete = []
             return
         # A scan of all keys begins only once the previous scan is about to end.
         if store.unchecked_keys is None or (
             self._has_new_records and len(store.unchecked_keys) <= MAX_CHECKED_KEYS_PER_SLICE
         ):
-            store.unchecked_keys, self._has_new_records = dict.fromkeys(store.entries), False
+            store.unchecked_keys = dict.fromkeys(store.entries)
+            self._has_new_records = False
             self._obsolete = []
         # The most recently written keys are checked first. A part that was here before its record
         # arrived counts in full until the scan reaches it.
         for _ in range(min(len(store.unchecked_keys), MAX_CHECKED_KEYS_PER_SLICE)):
-            self._check(store.unchecked_keys.popitem()[0])
+            key, _ = store.unchecked_keys.popitem()
+            self._check(key)
         if store.unchecked_keys:
             self._timers.set("check", now + MILLISECOND, lambda _: self._work.add("lanes"))
         else:
@@ -93,7 +96,8 @@ class ErasedParts:
             return
         if not self._obsolete:
             self._obsolete = [part for lane in owned for part in self._writer.erased.get(lane, ())]
-            self._applied = self._store.context.copy() if self._obsolete else self._applied
+            if self._obsolete:
+                self._applied = self._store.context.copy()
         if self._obsolete and self._store.stable.covers(self._applied):
             self._store.remove([self._map.full(part) for part in self._obsolete])
             self._obsolete = []

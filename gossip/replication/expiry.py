@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.clock import MAX_TIMESTAMP
@@ -49,6 +50,20 @@ OVERDUE_GRACE_NS = 10 * SECOND
 """How long the writer of an overdue entry has to check its clock and correct the entry."""
 
 
+class ExpiryBounds(NamedTuple):
+    """The times up to which writes have certainly expired.
+
+    A process keeps its own writes consistent with its time, even if that time is wrong, so only the
+    writes of other processes need a majority of the clocks.
+    """
+
+    own: int
+    foreign: int
+
+
+NOTHING_EXPIRED = ExpiryBounds(0, 0)
+
+
 class EntryExpiry:
     """Hides and drops the expired entries of the local store."""
 
@@ -56,8 +71,7 @@ class EntryExpiry:
         self._timers = timers.scope(EntryExpiry)
         self._store = store
         self._clock = clock
-        self._changes = clock.changes
-        """The clock steps that have already been handled."""
+        self._handled_steps = clock.changes
         self._next_clock_check = 0
         self._scheduled_expiry: int | None = None
         """The expiry time for which the timer is set."""
@@ -70,13 +84,11 @@ class EntryExpiry:
         self._keys_to_correct: list[bytes] = []
         """Keys whose expiry times may need to be corrected."""
         self._slept_after = 0
-        """The last update of this process before its host may have slept. The uptime may have been
-        wrong since then.
-        """
+        """The counter of the last local update before the host may have slept."""
         self._grace_until = 0
         self._needs_confirmation = False
         """Whether some expiry has to be moved earlier once a majority confirms the time."""
-        self._announced = clock.changes
+        self._announced_steps = clock.changes
         self.on_clock_change: Callable[[int], None] = lambda _: None
 
     def reschedule(self, now: int) -> None:
@@ -84,27 +96,27 @@ class EntryExpiry:
         ends = self._store.ends
         if now >= self._next_clock_check:
             self._next_clock_check = now + CLOCK_CHECK_INTERVAL_NS
-            self._clock()
+            self._clock.refresh()
             if self._needs_confirmation and self._clock.is_confirmed:
                 self._timers.set("correct", now, self.correct_writes)
-                self._announced = ()
-            if self._clock.changes is not self._announced:
-                self._announced = self._clock.changes
+                self._announced_steps = ()
+            if self._clock.changes is not self._announced_steps:
+                self._announced_steps = self._clock.changes
                 self.on_clock_change(now)
         if ends.at or ends.hidden:
-            if self._clock.changes is not self._changes:
+            if self._clock.changes is not self._handled_steps:
                 self._on_clock_step(now)
             elif ends.at and ends.next != self._scheduled_expiry:
-                if (ends.next or 0) < min(
-                    self._clock() - OVERDUE_THRESHOLD_NS, self._scheduled_expiry or MAX_TIMESTAMP
-                ):
+                overdue_before = self._clock() - OVERDUE_THRESHOLD_NS
+                if (ends.next or 0) < min(overdue_before, self._scheduled_expiry or MAX_TIMESTAMP):
                     self._grace_until = now + OVERDUE_GRACE_NS
                 self._set_timer(now)
 
     def _on_clock_step(self, now: int) -> None:
         """Schedule an expiry pass and a correction after a clock step or a host sleep."""
-        handled, self._changes = self._changes[-1:], self._clock.changes
-        steps = [each for each in self._changes if not handled or each.number > handled[0].number]
+        last_handled = self._handled_steps[-1].number if self._handled_steps else 0
+        self._handled_steps = self._clock.changes
+        steps = [step for step in self._clock.changes if step.number > last_handled]
         if any(step.slept for step in steps):
             self._untrusted_writes = self._store.context.copy()
         if any(step.may_have_slept for step in steps):
@@ -116,60 +128,61 @@ class EntryExpiry:
         ends = self._store.ends
         expires_at = self._scheduled_expiry = ends.next
         delays = [0] if self._store.ended else []
-        delays += [expires_at - self._clock()] if expires_at is not None else []
-        delays += [self._kept[0][0] - now] if self._kept else []
+        if expires_at is not None:
+            delays.append(expires_at - self._clock())
+        if self._kept:
+            check_at, _ = self._kept[0]
+            delays.append(check_at - now)
         # Wait at least a millisecond, so that other work gets a turn.
         if delays:
             self._timers.set("expire", now + max(MILLISECOND, min(delays)), self._expire_slice)
 
     def _expire_slice(self, now: int) -> None:
-        self._clock()
+        self._clock.refresh()
         # After a host sleep, this timer may fire before `reschedule` has noticed the clock change.
-        if self._clock.changes is not self._changes:
+        if self._clock.changes is not self._handled_steps:
             self._on_clock_step(now)
             return
         store = self._store
         store.ends.hide(MAX_EXPIRED_KEYS_PER_SLICE)
         # Drop nothing until the writer of an entry has had time to correct its expiry.
-        bounds = (0, 0) if "correct" in self._timers else self._lower_bounds()
+        bounds = NOTHING_EXPIRED if "correct" in self._timers else self._bounds()
+        new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
         for _ in range(min(MAX_EXPIRED_KEYS_PER_SLICE, len(store.ended))):
             key, _ = store.ended.popitem()
-            self._drop(key, (0, 0) if now < self._grace_until else bounds, now, at_once=False)
+            self._drop(key, new_bounds, now, at_once=False)
         for _ in range(MAX_EXPIRED_KEYS_PER_SLICE):
             if not self._kept or self._kept[0][0] > now:
                 break
-            self._drop(self._kept.popleft()[1], bounds, now, at_once=True)
+            _, key = self._kept.popleft()
+            self._drop(key, bounds, now, at_once=True)
         self._set_timer(now)
 
     def has_expired(self, expires_at: int, write: Dot) -> bool:
         """Return whether the time `expires_at`, which was set by `write`, has certainly passed."""
-        own, foreign = self._lower_bounds()
-        return (
-            expires_at <= (own if self._is_own(write) else foreign)
-            and write not in self._untrusted_writes
-        )
+        bounds = self._bounds()
+        bound = bounds.own if self._is_own(write) else bounds.foreign
+        return expires_at <= bound and write not in self._untrusted_writes
 
     def _is_own(self, write: Dot) -> bool:
         """Return whether this process made `write`, and its uptime has been reliable since."""
-        if write[0] != self._store.replica or write[1] <= self._slept_after:
+        replica, counter = write
+        if replica != self._store.replica or counter <= self._slept_after:
             return False
         # `_slept_after` is updated only while the store has entries with a TTL.
-        return not self._clock.may_have_slept_since(write[1])
+        return not self._clock.may_have_slept_since(counter)
 
-    def _lower_bounds(self) -> tuple[int, int]:
-        """Return the times up to which the writes of this process, and other writes, have expired.
-
-        This process keeps its own writes consistent with its time, even if that time is wrong. The
-        writes in `_untrusted_writes` may expire later than either result says.
-        """
+    def _bounds(self) -> ExpiryBounds:
+        """Return the current bounds. They do not apply to the writes in `_untrusted_writes`."""
         if self._untrusted_writes and self._clock.is_trusted:
             self._untrusted_writes = CausalContext()
-        return self._clock.certain(), self._clock.confirmed()
+        return ExpiryBounds(self._clock.certain(), self._clock.confirmed())
 
-    def _drop(self, key: bytes, bounds: tuple[int, int], now: int, *, at_once: bool) -> None:
+    def _drop(self, key: bytes, bounds: ExpiryBounds, now: int, *, at_once: bool) -> None:
         store = self._store
-        is_own = all(self._is_own(write[1:3]) for write in store.entries.get(key, ()))
-        certain = bounds[0] if is_own else bounds[1]
+        writes = store.entries.get(key, ())
+        is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
+        certain = bounds.own if is_own else bounds.foreign
         if not store.drop_ended(
             key, at_once=at_once, certain=certain, doubted=self._untrusted_writes
         ):
@@ -182,19 +195,21 @@ class EntryExpiry:
         self._needs_confirmation = False
         if self._clock.changes:
             self._keys_to_correct = list({**self._store.ends.at, **self._store.ends.hidden})
-            self._correct(now)
+            self._correct_slice(now)
 
     def correction(self, write: Dot) -> int:
         """Return how far to move the expiry that `write` has set, in nanoseconds.
 
         The result is 0 while the correction waits for a majority to confirm the time.
         """
-        is_own = write[0] == self._store.replica
-        offset = self._clock.correction(self._clock.steps_since(write[1])) if is_own else 0
+        replica, counter = write
+        if replica != self._store.replica:
+            return 0
+        offset = self._clock.correction(self._clock.steps_since(counter))
         self._needs_confirmation |= offset is None
         return offset or 0
 
-    def _correct(self, now: int) -> None:
+    def _correct_slice(self, now: int) -> None:
         """Rewrite the next slice of entries so that they live for their intended TTL.
 
         Only the winning write of each key is rewritten. It keeps its timestamp, so a later write by
@@ -206,21 +221,18 @@ class EntryExpiry:
         if not store.in_batch:
             writes: list[tuple[bytes, Payload, int]] = []
             for key in self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]:
-                stamp, replica, counter, payload = (*store.entries.get(key, ()), NO_WRITE)[0]
+                if not (entry := store.entries.get(key)):
+                    continue
+                stamp, replica, counter, payload = entry[0]
                 offset = self.correction((replica, counter))
                 if offset and type(payload) in EXPIRING_TYPES:
                     expires_at = max(0, payload.end + offset // EXPIRY_UNIT_NS)
                     store.will_end(key, expires_at)
-                    writes.append(
-                        (key, Expiring.of(expires_at, payload.data[EXPIRY_BYTES:]), stamp)
-                    )
+                    corrected = Expiring.of(expires_at, payload.data[EXPIRY_BYTES:])
+                    writes.append((key, corrected, stamp))
             del self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]
             if writes:
                 with store.unlimited():
                     store.change(writes, ())
         if self._keys_to_correct:
-            self._timers.set("correct", now + MILLISECOND, self._correct)
-
-
-NO_WRITE = (0, "", 0, None)
-"""Placeholder for a key that has no writes."""
+            self._timers.set("correct", now + MILLISECOND, self._correct_slice)

@@ -67,10 +67,12 @@ class FailureNotices:
         return claim.state is LEFT and self.version(name) > (claim.epoch, claim.incarnation)
 
     def _on_notice(self, name: str | bytes) -> None:
-        if isinstance(name, str) and self._map.kept(name) is not None:
+        if not isinstance(name, str):
+            return
+        if self._map.kept(name) is not None:
             self._names[name] = None
             self.member_changed(name)
-        elif isinstance(name, str):
+        else:
             self._names.pop(name, None)
 
     def member_changed(self, name: str) -> None:
@@ -86,14 +88,15 @@ class FailureNotices:
         if not self._shared.readiness.ready or not self._maps.may_write:
             return
         names, self.unpublished = self.unpublished, {}
+        if not is_publisher(self._membership):
+            return
         ttl = min(EXITED_MEMBER_WAIT_NS, self._shared.timing.horizon) / SECOND
-        for claim in map(self._membership.get, names) if is_publisher(self._membership) else ():
-            if claim is None:
-                continue
-            noticed, version = _parse(self._map.kept(claim.name)), (claim.epoch, claim.incarnation)
-            if _needs_notice(claim) and noticed < version:
+        for claim in filter(None, map(self._membership.get, names)):
+            published = _parse(self._map.kept(claim.name))
+            version = claim.epoch, claim.incarnation
+            if _needs_notice(claim) and published < version:
                 self._map.keep(claim.name, [*version], ttl)
-            elif noticed < version or (noticed == version and claim.state is LEFT):
+            elif published < version or (published == version and claim.state is LEFT):
                 self._store.remove([self._map.full(claim.name)])
 
 

@@ -47,9 +47,10 @@ from coterie.gossip.replication.erased_parts import ErasedParts
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-REQUEST_RPC, CONFIRM_RPC = 4, 5
+REQUEST_RPC = 4
+CONFIRM_RPC = 5
 
-YES = b"\x01"
+YES, NO = b"\x01", b""
 
 LANE_TIMEOUT_NS = SECOND // 2
 """Maximum time by which waiting for a lane delays readiness or application startup."""
@@ -70,8 +71,7 @@ class LaneRecord(NamedTuple):
     owner: str
     """The replica that received or is claiming the lane. Empty while the lane is parked."""
     acceptors: tuple[str, ...]
-    """The directories that must confirm a claim, beginning with the keeper. Empty after a
-    handoff."""
+    """The directories that must confirm a claim, keeper first. Empty after a handoff."""
     is_spare: bool
     """Whether the owner inherited the lane without requesting it, and so may give it away."""
 
@@ -82,6 +82,7 @@ class PendingClaim:
 
     dot: Dot
     unconfirmed: set[str]
+    """The acceptors that have not confirmed the claim yet."""
 
 
 class Lanes:
@@ -97,7 +98,7 @@ class Lanes:
         shared: PeerContext,
         store: Store,
         maps: InternalMaps,
-        calls: Rpc,
+        rpc: Rpc,
         *,
         flush: Callable[[int], None],
         when_saved: Callable[[Callable[[int], None], int], None],
@@ -109,28 +110,30 @@ class Lanes:
         self._store = store
         self._maps = maps
         self._map = maps.open("lanes", self._on_record)
-        self._calls = calls
+        self._rpc = rpc
         self._flush = flush
         self._when_saved = when_saved
-        calls.handlers[REQUEST_RPC] = self._on_request
-        calls.handlers[CONFIRM_RPC] = self._on_confirm
+        rpc.handlers[REQUEST_RPC] = self._on_lane_request
+        rpc.handlers[CONFIRM_RPC] = self._on_confirm
         self._writer = store.lanes = LaneWriter(store.replica)
         self._erased_parts = ErasedParts(shared, store, maps, self._writer)
-        self._created, self._creations = store.replica, 0
-        """The lane that this process created. It has no record."""
+        self._created = store.replica
+        """The lane that this process created, and uses by default. It never has a record."""
+        self._created_count = 0
         self._records: dict[str, LaneRecord] = {}
         """The records that have only one version."""
         self._owned: dict[str, None] = {}
-        """The recorded lanes that this process owns."""
+        """The recorded lanes that this process owns. It increments only in these and `_created`."""
         self._unchecked: dict[str, None] = {}
         """Lanes whose records have changed, or name this process while it is still catching up."""
         self._claims: dict[str, PendingClaim] = {}
         self._requests: deque[tuple[Claim, int, Responder]] = deque()
-        """Pending lane requests from other members, each with its deadline."""
+        """The caller, deadline and responder of each lane request that is waiting."""
         self._is_caught_up = False
         """Whether this process has the cluster's data, which it needs before claiming lanes."""
         self._wants_lane = True
         self._asked: set[str] = set()
+        """The replicas of the keepers that were asked for a lane. None is asked twice."""
         self._is_requesting = False
         self.is_acquiring = False
         """Whether readiness is waiting for a lane."""
@@ -151,50 +154,56 @@ class Lanes:
         is_granted = "granted" in self._timers and self._writer.lane == self._created
         return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
 
+    @property
+    def _needs_lane(self) -> bool:
+        return self._wants_lane and self._writer.lane == self._created
+
     # Ownership.
 
     def _on_record(self, lane: str | bytes) -> None:
-        if isinstance(lane, str):
-            versions = self._map.versions(lane)
-            record = _parse(versions[0][1]) if len(versions) == 1 else None
-            if record is None:
-                self._records.pop(lane, None)
-            else:
-                self._records[lane] = record
-            self._unchecked[lane] = None
-            self._work.add("lanes")
+        if not isinstance(lane, str):
+            return
+        values = [value for _, value in self._map.versions(lane)]
+        if len(values) == 1 and (record := _parse(values[0])):
+            self._records[lane] = record
+        else:
+            self._records.pop(lane, None)
+        self._unchecked[lane] = None
+        self._work.add("lanes")
 
-    def _owns(self, lane: str) -> bool | None:
-        """Return whether this process owns a recorded lane, or None while it catches up."""
-        record = self._records.get(lane)
-        if record is None or record.owner != self._store.replica:
-            self._claims.pop(lane, None)
-            return False
-        if lane in self._owned:
-            return True
-        claim = self._claims.get(lane)
-        if record.acceptors and (claim is None or claim.unconfirmed):
-            return False
-        return True if self._map.is_caught_up(lane) else None
+    def _has_seen_increments(self, lane: str) -> bool:
+        """Return whether this process has everything that the previous owner of `lane` had seen."""
+        return self._map.is_caught_up(lane)
 
     def _check_ownership(self) -> None:
+        """Take or give up the lanes in `_unchecked`, according to their records."""
         for lane in [*self._unchecked]:
-            owns = self._owns(lane)
-            if owns is None:
+            record, claim = self._records.get(lane), self._claims.get(lane)
+            if record is None or record.owner != self._store.replica:
+                self._claims.pop(lane, None)
+                self._disown(lane)
+            elif lane in self._owned:
+                pass
+            elif record.acceptors and (claim is None or claim.unconfirmed):
+                # The next confirmation marks the lane as unchecked again.
+                self._disown(lane)
+            elif self._has_seen_increments(lane):
+                self._take(lane, record)
+            else:
                 self._work.add("lanes")
                 continue
             del self._unchecked[lane]
-            if not owns:
-                self._disown(lane)
-            elif lane not in self._owned:
-                self._owned[lane] = None
-                self._claims.pop(lane, None)
-                if not self._records[lane].is_spare and self._wants_lane:
-                    # This abandons a lane that an early increment has created.
-                    self._writer.lane, self._wants_lane = lane, False
-        is_unused = self._writer.lane == self._created != self._writer.used
-        if is_unused and self._owned:
-            self._writer.lane = next(iter(self._owned))
+        writer = self._writer
+        if self._owned and writer.lane == self._created and writer.used != self._created:
+            writer.lane = next(iter(self._owned))
+
+    def _take(self, lane: str, record: LaneRecord) -> None:
+        self._owned[lane] = None
+        self._claims.pop(lane, None)
+        if self._wants_lane and not record.is_spare:
+            # This abandons a lane that an early increment has created.
+            self._writer.lane = lane
+            self._wants_lane = False
 
     def _disown(self, lane: str) -> None:
         self._owned.pop(lane, None)
@@ -208,8 +217,8 @@ class Lanes:
     def _hand_off(self, lane: str, record: LaneRecord) -> None:
         """Write the record that transfers or parks a lane, and stop using the lane."""
         if lane == self._created:
-            self._creations += 1
-            self._created = f"{self._store.replica}{self._creations}"
+            self._created_count += 1
+            self._created = f"{self._store.replica}{self._created_count}"
         self._disown(lane)
         self._write(lane, record)
 
@@ -221,7 +230,7 @@ class Lanes:
             if self._store.in_batch:
                 self._timers.set("retry", now + RETRY_INTERVAL_NS, self.run_pending)
             return
-        self._serve(now)
+        self._serve_requests(now)
         self._request_lane(now)
         self._collect(now)
         self._erased_parts.run_pending((self._created, *self._owned), now)
@@ -229,35 +238,32 @@ class Lanes:
     def _collect(self, now: int) -> None:
         """Remove the tombstones in the lanes that this process owns."""
         tombstones = self._writer.tombstones
-        for lane in (self._created, *self._owned) if tombstones else ():
-            if lane in tombstones:
-                keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE)]
-                self._store.remove_tombstones(keys)
-                for key in keys:
-                    del tombstones[lane][key]
-                if tombstones[lane]:
-                    self._timers.set("retry", now + MILLISECOND, self.run_pending)
-                else:
-                    del tombstones[lane]
+        for lane in (self._created, *self._owned):
+            if lane not in tombstones:
+                continue
+            keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE)]
+            self._store.remove_tombstones(keys)
+            for key in keys:
+                del tombstones[lane][key]
+            if tombstones[lane]:
+                self._timers.set("retry", now + MILLISECOND, self.run_pending)
+            else:
+                del tombstones[lane]
 
     # Acquiring a lane.
 
     def acquire(self, now: int) -> bool:
-        """Begin to acquire a lane, now that this process has caught up.
-
-        Returns:
-            Whether readiness should wait for the lane.
-        """
+        """Begin to acquire a lane after catching up. Return whether readiness should wait."""
         if not self._is_caught_up:
             self._is_caught_up = self.is_acquiring = True
             self.run_pending(now)
             if self.is_acquiring:
-                self._timers.set("acquired", now + LANE_TIMEOUT_NS, self._stop_waiting)
+                self._timers.set("stop waiting", now + LANE_TIMEOUT_NS, self._stop_waiting)
         return self.is_acquiring
 
     def _stop_waiting(self, _: int) -> None:
         self.is_acquiring = False
-        self._timers.stop("acquired")
+        self._timers.stop("stop waiting")
 
     def stop_acquiring(self, now: int) -> None:
         """Stop requesting lanes, because this member is leaving."""
@@ -271,22 +277,20 @@ class Lanes:
 
     def _request_lane(self, now: int) -> None:
         """Request a lane from the next keeper, if this process needs a lane."""
-        needs_lane = self._wants_lane and self._writer.lane == self._created
-        if not self._is_caught_up or (needs_lane and self.is_busy):
+        if not self._is_caught_up or (self._needs_lane and self.is_busy):
             return
-        keeper = self._next_keeper() if needs_lane else None
+        keeper = self._next_keeper() if self._needs_lane else None
         if keeper is None:
             self._stop_waiting(now)
         elif keeper is self._membership.me:
-            self._claim_one(now)
+            self._claim_parked_lane(now)
         else:
             self._asked.add(replica_name(keeper.extensions))
             self._is_requesting = True
-            self._calls.call(
-                keeper, REQUEST_RPC, b"", now + REQUEST_TIMEOUT_NS, now, self._on_response
-            )
+            deadline = now + REQUEST_TIMEOUT_NS
+            self._rpc.call(keeper, REQUEST_RPC, b"", deadline, now, self._on_lane_response)
 
-    def _on_response(self, body: bytes | None, now: int) -> None:
+    def _on_lane_response(self, body: bytes | None, now: int) -> None:
         self._is_requesting = False
         # The record was pushed before the response, but may have been lost and need to be pulled.
         if body == YES:
@@ -305,9 +309,8 @@ class Lanes:
             running = {replica_name(other.extensions): other for other in self._membership.others()}
             spare = (record.owner for record in self._records.values() if record.is_spare)
             keepers = [running[owner] for owner in spare if owner in running] + keepers
-        return next(
-            (each for each in keepers if replica_name(each.extensions) not in self._asked), None
-        )
+        unasked = (claim for claim in keepers if replica_name(claim.extensions) not in self._asked)
+        return next(unasked, None)
 
     def _directories(self) -> dict[str, Claim]:
         """Return the running members that have a data directory, by directory."""
@@ -317,43 +320,42 @@ class Lanes:
     def _claimable(self) -> list[str]:
         """Return the parked lanes whose acceptors are all running, most acceptors first."""
         parked = [lane for lane, record in self._records.items() if not record.owner]
-        running = self._directories().keys() if parked else set()
-        lanes = [lane for lane in parked if running >= {*self._records[lane].acceptors}]
+        running = set(self._directories()) if parked else set()
+        lanes = [lane for lane in parked if running.issuperset(self._records[lane].acceptors)]
         return sorted(lanes, key=lambda lane: (-len(self._records[lane].acceptors), lane))
 
     # Serving lane requests.
 
-    def _on_request(
+    def _on_lane_request(
         self, caller: Claim, _: bytes, deadline: int, respond: Responder, now: int
     ) -> None:
         if self._maps.is_leaving:
-            respond(b"", now)
+            respond(NO, now)
         else:
             self._requests.append((caller, deadline, respond))
             self._work.add("lanes")
 
-    def _serve(self, now: int) -> None:
+    def _serve_requests(self, now: int) -> None:
         """Give a lane to each waiting member, claiming parked lanes as needed."""
         while self._requests and self._is_caught_up:
             caller, deadline, respond = self._requests[0]
-            lane = self._spare()
+            lane = self._spare_lane()
             if now < deadline and lane is not None:
-                self._hand_off(
-                    lane, LaneRecord(replica_name(caller.extensions), (), is_spare=False)
-                )
+                recipient = replica_name(caller.extensions)
+                self._hand_off(lane, LaneRecord(recipient, (), is_spare=False))
                 self._flush(now)
                 respond(YES, now)
             elif now < deadline and self._claim_for_requests(now):
                 return
             else:
-                respond(b"", now)
+                respond(NO, now)
                 record = self._records.get(self._writer.lane)
                 # Stop advertising the lane as spare, so that no further requests are wasted.
                 if record is not None and record.is_spare:
                     self._write(self._writer.lane, record._replace(is_spare=False))
             self._requests.popleft()
 
-    def _spare(self) -> str | None:
+    def _spare_lane(self) -> str | None:
         """Return a lane that this process does not need."""
         current = self._writer.lane
         for lane in self._owned:
@@ -363,14 +365,12 @@ class Lanes:
         return current if is_idle and self._records[current].is_spare else None
 
     def _claim_for_requests(self, now: int) -> bool:
-        """Claim a lane for each request and for this process.
-
-        Return whether a requester can expect a lane.
-        """
-        own = int(self._wants_lane and self._writer.lane == self._created)
-        while len(self._claims) < len(self._requests) + own and self._claim_one(now):
-            pass
-        return len(self._claims) + len(self._unchecked.keys() - self._claims.keys()) > own
+        """Claim lanes for the requests and this process. Return whether a request can get one."""
+        needed_here = 1 if self._needs_lane else 0
+        while len(self._claims) < len(self._requests) + needed_here:
+            if not self._claim_parked_lane(now):
+                break
+        return len(self._claims.keys() | self._unchecked.keys()) > needed_here
 
     def hand_off_all(self, successor: Claim | None, recent: Iterable[str]) -> None:
         """Hand all lanes to `successor`, or park them, because this member stops.
@@ -381,7 +381,7 @@ class Lanes:
         """
         self._check_ownership()
         me, lanes = self._membership.me, [*self._owned]
-        if self._writer.lane == self._created == self._writer.used:
+        if self._writer.lane == self._created and self._writer.used == self._created:
             lanes.append(self._created)
         own = [directory_id(me.key)] if has_disk(me.extensions) else []
         # A lane that goes to a member without a disk is lost when the whole cluster stops.
@@ -390,20 +390,22 @@ class Lanes:
         else:
             acceptors = dict.fromkeys([*own, *sorted(self._directories()), *sorted(recent)])
             record = LaneRecord("", tuple(acceptors), is_spare=False)
-        for lane in lanes if record.owner or record.acceptors else ():
-            self._hand_off(lane, record)
+        if record.owner or record.acceptors:
+            for lane in lanes:
+                self._hand_off(lane, record)
 
     # Claims of parked lanes.
 
-    def _claim_one(self, now: int) -> bool:
+    def _claim_parked_lane(self, now: int) -> bool:
         """Claim a parked lane whose keeper is this member. Return False if there is none."""
         own = directory_id(self._membership.me.key)
-        lane = next((n for n in self._claimable() if self._records[n].acceptors[0] == own), None)
-        if lane is None:
+        lanes = [lane for lane in self._claimable() if self._records[lane].acceptors[0] == own]
+        if not lanes:
             return False
-        record = self._records[lane]
+        lane, record = lanes[0], self._records[lanes[0]]
         self._write(lane, record._replace(owner=self._store.replica))
-        self._claims[lane] = PendingClaim(self._map.versions(lane)[0][0], {*record.acceptors})
+        dot, _ = self._map.versions(lane)[0]
+        self._claims[lane] = PendingClaim(dot, {*record.acceptors})
         self._flush(now)
         for acceptor in record.acceptors:
             self._ask_acceptor(lane, acceptor, RETRY_INTERVAL_NS, now)
@@ -413,25 +415,27 @@ class Lanes:
         claim = self._claims.get(lane)
         if claim is None:
             return
-        member, body = self._directories().get(acceptor), _encode_claim(lane, claim.dot, acceptor)
-        respond = partial(self._on_confirmation, lane, acceptor, backoff)
+        member = self._directories().get(acceptor)
+        body = _encode_claim(lane, claim.dot, acceptor)
+        on_response = partial(self._on_confirmation, lane, acceptor, backoff)
         if member is None:
-            respond(None, now)
+            on_response(None, now)
         elif member is self._membership.me:
-            self._on_confirm(member, body, now, respond, now)
+            self._on_confirm(member, body, now, on_response, now)
         else:
-            self._calls.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT_NS, now, respond)
+            self._rpc.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT_NS, now, on_response)
 
     def _on_confirm(
         self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
     ) -> None:
         """Confirm a claim once it is persisted locally as the only version of its record."""
-        me, lane = self._membership.me, body.partition(b"\0")[0].decode(errors="replace")
+        me = self._membership.me
+        lane = body.partition(b"\0")[0].decode(errors="replace")
         versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.extensions) else []
         if [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions] == [body]:
             self._when_saved(partial(respond, YES), now)
         else:
-            respond(b"", now)
+            respond(NO, now)
 
     def _on_confirmation(
         self, lane: str, acceptor: str, backoff: int, body: bytes | None, now: int

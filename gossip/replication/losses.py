@@ -26,7 +26,7 @@ class Losses:
         self._shared = shared
         self._store = store
         self._maps = maps
-        self._map = maps.open(LOSSES_MAP, self._on_entry)
+        self._map = maps.open(LOSSES_MAP, self._on_entry_changed)
         self._unpublished: dict[str, None] = {}
         self._unlogged: dict[str, None] = {}
 
@@ -49,7 +49,7 @@ class Losses:
         self._unpublished.pop(name, None)
         return name in self._map and self._store.remove([self._map.full(name)])
 
-    def _on_entry(self, name: str | bytes) -> None:
+    def _on_entry_changed(self, name: str | bytes) -> None:
         if isinstance(name, str) and name in self._map:
             self._unlogged[name] = None
             self._shared.work.add("losses")

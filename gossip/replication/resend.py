@@ -13,7 +13,9 @@ from coterie.crdt.context import Span
 from coterie.gossip.member import Claim
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.transport.send_queue import EXPRESS_LANE
-from coterie.gossip.wire.messages import Delta, DeltaEnd, Pull, encode
+from coterie.gossip.wire.messages import Delta, DeltaEnd, encode
+
+from .fragments import context_request
 
 MAX_RESENT_DOTS = 256
 """Maximum number of dots to resend, starting with the newest. The member pulls the rest."""
@@ -32,5 +34,5 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
             keys[key] = (*keys.get(key, ()), (replica, counter, counter))
     fragments = store.fragments(keys, outbox.room, is_recent=True)
     frames = [encode(Delta(0, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
-    frames.append(encode(Pull(0, 1, store.summary())))
+    frames.append(encode(context_request(store)))
     outbox.transport.transfer(member, frames, lane=EXPRESS_LANE)

@@ -18,7 +18,7 @@ from coterie.gossip.timing import MILLISECOND
 
 RPC_KIND = 3
 
-ACCEPTED = b"\x01"
+ACCEPTED, REJECTED = b"\x01", b""
 
 CONCURRENT_OFFERS = 3
 """How many members receive an offer at the same time, so that a slow member causes no delay."""
@@ -37,17 +37,17 @@ class Succession:
     def __init__(
         self,
         shared: PeerContext,
-        calls: Rpc,
+        rpc: Rpc,
         is_needed: Callable[[], bool],
         is_inheriting: Callable[[], bool],
     ) -> None:
         self._membership = shared.membership
         self._timers = shared.timers.scope(Succession)
         self._timeout = shared.timing.leave_timeout // 6
-        self._calls = calls
+        self._rpc = rpc
         self._is_needed = is_needed
         self._is_inheriting = is_inheriting
-        calls.handlers[RPC_KIND] = self._on_offer
+        rpc.handlers[RPC_KIND] = self._on_offer
         self.is_leaving = False
         self.successor: Claim | None = None
         self._accepted: dict[str, tuple[int, int]] = {}
@@ -68,30 +68,32 @@ class Succession:
             self._deadline = now + self._timeout
         if now >= self._deadline:
             return True
-        is_inheriting = self._expects_inheritance(now)
+        self._prune_accepted(now)
+        is_inheriting = bool(self._accepted) or self._is_inheriting()
         if self.successor is None and not self._pending and (is_inheriting or self._is_needed()):
             self._offer(self._deadline, now)
         if not is_inheriting and (self.successor is not None or not self._pending):
             return True
         self._on_progress = on_progress
-        self._timers.set(
-            "poll", now + POLL_INTERVAL_NS if is_inheriting else self._deadline, self._wake
-        )
+        poll_at = now + POLL_INTERVAL_NS if is_inheriting else self._deadline
+        self._timers.set("poll", poll_at, self._wake)
         return False
 
     def stop(self) -> None:
         """End the search."""
-        self._on_progress, self._deadline = None, 0
+        self._on_progress = None
+        self._deadline = 0
         self._timers.stop("poll")
         for number in self._pending.values():
-            self._calls.cancel(number)
+            self._rpc.cancel(number)
         self._pending = {}
 
     def unresponsive(self) -> list[Claim]:
         """Return the live members that have not rejected an offer."""
         return [other for other in self._membership.others() if other.name not in self._refused]
 
-    def _expects_inheritance(self, now: int) -> bool:
+    def _prune_accepted(self, now: int) -> None:
+        """Forget the accepted offers of members that have stopped or missed the deadline."""
         self._accepted = {
             name: (epoch, deadline)
             for name, (epoch, deadline) in self._accepted.items()
@@ -100,7 +102,6 @@ class Succession:
             and claim.state.running
             and claim.epoch == epoch
         }
-        return bool(self._accepted) or self._is_inheriting()
 
     def _offer(self, deadline: int, now: int) -> None:
         """Send offers to the next members, preferring members with a data directory."""
@@ -110,16 +111,15 @@ class Succession:
         others.sort(key=lambda other: (other.state is not ALIVE, other.name))
         for other in others[:CONCURRENT_OFFERS]:
             self._asked[other.name] = None
-            respond = partial(self._on_response, other)
-            self._pending[other.name] = self._calls.call(
-                other, RPC_KIND, b"", deadline, now, respond
-            )
+            on_response = partial(self._on_response, other)
+            number = self._rpc.call(other, RPC_KIND, b"", deadline, now, on_response)
+            self._pending[other.name] = number
 
     def _on_response(self, other: Claim, body: bytes | None, now: int) -> None:
         del self._pending[other.name]
         if body == ACCEPTED and self.successor is None:
             self.successor = other
-        elif body == b"":
+        elif body == REJECTED:
             self._refused.add(other.name)
         self._wake(now)
 
@@ -131,7 +131,7 @@ class Succession:
     def _on_offer(
         self, caller: Claim, _: bytes, deadline: int, respond: Responder, now: int
     ) -> None:
-        self._expects_inheritance(now)
+        self._prune_accepted(now)
         if not self.is_leaving:
             self._accepted[caller.name] = caller.epoch, deadline + self._timeout
-        respond(b"" if self.is_leaving else ACCEPTED, now)
+        respond(REJECTED if self.is_leaving else ACCEPTED, now)
