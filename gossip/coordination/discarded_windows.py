@@ -6,6 +6,8 @@ the future, and the member would reject all hits for a day after the clock is co
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from coterie.gossip.timing import SECOND
 
 MAX_PERIODS = 64
@@ -15,25 +17,38 @@ MIN_GAP_NS = 60 * SECOND
 """Periods that are closer together are merged."""
 
 
+class Period(NamedTuple):
+    """An interval of wall-clock time that excludes its `end`."""
+
+    start: int
+    end: int
+
+    def includes(self, wall: int) -> bool:
+        return self.start <= wall < self.end
+
+
+NEVER = Period(0, 0)
+
+
 class DiscardedWindows:
     """The wall-clock periods that contain the discarded windows."""
 
     def __init__(self) -> None:
-        self._periods: list[tuple[int, int]] = []
-        """The sorted, disjoint periods, each as a start and an end."""
+        self._periods: list[Period] = []
+        """Sorted and disjoint."""
 
     def add(self, length: int, number: int) -> None:
         """Record the window with the index `number` among the windows of `length` nanoseconds."""
         if self.has(length, number):
             return
-        periods: list[tuple[int, int]] = []
+        periods: list[Period] = []
         for start, end in sorted([*self._periods, (number * length, (number + 1) * length)]):
-            if periods and start < periods[-1][1] + MIN_GAP_NS:
-                periods[-1] = periods[-1][0], max(periods[-1][1], end)
+            if periods and start < periods[-1].end + MIN_GAP_NS:
+                periods[-1] = Period(periods[-1].start, max(periods[-1].end, end))
             else:
-                periods.append((start, end))
+                periods.append(Period(start, end))
         if len(periods) > MAX_PERIODS:
-            periods[:2] = [(periods[0][0], periods[1][1])]
+            periods[:2] = [Period(periods[0].start, periods[1].end)]
         self._periods = periods
 
     def has(self, length: int, number: int) -> bool:

@@ -9,6 +9,7 @@ from coterie.gossip.peer_context import PeerContext
 
 from .announcements import Inventory
 from .placement import Placement, union
+from .shard_numbers import has_shard
 
 
 class Departures:
@@ -49,7 +50,8 @@ class Departures:
 
     def on_rebuilt(self, shard_id: int) -> None:
         """Report the members that had the last complete replicas of a shard that was rebuilt."""
-        for name in [name for name, shards in self._orphaned.items() if shards >> shard_id & 1]:
+        owners = [name for name, shards in self._orphaned.items() if has_shard(shards, shard_id)]
+        for name in owners:
             del self._orphaned[name]
             claim = self._membership.get(name)
             # With `force-leave`, an operator has accepted the loss.

@@ -84,7 +84,7 @@ class ShardEraser:
         shared: PeerContext,
         store: Store,
         maps: InternalMaps,
-        shards: Rebalancer,
+        rebalancer: Rebalancer,
         coordinator: ShardCoordinator,
         requests: ShardRequests,
     ) -> None:
@@ -92,52 +92,53 @@ class ShardEraser:
         self._horizon_seconds = min(shared.timing.horizon / SECOND, MAX_TTL_SECONDS)
         self._store = store
         self._maps = maps
-        self._shards = shards
+        self._rebalancer = rebalancer
         self._coordinator = coordinator
         self.requests = requests
         self._orders = maps.open(ORDERS_MAP, self._on_order_changed)
         self._orders_written = 0
 
-    def erase(self, shard_id: int, selection: Selection, until: int) -> ErasedWrites:
-        """Erase the selected writes with a timestamp up to `until` from the local replica."""
-        replicas = self._shards.replicas
+    def erase(self, shard_id: int, selection: Selection, max_stamp: int) -> ErasedWrites:
+        """Erase the selected writes with a timestamp up to `max_stamp` from the local replica."""
+        replicas = self._rebalancer.replicas
         replica = replicas.copies.get(shard_id)
         if replica is None:
             return ErasedWrites(0, 0)
-        erased = replica.shard.erase(filter(selection.has, replica.shard.mentioned_keys()), until)
+        keys = filter(selection.has, replica.shard.mentioned_keys())
+        erased = replica.shard.erase(keys, max_stamp)
         if erased:
             replicas.mark_changed(shard_id, erased)
-            self._shards.expiry.garbage.pop(shard_id, None)
+            self._rebalancer.expiry.garbage.pop(shard_id, None)
         return ErasedWrites(len(erased), max(erased.values(), default=0))
 
-    def discard_buffers(self, selection: Selection, until: int, now: int) -> None:
+    def discard_buffers(self, selection: Selection, max_stamp: int, now: int) -> None:
         """Discard the keys and values that this member holds outside its replicas."""
-        self._coordinator.forget_writes(selection.has, until, now)
+        self._coordinator.forget_writes(selection.has, max_stamp, now)
         self.requests.discard_cached_entries()
 
     def prefixes_in(self, shard_id: int) -> set[bytes]:
         """Return the `map_prefix` of each map with an entry or a tombstone in the local replica."""
-        replica = self._shards.replicas.copies.get(shard_id)
+        replica = self._rebalancer.replicas.copies.get(shard_id)
         keys = () if replica is None else replica.shard.all_keys()
         return {key[:MAP_PREFIX_BYTES] for key in keys}
 
     # Orders.
 
-    def order(self, names: Iterable[str], selectors: Collection[bytes], until: int) -> None:
-        """Make the members `names` erase the selected writes up to the timestamp `until`."""
+    def order(self, names: Iterable[str], selectors: Collection[bytes], max_stamp: int) -> None:
+        """Make the members `names` erase the selected writes up to the timestamp `max_stamp`."""
         for name in names:
             self._orders_written += 1
             key = f"{name}\0{self._store.replica}{self._orders_written}"
-            self._orders.keep(key, [until, *selectors], self._horizon_seconds)
+            self._orders.keep(key, [max_stamp, *selectors], self._horizon_seconds)
 
     def _on_order_changed(self, key: str | bytes) -> None:
         if not isinstance(key, str) or key.rpartition("\0")[0] != self._membership.me.name:
             return
         match self._orders.kept(key):
-            case [int(until), *selectors]:
-                selection = Selection(each for each in selectors if type(each) is bytes)
+            case [int(max_stamp), *selectors]:
+                selection = Selection(item for item in selectors if type(item) is bytes)
                 # Erase everything in one step, so that no entry is served in the meantime.
-                for shard_id in self._shards.replicas.copies:
-                    self.erase(shard_id, selection, until)
+                for shard_id in self._rebalancer.replicas.copies:
+                    self.erase(shard_id, selection, max_stamp)
                 if self._maps.is_open:
                     self._store.remove([self._orders.full(key)])

@@ -37,24 +37,26 @@ class OperationHistory:
         """Each operation and the time until which it is kept, by key and timestamp."""
         self._by_id: dict[str, AppliedOperation] = {}
 
-    def add(self, key: bytes, operation: AppliedOperation, until: int, now: int) -> None:
-        """Remember `operation` on `key` until the time `until`."""
+    def add(self, key: bytes, operation: AppliedOperation, kept_until: int, now: int) -> None:
+        """Remember `operation` on `key` until the time `kept_until`."""
         records = self._records
-        if records.setdefault((key, operation.stamp), (operation, until))[0] is operation:
+        recorded, _ = records.setdefault((key, operation.stamp), (operation, kept_until))
+        if recorded is operation:
             self._by_id[operation.id] = operation
         while records:
-            oldest, kept_until = next(iter(records.values()))
-            if kept_until >= now and len(records) <= MAX_REMEMBERED_OPERATIONS:
+            oldest, oldest_until = next(iter(records.values()))
+            if oldest_until >= now and len(records) <= MAX_REMEMBERED_OPERATIONS:
                 break
             records.popitem(last=False)
             if self._by_id.get(oldest.id) is oldest:
                 del self._by_id[oldest.id]
 
-    def erase(self, is_selected: Callable[[bytes], bool], until: int) -> None:
-        """Forget the operations with a timestamp up to `until` on the selected keys."""
+    def erase(self, is_selected: Callable[[bytes], bool], max_stamp: int) -> None:
+        """Forget the operations with a timestamp up to `max_stamp` on the selected keys."""
         for key, stamp in [*self._records]:
-            if stamp <= until and is_selected(key):
-                self._by_id.pop(self._records.pop((key, stamp))[0].id, None)
+            if stamp <= max_stamp and is_selected(key):
+                operation, _ = self._records.pop((key, stamp))
+                self._by_id.pop(operation.id, None)
 
     def get(self, operation_id: str) -> AppliedOperation | None:
         """Return the record of an operation, or None if it is unknown."""
@@ -66,10 +68,10 @@ class OperationHistory:
         `fence` is the lowest timestamp with which that operation could have been applied.
         """
         while stamp >= fence:
-            record = self._records.get((key, stamp))
-            if record is None or record[0].previous_stamp >= stamp:
+            operation, _ = self._records.get((key, stamp), (None, 0))
+            if operation is None or operation.previous_stamp >= stamp:
                 return False
-            stamp = record[0].previous_stamp
+            stamp = operation.previous_stamp
         return True
 
 

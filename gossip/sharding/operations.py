@@ -35,7 +35,7 @@ class Outcome(NamedTuple):
     keeps_expiry: bool = False
 
 
-REFUSED = Outcome(result=False)
+NOT_APPLIED = Outcome(result=False)
 
 
 def apply(operation: Operation, value: bytes, expected: bytes, current: bytes | None) -> Outcome:
@@ -48,13 +48,12 @@ def apply(operation: Operation, value: bytes, expected: bytes, current: bytes | 
         current: The encoded value of the entry, or None if it does not exist.
     """
     if operation == Operation.ADD:
-        return Outcome(result=True, value=value) if current is None else REFUSED
+        return Outcome(result=True, value=value) if current is None else NOT_APPLIED
     if operation == Operation.TOUCH:
         return Outcome(current is not None, current)
     if operation == Operation.REPLACE:
-        return (
-            Outcome(result=True, value=value, keeps_expiry=True) if current == expected else REFUSED
-        )
+        replaced = Outcome(result=True, value=value, keeps_expiry=True)
+        return replaced if current == expected else NOT_APPLIED
     number, amount = None if current is None else unpack(current), unpack(value)
     if type(number) is not int or type(amount) is not int or number + amount not in INTEGERS:
         return Outcome(None)

@@ -23,6 +23,10 @@ def check_shard_id(shard_id: object) -> int:
     return shard_id
 
 
+def has_shard(bitmap: int, shard_id: int) -> bool:
+    return bool(bitmap >> shard_id & 1)
+
+
 def all_shards() -> int:
     """Return the bitmap of all shards."""
     return (1 << SHARDS) - 1
@@ -35,5 +39,5 @@ def bitmap_bytes() -> int:
 
 def bit_positions(bitmap: int) -> list[int]:
     """Return the positions of the set bits in `bitmap`."""
-    text = bin(bitmap)[:1:-1]
-    return [at for at, bit in enumerate(text) if bit == "1"]
+    lowest_first = bin(bitmap)[:1:-1]
+    return [position for position, bit in enumerate(lowest_first) if bit == "1"]

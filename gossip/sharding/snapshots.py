@@ -28,13 +28,7 @@ from .erasure import ORDERS_SECTION
 from .executor import parse_confirmation
 from .replicas import ShardReplicas
 from .requests import Parser, RequestType, ShardRequests
-from .transfers import (
-    MAX_TRANSFER_BYTES,
-    MAX_TRANSFER_NS,
-    SHARD_RPC_TIMEOUT_NS,
-    ShardParts,
-    parse_fetched,
-)
+from .transfers import MAX_TRANSFER_NS, ShardParts, encode_parts, parse_fetched, rpc_timeout
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -94,7 +88,7 @@ class SnapshotRequests:
         self,
         name: str,
         summaries: Mapping[int, bytes],
-        done: Callback[dict[int, ReplicaState]],
+        on_done: Callback[dict[int, ReplicaState]],
         now: int,
     ) -> None:
         """Compare the replicas of the member `name` with the contexts in `summaries`, by shard."""
@@ -112,10 +106,10 @@ class SnapshotRequests:
 
         request = [RequestType.COMPARE_CONTEXTS, [*summaries], [*summaries.values()]]
         parse = partial(parse_comparison, [None] * len(summaries))
-        self._send(name, request, parse, to_states, done, now)
+        self._send(name, request, parse, to_states, on_done, now)
 
     def fetch(
-        self, name: str, snapshots: Mapping[int, Shard], done: Callback[list[int]], now: int
+        self, name: str, snapshots: Mapping[int, Shard], on_done: Callback[list[int]], now: int
     ) -> None:
         """Merge the next part of the replicas of the member `name` into `snapshots`, by shard.
 
@@ -134,13 +128,13 @@ class SnapshotRequests:
 
         summaries = [snapshot.summary() for snapshot in snapshots.values()]
         request = [RequestType.FETCH, [*snapshots], summaries]
-        self._send(name, request, partial(parse_fetched, snapshots), merge, done, now)
+        self._send(name, request, partial(parse_fetched, snapshots), merge, on_done, now)
 
     def push(
         self,
         name: str,
         missing: Iterable[tuple[int, Shard, CausalContext]],
-        done: Callback[bool],
+        on_done: Callback[bool],
         now: int,
     ) -> None:
         """Send the member `name` the next part of some snapshots.
@@ -148,19 +142,15 @@ class SnapshotRequests:
         Each item of `missing` has a shard number, its snapshot and the replica's causal context.
         The member ignores the shards that it does not store, so only `compare` shows the effect.
         """
-        parts, size = list[Any](), 0
-        for shard_id, snapshot, seen in missing:
-            if size <= MAX_TRANSFER_BYTES:
-                parts.append([shard_id, snapshot.encode_missing(seen)])
-                size += len(parts[-1][1])
         parse = partial(parse_fetched, ())
-        self._send(name, [RequestType.PUSH, parts], parse, lambda _: True, done, now)
+        request = [RequestType.PUSH, encode_parts(missing)]
+        self._send(name, request, parse, lambda _: True, on_done, now)
 
-    def flush(self, name: str, shard_id: int, done: Callback[bool], now: int) -> None:
+    def flush(self, name: str, shard_id: int, on_done: Callback[bool], now: int) -> None:
         """Wait until the member `name`, which stores `shard_id`, has saved all its changes."""
         # A member confirms a write, even an empty one, once all earlier changes are on its disk.
         request = [RequestType.REPLICATE, shard_id, EMPTY_LEAF]
-        self._send(name, request, parse_confirmation, lambda _: True, done, now)
+        self._send(name, request, parse_confirmation, lambda _: True, on_done, now)
 
     def _send(
         self,
@@ -168,11 +158,11 @@ class SnapshotRequests:
         request: list[Any],
         parse: Parser[R],
         to_result: Callable[[R], T],
-        done: Callback[T],
+        on_done: Callback[T],
         now: int,
     ) -> None:
         def on_response(response: R | None, _: int) -> None:
-            done(None if response is None else to_result(response))
+            on_done(None if response is None else to_result(response))
 
-        deadline = now + max(SHARD_RPC_TIMEOUT_NS, 2 * self._membership.rtt.round_timeout())
-        self._requests.send(name, request, parse, deadline, on_response, now, now + MAX_TRANSFER_NS)
+        deadline, hard_deadline = now + rpc_timeout(self._membership), now + MAX_TRANSFER_NS
+        self._requests.send(name, request, parse, deadline, on_response, now, hard_deadline)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext
-from coterie.crdt.shard import MissingWrites, decode_missing
+from coterie.crdt.shard import MissingWrites, Shard, decode_missing
+from coterie.gossip.members.membership import Membership
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
@@ -16,7 +17,7 @@ from .fields import parse_array, parse_as, parse_contexts
 from .placement import Placement
 from .replicas import ShardReplicas
 from .requests import RequestType, Respond, ShardRequests
-from .shard_numbers import check_shard_id
+from .shard_numbers import check_shard_id, has_shard
 
 SHARD_RPC_TIMEOUT_NS = 2 * SECOND
 """Minimum time that a comparison or transfer waits for a response."""
@@ -37,6 +38,10 @@ class Move(NamedTuple):
     shard: int
     seen: CausalContext | None
     """The member's causal context for a push, or None for a fetch."""
+
+    @property
+    def is_push(self) -> bool:
+        return self.seen is not None
 
 
 ShardParts = list[tuple[int, MissingWrites]]
@@ -61,6 +66,23 @@ def _parse_parts(parts: Sequence[Any]) -> ShardParts:
         (check_shard_id(shard_id), decode_missing(parse_as(bytes, data)))
         for shard_id, data in map(parse_array, parts)
     ]
+
+
+def encode_parts(missing: Iterable[tuple[int, Shard, CausalContext]]) -> list[Any]:
+    """Encode what each context is missing from its shard, up to the size limit of a transfer."""
+    parts = []
+    size = 0
+    for shard_id, shard, seen in missing:
+        if size <= MAX_TRANSFER_BYTES:
+            data = shard.encode_missing(seen)
+            parts.append([shard_id, data])
+            size += len(data)
+    return parts
+
+
+def rpc_timeout(membership: Membership) -> int:
+    """Return the timeout for a comparison or a transfer that makes no progress."""
+    return max(SHARD_RPC_TIMEOUT_NS, 2 * membership.rtt.round_timeout())
 
 
 class Transfers:
@@ -91,38 +113,36 @@ class Transfers:
         requests.serve(RequestType.FETCH, parse_contexts, self._on_fetch)
         requests.serve(RequestType.PUSH, _parse_push, self._on_push)
 
-    def rpc_timeout(self) -> int:
-        """Return the timeout for a request that makes no progress."""
-        return max(SHARD_RPC_TIMEOUT_NS, 2 * self._membership.rtt.round_timeout())
-
     def start(self, now: int) -> None:
         """Start the transfers in `moves`, grouped by member and direction."""
-        self.moves = deque(sorted(self.moves, key=lambda move: (move.seen is not None, move.name)))
+        self.moves = deque(sorted(self.moves, key=lambda move: (move.is_push, move.name)))
         self._started_at = now
         self._send_next(now)
 
     def _send_next(self, now: int) -> None:
-        copies, moves = self._replicas.copies, self.moves
+        stored, moves = self._replicas.copies, self.moves
         self.is_active = bool(moves)
         if not moves:
             return
-        name, is_fetch, batch = moves[0].name, moves[0].seen is None, list[Move]()
+        name, is_push = moves[0].name, moves[0].is_push
+        batch: list[Move] = []
         while moves and len(batch) < MAX_TRANSFER_SHARDS:
-            if moves[0].name != name or (moves[0].seen is None) != is_fetch:
+            if moves[0].name != name or moves[0].is_push != is_push:
                 break
             batch.append(moves.popleft())
-        batch = [move for move in batch if move.shard in copies]
-        if is_fetch:
-            summaries = [copies[move.shard].shard.summary() for move in batch]
+        batch = [move for move in batch if move.shard in stored]
+        if not is_push:
+            summaries = [stored[move.shard].shard.summary() for move in batch]
             request = [RequestType.FETCH, [move.shard for move in batch], summaries]
         else:
-            found = self._encode([(move.shard, move.seen or CausalContext()) for move in batch])
-            moves.extendleft(reversed(batch[len(found) :]))
-            request, batch = [RequestType.PUSH, found], []
+            parts = self._encode([(move.shard, move.seen or CausalContext()) for move in batch])
+            moves.extendleft(reversed(batch[len(parts) :]))
+            request = [RequestType.PUSH, parts]
+            batch = []
         parse = partial(parse_fetched, {move.shard for move in batch})
         on_response = partial(self._on_response, name, batch)
-        deadline, latest = now + self.rpc_timeout(), now + MAX_TRANSFER_NS
-        self._requests.send(name, request, parse, deadline, on_response, now, latest)
+        deadline, hard_deadline = now + rpc_timeout(self._membership), now + MAX_TRANSFER_NS
+        self._requests.send(name, request, parse, deadline, on_response, now, hard_deadline)
 
     def _on_response(
         self, name: str, fetched: list[Move], response: ShardParts | None, now: int
@@ -139,25 +159,22 @@ class Transfers:
             # Fetch the shards that did not fit in the response.
             received = {shard_id for shard_id, _ in response}
             remaining = [move for move in fetched if move.shard not in received]
-            self.moves.extendleft(reversed(remaining if len(remaining) < len(fetched) else []))
+            if len(remaining) < len(fetched):
+                self.moves.extendleft(reversed(remaining))
         self._send_next(now)
         if not self.is_active and response is not None and self.progressed_at >= self._started_at:
             self._on_finished(now)
 
     def _encode(self, wanted: list[tuple[int, CausalContext]]) -> list[Any]:
-        """Encode what the given contexts are missing, up to the size limit of a transfer."""
-        found, size = list[Any](), 0
-        for shard_id, seen in wanted:
-            replica = self._replicas.copies.get(shard_id)
-            if replica is not None and size <= MAX_TRANSFER_BYTES:
-                found.append([shard_id, replica.shard.encode_missing(seen)])
-                size += len(found[-1][1])
-        return found
+        stored = self._replicas.copies
+        return encode_parts(
+            (number, stored[number].shard, seen) for number, seen in wanted if number in stored
+        )
 
     def _merge(self, parts: ShardParts) -> None:
         held = self._placement.held_by(self._membership.me.name)
         for shard_id, data in parts:
-            if held >> shard_id & 1 or shard_id in self._replicas.copies:
+            if has_shard(held, shard_id) or shard_id in self._replicas.copies:
                 self._replicas.merge_missing(shard_id, data)
 
     def _on_fetch(
