@@ -11,9 +11,9 @@ After a step, the member follows its own wall clock, requests new readings, and 
 time with the first response. All clocks are stored as offsets from the local uptime.
 
 Cluster time only hides expired entries. Deleting an entry is irreversible, so it needs stronger
-evidence: `certain` discounts recent steps, and `confirmed` is the time the clocks of a majority of
-the expected members have reached. If most clocks are correct, that majority includes a correct
-clock.
+evidence: `certain` discounts recent steps, and `confirmed` is the time that the
+clocks of a majority of the expected members have reached. If most clocks are correct, that majority
+includes a correct clock.
 
 The driver supplies both the wall clock and the uptime.
 """

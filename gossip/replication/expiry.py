@@ -39,9 +39,7 @@ CLOCK_CHECK_INTERVAL_NS = SECOND
 """Interval between clock readings. A long gap between readings is interpreted as a host sleep."""
 
 CORRECTION_DELAY_NS = 3 * SECOND
-"""How long to wait after a clock step before correcting expiry times, because other members may
-still contradict the new time.
-"""
+"""Delay from a clock step to the correction, while other members may contradict the new time."""
 
 OVERDUE_THRESHOLD_NS = 2 * MIN_CLOCK_STEP_NS
 """An entry that arrives expired by more than this may come from a writer whose clock is behind."""

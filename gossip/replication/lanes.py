@@ -388,8 +388,8 @@ class Lanes:
         if successor is not None and (has_disk(successor.extensions) or not own):
             record = LaneRecord(replica_name(successor.extensions), (), is_spare=True)
         else:
-            acceptors = dict.fromkeys([*own, *sorted(self._directories()), *sorted(recent)])
-            record = LaneRecord("", tuple(acceptors), is_spare=False)
+            acceptors = [*own, *sorted(self._directories()), *sorted(recent)]
+            record = LaneRecord("", tuple(dict.fromkeys(acceptors)), is_spare=False)
         if record.owner or record.acceptors:
             for lane in lanes:
                 self._hand_off(lane, record)
