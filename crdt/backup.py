@@ -24,12 +24,12 @@ from .context import CausalContext
 from .counter import PNCounter
 from .errors import CrdtError
 from .expiry import is_expired
-from .fragment import EMPTY_CONTEXT, Entry, Fragment, KeyContext, NewWrite, is_seen
+from .fragment import EMPTY_CONTEXT, PAYLOAD, STAMP, Entry, Fragment, KeyContext, is_seen
 from .paths import require_type, walk
 from .range_sync import Range
 from .schema import TYPES
 from .store import Store
-from .store_format import INTERNAL, STORE, decode_fragment, parse_key
+from .store_format import INTERNAL_KEY_PREFIX, STORE, decode_fragment
 from .values import REMOVED
 
 SNAPSHOT_SLICE_KEYS = 1000
@@ -51,12 +51,12 @@ class Backup:
         # would stall the member.
         self._entries: dict[bytes, Entry] = {}
         self._extra: dict[bytes, CausalContext] = {}
-        self._next: bytes | None = b""
+        self._cursor: bytes | None = b""
         """The next visible key to copy, or None once all visible keys have been copied."""
         self._pending: list[bytes] = []
         """Hidden or changed keys that still need to be copied."""
         self._changed: dict[bytes, None] = {}
-        self._sorted: list[list[bytes]] = [[]]
+        self._sorted_runs: list[list[bytes]] = [[]]
         """All copied keys, as sorted runs."""
         self._context = EMPTY_CONTEXT
 
@@ -67,18 +67,19 @@ class Backup:
     def advance(self) -> bool:
         """Copy the next slice of keys. Return False once the backup is complete."""
         store = self._store
-        store.settle()
+        store.complete_pending_change()
         if store.order.advance() or store.hashes.advance():
             return True
-        if self._next is not None:
-            keys = list(islice(store.order.range(self._next, None), SNAPSHOT_SLICE_KEYS))
+        if self._cursor is not None:
+            keys = list(islice(store.order.range(self._cursor, None), SNAPSHOT_SLICE_KEYS))
             if keys:
                 self._copy(keys)
-                self._sorted[0] += keys
-                self._next = keys[-1] + b"\0"
+                self._sorted_runs[0] += keys
+                self._cursor = keys[-1] + b"\0"
             else:
                 store.hashes.hash_leaves(len(store.hashes.changed))
-                self._next, self._pending = None, [*store.hashes.hidden]
+                self._cursor = None
+                self._pending = [*store.hashes.hidden]
             return True
         if not self._pending and len(self._changed) > SNAPSHOT_SLICE_KEYS:
             self._pending, self._changed = [*self._changed], {}
@@ -91,10 +92,10 @@ class Backup:
         return False
 
     def _copy_late(self, keys: Iterable[bytes]) -> None:
-        fresh = sorted(key for key in keys if key not in self._entries)
+        new_keys = sorted(key for key in keys if key not in self._entries)
         self._copy(keys)
-        if fresh:
-            self._sorted.append(fresh)
+        if new_keys:
+            self._sorted_runs.append(new_keys)
 
     def _copy(self, keys: Iterable[bytes]) -> None:
         store = self._store
@@ -108,7 +109,7 @@ class Backup:
     def chunks(self) -> Iterator[bytes]:
         """Yield the serialized chunks of the backup."""
         yield encode(STORE, Fragment({}, self._context))
-        keys = merge(*self._sorted)
+        keys = merge(*self._sorted_runs)
         while chunk_keys := list(islice(keys, BACKUP_CHUNK_KEYS)):
             entries = {key: entry for key in chunk_keys if (entry := self._entries[key])}
             key_contexts: dict[bytes, KeyContext] = {}
@@ -116,7 +117,7 @@ class Backup:
                 if beyond := self._extra.get(key, EMPTY_CONTEXT).ahead_of(self._context):
                     key_contexts[key] = KeyContext(beyond=beyond)
             # Include only the live dots. The first chunk has the full context, which may be large.
-            live = sorted(write[1:3] for entry in entries.values() for write in entry)
+            live = sorted((name, n) for entry in entries.values() for _, name, n, _ in entry)
             seen = CausalContext((replica, counter, counter) for replica, counter in live)
             yield encode(STORE, Fragment(entries, seen, key_contexts))
 
@@ -174,8 +175,8 @@ def exclude_leaves(
             if is_excluded(key, entry):
                 del entries[key]
                 key_contexts.pop(key, None)
-                if held := store._writes_of(key):
-                    entries[key] = held
+                if local := store._writes_of(key):
+                    entries[key] = local
         yield span, Fragment(entries, known, key_contexts)
 
 
@@ -186,16 +187,16 @@ UNDELETE_SLICE_COUNTERS = 100
 class Undelete:
     """Recovers accidentally deleted data by rewriting what a backup has and the store does not.
 
-    Pass the backup to `take` range by range after merging it, then call `finish`. Each missing leaf
-    becomes a new write. A counter's parts belong to the replicas that wrote them, so a counter is
-    restored as a single total, and only if none of it remains.
+    After merging the backup, pass each of its ranges to `take`, then call `finish`.
+    Each missing leaf becomes a new write. A counter's parts belong to the replicas that wrote them,
+    so a counter is restored as a single total, and only if none of it remains.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._deleted_counters = Store("backup", store.clock)
         """A scratch store with the backup's counters that no longer exist."""
-        self._is_gone: dict[bytes, bool] = {}
+        self._is_deleted: dict[bytes, bool] = {}
         """Whether each counter has no visible parts left, by section."""
         self.written = 0
         """The number of entries and counters restored."""
@@ -203,21 +204,21 @@ class Undelete:
     def take(self, fragment: Fragment) -> None:
         """Rewrite the leaves of `fragment` that are missing from the store."""
         store = self._store
-        writes: list[NewWrite] = []
-        for key, held in fragment.entries.items():
-            entry = tuple(write for write in held if write[3] is not REMOVED)
+        writes = []
+        for key, saved in fragment.entries.items():
+            entry = tuple(write for write in saved if write[PAYLOAD] is not REMOVED)
             kind = TYPES[store.schema.leaf_type(key).KIND]
-            if not entry or not kind.visible(entry) or is_expired(entry[0][3], store.clock):
+            if not entry or not kind.visible(entry) or is_expired(entry[0][PAYLOAD], store.clock):
                 continue
-            if parse_key(key)[0].startswith(INTERNAL):
+            if key.startswith(INTERNAL_KEY_PREFIX):
                 # The members delete internal data, such as presence and expiry times, on purpose.
                 continue
             if issubclass(kind, PNCounter):
                 self._save_counter_part(key, entry)
             elif not store.shown(key) and self._has_same_types(key):
                 current = store.entries.get(key)
-                stamp = store.clock.tick(current[0][0] if current else 0) if kind.STAMPED else 0
-                writes.append((key, entry[0][3], stamp))
+                stamp = store.clock.tick(current[0][STAMP] if current else 0) if kind.STAMPED else 0
+                writes.append((key, entry[0][PAYLOAD], stamp))
         if writes:
             store.change(writes, ())
             self.written += len(writes)
@@ -225,23 +226,26 @@ class Undelete:
     def finish(self) -> bool:
         """Restore the next slice of counters. Return False once all are done."""
         for _ in range(UNDELETE_SLICE_COUNTERS):
-            if not self._is_gone:
+            if not self._is_deleted:
                 return False
-            section, is_gone = self._is_gone.popitem()
+            section, is_deleted = self._is_deleted.popitem()
             root = PNCounter.KIND, len(section)
-            amount = PNCounter.over(self._deleted_counters, section, root).value if is_gone else 0
+            amount = (
+                PNCounter.over(self._deleted_counters, section, root).value if is_deleted else 0
+            )
             if amount and self._has_same_types(section):
                 counter = PNCounter.over(self._store, section, root)
-                (counter.increment if amount > 0 else counter.decrement)(abs(amount))
+                update = counter.increment if amount > 0 else counter.decrement
+                update(abs(amount))
                 self.written += 1
         return True
 
     def _save_counter_part(self, key: bytes, entry: Entry) -> None:
         """Save a part of a deleted counter for `finish`, which needs all parts to get the value."""
         section = key[: max(step.end for step in walk(key, TYPES))]
-        if section not in self._is_gone:
-            self._is_gone[section] = not self._store.count(section)
-        if self._is_gone[section]:
+        if section not in self._is_deleted:
+            self._is_deleted[section] = not self._store.count(section)
+        if self._is_deleted[section]:
             self._deleted_counters.entries[key] = entry
 
     def _has_same_types(self, key: bytes) -> bool:

@@ -50,7 +50,6 @@ MAX_STABLE_REPLICAS = 16
 unknown members, this adds a few hundred bytes to each message.
 """
 
-
 MAX_PULL_KEYS = 512
 """Maximum number of keys in a pull response, which takes a few rounds of datagrams."""
 
@@ -59,8 +58,10 @@ MAX_PULL_DOTS = 2**16
 single counter may have a million updates.
 """
 
-Log = Mapping[str, Mapping[int, bytes]]
-"""The key of each dot, by replica and counter."""
+Dependency = Span
+"""Dots that the receiver of a message must have. Usually these are the dots of one batch. A batch
+has at least two dots, so a span of a single dot means: all dots of the replica up to this one.
+"""
 
 
 class Missing(NamedTuple):
@@ -80,15 +81,16 @@ class OpenBatch:
     """A batch whose block is running, with the state needed to roll it back."""
 
     context: CausalContext
-    """The store's context. `last` is the local replica's counter from before the batch."""
-    last: int
+    """The store's context, which the block's updates modify in place."""
+    last_counter: int
+    """The local replica's counter from before the batch."""
 
-    def __init__(self, block: BlockToken, caller: Callable[[], object]) -> None:
+    def __init__(self, token: BlockToken, caller: Callable[[], object]) -> None:
         """Open a batch for the current task, whose identity `caller` returns."""
-        self.block = ref(block)
-        self.before: dict[bytes, tuple[Entry, Entry]] = {}
-        """The original live writes and removals of each modified key."""
-        self.aborted = False
+        self.token = ref(token)
+        self.originals: dict[bytes, tuple[Entry, Entry]] = {}
+        """The live writes and the removals of every modified key, from before the batch."""
+        self.is_aborted = False
         """Whether the batch was rolled back because the node needed the store while it was open."""
         self._caller = caller
         self._task = caller()
@@ -100,63 +102,65 @@ class OpenBatch:
                 "cannot write while another task has a batch open; nothing was changed. The body of"
                 " a batch must not block or await"
             )
-        if self.aborted:
+        if self.is_aborted:
             raise CrdtError(
                 "the batch was rolled back because its body blocked or awaited; wait before or"
                 " after the batch instead"
             )
 
-    def changes(self, entries: Mapping[bytes, Entry]) -> tuple[list[NewWrite], list[bytes]]:
+    def net_changes(self, entries: Mapping[bytes, Entry]) -> tuple[list[NewWrite], list[bytes]]:
         """Return the writes and removals that reproduce the net effect of the block.
 
         Raises `ValueError` if the batch has too many keys or too many bytes.
         """
         writes: list[NewWrite] = []
         removals: list[bytes] = []
-        for key, (before, _) in self.before.items():
+        for key, (original, _) in self.originals.items():
             entry = entries.get(key, ())
-            if entry and entry is not before:
+            if entry and entry is not original:
                 ((stamp, _, _, payload),) = entry
                 writes.append((key, payload, stamp))
-            elif before and not entry:
+            elif original and not entry:
                 removals.append(key)
         count = len(writes) + len(removals)
         if count > MAX_BATCH_KEYS:
             raise ValueError(f"a batch can change at most {MAX_BATCH_KEYS} elements, got {count}")
-        size = sum(map(len, removals)) + sum(
-            len(key) + len(pack(value)) for key, value, _ in writes
-        )
+        size = sum(map(len, removals))
+        size += sum(len(key) + len(pack(value)) for key, value, _ in writes)
         if size > MAX_BATCH_BYTES:
             raise ValueError(f"a batch must not be larger than {MAX_BATCH_BYTES} bytes, got {size}")
         latest = max((stamp for _, _, stamp in writes), default=0)
         return [(key, value, latest if stamp else 0) for key, value, stamp in writes], removals
 
 
-def required_dots(listed: Iterable[Span]) -> CausalContext:
-    """Return the dots that a message depends on, given the batches that it lists."""
+def required_dots(dependencies: Iterable[Dependency]) -> CausalContext:
+    """Return the dots that `dependencies` stand for. A single dot includes all earlier dots."""
     return CausalContext(
-        (replica, 1 if first == last else first, last) for replica, first, last in listed
+        (replica, 1 if first == last else first, last) for replica, first, last in dependencies
     )
 
 
-class BatchIndex:
-    """An index of the batches in a store's log."""
+def _dependencies(last_counters: Mapping[str, int]) -> list[Dependency]:
+    """Return the dependencies on all dots of each replica up to its counter."""
+    return [(replica, last, last) for replica, last in sorted(last_counters.items())]
 
-    def __init__(self, log: Log) -> None:
+
+class BatchIndex:
+    """An index of the batches in a store's log, which maps replica and counter to a key."""
+
+    def __init__(self, log: Mapping[str, Mapping[int, bytes]]) -> None:
         self._log = log
         self._by_key: dict[bytes, dict[str, dict[int, tuple[int, int]]]] = {}
         """Maps key, replica and first counter to the batch's last counter and the key's counter."""
+        # The next three tables map a replica to the last counter of its most recent batch.
         self._latest: dict[str, int] = {}
-        """The last counter of each replica's most recent batch in the log."""
+        """The batches that are in the log."""
         self._global_dependencies: dict[str, int] = {}
-        """The last counter of each replica's most recent batch learned through a range sync. A
-        range sync does not reveal which keys a batch changed, so every message depends on these
-        dots until all replicas have them.
+        """The batches learned through a range sync, which does not reveal their keys. Every message
+        depends on these batches until they are stable, which means that all replicas have them.
         """
         self._settled: dict[str, int] = {}
-        """The last counter of each replica's most recent batch that all known replicas have.
-        Limited to the `MAX_STABLE_REPLICAS` most recent replicas.
-        """
+        """The stable batches, for the `MAX_STABLE_REPLICAS` most recent replicas."""
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._by_key
@@ -164,15 +168,13 @@ class BatchIndex:
     def add(self, replica: str, first: int, last: int) -> None:
         """Index a batch. Its dots must already be in the log."""
         log = self._log.get(replica, {})
-        for key_counter in range(first, last + 1):
-            if key_counter in log:
-                self._by_key.setdefault(log[key_counter], {}).setdefault(replica, {})[first] = (
-                    last,
-                    key_counter,
-                )
+        for counter in range(first, last + 1):
+            if counter in log:
+                batches = self._by_key.setdefault(log[counter], {}).setdefault(replica, {})
+                batches[first] = last, counter
         self._latest[replica] = max(last, self._latest.get(replica, 0))
 
-    def cut(self, key: bytes, replica: str, counter: int) -> int:
+    def truncate(self, key: bytes, replica: str, counter: int) -> int:
         """Update the index for a dot of `key` that is being truncated from the log.
 
         A replica's dots must be truncated in order.
@@ -180,11 +182,13 @@ class BatchIndex:
         Returns:
             The first counter of the batch that ends with this dot, or 0 if no batch does.
         """
-        by_replica, completed = self._by_key[key], 0
+        by_replica = self._by_key[key]
         batches = by_replica.get(replica, {})
+        completed = 0
         while batches and (first := next(iter(batches))) <= counter:
             last, _ = batches.pop(first)
-            completed = first if last == counter else completed
+            if last == counter:
+                completed = first
         if not batches:
             by_replica.pop(replica, None)
         if not by_replica:
@@ -192,6 +196,12 @@ class BatchIndex:
         if self._latest.get(replica, MAX_COUNTER) <= counter:
             self._remember_settled(replica, self._latest.pop(replica))
         return completed
+
+    def mark_stable(self, stable: CausalContext, context: CausalContext) -> None:
+        """Stop listing the batches in `stable`, which every replica has."""
+        for replica, last in [*self._global_dependencies.items()]:
+            if stable.covers(required_dots(_dependencies_up_to(replica, last, context))):
+                self._remember_settled(replica, self._global_dependencies.pop(replica))
 
     def _remember_settled(self, replica: str, last: int) -> None:
         self._settled[replica] = max(last, self._settled.pop(replica, 0))
@@ -212,7 +222,7 @@ class BatchIndex:
             The groups of keys, and the batches that each key depends on.
         """
         groups = {key: [key] for key in leaves}
-        listed: dict[bytes, list[Span]] = {}
+        dependencies: dict[bytes, list[Span]] = {}
         first_key_of: dict[Span, bytes] = {}
         for key in leaves:
             if key not in self._by_key:
@@ -221,18 +231,15 @@ class BatchIndex:
             for replica, batches in self._by_key[key].items():
                 for first in reversed(batches):
                     last, key_counter = batches[first]
-                    listed.setdefault(key, []).append((replica, first, last))
+                    dependencies.setdefault(key, []).append((replica, first, last))
                     if (replica, key_counter) not in covered:
                         # A replica that has this batch also has all earlier batches.
                         break
                     _unite(groups, key, first_key_of.setdefault((replica, first, last), key))
-        return [group for key, group in groups.items() if group[0] == key], listed
+        return [group for key, group in groups.items() if group[0] == key], dependencies
 
-    def global_dependencies(self, context: CausalContext) -> list[Span]:
-        """Return the dependencies that every message must list, because their keys are unknown.
-
-        `context` is the local causal context.
-        """
+    def global_dependencies(self, context: CausalContext) -> list[Dependency]:
+        """Return the dependencies that every message of a store with `context` must list."""
         return [
             span
             for replica, last in sorted(self._global_dependencies.items())
@@ -241,37 +248,39 @@ class BatchIndex:
 
     # What a peer is missing.
 
-    def missing(self, mine: CausalContext, theirs: CausalContext) -> Missing:
-        """Return the logged updates that a peer with context `theirs` is missing.
+    def missing(self, context: CausalContext, peer_context: CausalContext) -> Missing:
+        """Return the logged updates that are in `context`, but not in `peer_context`.
 
         The result is limited to `MAX_PULL_KEYS` keys and `MAX_PULL_DOTS` dots, plus whatever is
         needed to complete the batches involved.
         """
         keys: dict[bytes, list[Span]] = {}
-        more, budget = False, MAX_PULL_DOTS
-        for replica, low, high in mine.beyond(theirs):
+        has_more = False
+        budget = MAX_PULL_DOTS
+        for replica, low, high in context.beyond(peer_context):
             log = self._log[replica]
             for counter in range(low, high + 1):
                 key = log[counter]
                 if not budget or (key not in keys and len(keys) == MAX_PULL_KEYS):
-                    more = True
+                    has_more = True
                     break
                 budget -= 1
                 add_spans(keys, key, [(replica, counter, counter)])
-        if more:
-            self._complete(keys, theirs)
-        return Missing({key: tuple(spans) for key, spans in keys.items()}, more)
+        if has_more:
+            self._complete_batches(keys, peer_context)
+        return Missing({key: tuple(spans) for key, spans in keys.items()}, has_more)
 
-    def _complete(self, keys: dict[bytes, list[Span]], theirs: CausalContext) -> None:
+    def _complete_batches(self, keys: dict[bytes, list[Span]], peer_context: CausalContext) -> None:
         """Extend `keys` transitively with every batch that changed them and that the peer needs."""
-        complete, pending = CausalContext(), list(keys)
+        added = CausalContext()
+        pending = list(keys)
         while pending:
             for replica, batches in self._by_key.get(pending.pop(), {}).items():
                 for first in reversed(batches):
                     last, _ = batches[first]
-                    if theirs.holds(replica, first, last):
+                    if peer_context.holds(replica, first, last):
                         break
-                    if not complete.add_span(replica, first, last):
+                    if not added.add_span(replica, first, last):
                         continue
                     for counter in range(first, last + 1):
                         key = self._log[replica].get(counter)
@@ -280,34 +289,25 @@ class BatchIndex:
                                 pending.append(key)
                             add_spans(keys, key, [(replica, counter, counter)])
 
-    def unlogged(self) -> list[Span]:
-        """Return the last dot of each replica's most recent batch that is no longer in the log.
+    # Batches whose keys the receiver cannot know: after a range sync, or after a restart.
 
-        After a restart, every message lists these dots. The new process does not know which members
-        this process had stopped waiting for, and such a member may return without the batches.
+    def latest(self) -> list[Dependency]:
+        """Return the dependencies on each replica's most recent batch, for a range sync client."""
+        return _dependencies(_max_by_replica(self._latest, self._global_dependencies))
+
+    def truncated_batches(self) -> list[Dependency]:
+        """Return the dependencies on each replica's most recent batch that is not in the log.
+
+        After a restart, every message lists them. The new process does not know which members this
+        process had stopped waiting for, and such a member may return without the batches.
         """
-        ends = dict(self._settled)
-        for replica, last in self._global_dependencies.items():
-            ends[replica] = max(last, ends.get(replica, 0))
-        return [(replica, last, last) for replica, last in sorted(ends.items())]
+        return _dependencies(_max_by_replica(self._settled, self._global_dependencies))
 
-    # Range sync.
-
-    def latest(self) -> list[Span]:
-        """Return the last dot of each replica's most recent batch, for a range sync client."""
-        replicas = sorted({**self._latest, **self._global_dependencies})
-        ends = [
-            max(table.get(replica, 0) for table in (self._latest, self._global_dependencies))
-            for replica in replicas
-        ]
-        return [(replica, last, last) for replica, last in zip(replicas, ends, strict=True)]
-
-    def learn(self, latest: Iterable[Span]) -> None:
-        """Record a peer's `latest` batches, whose keys are unknown."""
-        for replica, _, last in latest:
-            self._global_dependencies[replica] = max(
-                last, self._global_dependencies.get(replica, 0)
-            )
+    def learn(self, dependencies: Iterable[Dependency]) -> None:
+        """Make every message depend on the result of `latest` or `truncated_batches`."""
+        last_counters = self._global_dependencies
+        for replica, _, last in dependencies:
+            last_counters[replica] = max(last, last_counters.get(replica, 0))
 
     def relist_truncated(self) -> None:
         """List the truncated batches in every message again, because unknown replicas appeared.
@@ -317,25 +317,21 @@ class BatchIndex:
         if self._settled:
             self.learn((replica, last, last) for replica, last in self._settled.items())
 
-    def settle(self, stable: CausalContext, context: CausalContext) -> None:
-        """Stop listing the batches in `stable`, which every replica has."""
-        for replica, last in [*self._global_dependencies.items()]:
-            if stable.covers(required_dots(_dependencies_up_to(replica, last, context))):
-                self._remember_settled(replica, self._global_dependencies.pop(replica))
+
+def _max_by_replica(left: dict[str, int], right: dict[str, int]) -> dict[str, int]:
+    return left | {replica: max(last, left.get(replica, 0)) for replica, last in right.items()}
 
 
-def _dependencies_up_to(replica: str, last: int, context: CausalContext) -> list[Span]:
-    """Return the list entries that require the dots of `replica` up to the counter `last`.
+def _dependencies_up_to(replica: str, last: int, context: CausalContext) -> list[Dependency]:
+    """Return the dependencies on the dots of `replica` up to the counter `last`.
 
     The gaps in `context` are left out, because a lost update would block every message forever.
     """
     if (replica, last) not in context or context.holds(replica, 1, last):
         return [(replica, last, last)]
-    held = context.common(CausalContext([(replica, 1, last)]))
-    # An entry with equal ends stands for all earlier dots. A single dot is not a batch.
-    return [
-        (replica, high if low == 1 else low, high) for _, low, high in held.spans() if low < high
-    ]
+    spans = context.common(CausalContext([(replica, 1, last)])).spans()
+    # The span that starts at 1 is written as its last dot. An isolated dot cannot be a batch.
+    return [(replica, high if low == 1 else low, high) for _, low, high in spans if low < high]
 
 
 def _unite(groups: dict[bytes, list[bytes]], first_key: bytes, second_key: bytes) -> None:

@@ -50,9 +50,7 @@ class HybridClock:
         self.max_drift_ns = max_drift_ns
         self.drifted = 0
         self.common: Callable[[], int] | None = None
-        """Returns the cluster time. A node sets this so that TTLs do not depend on its own
-        clock.
-        """
+        """A node sets this source of cluster time, so that TTLs do not depend on its own clock."""
 
     def tick(self, after: int = 0) -> int:
         """Return a timestamp later than `after` and than every timestamp that advanced this clock.
@@ -78,8 +76,7 @@ class HybridClock:
             raise TypeError(
                 f"the clock must return nanoseconds as an int, not {type(wall).__name__}"
             )
-        stamp = self._last + 1
-        stamp = max(stamp, wall)
+        stamp = max(self._last + 1, wall)
         if after < stamp:
             self._last = stamp
             return stamp
@@ -100,13 +97,13 @@ class HybridClock:
         return self._now()
 
     def present(self) -> int:
-        """Return the time to check expiry against: `common` if it is set, else the wall clock."""
+        """Return the time to check expiry against: the cluster time, or else the wall clock."""
         return self._now() if self.common is None else self.common()
 
     def time(self) -> int:
         """Return the time from which the TTL of a new write is measured.
 
-        This is the cluster time if `common` is set. Otherwise it is the later of the wall clock and
+        This is the cluster time if there is one. Otherwise it is the later of the wall clock and
         the latest timestamp seen, capped at `max_drift_ns` ahead of the wall clock. A slow clock
         therefore follows the other replicas.
         """

@@ -2,14 +2,14 @@
 
 A message is one version byte followed by a msgpack array:
 
-    [kind, replicas, complete, known, live, keys, stamps, payloads, marks, batches?]
+    [kind, replicas, complete, known, live, keys, stamps, payloads, key_contexts, batches?]
 
 `live` holds the dots of the live writes, sorted by replica and counter. The next three columns hold
 the keys, timestamps and payloads of those writes in the same order, which compresses well because
-consecutive writes of a replica tend to be similar. `marks` holds the per-key contexts as `[[key,
-covered, beyond], …]`, sorted by key. `replicas` lists each replica name once, and all other fields
-refer to replicas by index. A causal context is encoded as `[index, low, length - 1, …]`. `batches`
-has the same form and is omitted when empty.
+consecutive writes of a replica tend to be similar. `key_contexts` is `[[key, covered, beyond], …]`,
+sorted by key. `replicas` lists each replica name once, and all other fields refer to replicas by
+index. A causal context is encoded as `[index, low, length - 1, …]`. `batches` has the same form and
+is omitted when empty.
 
 Each column packs many values into a few msgpack objects, which C code decodes in a single pass:
 
@@ -44,6 +44,8 @@ from .errors import CrdtError
 from .fragment import (
     EMPTY_CONTEXT,
     NO_KEY_CONTEXT,
+    PAYLOAD,
+    STAMP,
     BaseContext,
     Entry,
     Fragment,
@@ -53,11 +55,14 @@ from .fragment import (
     Write,
     is_seen,
 )
+from .keys import common_prefix_length
 from .schema import Kind
 from .values import unpack
 
 FORMAT = 2
 """The version byte of this layout. The decoder rejects unknown versions."""
+
+_FORMAT_BYTE = bytes([FORMAT])
 
 BASELINE_FORMAT = 3
 """The version byte of a fragment that is encoded relative to a baseline."""
@@ -75,16 +80,16 @@ pack_small: Callable[[Any], bytes] = msgpack.Packer().pack
 # Encoding.
 
 
-def encode(kind: int, fragment: Fragment, *, based: bool = False) -> bytes:
-    """Encode `fragment`. Set `based` only if the receiver has the fragment's baseline."""
+def encode(kind: int, fragment: Fragment, *, relative: bool = False) -> bytes:
+    """Encode `fragment`. Set `relative` only if the receiver has the fragment's baseline."""
     indexes: dict[str, int] = {}
-    seen, head = fragment.known, _FORMAT_BYTE
-    if based and seen.baseline is not NO_BASELINE:
-        head = bytes([BASELINE_FORMAT]) + seen.baseline.id
-    known = _flatten_spans(
-        seen.spans() if head is _FORMAT_BYTE else seen.beyond_baseline(), indexes
-    )
-    live, *columns = _encode_columns(fragment.entries, indexes)
+    seen = fragment.known
+    if relative and seen.baseline is not NO_BASELINE:
+        header, spans = bytes([BASELINE_FORMAT]) + seen.baseline.id, seen.beyond_baseline()
+    else:
+        header, spans = _FORMAT_BYTE, seen.spans()
+    known = _flatten_spans(spans, indexes)
+    columns = _encode_columns(fragment.entries, indexes)
     key_contexts = [
         [
             key,
@@ -94,12 +99,8 @@ def encode(kind: int, fragment: Fragment, *, based: bool = False) -> bytes:
         for key, key_context in sorted(fragment.key_contexts.items())
     ]
     batches = [_flatten_spans(fragment.batches, indexes)] if fragment.batches else []
-    return head + pack_small(
-        [kind, list(indexes), fragment.complete, known, live, *columns, key_contexts, *batches]
-    )
-
-
-_FORMAT_BYTE = bytes([FORMAT])
+    body = [kind, list(indexes), fragment.complete, known, *columns, key_contexts, *batches]
+    return header + pack_small(body)
 
 
 def _flatten_spans(spans: Iterable[Span], indexes: dict[str, int]) -> list[int]:
@@ -113,24 +114,26 @@ def _encode_columns(
     entries: Mapping[bytes, Entry], indexes: dict[str, int]
 ) -> tuple[list[int], list[Any], list[int], list[Any]]:
     """Return the dot, key, timestamp and payload columns, sorted by replica and counter."""
-    keys, writes = list(entries), [write for entry in entries.values() for write in entry]
+    keys = list(entries)
+    writes = [write for entry in entries.values() for write in entry]
     if len(keys) != len(writes):
         keys = [key for key, entry in entries.items() for _ in entry]
-    replicas, counters = [write[1] for write in writes], [write[2] for write in writes]
+    replicas = [replica for _, replica, _, _ in writes]
+    counters = [counter for _, _, counter, _ in writes]
     if not _is_sorted_single_replica(replicas, counters):
         order = sorted(range(len(writes)), key=counters.__getitem__)
         order.sort(key=replicas.__getitem__)
         reorder: Callable[[Any], Any] = itemgetter(*order)
         keys, writes, replicas, counters = map(reorder, (keys, writes, replicas, counters))
-    stamps, payloads = [write[0] for write in writes], [write[3] for write in writes]
+    stamps, payloads = [write[STAMP] for write in writes], [write[PAYLOAD] for write in writes]
     live = _encode_live_dots(replicas, counters, indexes)
     return live, pack_keys(keys), pack_stamps(stamps), pack_payloads(payloads)
 
 
 def _is_sorted_single_replica(replicas: Sequence[str], counters: list[int]) -> bool:
     """Return whether the dots are sorted and from one replica, which is the common case."""
-    one = not replicas or replicas.count(replicas[0]) == len(replicas)
-    return one and counters == sorted(counters)
+    is_single = not replicas or replicas.count(replicas[0]) == len(replicas)
+    return is_single and counters == sorted(counters)
 
 
 def _encode_live_dots(
@@ -144,12 +147,12 @@ def _encode_live_dots(
     return list(encode_runs(zip(replica_indexes, counters, strict=True)))
 
 
-def encode_write(kind: int, key: bytes, event: LocalUpdate) -> bytes:
+def encode_write(kind: int, key: bytes, update: LocalUpdate) -> bytes:
     """Encode the delta of a single write. Matches `encode`, but is several times faster."""
-    ((stamp, _, counter, payload),), _, base, _ = event
-    if base.encoded is None or base.encoded[0] != kind:
-        base.encoded = kind, *_delta_template(kind, base)
-    _, head, spans, own_span = base.encoded
+    ((stamp, _, counter, payload),), _, base, _ = update
+    if kind not in base.templates:
+        base.templates[kind] = _delta_template(kind, base)
+    header, spans, own_span = base.templates[kind]
     known = spans.copy()
     known[own_span + 2] += counter
     rest = [
@@ -160,7 +163,7 @@ def encode_write(kind: int, key: bytes, event: LocalUpdate) -> bytes:
         pack_payloads([payload]),
         [],
     ]
-    return head + pack_small(rest)[1:]
+    return header + pack_small(rest)[1:]
 
 
 def _delta_template(kind: int, base: BaseContext) -> tuple[bytes, list[int], int]:
@@ -171,13 +174,11 @@ def _delta_template(kind: int, base: BaseContext) -> tuple[bytes, list[int], int
         local replica's last span. Adding an update's counter to the length field of that span
         completes the context.
     """
-    replica, known = base.replica, base.context.copy()
-    known.advance(replica)
+    known = base.context.copy()
+    known.advance(base.replica)
     indexes: dict[str, int] = {}
     spans = _flatten_spans(known.spans(), indexes)
-    (*_, own_span) = (
-        offset for offset in range(0, len(spans), 3) if spans[offset] == indexes[replica]
-    )
+    own_span = max(at for at in range(0, len(spans), 3) if spans[at] == indexes[base.replica])
     spans[own_span + 2] = -spans[own_span + 1]
     # Take the msgpack header of a nine-element array. The elements are packed in two pieces.
     array_header = _FORMAT_BYTE + pack_small([None] * 9)[:1]
@@ -189,8 +190,8 @@ def _delta_template(kind: int, base: BaseContext) -> tuple[bytes, list[int], int
 
 def baseline_of(data: bytes) -> bytes:
     """Return the ID of the baseline needed to decode `data`, or b"" if it needs no baseline."""
-    based = data[:1] == bytes([BASELINE_FORMAT]) and len(data) > BASELINE_ID_BYTES
-    return data[1 : 1 + BASELINE_ID_BYTES] if based else b""
+    is_relative = data[:1] == bytes([BASELINE_FORMAT]) and len(data) > BASELINE_ID_BYTES
+    return data[1 : 1 + BASELINE_ID_BYTES] if is_relative else b""
 
 
 def decode(
@@ -230,8 +231,8 @@ def decode(
         for key, entry in entries.items():
             require(is_seen(entry, seen, by_key.get(key, NO_KEY_CONTEXT).beyond))
     # The receiver copies `known` for each key that has dots beyond it, except in a full state.
-    ahead = sum(1 for key_context in by_key.values() if key_context.beyond)
-    require(complete or ahead * (len(known) // 3) <= MAX_EXTRA_CONTEXT_SPANS)
+    keys_ahead = sum(1 for key_context in by_key.values() if key_context.beyond)
+    require(complete or keys_ahead * (len(known) // 3) <= MAX_EXTRA_CONTEXT_SPANS)
     batches = [span for flat in rest for span in _decode_batches(flat, replicas)]
     return kind, Fragment(entries, seen, by_key, complete, batches)
 
@@ -258,7 +259,7 @@ def _decode_spans(flat: Any, replicas: Sequence[str]) -> list[Span]:
 def _decode_batches(flat: Any, replicas: Sequence[str]) -> list[Span]:
     """Decode the spans of batches, which may be adjacent and in any order."""
     numbers = require_ints(flat)
-    require(len(numbers) % 3 == 0 < len(numbers))
+    require(len(numbers) > 0 and len(numbers) % 3 == 0)
     triples = [numbers[offset : offset + 3] for offset in range(0, len(numbers), 3)]
     return [span for triple in triples for span in _decode_spans(triple, replicas)]
 
@@ -271,7 +272,7 @@ def _decode_entries(
     count = len(keys)
     require(sum(high - low + 1 for _, low, high in live) == count)
     stamps = unpack_stamps(stamps, count)
-    payloads = schema.checked(keys, stamps, unpack_payloads(payloads, count))
+    payloads = schema.check_columns(keys, stamps, unpack_payloads(payloads, count))
     replicas = chain.from_iterable(repeat(name, high - low + 1) for name, low, high in live)
     counters = chain.from_iterable(range(low, high + 1) for _, low, high in live)
     writes = list(zip(stamps, replicas, counters, payloads, strict=True))
@@ -280,10 +281,10 @@ def _decode_entries(
 
 
 def _group_by_key(keys: Sequence[bytes], writes: Sequence[Write]) -> dict[bytes, Entry]:
-    gathered: dict[bytes, list[Write]] = {}
+    groups: dict[bytes, list[Write]] = {}
     for key, write in zip(keys, writes, strict=True):
-        gathered.setdefault(key, []).append(write)
-    return {key: tuple(sorted(each, reverse=True)) for key, each in gathered.items()}
+        groups.setdefault(key, []).append(write)
+    return {key: tuple(sorted(group, reverse=True)) for key, group in groups.items()}
 
 
 def _decode_key_contexts(
@@ -296,11 +297,9 @@ def _decode_key_contexts(
         key, covered, beyond = key_context
         require(type(key) is bytes and key not in by_key)
         schema.check_key(key)
-        ahead = _decode_spans(beyond, replicas)
-        by_key[key] = KeyContext(
-            tuple(_decode_spans(covered, replicas)),
-            CausalContext(ahead) if ahead else EMPTY_CONTEXT,
-        )
+        extra_spans = _decode_spans(beyond, replicas)
+        extra = CausalContext(extra_spans) if extra_spans else EMPTY_CONTEXT
+        by_key[key] = KeyContext(tuple(_decode_spans(covered, replicas)), extra)
     return by_key
 
 
@@ -308,9 +307,7 @@ def _decode_key_contexts(
 
 
 MAX_PREFIX_BYTES = 128
-"""Maximum length of the common key prefix. This also bounds how much larger the decoded keys can be
-than their encoding.
-"""
+"""Maximum length of the common key prefix. This bounds how much the keys grow when decoded."""
 
 StrOrBytes = Any
 
@@ -359,16 +356,10 @@ def pack_keys(keys: Sequence[bytes]) -> list[Any]:
     """Encode `keys` as a column, storing their common prefix once."""
     if not keys:
         return []
-    first, last = min(keys), max(keys)
-    prefix_length = 0
-    for first_byte, last_byte in zip(first[:MAX_PREFIX_BYTES], last, strict=False):
-        if first_byte != last_byte:
-            break
-        prefix_length += 1
-    suffixes = (
-        [*map(bytes.removeprefix, keys, repeat(first[:prefix_length]))] if prefix_length else keys
-    )
-    return [first[:prefix_length], _pack_lengths(suffixes), b"".join(suffixes)]
+    first = min(keys)[:MAX_PREFIX_BYTES]
+    prefix = first[: common_prefix_length(first, max(keys))]
+    suffixes = [*map(bytes.removeprefix, keys, repeat(prefix))] if prefix else keys
+    return [prefix, _pack_lengths(suffixes), b"".join(suffixes)]
 
 
 def unpack_keys(column: Any) -> list[bytes]:

@@ -35,6 +35,9 @@ Span = tuple[str, int, int]
 """Consecutive dots of one replica: (replica, first counter, last counter), both inclusive."""
 
 
+BASELINE_ID_BYTES = 8
+
+
 class Baseline:
     """An immutable version vector that many contexts share. Its `id` is derived from its dots."""
 
@@ -46,10 +49,7 @@ class Baseline:
         """The XOR of the hashes of all spans."""
         self.id = checksum.to_bytes(16, "big")[:BASELINE_ID_BYTES]
         self.events = sum(vector.values())
-        """The number of dots."""
 
-
-BASELINE_ID_BYTES = 8
 
 NO_BASELINE = Baseline(MappingProxyType({}), 0)
 
@@ -74,7 +74,7 @@ class CausalContext:
         its counter from the baseline. No counter is lower than the baseline's.
         """
         self._early: dict[str, list[tuple[int, int]]] = {}
-        """For each replica with gaps, the ranges that arrived out of order."""
+        """The ranges that arrived out of order: sorted, not empty, and with a gap before each."""
         for replica, low, high in spans:
             self.add_span(replica, low, high)
 
@@ -129,7 +129,8 @@ class CausalContext:
 
     def add(self, dot: Dot) -> bool:
         """Add `dot`, and return whether it was new."""
-        return self.add_span(dot[0], dot[1], dot[1])
+        replica, counter = dot
+        return self.add_span(replica, counter, counter)
 
     def add_span(self, replica: str, low: int, high: int) -> bool:
         """Add `replica`'s dots from `low` to `high` inclusive, and return whether any was new."""
@@ -140,10 +141,11 @@ class CausalContext:
             ranges = self._early.setdefault(replica, [])
             if not _insert(ranges, low, high):
                 return False
-            if ranges[0][0] > seen + 1:
+            low, high = ranges[0]
+            if low > seen + 1:
                 return True
             # The gap before the first range has been filled, so fold the range into the vector.
-            _, high = ranges.pop(0)
+            del ranges[0]
             if not ranges:
                 del self._early[replica]
         self._vector[replica] = high
@@ -199,9 +201,8 @@ class CausalContext:
             return 1, seen
         ranges = self._early.get(replica, ())
         index = bisect_left(ranges, (counter + 1,)) - 1
-        return (
-            ranges[index] if index >= 0 and counter <= ranges[index][1] else (counter, counter - 1)
-        )
+        low, high = ranges[index] if index >= 0 else (0, 0)
+        return (low, high) if counter <= high else (counter, counter - 1)
 
     def ahead_of(self, base: CausalContext) -> CausalContext:
         """Return the canonical set X with the fewest ranges such that `base ∪ X == base ∪ self`.
@@ -212,13 +213,15 @@ class CausalContext:
         """
         ahead = CausalContext()
         for replica, low, high in self._spans_beyond(base._baseline):
-            first = base._range_of(replica, low)[1] + 1
-            last = base._range_of(replica, high)[0] - 1 if (replica, high) in base else high
-            first = max(low, first)
+            # Trim the dots that `base` has from both ends of the span.
+            _, known_until = base._range_of(replica, low)
+            known_from, _ = base._range_of(replica, high)
+            first = max(low, known_until + 1)
+            last = known_from - 1 if (replica, high) in base else high
             if first <= last:
-                before = ahead.last(replica)
-                if before and base.holds(replica, before + 1, first - 1):
-                    first = before + 1
+                previous = ahead.last(replica)
+                if previous and base.holds(replica, previous + 1, first - 1):
+                    first = previous + 1
                 ahead.add_span(replica, first, last)
         return ahead
 
@@ -231,20 +234,19 @@ class CausalContext:
                 if known < seen:
                     yield replica, known + 1, seen
                 continue
-            theirs = other._ranges(replica)
+            excluded = other._ranges(replica)
             for low, high in self._ranges(replica):
-                index = bisect_left(theirs, (low,))
-                if index and theirs[index - 1][1] >= low:
-                    index -= 1
-                rest = low
-                while index < len(theirs) and theirs[index][0] <= high:
-                    their_low, their_high = theirs[index]
-                    index += 1
-                    if rest < their_low:
-                        yield replica, rest, their_low - 1
-                    rest = max(rest, their_high + 1)
-                if rest <= high:
-                    yield replica, rest, high
+                # Start at the last excluded range that begins before `low`, which may overlap.
+                start = low
+                for index in range(max(0, bisect_left(excluded, (low,)) - 1), len(excluded)):
+                    excluded_low, excluded_high = excluded[index]
+                    if excluded_low > high:
+                        break
+                    if start < excluded_low:
+                        yield replica, start, excluded_low - 1
+                    start = max(start, excluded_high + 1)
+                if start <= high:
+                    yield replica, start, high
 
     def common(self, other: CausalContext) -> CausalContext:
         """Return the intersection of this set and `other`."""
@@ -254,12 +256,11 @@ class CausalContext:
         if other.covers(self):
             return self.copy()
         if self._baseline is other._baseline:
-            mine, theirs = self.above(), other.above()
-            both = mine.beyond(CausalContext(mine.beyond(theirs)))
-            return CausalContext(both, self._baseline)
+            left, right = self.without_baseline(), other.without_baseline()
+            return CausalContext(left.beyond(CausalContext(left.beyond(right))), self._baseline)
         return CausalContext(self.beyond(CausalContext(self.beyond(other))))
 
-    def above(self) -> CausalContext:
+    def without_baseline(self) -> CausalContext:
         """Return a copy without the baseline, omitting replicas that have no dots beyond it."""
         if self._baseline is NO_BASELINE:
             return self.copy()
@@ -312,30 +313,26 @@ class CausalContext:
         return Baseline({**self._baseline.vector, **self._vector}, checksum)
 
     def stand_on(self, baseline: Baseline) -> bool:
-        """Rebase this set onto `baseline`, without changing which dots it contains.
-
-        Returns:
-            False if the set does not cover `baseline`, in which case the set is left as it was.
-        """
-        known, before = baseline.vector, self._baseline.vector
-        if not all(self.seen(replica) >= seen for replica, seen in _differing(known, before)):
+        """Store the same dots relative to `baseline`. Return False if the set does not cover it."""
+        new, old = baseline.vector, self._baseline.vector
+        if not all(self.seen(replica) >= seen for replica, seen in _differing(new, old)):
             return False
         self._vector = {
             replica: seen
-            for replica in dict(_differing(before, known)) | self._vector
-            if (seen := self.seen(replica)) > known.get(replica, 0)
+            for replica in dict(_differing(old, new)) | self._vector
+            if (seen := self.seen(replica)) > new.get(replica, 0)
         }
         self._baseline = baseline
         return True
 
     def fingerprint(self) -> bytes:
         """Return a hash of the set that does not depend on its baseline."""
-        known, checksum = self._baseline.vector, self._baseline.checksum
+        checksum = self._baseline.checksum
         for replica, seen in self._vector.items():
-            if (before := known.get(replica, 0)) != seen:
-                checksum ^= _span_hash(replica, 1, seen) ^ (
-                    _span_hash(replica, 1, before) if before else 0
-                )
+            if (in_baseline := self._baseline.vector.get(replica, 0)) != seen:
+                checksum ^= _span_hash(replica, 1, seen)
+                if in_baseline:
+                    checksum ^= _span_hash(replica, 1, in_baseline)
         for replica, ranges in self._early.items():
             for low, high in ranges:
                 checksum ^= _span_hash(replica, low, high)

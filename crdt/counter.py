@@ -18,11 +18,10 @@ remainder, minus the amount that is visible in those ranges.
 **A `BoundedCounter` never drops below zero**, on any replica and during any partition. Its value is
 divided among the replicas as *rights*, and a replica may decrement up to its rights without
 coordination. An increment creates rights on the replica that makes it, and a transfer moves rights
-to a different replica. Each replica writes only its own leaf, `(added, taken, [(recipient,
-transferred), …])`, in which all totals only grow. A replica's rights are the amounts it added and
-received, minus the amounts it took and transferred, but at least 0. A replica that has seen every
-update reads the sum of all rights, which is never negative. If a replica sees a decrement before
-the increment that allowed it, the value is clamped to 0.
+to a different replica. Each replica writes only its own leaf, a `_Row` whose totals only grow. A
+replica's rights are its increments and incoming transfers, minus its decrements and outgoing
+transfers, but at least 0. A replica that has seen every update reads the sum of all rights, which
+is never negative. If it sees a decrement before the increment that allowed it, it clamps to 0.
 
 References: Baquero, Almeida, Lerche, "The problem with embedded CRDT counters and a solution"
 (2016); Balegas et al., "Extending eventually consistent cloud databases for enforcing numeric
@@ -37,7 +36,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from .errors import CrdtError, InsufficientRights, OutOfRange
-from .fragment import Entry, Payload
+from .fragment import PAYLOAD, Entry, Payload
 from .kernel import check_replica
 from .keys import after_prefix
 from .lanes import SEPARATOR
@@ -54,6 +53,12 @@ Part = tuple[Any, ...]
 """A `PNCounter` payload: (increments, decrements, increments reset, decrements reset). A part that
 was taken over has a fifth item, a tuple of `TakeoverMark` values.
 """
+
+UP, DOWN, UP_RESET, DOWN_RESET, TAKEOVERS = range(5)
+"""The fields of a `Part`, which is a plain tuple because every update creates one."""
+
+UNMARKED_LENGTH = 4
+"""The length of a `Part` without takeover marks."""
 
 TakeoverMark = tuple[str, int, int, int, int]
 """Where a part was moved to: (new owner, the owner's increments before the takeover, increments
@@ -88,13 +93,14 @@ def check_total(*totals: int) -> None:
 class Sums:
     """Cached sums over the parts of one counter, updated incrementally as parts change."""
 
-    __slots__ = ("_entries", "_kind", "_parts", "_start", "marked", "taken_over", "totals")
+    __slots__ = ("_entries", "_kind", "_parts", "_prefix_length", "marked", "taken_over", "totals")
 
     def __init__(self, kind: type[Counter], entries: Mapping[bytes, Entry], prefix: bytes) -> None:
         self._kind = kind
         self._entries = entries
-        self._start = len(prefix)
+        self._prefix_length = len(prefix)
         self._parts: dict[bytes, Entry] = {}
+        """The visible parts, in exactly the state that `totals` includes."""
         self.totals: dict[Hashable, int] = {VALUE: 0, MAGNITUDE: 0}
         self.marked: dict[bytes, None] = {}
         """The keys of the parts that have takeover marks."""
@@ -106,33 +112,35 @@ class Sums:
 
     def update(self, key: bytes) -> None:
         """Update the sums to reflect the current state of the part at `key`."""
-        kind, name, sums = self._kind, key[self._start :], self.totals
+        kind, totals = self._kind, self.totals
+        name = key[self._prefix_length :]
         before, after = self._parts.pop(key, ()), self._entries.get(key, ())
         if after and kind.visible(after):
             self._parts[key] = after
         else:
             after = ()
         for sign, entry in ((-1, before), (1, after)):
-            for which, amount in kind._terms(name, entry) if entry else ():
-                sums[which] = sums.get(which, 0) + sign * amount
+            for sum_name, amount in kind._terms(name, entry) if entry else ():
+                totals[sum_name] = totals.get(sum_name, 0) + sign * amount
         # Takeover marks refer only to parts named after a replica, never to parts in a lane.
         if key in self.marked or (self.marked and SEPARATOR not in name):
             self.marked.pop(key, None)
             self.taken_over = None
-        if after and issubclass(kind, PNCounter) and len(_merge_parts(after)) > 4:
-            self.marked[key], self.taken_over = None, None
+        if after and issubclass(kind, PNCounter) and _is_marked(after):
+            self.marked[key] = self.taken_over = None
 
 
 class Counter(Replicated):
     """Base class of the counters, whose value is a sum over parts."""
 
-    __slots__ = ("_magnitude", "_part")
+    __slots__ = ("_magnitude_cache", "_own_key_cache")
 
-    def forget(self) -> None:
-        """Clear cached information about keys and totals."""
-        super().forget()
-        self._magnitude = (-1, 0)
-        self._part: tuple[str | None, bytes] = ("", b"")
+    def _clear_caches(self) -> None:
+        super()._clear_caches()
+        self._magnitude_cache = (-1, 0)
+        """The kernel's `join_count`, and the `MAGNITUDE` at that time or later."""
+        self._own_key_cache: tuple[str | None, bytes] = ("", b"")
+        """A lane, and the key of the part that this replica increments in that lane."""
 
     @classmethod
     def check_key(cls, key: bytes) -> Kind:
@@ -157,22 +165,21 @@ class Counter(Replicated):
         make = partial(Sums, type(self), kernel.entries, self._prefix)
         return kernel.order.aggregate(self._prefix, make, MAX_UNCACHED_PARTS)
 
-    def _sum(self, which: Hashable) -> int:
-        """Return the sum called `which` over all parts."""
+    def _sum(self, sum_name: Hashable) -> int:
         parts = self._parts()
         if isinstance(parts, Sums):
-            return parts.totals.get(which, 0)
+            return parts.totals.get(sum_name, 0)
         entries, start = self._kernel.entries, len(self._prefix)
-        terms = (self._terms(key[start:], entries.get(key, ())) for key in parts)
-        return sum([amount for each in terms for name, amount in each if name == which])
+        by_part = (self._terms(key[start:], entries.get(key, ())) for key in parts)
+        return sum([amount for terms in by_part for name, amount in terms if name == sum_name])
 
     def _magnitude_at_last_merge(self) -> int:
         """Return the total of all increments and decrements, as of the last merge or later."""
-        joined, magnitude = self._magnitude
-        if joined != self._kernel.joined:
-            joined = self._kernel.joined
+        join_count, magnitude = self._magnitude_cache
+        if join_count != self._kernel.join_count:
+            join_count = self._kernel.join_count
             magnitude = self._sum(MAGNITUDE)
-            self._magnitude = joined, magnitude
+            self._magnitude_cache = join_count, magnitude
         return magnitude
 
 
@@ -203,12 +210,11 @@ class GCounter(Counter):
         if n == 0:
             return self._change([])
         full_key = self._prefix + self.replica.encode()
-        entry = self._kernel.entries.get(full_key, ())
-        mine = self._total(entry)
+        total = self._total(self._kernel.entries.get(full_key, ())) + n
         # Test a cheap upper bound first, and compute the exact value only near the limit.
-        if self._magnitude_at_last_merge() + mine + n > MAX_COUNTER_TOTAL:
+        if self._magnitude_at_last_merge() + total > MAX_COUNTER_TOTAL:
             check_total(self.value + n)
-        return self._write(full_key, mine + n)
+        return self._write(full_key, total)
 
     @property
     def value(self) -> int:
@@ -275,29 +281,30 @@ class PNCounter(Counter):
     def reset(self) -> Delta:
         """Undo exactly the updates that this replica has seen, and return the delta."""
         keys = [self._prefix + key for key in self._keys()]
-        return self._change(*self._kernel.removal(keys))
+        return self._change(*self._kernel.plan_removal(keys))
 
     @property
     def value(self) -> int:
         """The sum of the updates that no reset has seen."""
-        parts, entries, value = self._parts(), self._kernel.entries, 0
+        parts, entries = self._parts(), self._kernel.entries
         if isinstance(parts, Sums):
             if parts.taken_over is None:
-                marked = [_merge_parts(entries.get(key, ())) for key in [*parts.marked]]
-                parts.taken_over = sum(self._counted_elsewhere(p) for p in marked if len(p) > 4)
+                marked = filter(_is_marked, [entries.get(key, ()) for key in [*parts.marked]])
+                parts.taken_over = sum(map(self._counted_elsewhere, map(_merge_parts, marked)))
             return parts.totals[VALUE] - parts.taken_over
+        value = 0
         for key in parts:
             entry = entries.get(key, ())
-            part = entry[0][3] if len(entry) == 1 else _merge_parts(entry)
-            value += part[0] - part[2] - part[1] + part[3]
-            if len(part) > 4:
+            part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
+            value += part[UP] - part[UP_RESET] - part[DOWN] + part[DOWN_RESET]
+            if len(part) > UNMARKED_LENGTH:
                 value -= self._counted_elsewhere(part)
         return value
 
     def _counted_elsewhere(self, part: Part) -> int:
         """Return how much of `part` is already counted by the replicas that took it over."""
         counted = 0
-        for replica, up_from, up_by, down_from, down_by in part[4]:
+        for replica, up_from, up_by, down_from, down_by in part[TAKEOVERS]:
             up, down, up_reset, down_reset, *_ = _merge_parts(self._entry(replica.encode()))
             counted += max(0, min(up, up_from + up_by) - max(up_reset, up_from))
             counted -= max(0, min(down, down_from + down_by) - max(down_reset, down_from))
@@ -312,33 +319,34 @@ class PNCounter(Counter):
         kernel, lanes = self._kernel, self._kernel.lanes
         if lanes is None:
             key = self._prefix + self.replica.encode()
-            while len(_merge_parts(kernel.entries.get(key, ()))) > 4:
+            while _is_marked(kernel.entries.get(key, ())):
                 key += b"+"
             return key
-        lanes.used, start = lanes.lane, self._prefix + lanes.prefix()
-        for key in kernel.order.listed(start, after_prefix(start)):
-            if len(_merge_parts(kernel.entries[key])) == 4:
+        lanes.used = lanes.lane
+        lane_prefix = self._prefix + lanes.prefix()
+        for key in kernel.order.list_range(lane_prefix, after_prefix(lane_prefix)):
+            if not _is_marked(kernel.entries[key]):
                 return key
         return self._prefix + lanes.new_part()
 
     @staticmethod
     def _terms(name: bytes, entry: Entry) -> Terms:  # noqa: ARG004
-        up, down, up_reset, down_reset, *_ = entry[0][3] if len(entry) == 1 else _merge_parts(entry)
+        part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
+        up, down, up_reset, down_reset, *_ = part
         return (VALUE, up - up_reset - down + down_reset), (MAGNITUDE, up + down)
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted `Part`. The amounts that were reset must not exceed the totals."""
         takeovers: Any = ()
-        if type(payload) is list and len(payload) == 5:
+        if type(payload) is list and len(payload) == UNMARKED_LENGTH + 1:
             *payload, takeovers = payload
             takeovers = _check_takeover_marks(takeovers)
-        numbers = (
-            type(payload) is list and len(payload) == 4 and all(type(n) is int for n in payload)
-        )
-        if not numbers or not (
-            0 <= payload[2] <= payload[0] <= MAX_COUNTER_TOTAL
-            and 0 <= payload[3] <= payload[1] <= MAX_COUNTER_TOTAL
+        if not (
+            type(payload) is list
+            and [*map(type, payload)] == [int] * UNMARKED_LENGTH
+            and 0 <= payload[UP_RESET] <= payload[UP] <= MAX_COUNTER_TOTAL
+            and 0 <= payload[DOWN_RESET] <= payload[DOWN] <= MAX_COUNTER_TOTAL
         ):
             raise CrdtError("malformed counter")
         return (*payload, takeovers) if takeovers else tuple(payload)
@@ -346,8 +354,9 @@ class PNCounter(Counter):
     @classmethod
     def visible(cls, entry: Entry) -> bool:
         """Return whether the part has updates that no reset has seen, or has a takeover mark."""
-        part = entry[0][3] if len(entry) == 1 else _merge_parts(entry)
-        return part[0] != part[2] or part[1] != part[3] or len(part) > 4
+        part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
+        is_reset = part[UP] == part[UP_RESET] and part[DOWN] == part[DOWN_RESET]
+        return not is_reset or len(part) > UNMARKED_LENGTH
 
     @classmethod
     def taken_back(cls, entry: Entry) -> Payload:
@@ -363,21 +372,22 @@ class PNCounter(Counter):
             return self._change([])
         kernel = self._kernel
         lane = None if kernel.lanes is None else kernel.lanes.lane
-        cached_lane, full_key = self._part
+        cached_lane, full_key = self._own_key_cache
         entry = kernel.entries.get(full_key, ())
-        part = entry[0][3] if len(entry) == 1 else _merge_parts(entry)
-        # Choose the part again if the lane changed or the cached part was taken over or reset.
-        if lane is not cached_lane or len(part) > 4 or (part[0] == part[2] and part[1] == part[3]):
+        part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
+        is_reset = part[UP] == part[UP_RESET] and part[DOWN] == part[DOWN_RESET]
+        if lane is not cached_lane or is_reset or len(part) > UNMARKED_LENGTH:
             full_key = self._own_key()
             part = _merge_parts(kernel.entries.get(full_key, ()))
-            self._magnitude, self._part = (-1, 0), (lane, full_key)
+            self._magnitude_cache = -1, 0
+            self._own_key_cache = lane, full_key
         total_up, total_down, up_reset, down_reset = part
         total_up += up
         total_down += down
         if total_up > MAX_COUNTER_TOTAL or total_down > MAX_COUNTER_TOTAL:
             raise OutOfRange("counter overflow: totals must fit in 63 bits")
-        joined, magnitude = self._magnitude
-        if joined != kernel.joined:
+        join_count, magnitude = self._magnitude_cache
+        if join_count != kernel.join_count:
             magnitude = self._magnitude_at_last_merge()
         if magnitude + total_up + total_down > MAX_COUNTER_TOTAL:
             # Concurrent updates may have pushed the value out of range. Allow moving it back.
@@ -386,18 +396,23 @@ class PNCounter(Counter):
         return self._write(full_key, (total_up, total_down, up_reset, down_reset))
 
 
-def lacks_reset(entry: Entry, up: int, down: int) -> bool:
+def is_missing_reset(entry: Entry, up: int, down: int) -> bool:
     """Return whether a part has grown beyond the totals of a reset that the part does not show."""
-    part = _merge_parts(entry)
-    return bool((part[0] > up or part[1] > down) and (part[2] < up or part[3] < down))
+    total_up, total_down, up_reset, down_reset, *_ = _merge_parts(entry)
+    return bool((total_up > up or total_down > down) and (up_reset < up or down_reset < down))
+
+
+def _is_marked(entry: Entry) -> bool:
+    """Return whether the part has a takeover mark."""
+    return any(len(write[PAYLOAD]) > UNMARKED_LENGTH for write in entry)
 
 
 def _merge_parts(entry: Entry) -> Part:
     """Merge the concurrent payloads of a part. Totals only grow, so the maximum is the latest."""
     parts = [payload for _, _, _, payload in entry]
-    numbers = tuple(map(max, zip((0, 0, 0, 0), *(part[:4] for part in parts), strict=True)))
-    takeovers = {takeover for part in parts for takeover in part[4:] for takeover in takeover}
-    return (*numbers, tuple(sorted(takeovers))) if takeovers else numbers
+    totals = tuple(map(max, zip((0, 0, 0, 0), *(part[:TAKEOVERS] for part in parts), strict=True)))
+    takeovers = {mark for part in parts for marks in part[TAKEOVERS:] for mark in marks}
+    return (*totals, tuple(sorted(takeovers))) if takeovers else totals
 
 
 def _check_takeover_marks(takeovers: Any) -> tuple[TakeoverMark, ...]:
@@ -405,20 +420,15 @@ def _check_takeover_marks(takeovers: Any) -> tuple[TakeoverMark, ...]:
     if type(takeovers) is not list or not takeovers:
         raise CrdtError("malformed counter: expected a non-empty list of takeover marks")
     for takeover in takeovers:
-        if (
-            type(takeover) is not list
-            or len(takeover) != 5
-            or type(takeover[0]) is not str
-            or not takeover[0]
-        ):
+        owner, *totals = takeover if type(takeover) is list and takeover else [None]
+        if type(owner) is not str or not owner or len(totals) != 4:
             raise CrdtError("malformed counter: invalid takeover mark")
-        numbers = takeover[1:]
-        if not all(type(n) is int and 0 <= n <= MAX_COUNTER_TOTAL for n in numbers):
+        if not all(type(total) is int and 0 <= total <= MAX_COUNTER_TOTAL for total in totals):
             raise CrdtError("malformed counter: takeover mark out of range")
-    tuples = [tuple(takeover) for takeover in takeovers]
-    if tuples != sorted(set(tuples)):
+    marks = [tuple(takeover) for takeover in takeovers]
+    if marks != sorted(set(marks)):
         raise CrdtError("malformed counter: takeover marks out of order")
-    return tuple(tuples)
+    return tuple(marks)
 
 
 class _Row(NamedTuple):
@@ -427,6 +437,12 @@ class _Row(NamedTuple):
     added: int = 0
     taken: int = 0
     handed: tuple[tuple[str, int], ...] = ()
+    """The total transferred to each recipient, sorted by recipient."""
+
+    def with_transfer(self, recipient: str, amount: int) -> _Row:
+        totals = dict(self.handed)
+        totals[recipient] = totals.get(recipient, 0) + amount
+        return self._replace(handed=tuple(sorted(totals.items())))
 
 
 class BoundedCounter(Counter):
@@ -461,9 +477,9 @@ class BoundedCounter(Counter):
             OutOfRange: A total would exceed 63 bits.
         """
         check_amount(n)
-        mine = self._own_row()
-        check_total(mine.added + n, self.value + n)
-        return self._write_row(mine._replace(added=mine.added + n))
+        row = self._own_row()
+        check_total(row.added + n, self.value + n)
+        return self._write_row(row._replace(added=row.added + n))
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def decrement(self, n: int = 1) -> Delta:
@@ -475,10 +491,10 @@ class BoundedCounter(Counter):
             ValueError: `n` is negative.
         """
         check_amount(n)
-        mine = self._own_row()
+        row = self._own_row()
         self._require_rights(n)
-        check_total(mine.taken + n)
-        return self._write_row(mine._replace(taken=mine.taken + n))
+        check_total(row.taken + n)
+        return self._write_row(row._replace(taken=row.taken + n))
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def transfer(self, n: int, to: str) -> Delta:
@@ -498,12 +514,10 @@ class BoundedCounter(Counter):
         to = self._kernel.replica_of(check_replica(to))
         if to == self.replica:
             return self._change([])
-        mine = self._own_row()
         self._require_rights(n)
-        handed = dict(mine.handed)
-        handed[to] = handed.get(to, 0) + n
-        check_total(handed[to])
-        return self._write_row(mine._replace(handed=tuple(sorted(handed.items()))))
+        row = self._own_row().with_transfer(to, n)
+        check_total(dict(row.handed)[to])
+        return self._write_row(row)
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def inherit(self, replica: str) -> Delta:
@@ -517,10 +531,7 @@ class BoundedCounter(Counter):
         if not rights or replica == self.replica:
             return self._change([])
         key = replica.encode()
-        row = _merge_rows(self._entry(key))
-        handed = dict(row.handed)
-        handed[self.replica] = handed.get(self.replica, 0) + rights
-        row = row._replace(handed=tuple(sorted(handed.items())))
+        row = _merge_rows(self._entry(key)).with_transfer(self.replica, rights)
         return self._write(self._prefix + key, tuple(row))
 
     def replicas(self) -> list[str]:
@@ -545,25 +556,25 @@ class BoundedCounter(Counter):
     @staticmethod
     def _terms(name: bytes, entry: Entry) -> Terms:
         """Return the part's contribution to the value, and to each replica's rights by name."""
-        added, taken, handed = entry[0][3] if len(entry) == 1 else _merge_rows(entry)
-        kept = added - taken - sum([amount for _, amount in handed])
-        return (VALUE, added - taken), (name.decode(), kept), *handed
+        up, down, transfers = entry[0][PAYLOAD] if len(entry) == 1 else _merge_rows(entry)
+        own_rights = up - down - sum([amount for _, amount in transfers])
+        return (VALUE, up - down), (name.decode(), own_rights), *transfers
 
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted `_Row`, whose transfers must be sorted by recipient."""
         try:
-            added, taken, handed = payload
-            totals = dict(handed)
-            names = [check_replica(to) for to, _ in handed]
+            up, down, transfers = payload
+            totals = dict(transfers)
+            recipients = [check_replica(to) for to, _ in transfers]
         except (TypeError, ValueError):
             raise CrdtError("malformed bounded counter") from None
-        numbers = (added, taken, *totals.values())
-        if names != sorted(totals) or not all(type(n) is int for n in numbers):
+        numbers = (up, down, *totals.values())
+        if recipients != sorted(totals) or not all(type(n) is int for n in numbers):
             raise CrdtError("malformed bounded counter")
-        if not 0 <= min(numbers) <= max(numbers) <= MAX_COUNTER_TOTAL:
+        if min(numbers) < 0 or max(numbers) > MAX_COUNTER_TOTAL:
             raise CrdtError("malformed bounded counter: total out of range")
-        return tuple(_Row(added, taken, tuple(totals.items())))
+        return up, down, tuple(totals.items())
 
     def _require_rights(self, n: int) -> None:
         if n > (rights := self.rights):
@@ -587,13 +598,13 @@ def _merge_rows(entry: Entry) -> _Row:
 
     If several replicas inherited the row's rights concurrently, only the first heir counts.
     """
-    joined = _Row()
-    heirs = [writer for _, writer, _, (_, _, handed) in entry if writer in dict(handed)]
-    for _, writer, _, (added, taken, handed) in entry:
-        totals = dict(joined.handed)
-        counted = [transfer for transfer in handed if transfer[0] != writer or writer == heirs[0]]
-        totals |= {to: max(n, totals.get(to, 0)) for to, n in counted}
-        joined = _Row(
-            max(joined.added, added), max(joined.taken, taken), tuple(sorted(totals.items()))
-        )
-    return joined
+    up = down = 0
+    totals: dict[str, int] = {}
+    # A transfer to the row's writer is an inheritance, because a replica never transfers to itself.
+    heirs = [writer for _, writer, _, (_, _, transfers) in entry if writer in dict(transfers)]
+    for _, writer, _, (row_up, row_down, transfers) in entry:
+        up, down = max(up, row_up), max(down, row_down)
+        for recipient, amount in transfers:
+            if recipient != writer or writer == heirs[0]:
+                totals[recipient] = max(amount, totals.get(recipient, 0))
+    return _Row(up, down, tuple(sorted(totals.items())))

@@ -1,12 +1,15 @@
-"""Finds the leaves that `erase` removes, and writes the barrier that all replicas must reach."""
+"""Finds and removes every trace of erased data in a store, including the tombstones of counters.
+
+A counter has one leaf per writer, a *part*. A *lane* is a member's exclusive right to write a part.
+"""
 
 from __future__ import annotations
 
 from typing import Any
 
 from .batch import MAX_BATCH_KEYS
-from .counter import MAX_COUNTER_TOTAL, PNCounter, lacks_reset
-from .fragment import NewWrite
+from .counter import MAX_COUNTER_TOTAL, PNCounter, is_missing_reset
+from .fragment import PAYLOAD, STAMP, NewWrite, dot_of
 from .keys import encode_component, encode_key, escape
 from .lanes import lane_of
 from .ormap import ORMap
@@ -36,22 +39,27 @@ def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[by
     """
     if key is not None and prefix:
         raise ValueError("cannot erase by key and by name prefix at the same time")
-    start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
+    start = _key_prefix(name, is_prefix=prefix)
     if key is None:
         leaves = (*store.keys(start), *_expired_keys(store, start))
         return [leaf for leaf in leaves if not leaf.startswith(PROTOCOL_STATE)]
     found: list[bytes] = []
     for kind in kinds(store.order, start):
         section_prefix = start + bytes([kind.KIND])
-        if kind is ORSet:
-            found += [leaf] if store.shown(leaf := section_prefix + element_to_key(key)) else []
-        elif kind is LWWMap:
-            found += [leaf] if store.shown(leaf := section_prefix + encode_key(key)) else []
+        if kind is ORSet or kind is LWWMap:
+            leaf = section_prefix + (element_to_key(key) if kind is ORSet else encode_key(key))
+            if store.shown(leaf):
+                found.append(leaf)
         elif kind is ORMap:
             found += store.keys(section_prefix + encode_component(encode_key(key)))
         else:
             raise ValueError(f"{name!r} is a {kind.NAME}, which has no keys")
     return found
+
+
+def _key_prefix(name: str, *, is_prefix: bool) -> bytes:
+    """Return the prefix of all keys of the value `name`, or of the values that start with it."""
+    return escape(encode_key(name)) if is_prefix else encode_component(encode_key(name))
 
 
 def _expired_keys(store: Store, start: bytes) -> list[bytes]:
@@ -70,7 +78,7 @@ def delete_map_key(store: Store, name: str, key: Any) -> bool:
     leaf = section(b"", name, LWWMap) + encode_key(key)
     entry = store.entries.get(leaf)
     with store.unlimited():
-        store.change([(leaf, DELETED, store.clock.tick(entry[0][0] if entry else 0))], ())
+        store.change([(leaf, DELETED, store.clock.tick(entry[0][STAMP] if entry else 0))], ())
     return True
 
 
@@ -82,7 +90,7 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
     forever, so it is replaced with a record in `ERASED_PARTS`, which has no name. Call this only
     after all members have seen the erasure.
     """
-    start = escape(encode_key(name)) if prefix else encode_component(encode_key(name))
+    start = _key_prefix(name, is_prefix=prefix)
     if key is not None:
         if type(key) not in (str, bytes):
             # Only set elements have other types, and sets contain no counters.
@@ -95,7 +103,7 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
             tombstone
             for tombstone in tombstones
             if tombstone.startswith(start)
-            and all(write[1:3] in store.stable for write in store.entries.get(tombstone, ()))
+            and all(dot_of(write) in store.stable for write in store.entries.get(tombstone, ()))
         ]
         reset = [leaf for leaf in erased if leaf in store.entries and not store.shown(leaf)]
         _replace_with_records(store, reset)
@@ -113,18 +121,18 @@ def _replace_with_records(store: Store, tombstones: list[bytes]) -> None:
             key = section(b"", INTERNAL + ERASED_PARTS, LWWMap) + encode_key(part.decode())
             up, down, *_ = PNCounter.taken_back(store.entries[tombstone])
             # A returning member can bring back the tombstone of an earlier, smaller reset.
-            recorded = [parse_totals(write[3]) for write in store.entries.get(key, ())]
+            recorded = [parse_totals(write[PAYLOAD]) for write in store.entries.get(key, ())]
             totals = max([(up, down), *filter(None, recorded)])
             records.append((key, [*totals], store.clock.tick(0)))
     if tombstones:
         with store.unlimited():
-            store.change(records, tombstones, whole=2 * len(tombstones) <= MAX_BATCH_KEYS)
+            store.change(records, tombstones, as_batch=2 * len(tombstones) <= MAX_BATCH_KEYS)
 
 
 def parse_totals(value: Value) -> tuple[int, int] | None:
     """Return the totals in a record of `ERASED_PARTS`, or None if the record is malformed."""
     match value:
-        case [int(up), int(down), *_] if 0 <= min(up, down) <= max(up, down) <= MAX_COUNTER_TOTAL:
+        case [int(up), int(down), *_] if min(up, down) >= 0 and max(up, down) <= MAX_COUNTER_TOTAL:
             return int(up), int(down)
     return None
 
@@ -136,7 +144,7 @@ def restore_tombstone(store: Store, key: bytes, up: int, down: int) -> bool:
     visible part, or a delayed copy of the part could outlive a later reset. Return whether the
     part needed the tombstone.
     """
-    if not lacks_reset(store.entries[key], up, down):
+    if not is_missing_reset(store.entries[key], up, down):
         return False
     with store.unlimited():
         store.change([(key, (up, down, up, down), 0)], (), concurrent=True)

@@ -8,23 +8,28 @@ which is the set of dots seen for the key. A dot that is in the context but has 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import compress
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgpack import ExtType
 
-from .context import CausalContext, Span
+from .context import CausalContext, Dot, Span
 
 Payload = Any
 """The content of a write. The CRDT type defines its meaning. Never mutated in place."""
 
 Write = tuple[int, str, int, Payload]
-"""(timestamp, replica, counter, payload), so `write[1:3]` is the dot. The timestamp is 0 in types
-that do not use timestamps. Writes are ordered by timestamp, then by replica.
+"""(timestamp, replica, counter, payload). The timestamp is 0 in types that do not use timestamps.
+Writes are ordered by timestamp, then by replica.
 """
+
+# The fields of a `Write`. It is a plain tuple, because a named tuple is much slower to create.
+STAMP: Final = 0
+PAYLOAD: Final = 3
+dot_of: Callable[[Write], Dot] = itemgetter(1, 2)
 
 NewWrite = tuple[bytes, Payload, int]
 """A write that has not been assigned a dot yet: (key, payload, timestamp)."""
@@ -37,12 +42,10 @@ EMPTY_CONTEXT = CausalContext()
 
 
 class KeyContext(NamedTuple):
-    """The per-key causal context of a leaf in a fragment. See `kernel.py` for the terminology."""
+    """The part of a fragment's causal context that applies to a single key."""
 
     covered: tuple[Span, ...] = ()
-    """Dead dots of this key whose full effect is contained in the fragment. The receiver may add
-    them to its context.
-    """
+    """Dead dots of this key whose full effect is in the fragment, so the receiver may add them."""
     beyond: CausalContext = EMPTY_CONTEXT
     """Dots seen for this key in addition to `Fragment.known`."""
 
@@ -51,17 +54,12 @@ NO_KEY_CONTEXT = KeyContext()
 
 
 class Fragment(NamedTuple):
-    """A set of leaves with their causal context.
-
-    Its keys are the keys of `entries` and `key_contexts`.
-    """
+    """A set of *leaves*, which are keys with their live writes, and their causal context."""
 
     entries: Mapping[bytes, Entry]
     """The live writes by key. A key without live writes appears only in `key_contexts`."""
     known: CausalContext = EMPTY_CONTEXT
-    """The dots seen for every key in the fragment or, if `complete`, for every possible key. Must
-    not be mutated.
-    """
+    """The dots seen for each key of the fragment or, if `complete`, for any key. Never mutated."""
     key_contexts: Mapping[bytes, KeyContext] = {}  # Never mutated, so the default can be shared.
     complete: bool = False
     """Whether this is a full state, in which a key absent from `entries` has no live writes."""
@@ -92,21 +90,18 @@ class BaseContext:
     does not need to copy the context. A new snapshot is needed only after a join.
     """
 
-    __slots__ = ("context", "encoded", "replica")
+    __slots__ = ("context", "replica", "templates")
 
     def __init__(self, replica: str, context: CausalContext) -> None:
         self.replica = replica
         self.context = context
         """Must not be mutated."""
-        self.encoded: tuple[int, bytes, list[int], int] | None = None
-        """The codec's cached encoding of this context, reused for the deltas of later updates."""
+        self.templates: dict[int, tuple[bytes, list[int], int]] = {}
+        """The codec's cached encodings of this context by CRDT kind, reused for later deltas."""
 
-    def has(self, entry: Entry) -> bool:
+    def has_seen(self, entry: Entry) -> bool:
         """Return whether an update based on this context has seen all writes in `entry`."""
-        return all(
-            replica == self.replica or (replica, counter) in self.context
-            for _, replica, counter, _ in entry
-        )
+        return all(name == self.replica or (name, n) in self.context for _, name, n, _ in entry)
 
 
 LocalUpdate = tuple[Entry, int, BaseContext, Entry]
@@ -138,16 +133,17 @@ def possible_tombstones(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
 
     The loop runs in C, so it quickly finds the few tombstones among many leaves.
     """
-    payloads = map(itemgetter(3), map(itemgetter(0), leaves.values()))
+    payloads = map(itemgetter(PAYLOAD), map(itemgetter(0), leaves.values()))
     return compress(leaves, map((ExtType, tuple).__contains__, map(type, payloads)))
 
 
 def append_span(spans: list[Span], span: Span) -> None:
     """Append `span` to `spans`, coalescing if possible. It must not start before the last span."""
-    replica, first, last = spans[-1]
-    if replica == span[0] and last >= span[1] - 1:
-        if last < span[2]:
-            spans[-1] = replica, first, span[2]
+    replica, low, high = span
+    last_replica, last_low, last_high = spans[-1]
+    if replica == last_replica and low <= last_high + 1:
+        if high > last_high:
+            spans[-1] = replica, last_low, high
     else:
         spans.append(span)
 
@@ -157,44 +153,45 @@ def add_spans(spans_by_key: dict[bytes, list[Span]], key: bytes, spans: list[Spa
     existing = spans_by_key.get(key)
     if not existing:
         spans_by_key[key] = [*spans]
-    elif len(spans) == 1 and existing[-1][0] == spans[0][0] and existing[-1][1] <= spans[0][1]:
+        return
+    last_replica, last_low, _ = existing[-1]
+    match spans:
         # The common case is a later update by the same replica. Alternating writes to two keys
         # leave a gap each time, so the cost must not grow with the number of gaps.
-        append_span(existing, spans[0])
-    else:
-        spans_by_key[key] = [*CausalContext((*existing, *spans)).spans()]
+        case [(replica, low, _) as span] if replica == last_replica and low >= last_low:
+            append_span(existing, span)
+        case _:
+            spans_by_key[key] = [*CausalContext((*existing, *spans)).spans()]
 
 
-def is_seen(entry: Entry, known: CausalContext, ahead: CausalContext = EMPTY_CONTEXT) -> bool:
-    """Return whether the dot of every write in `entry` is in `known` or in `ahead`."""
-    return all(
-        (replica, counter) in known or (replica, counter) in ahead
-        for _, replica, counter, _ in entry
-    )
+def is_seen(entry: Entry, known: CausalContext, extra: CausalContext = EMPTY_CONTEXT) -> bool:
+    """Return whether the dot of every write in `entry` is in `known` or in `extra`."""
+    return all(dot in known or dot in extra for dot in map(dot_of, entry))
 
 
 def join_entries(
-    mine: Entry, seen: CausalContext, ahead: CausalContext, theirs: Entry, known: CausalContext
+    local: Entry, seen: CausalContext, extra: CausalContext, remote: Entry, known: CausalContext
 ) -> Entry:
     """Join two versions of a key's live writes.
 
     A write survives if both sides have it, or if the side without it has not seen its dot. The
-    local side has seen `seen` and `ahead`; the remote side has seen `known`. Returns `mine` itself
+    local side has seen `seen` and `extra`; the remote side has seen `known`. Returns `local` itself
     if nothing changes.
     """
-    if mine == theirs:
-        return mine
-    their_dots = [write[1:3] for write in theirs]
-    my_dots = [write[1:3] for write in mine]
-    kept = [w for w in mine if w[1:3] in their_dots or w[1:3] not in known]
-    fresh = [
-        w for w in theirs if w[1:3] not in my_dots and w[1:3] not in seen and w[1:3] not in ahead
+    if local == remote:
+        return local
+    local_dots, remote_dots = [*map(dot_of, local)], [*map(dot_of, remote)]
+    kept = [write for write in local if (dot := dot_of(write)) in remote_dots or dot not in known]
+    new = [
+        write
+        for write in remote
+        if (dot := dot_of(write)) not in local_dots and dot not in seen and dot not in extra
     ]
-    if not fresh and len(kept) == len(mine):
-        return mine
-    if not kept and len(fresh) == len(theirs):
-        return theirs
-    return tuple(sorted(kept + fresh, reverse=True))
+    if not new and len(kept) == len(local):
+        return local
+    if not kept and len(new) == len(remote):
+        return remote
+    return tuple(sorted(kept + new, reverse=True))
 
 
 def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
@@ -203,43 +200,42 @@ def join_fragments(fragments: Iterable[Fragment]) -> Fragment:
     A dot covered by a fragment belongs to exactly one key, so it counts as seen for all keys.
     """
     entries: dict[bytes, Entry] = {}
-    dots_by_key: dict[bytes, CausalContext] = {}
-    # Most keys share a context, so `known` maps each key to an index into this list.
+    covered_by_key: dict[bytes, CausalContext] = {}
+    # Most keys share a context, so each key has only an index into this list.
     contexts: list[CausalContext] = []
-    known: dict[bytes, int] = {}
+    index_by_key: dict[bytes, int] = {}
     for fragment in fragments:
-        shared = len(contexts)
+        shared_index = len(contexts)
         contexts.append(fragment.known)
         for key, entry, key_context in fragment.leaves():
-            index, spans = shared, covered_dots(entry, key_context)
+            index = shared_index
             if key_context.beyond:
                 index = len(contexts)
                 contexts.append(union(fragment.known, key_context.beyond))
-            if key in known:
-                mine = contexts[known[key]]
-                entries[key] = join_entries(
-                    entries[key], mine, EMPTY_CONTEXT, entry, contexts[index]
-                )
-                contexts.append(union(mine, contexts[index]))
-                index = len(contexts) - 1
+            if key in entries:
+                seen, known = contexts[index_by_key[key]], contexts[index]
+                entries[key] = join_entries(entries[key], seen, EMPTY_CONTEXT, entry, known)
+                index = len(contexts)
+                contexts.append(union(seen, known))
             else:
                 entries[key] = entry
-            known[key] = index
-            seen = dots_by_key.setdefault(key, CausalContext())
-            for span in spans:
-                seen.add_span(*span)
+            index_by_key[key] = index
+            key_dots = covered_by_key.setdefault(key, CausalContext())
+            for span in covered_dots(entry, key_context):
+                key_dots.add_span(*span)
     # The canonical form stores the common context once, and for each key only the dots beyond it.
-    all_covered = union(*dots_by_key.values())
-    widened = {index: union(contexts[index], all_covered) for index in sorted(set(known.values()))}
+    all_covered = union(*covered_by_key.values())
+    used_indexes = sorted(set(index_by_key.values()))
+    widened = {index: union(contexts[index], all_covered) for index in used_indexes}
     common = next(iter(widened.values()), EMPTY_CONTEXT)
     for context in widened.values():
         if context != common:
             common = common.common(context)
-    rest = {index: context.ahead_of(common) for index, context in widened.items()}
+    beyond_by_index = {index: context.ahead_of(common) for index, context in widened.items()}
     key_contexts: dict[bytes, KeyContext] = {}
     for key, entry in entries.items():
-        beyond = rest[known[key]]
-        covered = tuple(dots_by_key[key].beyond(dots(entry)))
+        beyond = beyond_by_index[index_by_key[key]]
+        covered = tuple(covered_by_key[key].beyond(dots(entry)))
         if covered or beyond or not entry:
             key_contexts[key] = KeyContext(covered, beyond)
     return Fragment({key: entry for key, entry in entries.items() if entry}, common, key_contexts)
@@ -260,19 +256,15 @@ def with_scoped_replicas(fragment: Fragment, section: bytes) -> Fragment:
     """
     suffix = "\0" + blake2b(section, digest_size=6).hexdigest()
 
-    def spans(context: CausalContext) -> CausalContext:
-        return CausalContext(
-            (replica + suffix, low, high) for replica, low, high in context.spans()
-        )
+    def rename_context(context: CausalContext) -> CausalContext:
+        return CausalContext((name + suffix, low, high) for name, low, high in context.spans())
 
-    entries = {
-        key: tuple(
-            (stamp, name + suffix, counter, payload) for stamp, name, counter, payload in entry
-        )
-        for key, entry in fragment.entries.items()
-    }
+    def rename_writes(entry: Entry) -> Entry:
+        return tuple((stamp, name + suffix, counter, data) for stamp, name, counter, data in entry)
+
+    entries = {key: rename_writes(entry) for key, entry in fragment.entries.items()}
     key_contexts = {
-        key: KeyContext(beyond=spans(key_context.beyond))
+        key: KeyContext(beyond=rename_context(key_context.beyond))
         for key, key_context in fragment.key_contexts.items()
     }
-    return Fragment(entries, spans(fragment.known), key_contexts, fragment.complete)
+    return Fragment(entries, rename_context(fragment.known), key_contexts, fragment.complete)

@@ -38,7 +38,6 @@ SPECIAL_READ_METHODS = frozenset(
 CONSTANT_PROPERTIES = frozenset({"clock", "replica"})
 """Properties that never change while the value is in a store, and so need no lock."""
 
-
 SINGLE_LOOKUP_METHODS = frozenset({"get", "__contains__", "__getitem__"})
 """Methods that read a single leaf, so that no mutation can interleave with them."""
 
@@ -47,10 +46,9 @@ class Guarded:
     """Opens and caches a node's values. They share one lock and can move to a new store."""
 
     def __init__(self, lock: Any) -> None:
-        """Use `lock` as the lock.
+        """Guard values with `lock`, a `MutationLock` that also provides `shared` and `read`.
 
-        It must be a `MutationLock` that also provides `shared`, `read` and, if it is shared,
-        `retry_while_starting`.
+        A shared lock, which several threads may take, must also provide `retry_while_starting`.
         """
         self.lock = lock
         self._opened: dict[tuple[str, type[Replicated]], Any] = {}
@@ -68,29 +66,30 @@ class Guarded:
         except TypeError:
             # `name` is unhashable. Let the store raise the proper error.
             cached = None
-        if cached is not None and cached._kernel is store and cached.stands():
+        if cached is not None and cached._kernel is store and cached._has_cached_leaf():
             return cached  # type: ignore[no-any-return]
         return self.lock.read(Guarded._open, self, (store, name, kind, cached))  # type: ignore[no-any-return]
 
     def _open(self, store: Store, name: str, kind: type[T], cached: Any) -> T:
         """Perform `open` on the slow path, which reads several leaves and so needs the lock."""
-        if cached is not None and cached._kernel is store and cached.find_visible_leaf():
+        if cached is not None and cached._kernel is store and cached._cache_visible_leaf():
             return cached  # type: ignore[no-any-return]
         if type(name) is str and name.startswith(INTERNAL):
             raise CrdtError(f"names that start with {INTERNAL!r} are reserved for internal use")
         opened = store.open(name, kind)
         opened._lock = self.lock
         # Use a subclass only when necessary, because applications may check the exact type.
-        view = self.twin(opened) if self.lock.shared else opened
+        view = self._locked_view(opened) if self.lock.shared else opened
         if len(self._opened) >= MAX_CACHED_VALUES:
             self._opened.clear()
         self._opened[name, kind] = view
         return view
 
-    def twin(self, value: T) -> T:
+    def _locked_view(self, value: T) -> T:
         """Return a thread-safe view of `value`, whose methods take the node's lock."""
         view = _locked_subclass(type(value)).over(value._kernel, value._prefix, value._root)
-        view._guarded, view._lock = self, self.lock
+        view._guarded = self
+        view._lock = self.lock
         self._view_count += 1
         self._views[self._view_count] = view
         return view  # type: ignore[no-any-return]
@@ -99,7 +98,7 @@ class Guarded:
         """Rebind all thread-safe views handed out so far to the same names in `store`."""
         for view in list(self._views.values()):
             view._kernel = store
-            view.forget()
+            view._clear_caches()
 
 
 @lru_cache
@@ -108,10 +107,9 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
     methods: dict[str, Any] = {}
     for name in dir(kind):
         member = next(vars(base)[name] for base in kind.__mro__ if name in vars(base))
-        # Mutators, which have an `answer` attribute, take the lock themselves.
-        if (name.startswith("_") and name not in SPECIAL_READ_METHODS) or hasattr(member, "answer"):
-            continue
-        if name in CONSTANT_PROPERTIES:
+        is_private = name.startswith("_") and name not in SPECIAL_READ_METHODS
+        # The `mutator` decorator sets this attribute, and takes the lock itself.
+        if is_private or name in CONSTANT_PROPERTIES or hasattr(member, "answer"):
             continue
         if isinstance(member, property) and member.fget is not None:
             methods[name] = property(_locked(member.fget), doc=member.__doc__)
@@ -122,7 +120,7 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
         return kind.over(self._kernel, self._prefix, self._root).fork(replica, clock=clock)
 
     def open_nested(self: Any, key: Any, inner: type[Replicated]) -> Any:
-        return self._guarded.twin(kind._open(self, key, inner))  # type: ignore[attr-defined]
+        return self._guarded._locked_view(kind._open(self, key, inner))  # type: ignore[attr-defined]
 
     def setdefault(self: Any, *args: Any, **kwargs: Any) -> Any:
         call = partial(kind.setdefault, self, *args, **kwargs)  # type: ignore[attr-defined]
@@ -133,9 +131,6 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
     methods["fork"] = _locked(wraps(kind.fork)(fork))
     if hasattr(kind, "_open"):
         methods["_open"] = open_nested
-    # Only this module calls these methods, and they do not need wrapping.
-    for name in ("forget", "stands", "find_visible_leaf"):
-        del methods[name]
     methods |= {"__slots__": ("__weakref__", "_lock", "_guarded"), "__module__": kind.__module__}
     methods |= {"__hash__": None, "__doc__": kind.__doc__, "__qualname__": kind.__qualname__}
     return ABCMeta(kind.__name__, (kind,), methods)
@@ -147,8 +142,7 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        # This inlines `SharedNodeLock.read`, because calling it would cost a fifth of a read's
-        # time.
+        # This inlines `SharedNodeLock.read`, because the call would cost a fifth of a read's time.
         lock = self._lock
         queued = lock.node_thread_active and lock.wait_for_node_thread()
         try:

@@ -17,7 +17,7 @@ reader sees.
 **A dot enters the context only together with its full effect**, meaning its leaf and the removal of
 the writes it replaced. For each of its keys, a message therefore carries everything the sender has
 seen of the key. The receiver adds only the dots that belong to the key to its own context. It
-stores the remaining dots for that leaf alone, in `extra`, until its context catches up. Without
+stores the remaining dots as an *extra context* of that leaf, until its context catches up. Without
 this rule, reordered messages would lose or resurrect data (see `docs/explanation/replication.md`).
 
 **Changes are atomic.** A change touches several tables: the live writes, the causal context and, in
@@ -29,13 +29,11 @@ interrupted too, the next change completes the pending change first.
 
 **Terminology.** The literature calls this a causal δ-CRDT: a *dot store* with a *causal context*.
 
-    entries           the dot store: the live writes by key
-    context           the causal context shared by all keys
-    extra             the contexts of individual keys that are ahead of `context`; in a
-                      fragment this is `KeyContext.beyond`, computed by `CausalContext.ahead_of`
-    covered           dead dots that enter the receiver's context together with their key
-    covered_dots()    all dots that a leaf *covers*: its dead dots and its live dots
-    residue()         the tombstones; `collect()` drops them once they are causally stable
+* `entries` is the dot store, and `context` is the causal context that all keys share.
+* `extra` has the contexts of the keys that are ahead of `context`. A fragment carries
+  such a context as `KeyContext.beyond`.
+* A leaf *covers* the dots that enter the receiver's context together with the leaf: the dots of its
+  live writes, and the dead dots in `KeyContext.covered`.
 
 References: Almeida, Shoker, Baquero (2018), causal δ-CRDTs; Bieniusa et al. (2012), optimized
 OR-sets.
@@ -92,23 +90,24 @@ def check_replica(name: object) -> str:
 class Change:
     """A planned update to the tables of a kernel, which is applied atomically."""
 
-    first = 0
-    """The counter of the first local update, or 0 for a join."""
-    whole = False
-    """Whether the local updates form a batch."""
-    batches: Sequence[Span] = ()
-    """Store only: the batches that this change adds."""
+    is_local = False
+    """Whether this change consists of new local updates, as opposed to a join or a rollback."""
+    first_counter = 0
+    """The counter of the first local update. The leaves get consecutive dots, then the removals."""
+    is_batch = False
     base: BaseContext | None = None
     """The base context that the next local update can reuse. None after a join."""
+    batches: Sequence[Span] = ()
+    """Store only: the batches that this change adds."""
     range_sync: RangeSyncProgress | None = None
     """Store only: the progress of the range sync after this change."""
-    floor: CausalContext | None = None
+    truncated: CausalContext | None = None
     """Store only: dots that enter the context without log entries."""
 
-    def __init__(self, context: CausalContext, last: int | None = None) -> None:
+    def __init__(self, context: CausalContext, last_counter: int | None = None) -> None:
         self.context = context
         """The causal context after the change."""
-        self.last = last
+        self.last_counter = last_counter
         """The local replica's counter after the change, or None if `context` is up to date."""
         self.leaves: dict[bytes, Entry] = {}
         self.extra: dict[bytes, CausalContext] = {}
@@ -129,7 +128,9 @@ class Kernel:
         self.schema = schema
         self.context = CausalContext()
         self.entries: dict[bytes, Entry] = {}
+        """No entry is empty. Each dot belongs to one key, and is in that key's `context_of`."""
         self.extra: dict[bytes, CausalContext] = {}
+        """The dots seen only for one key. Keys share these objects, so they are never mutated."""
         self.ends = ExpiryIndex(self.entries, clock, self._on_expiry_change)
         self.order = KeyIndex(self.shown, self.entries.keys, self._path_steps, self.ends.hide)
         self.replica_of: Callable[[str], str] = lambda name: name
@@ -138,12 +139,13 @@ class Kernel:
         """Called with a missing key before a default is written. A starting node raises."""
         self.lanes: LaneWriter | None = None
         """In a cluster, the lane in which this replica increments counters."""
-        self.joined = 0
+        self.join_count = 0
         """Increases with every join. The leaves of other replicas can grow only through a join."""
-        self._joins = 0
-        self._base: BaseContext | None = None
-        self._last = 0
-        """The local replica's latest counter. Valid only while `_base` is set."""
+        self._joins_since_prune = 0
+        self._base_context: BaseContext | None = None
+        """A snapshot of the context since the last join. None disables the fast path of `write`."""
+        self._last_counter = 0
+        """The local replica's latest counter. Valid only while `_base_context` is set."""
         self._pending_change: Change | SingleWrite | None = None
         """The change that is being applied, which may be only partly done."""
         self._plan: Change
@@ -153,42 +155,42 @@ class Kernel:
 
     def write(self, key: bytes, payload: Payload, stamp: int = 0) -> LocalUpdate:
         """Write `payload` under a new dot, replacing all live writes of `key`."""
-        base = self._base
+        base = self._base_context
         if base is None or self._pending_change is not None or key in self.extra:
-            return self._write(key, payload, stamp)
-        counter = self._last + 1
-        entry, order = ((stamp, self.replica, counter, payload),), self.order
+            return self._write_slowly(key, payload, stamp)
+        counter = self._last_counter + 1
+        entry = ((stamp, self.replica, counter, payload),)
         try:
             # An exception at any line leaves a consistent state, because a dot without a write is
             # equivalent to a removal of nothing.
-            self.context._vector[self.replica] = self._last = counter
+            self.context._vector[self.replica] = self._last_counter = counter
             self.entries[key] = entry
-            if order.noted is not None:
-                order.noted[key] = None
+            if (changed_keys := self.order.noted) is not None:
+                changed_keys[key] = None
         except BaseException:
-            order.note(key)
+            self.order.note(key)
             raise
         return entry, counter, base, ()
 
-    def _write(self, key: bytes, payload: Payload, stamp: int) -> LocalUpdate:
-        """Perform `write` on the slow path, which works in any state of the kernel."""
+    def _write_slowly(self, key: bytes, payload: Payload, stamp: int) -> LocalUpdate:
+        """Perform `write` as a `Change`, which works in any state of the kernel."""
         self._check_writes([(key, payload, stamp)])
-        self.settle()
+        self.complete_pending_change()
         replaced = self.entries.get(key, ())
-        before = base = self._base or BaseContext(self.replica, self.context.above())
-        if ahead := self.ahead(key):
-            before = BaseContext(self.replica, union(base.context, ahead))
-        change, counter, _ = self._reserve_dots(1, base)
-        change.leaves[key] = entry = ((stamp, self.replica, counter, payload),)
+        base = self._base_context or BaseContext(self.replica, self.context.without_baseline())
+        change, _ = self._reserve_dots(1, base)
+        if extra := self.ahead(key):
+            base = BaseContext(self.replica, union(base.context, extra))
+        change.leaves[key] = entry = ((stamp, self.replica, change.first_counter, payload),)
         self._commit(change)
-        return entry, counter, before, replaced
+        return entry, change.first_counter, base, replaced
 
     def change(
         self,
         writes: Sequence[NewWrite],
         removals: Sequence[bytes],
         *,
-        whole: bool = False,
+        as_batch: bool = False,
         concurrent: bool = False,
     ) -> Fragment:
         """Apply several local writes and removals atomically. Each key may appear only once.
@@ -196,9 +198,8 @@ class Kernel:
         Args:
             writes: The writes, as `(key, payload, timestamp)`.
             removals: The keys to remove.
-            whole: Make the updates a batch, which other replicas also see atomically.
-            concurrent: Add the writes beside the live writes of their keys, instead of replacing
-                the live writes.
+            as_batch: Make the updates a batch, which other replicas also see atomically.
+            concurrent: Keep the live writes of the written keys, instead of replacing them.
 
         Returns:
             The fragment that other replicas must join.
@@ -207,22 +208,24 @@ class Kernel:
             OutOfRange: A counter would exceed `MAX_COUNTER`. Nothing is changed.
         """
         self._check_writes(writes)
-        self.settle()
+        self.complete_pending_change()
         replica = self.replica
-        change, first, known = self._reserve_dots(len(writes) + len(removals), self._base)
+        change, known = self._reserve_dots(len(writes) + len(removals), self._base_context)
         written = change.leaves
-        for counter, (key, payload, stamp) in enumerate(writes, first):
+        for counter, (key, payload, stamp) in enumerate(writes, change.first_counter):
             written[key] = ((stamp, replica, counter, payload),)
         for key in written if concurrent else ():
             written[key] = tuple(sorted(written[key] + self.entries.get(key, ()), reverse=True))
         if known.baseline is not NO_BASELINE:
-            known = known.above()
+            # The delta omits the baseline, so it must name the writes that it replaces.
+            known = known.without_baseline()
             for key in (*written, *removals):
                 known.merge(dots(self.entries.get(key, ())))
         removed: dict[bytes, KeyContext] = {}
-        for counter, key in enumerate(removals, first + len(writes)):
+        for counter, key in enumerate(removals, change.first_counter + len(writes)):
             removed[key] = KeyContext(((replica, counter, counter),))
-        change.removed_keys, change.whole = [*removed], whole
+        change.removed_keys = [*removed]
+        change.is_batch = as_batch
         self._commit(change)
         fragment = Fragment(written, known, removed)
         if self.extra:
@@ -233,7 +236,7 @@ class Kernel:
             fragment = join_fragments((fragment._replace(key_contexts=key_contexts),))
         return fragment
 
-    def removal(self, keys: Iterable[bytes]) -> tuple[list[NewWrite], list[bytes]]:
+    def plan_removal(self, keys: Iterable[bytes]) -> tuple[list[NewWrite], list[bytes]]:
         """Return the writes and removals that `change` needs in order to clear `keys`."""
         writes: list[NewWrite] = []
         removals: list[bytes] = []
@@ -248,28 +251,23 @@ class Kernel:
     def _check_writes(self, writes: Sequence[NewWrite]) -> None:
         """Raise if `writes` are not allowed. Only a store rejects writes."""
 
-    def _reserve_dots(
-        self, count: int, base: BaseContext | None
-    ) -> tuple[Change, int, CausalContext]:
-        """Start a change that consists of `count` new local updates.
-
-        Returns:
-            The change, the counter of its first update, and the context after its last update.
-        """
-        replica, known = self.replica, self.context.copy()
-        first = known.advance(replica, count)
-        last = known._vector.get(replica, 0)
+    def _reserve_dots(self, count: int, base: BaseContext | None) -> tuple[Change, CausalContext]:
+        """Start a change of `count` local updates. Also return the context after the updates."""
+        known = self.context.copy()
+        first = known.advance(self.replica, count)
+        last = known._vector.get(self.replica, 0)
         change = Change(self.context, last)
-        change.first = first
-        if replica not in known._early and last < _MAX_FAST_PATH_COUNTER:
+        change.is_local = True
+        change.first_counter = first
+        if self.replica not in known._early and last < _MAX_FAST_PATH_COUNTER:
             change.base = base
         else:
             change.context = known.copy()
-        return change, first, known
+        return change, known
 
     # Atomic changes.
 
-    def settle(self) -> None:
+    def complete_pending_change(self) -> None:
         """Complete the pending change, if an exception interrupted it."""
         pending = self._pending_change
         if pending is not None:
@@ -279,9 +277,12 @@ class Kernel:
             self._notify(change)
 
     def _as_change(self, key: bytes, entry: Entry, counter: int, base: BaseContext) -> Change:
-        """Convert a pending fast-path write to a `Change`."""
+        """Convert a pending `SingleWrite` to a `Change`."""
         change = Change(self.context, counter)
-        change.first, change.base, change.leaves = counter, base, {key: entry}
+        change.is_local = True
+        change.base = base
+        change.leaves[key] = entry
+        change.new_dots[key] = [(self.replica, counter, counter)]
         return change
 
     def _commit(self, change: Change) -> None:
@@ -292,25 +293,27 @@ class Kernel:
             self._notify(change)
             self._pending_change = None
         except BaseException:
-            self.settle()
+            self.complete_pending_change()
             raise
 
     def _apply(self, change: Change) -> None:
-        """Update the tables. Every step must be idempotent, because `settle` may repeat it."""
-        leaves, removed_keys, vector = change.leaves, change.removed_keys, change.context._vector
-        self.order.change(self.entries, leaves, removed_keys)
+        """Update the tables. Every step must be idempotent, because an exception repeats them."""
+        vector = change.context._vector
+        self.order.change(self.entries, change.leaves, change.removed_keys)
         self.extra.update(change.extra)
-        if change.last:
-            vector[self.replica] = change.last
-        elif change.last == 0:
+        if change.last_counter:
+            vector[self.replica] = change.last_counter
+        elif change.last_counter == 0:
             # A rollback has undone this replica's very first updates.
             vector.pop(self.replica, None)
         self.context = change.context
-        if self.ends.at or not change.first:
-            self.ends.update(leaves, removed_keys)
-        if not change.first:
-            self.joined += 1
-        self._last, self._base = vector.get(self.replica, 0), change.base
+        # Local writes with a TTL have been scheduled in advance.
+        if self.ends.at or not change.is_local:
+            self.ends.update(change.leaves, change.removed_keys)
+        if not change.is_local:
+            self.join_count += 1
+        self._last_counter = vector.get(self.replica, 0)
+        self._base_context = change.base
 
     def _notify(self, change: Change) -> None:
         """Notify listeners that `change` has been applied. Only a store has listeners."""
@@ -327,9 +330,9 @@ class Kernel:
         else:
             changed = draft._adopt(fragment)
         self._commit_draft(draft)
-        self._joins += 1
-        # Amortize the scan of `extra` over many joins.
-        if self._joins >= len(self.extra):
+        self._joins_since_prune += 1
+        # Amortize the scan of the extra contexts over many joins.
+        if self._joins_since_prune >= len(self.extra):
             self.prune()
         return changed
 
@@ -339,7 +342,7 @@ class Kernel:
         The draft shares the tables but has its own context. It records all other changes in `_plan`
         instead of applying them.
         """
-        self.settle()
+        self.complete_pending_change()
         draft = object.__new__(type(self))
         vars(draft).update(vars(self))
         draft.context = self.context.copy()
@@ -355,20 +358,20 @@ class Kernel:
         """Record in a draft that `key` changed and covers `spans`. A store logs these dots."""
 
     def _join_leaves(self, fragment: Fragment) -> bool:
+        """Join a partial state, of whose context only the covered dots enter the main context."""
         changed = False
+        add_span = self.context.add_span
         for key, entry, key_context in fragment.leaves():
-            grown = self._join_leaf(key, entry, key_context, fragment.known)
-            add = self.context.add_span
-            fresh = [span for span in covered_dots(entry, key_context) if add(*span)]
-            if grown or fresh:
-                self._record_dots(key, fresh)
+            has_new_writes = self._join_leaf(key, entry, key_context, fragment.known)
+            new_dots = [span for span in covered_dots(entry, key_context) if add_span(*span)]
+            if has_new_writes or new_dots:
+                self._record_dots(key, new_dots)
                 changed = True
-        has_new_dots = not self.context.covers(fragment.known)
-        known = fragment.known if has_new_dots else EMPTY_CONTEXT
-        for key, _, key_context in (
-            fragment.leaves() if has_new_dots or fragment.key_contexts else ()
-        ):
-            if self._learn(key, union(known, key_context.beyond) if key_context.beyond else known):
+        # The sender's remaining dots count as seen only for the keys of this fragment.
+        is_ahead = not self.context.covers(fragment.known)
+        known = fragment.known if is_ahead else EMPTY_CONTEXT
+        for key, _, (_, beyond) in fragment.leaves() if is_ahead or fragment.key_contexts else ():
+            if self._learn(key, union(known, beyond) if beyond else known):
                 self._record_dots(key, [])
                 changed = True
         return changed
@@ -377,9 +380,8 @@ class Kernel:
         changed = False
         entries, key_contexts = fragment.entries, fragment.key_contexts
         for key in [key for key in self.entries if key not in entries]:
-            changed |= self._join_leaf(
-                key, (), key_contexts.get(key, NO_KEY_CONTEXT), fragment.known
-            )
+            key_context = key_contexts.get(key, NO_KEY_CONTEXT)
+            changed |= self._join_leaf(key, (), key_context, fragment.known)
         for key, entry in entries.items():
             if self.entries.get(key) != entry:
                 key_context = key_contexts.get(key, NO_KEY_CONTEXT)
@@ -391,22 +393,22 @@ class Kernel:
 
     def _adopt(self, fragment: Fragment) -> bool:
         """Join a full state into an empty kernel by copying it."""
-        plan, self.context = self._plan, fragment.known.copy()
-        plan.leaves = dict(fragment.entries)
-        for key, (_, ahead) in fragment.key_contexts.items():
-            if not self.context.covers(ahead):
-                plan.extra[key] = ahead
-        return bool(self.context or plan.extra)
+        self.context = fragment.known.copy()
+        self._plan.leaves = dict(fragment.entries)
+        for key, (_, beyond) in fragment.key_contexts.items():
+            if not self.context.covers(beyond):
+                self._plan.extra[key] = beyond
+        return bool(self.context or self._plan.extra)
 
     def _join_leaf(
-        self, key: bytes, theirs: Entry, key_context: KeyContext, known: CausalContext
+        self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
     ) -> bool:
         """Join the live writes of one key, and return whether they changed."""
-        mine = self._writes_of(key)
+        local = self._writes_of(key)
         if key_context.beyond:
             known = union(known, key_context.beyond)
-        entry = join_entries(mine, self.context, self.ahead(key), theirs, known)
-        if entry is mine or not (entry or mine):
+        entry = join_entries(local, self.context, self.ahead(key), remote, known)
+        if entry is local or not (entry or local):
             return False
         self._set_writes(key, entry)
         return True
@@ -428,28 +430,27 @@ class Kernel:
         The stored context may overlap the kernel's context. Subtracting the overlap would cost one
         range per gap for every key, whereas now many keys share a single object.
         """
-        mine = self.extra.get(key)
-        rest = known if mine is None else CausalContext(known.beyond(mine))
-        has_new_dots = not self.context.covers(rest)
-        if has_new_dots:
-            wider = known if mine is None or known.covers(mine) else union(mine, known)
-            self._plan.extra[key] = wider
-        return has_new_dots
+        extra = self.extra.get(key)
+        if self.context.covers(known if extra is None else CausalContext(known.beyond(extra))):
+            return False
+        merged = known if extra is None or known.covers(extra) else union(extra, known)
+        self._plan.extra[key] = merged
+        return True
 
     def prune(self, keys: Iterable[bytes] | None = None) -> None:
         """Drop the extra contexts that the main context now covers, for `keys` or for all keys."""
         if keys is None:
-            self._joins = 0
+            self._joins_since_prune = 0
             keys = list(self.extra)
-        latest, covered = None, False
+        tested, is_covered = None, False
         for key in keys:
             extra = self.extra.get(key)
             if extra is None:
                 continue
             # Keys from the same message share a context object, so test each object only once.
-            if extra is not latest:
-                latest, covered = extra, self.context.covers(extra)
-            if covered:
+            if extra is not tested:
+                tested, is_covered = extra, self.context.covers(extra)
+            if is_covered:
                 self._drop_extra(key)
         if not self.extra:
             # A dict does not shrink when it is emptied, so replace it.
@@ -473,12 +474,9 @@ class Kernel:
         entry = self.entries.get(key)
         return entry is not None and self.schema.leaf_type(key).visible(entry)
 
-    def will_end(self, key: bytes, end: int) -> None:
-        """Announce that the next write to `key` expires at `end`.
-
-        Call this before the write, so that an exception between the two calls is harmless.
-        """
-        self.ends.schedule(key, end)
+    def will_end(self, key: bytes, expires_at: int) -> None:
+        """Announce the expiry time of the next write to `key`. Harmless if no write follows."""
+        self.ends.schedule(key, expires_at)
 
     def _on_expiry_change(self, key: bytes) -> None:
         """Handle a change in the visibility of `key` that expiry has caused."""
@@ -494,7 +492,7 @@ class Kernel:
         """Return the dots seen for `key` in addition to the main context."""
         return self.extra.get(key, EMPTY_CONTEXT)
 
-    def known(self, key: bytes) -> CausalContext:
+    def context_of(self, key: bytes) -> CausalContext:
         """Return a copy of the full causal context of `key`."""
         return union(self.context, self.ahead(key))
 
@@ -507,44 +505,40 @@ class Kernel:
         the entire kernel, which under the original names would cover the dots of sibling values. A
         join with a sibling would then treat the sibling's writes as removed.
         """
-        prefix_length = len(prefix)
+        start = len(prefix)
         entries = self.entries
         if prefix:
-            entries = {
-                k[prefix_length:]: entry for k, entry in entries.items() if k.startswith(prefix)
-            }
+            entries = {key[start:]: entries[key] for key in entries if key.startswith(prefix)}
         key_contexts = {}
         for key, extra in self.extra.items():
-            if key.startswith(prefix) and (ahead := extra.ahead_of(self.context)):
-                key_contexts[key[prefix_length:]] = KeyContext(beyond=ahead)
+            if key.startswith(prefix) and (beyond := extra.ahead_of(self.context)):
+                key_contexts[key[start:]] = KeyContext(beyond=beyond)
         state = Fragment(entries, self.context, key_contexts, complete=True)
         return with_scoped_replicas(state, prefix) if prefix else state
 
     # Tombstones: invisible leaves that the join still needs.
 
-    def residue(self, prefix: bytes = b"") -> list[bytes]:
+    def tombstone_keys(self, prefix: bytes = b"") -> list[bytes]:
         """Return the keys of the tombstones under `prefix`.
 
         Tombstones are deleted entries, counter parts that were reset or deleted, and keys that have
         only an extra context because their removal arrived before earlier updates.
         """
         self.ends.hide()
-        known = [
+        keys = [*self.entries] + [
             key
             for key, extra in self.extra.items()
             if key not in self.entries and not self.context.covers(extra)
         ]
-        return [
-            key for key in (*self.entries, *known) if key.startswith(prefix) and not self.shown(key)
-        ]
+        return [key for key in keys if key.startswith(prefix) and not self.shown(key)]
 
     def collect(self, stable: CausalContext) -> int:
         """Drop the tombstones whose dots are all in `stable`, and return how many were dropped."""
-        self.settle()
+        self.complete_pending_change()
         self.prune()
         dropped = [
             key
-            for key in self.residue()
+            for key in self.tombstone_keys()
             if stable.covers(union(dots(self.entries.get(key, ())), self.ahead(key)))
         ]
         for key in dropped:
@@ -554,11 +548,7 @@ class Kernel:
         return len(dropped)
 
     def check(self) -> None:
-        """Assert the kernel's invariants.
-
-        No leaf is empty, every live dot has been seen, each dot belongs to a single key, and all
-        contexts are canonical.
-        """
+        """Assert the invariants of `entries`, and that all contexts are canonical."""
         self.context.check()
         key_by_dot: dict[Dot, bytes] = {}
         for key, entry in self.entries.items():

@@ -21,14 +21,10 @@ from .keys import after_prefix, shortest_separator
 V = TypeVar("V")
 
 REBUILD_RATIO = 4
-"""The index is rebuilt from scratch if more than 1 in this many keys has changed. Measurements show
-that this is then cheaper than inserting the keys individually.
-"""
+"""If more than 1 in this many keys has changed, a rebuild is cheaper than an update."""
 
 SORT_SLICE_KEYS = 500
-"""Maximum number of keys that `advance` inserts per call or leaves to the next read. Takes a few
-milliseconds.
-"""
+"""Number of keys that `advance` inserts per call, or leaves to a read. Takes a few milliseconds."""
 
 WALK_PAGE_KEYS = 256
 """Number of keys that `walk` fetches per page."""
@@ -123,13 +119,13 @@ class KeyIndex:
         self, table: dict[bytes, V], new: Mapping[bytes, V], removed_keys: Collection[bytes]
     ) -> None:
         """Write `new` to `table`, delete `removed_keys`, and mark all these keys as changed."""
-        noted = self.noted
-        notes = [] if noted is None else [(noted, dict.fromkeys((*new, *removed_keys)))]
-        updates = starmap(dict.update, [*notes, (table, new)])
+        changed = self.noted
+        marks = [] if changed is None else [(changed, dict.fromkeys((*new, *removed_keys)))]
+        updates = starmap(dict.update, [*marks, (table, new)])
         # Do everything in a single C call, during which no signal handler can run. A handler that
         # reads then sees either the whole change or none of it.
         deque(chain(updates, map(table.pop, removed_keys, repeat(None))), maxlen=0)
-        if noted is not self.noted:
+        if changed is not self.noted:
             # A reader started a new index in the meantime, possibly before the table was updated.
             self.note(*new, *removed_keys)
 
@@ -140,12 +136,9 @@ class KeyIndex:
     def advance(self) -> bool:
         """Insert `SORT_SLICE_KEYS` keys if more than that are pending. Return whether it did."""
         all_keys = self._all_keys()
-        available = self._index_slot[-1:]
-        pending = (
-            len(available[0].backlog or ()) + len(available[0].noted)
-            if available
-            else len(all_keys)
-        )
+        pending = len(all_keys)
+        for index in self._index_slot:
+            pending = len(index.backlog or ()) + len(index.noted)
         if pending <= SORT_SLICE_KEYS:
             return False
         index = self._check_out()
@@ -162,17 +155,16 @@ class KeyIndex:
         if not prefix:
             return len(keys)
         stop = after_prefix(prefix)
-        above = len(keys) if stop is None else keys.bisect_left(stop)
-        return int(above - keys.bisect_left(prefix))
+        end = len(keys) if stop is None else keys.bisect_left(stop)
+        return int(end - keys.bisect_left(prefix))
 
     def names(self, prefix: bytes) -> int:
         """Count the names directly under `prefix`, using an incrementally maintained tree."""
         index = self._current()
-        keys = index.keys
         names = index.names
         if names is None:
             names = {}
-            for key in keys:
+            for key in index.keys:
                 self._tally(names, key, 1)
             index.names = names
         for start, middle, end in self._steps(prefix):
@@ -180,8 +172,8 @@ class KeyIndex:
             names = {} if name is None else name.children.get(prefix[middle:end], {})
         return len(names)
 
-    def aggregate(self, prefix: bytes, make: Callable[[], A], few: int) -> A | list[bytes]:
-        """Return the aggregate of the keys under `prefix`, or the keys if there are at most `few`.
+    def aggregate(self, prefix: bytes, make: Callable[[], A], max_keys: int) -> A | list[bytes]:
+        """Return the aggregate of the keys under `prefix`, or up to `max_keys` keys themselves.
 
         The first call builds the aggregate with `make`. The cost of later calls is proportional to
         the number of changes.
@@ -190,8 +182,9 @@ class KeyIndex:
         aggregate: A | None = index.aggregates.get(prefix)
         if aggregate is not None:
             return aggregate
-        checkouts, keys = index.checkouts, self.listed(prefix, after_prefix(prefix))
-        if len(keys) <= few:
+        checkouts = index.checkouts
+        keys = self.list_range(prefix, after_prefix(prefix))
+        if len(keys) <= max_keys:
             return keys
         aggregate = make()
         for key in keys:
@@ -214,7 +207,7 @@ class KeyIndex:
         found: Iterator[bytes] = keys.irange(low, high, (True, False))
         return found
 
-    def listed(self, low: bytes, high: bytes | None) -> list[bytes]:
+    def list_range(self, low: bytes, high: bytes | None) -> list[bytes]:
         """List the keys in `[low, high)`. Retries if a signal handler modifies the index."""
         while True:
             index = self._current()
@@ -292,7 +285,8 @@ class KeyIndex:
         for key in changed:
             is_indexed, is_visible = key in keys, self._is_visible(key)
             if is_indexed is not is_visible:
-                (keys.add if is_visible else keys.remove)(key)
+                update = keys.add if is_visible else keys.remove
+                update(key)
                 if index.names is not None:
                     self._tally(index.names, key, 1 if is_visible else -1)
             for length in index.prefix_lengths:

@@ -15,7 +15,7 @@ from .errors import CrdtError
 MAX_KEY_BYTES = 4096
 """Maximum size of an encoded key, chosen to fit in a few datagrams."""
 
-_STR, _BYTES = b"\x01", b"\x02"
+STR_TAG, _BYTES_TAG = b"\x01", b"\x02"
 _ZERO, _ESCAPED, _END = b"\x00", b"\x00\xff", b"\x00\x01"
 
 
@@ -27,9 +27,9 @@ def encode_key(key: str | bytes) -> bytes:
         ValueError: `key` is too long or contains a lone surrogate.
     """
     if isinstance(key, str):
-        data = _STR + key.encode()
+        data = STR_TAG + key.encode()
     elif isinstance(key, bytes):
-        data = _BYTES + key
+        data = _BYTES_TAG + key
     else:
         raise TypeError(f"a key {unsupported_key_message(key)}")
     if len(data) > MAX_KEY_BYTES:
@@ -47,9 +47,9 @@ def decode_key(data: bytes) -> str | bytes:
     """Decode an untrusted key. Raises `CrdtError` if it is malformed."""
     tag, body = data[:1], data[1:]
     if len(data) <= MAX_KEY_BYTES:
-        if tag == _BYTES:
+        if tag == _BYTES_TAG:
             return body
-        if tag == _STR:
+        if tag == STR_TAG:
             try:
                 return body.decode()
             except UnicodeDecodeError:

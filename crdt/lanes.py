@@ -24,7 +24,7 @@ class LaneWriter:
         """The current lane. The replica owns this lane and has seen all of its increments."""
         self.used = ""
         """The lane of the replica's most recent increment."""
-        self._parts = 0
+        self._part_count = 0
         self.tombstones: dict[str, dict[bytes, None]] = {}
         """The keys of the reset parts that all members have seen, by lane."""
         self.erased: dict[str, dict[str, tuple[int, int]]] = {}
@@ -36,11 +36,10 @@ class LaneWriter:
 
     def new_part(self) -> bytes:
         """Return a fresh part name in the current lane."""
-        # The update's dot counter would not be unique here: a rolled-back batch reuses its
-        # counters.
-        self._parts += 1
+        # The update's dot would not be unique, because a rolled-back batch reuses its counters.
+        self._part_count += 1
         author = "" if self.lane.startswith(self._replica) else f"{self._replica}."
-        return self.prefix() + f"{author}{self._parts:x}".encode()
+        return self.prefix() + f"{author}{self._part_count:x}".encode()
 
 
 def lane_of(part: bytes) -> str:

@@ -35,7 +35,6 @@ EMPTY_DELTA = "empty delta"
 REJECT_IF_REENTRANT = "reject"
 """Rejects a re-entrant mutation instead of deferring it, because the caller needs its result."""
 
-
 RUN_INLINE = "run inline"
 """Runs a re-entrant mutation immediately, as part of the current critical section. For methods that
 the node itself calls, and that signal handlers never call.
@@ -59,8 +58,8 @@ class MutationLock:
         kwargs: Mapping[str, Any] = {},  # Never mutated.
     ) -> Any:
         """Call `method` on `value` under the lock, or defer the call if it is re-entrant."""
-        step = self.critical_section
-        if step._is_owned():  # type: ignore[attr-defined]
+        lock = self.critical_section
+        if lock._is_owned():  # type: ignore[attr-defined]
             return self.defer((method, value, args, kwargs))
         if self.deferred:
             self.run_deferred()
@@ -68,12 +67,12 @@ class MutationLock:
         try:
             arg_count = -1 if kwargs else len(args)
             if arg_count == 1:
-                with step: return method(value, args[0])
+                with lock: return method(value, args[0])
             if arg_count == 0:
-                with step: return method(value)
+                with lock: return method(value)
             if arg_count == 2:
-                with step: return method(value, args[0], args[1])
-            with step: return method(value, *args, **kwargs)
+                with lock: return method(value, args[0], args[1])
+            with lock: return method(value, *args, **kwargs)
         finally:
             if self.deferred:
                 self.run_deferred()
@@ -85,16 +84,16 @@ class MutationLock:
             CrdtError: The method is marked `REJECT_IF_REENTRANT`. Nothing is changed.
         """
         method, value, args, kwargs = call
-        answer = getattr(method, "answer", None)
-        if answer is RUN_INLINE:
+        if_reentrant = getattr(method, "answer", None)
+        if if_reentrant is RUN_INLINE:
             return method(value, *args, **kwargs)
-        if answer is REJECT_IF_REENTRANT:
+        if if_reentrant is REJECT_IF_REENTRANT:
             raise CrdtError(
                 "cannot make this change from a signal handler or finalizer that interrupted"
                 " another change; nothing was changed, so retry after the handler returns"
             )
         self.deferred.append(call)
-        return value._change([]) if answer is EMPTY_DELTA else answer
+        return value._change([]) if if_reentrant is EMPTY_DELTA else if_reentrant
 
     def run_deferred(self) -> None:
         """Run the deferred calls in order."""
@@ -128,7 +127,7 @@ def mutator(*, if_reentrant: object = EMPTY_DELTA) -> Callable[[Callable[P, T]],
     already in a critical section. A decorated method must not call another decorated method.
 
     Args:
-        answer: The value to return when the call is deferred, or one of the sentinels
+        if_reentrant: The value to return when the call is deferred, or one of the sentinels
             `EMPTY_DELTA`, `REJECT_IF_REENTRANT` and `RUN_INLINE`.
     """
 

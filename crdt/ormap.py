@@ -86,7 +86,7 @@ class ORMap(Replicated):
         leaf_keys = list(self._kernel.keys(self._prefix + encode_component(encode_key(key))))
         if not leaf_keys:
             raise KeyError(key)
-        return self._change(*self._kernel.removal(leaf_keys))
+        return self._change(*self._kernel.plan_removal(leaf_keys))
 
     def __delitem__(self, key: Key) -> None:
         self.delete(key)

@@ -66,18 +66,19 @@ def leaf_type(path: bytes, types: Mapping[int, Kind] = TYPES) -> Kind:
     """Return the type of the value that a valid `path` leads to."""
     # Sorting calls this for every key, so avoid the overhead of `walk`. Most paths have a single
     # step whose name contains no zero bytes.
-    end, kind = path.find(b"\0"), None
-    if path[end + 1] == 1:
+    end = path.find(b"\0")
+    if path[end + 1] == 1:  # The terminator is 00 01, and the type byte follows it.
         kind = types[path[end + 2]]
         if not kind.INSIDE:
             return kind
-    end, kind = 0, None
-    while types and end < len(path):
-        _, after = split(path, end)
-        kind = types[path[after]]
-        end, types = after + 1, kind.INSIDE
-    assert kind is not None, "a path must have at least one step"
-    return kind
+    end = 0
+    while True:
+        _, type_offset = split(path, end)
+        kind = types[path[type_offset]]
+        end = type_offset + 1
+        types = kind.INSIDE
+        if not types or end == len(path):
+            return kind
 
 
 def check(path: bytes, types: Mapping[int, Kind]) -> Kind:
@@ -90,29 +91,29 @@ def check(path: bytes, types: Mapping[int, Kind]) -> Kind:
     return step.kind.check_key(path[step.end :])
 
 
-def require_type(order: KeyIndex, path: bytes, types: Mapping[int, Kind]) -> None:
+def require_type(index: KeyIndex, path: bytes, types: Mapping[int, Kind]) -> None:
     """Raise `CrdtError` if a name in `path` exists, but not with the type that `path` specifies."""
     for name, kind, end in walk(path, types):
         name_path = path[: end - 1]
-        if not order.count(path[:end]) and order.count(name_path):
-            found = " and a ".join(existing.NAME for existing in kinds(order, name_path))
+        if not index.count(path[:end]) and index.count(name_path):
+            found = " and a ".join(existing.NAME for existing in kinds(index, name_path))
             raise CrdtError(f"{decode_key(name)!r} is a {found}, not a {kind.NAME}")
 
 
-def kinds(order: KeyIndex, name_path: bytes) -> Iterator[Kind]:
+def kinds(index: KeyIndex, name_path: bytes) -> Iterator[Kind]:
     """Yield the types under which a name exists. `name_path` is its path without the type byte."""
     for number in sorted(TYPES):
-        if order.count(name_path + bytes([number])):
+        if index.count(name_path + bytes([number])):
             yield TYPES[number]
 
 
-def sections(order: KeyIndex, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+def sections(index: KeyIndex, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
     """Yield `(name, section)` for each name directly under `prefix` that starts with `start`.
 
     The names are sorted. A name with several types is yielded once per type.
     """
     cursor: bytes | None = prefix + start
-    while cursor is not None and (key := order.first(cursor, prefix + start)) is not None:
+    while cursor is not None and (key := index.first(cursor, prefix + start)) is not None:
         name, end = split(key, len(prefix))
         yield name, key[: end + 1]
         cursor = after_prefix(key[: end + 1])

@@ -52,7 +52,7 @@ class RangeSyncProgress(NamedTuple):
         index = bisect_right(self.done, key, key=itemgetter(0)) - 1
         if index < 0:
             return False
-        high = self.done[index][1]
+        _, high = self.done[index]
         return high is None or key < high
 
     def with_ranges(self, ranges: Iterable[Range], known: CausalContext) -> RangeSyncProgress:

@@ -18,16 +18,7 @@ from .codec import decode, encode, encode_write
 from .context import CausalContext
 from .errors import CrdtError
 from .expiry import expiry_time
-from .fragment import (
-    Entry,
-    Fragment,
-    KeyContext,
-    LocalUpdate,
-    NewWrite,
-    Payload,
-    dots,
-    join_fragments,
-)
+from .fragment import STAMP, Entry, Fragment, LocalUpdate, NewWrite, Payload, dots, join_fragments
 from .kernel import Kernel
 from .keys import after_prefix
 from .mutation_lock import MutationLock, mutator
@@ -35,8 +26,10 @@ from .paths import require_type
 from .schema import TYPES, Schema
 from .values import Expiring
 
-NO_ENTRY: Entry = ()
-"""Placeholder for a view that has not seen any of its leaves yet."""
+MAX_UNJOINED_FRAGMENTS = 64
+"""A delta accumulates this many fragments before it joins them, or as many as its largest fragment
+has leaves. A join visits every leaf, so this amortizes the cost.
+"""
 
 
 class Replicated(Schema, ABC):
@@ -53,7 +46,7 @@ class Replicated(Schema, ABC):
         clock: The source of timestamps. Defaults to a new `HybridClock`.
     """
 
-    __slots__ = ("_kernel", "_known_entry", "_known_key", "_lock", "_prefix", "_root")
+    __slots__ = ("_cached_entry", "_cached_key", "_kernel", "_lock", "_prefix", "_root")
     _lock: MutationLock | None
     """None if the caller already serializes mutations."""
 
@@ -67,10 +60,10 @@ class Replicated(Schema, ABC):
         # Kind 0 is reserved for stores, and a path stores the kind in a single byte.
         if not 0 < cls.KIND < 256:
             raise TypeError(f"{cls.__name__}.KIND must be from 1 to 255, got {cls.KIND}")
-        known = TYPES.get(cls.KIND, cls)
-        if (known.__module__, known.__qualname__) != (cls.__module__, cls.__qualname__):
+        existing = TYPES.get(cls.KIND, cls)
+        if (existing.__module__, existing.__qualname__) != (cls.__module__, cls.__qualname__):
             raise TypeError(
-                f"{cls.__name__}.KIND is {cls.KIND}, which is already used by {known.__name__};"
+                f"{cls.__name__}.KIND is {cls.KIND}, which is already used by {existing.__name__};"
                 f" the lowest free number is {min({*range(1, 256)} - {*TYPES})}"
             )
         TYPES[cls.KIND] = cls
@@ -82,7 +75,7 @@ class Replicated(Schema, ABC):
         self._prefix = b""
         self._root = self.KIND, 0
         self._lock = MutationLock()
-        self.forget()
+        self._clear_caches()
 
     @classmethod
     def over(cls, kernel: Kernel, prefix: bytes, root: tuple[int, int]) -> Self:
@@ -101,31 +94,32 @@ class Replicated(Schema, ABC):
         view._prefix = prefix
         view._root = root
         view._lock = None
-        view.forget()
+        view._clear_caches()
         return view
 
-    def forget(self) -> None:
+    def _clear_caches(self) -> None:
         """Clear cached information about keys, after the view has moved to a different kernel."""
-        self._known_key, self._known_entry = b"", NO_ENTRY
+        self._cached_key = b""
+        self._cached_entry: Entry = ()
 
-    def stands(self) -> bool:
+    def _has_cached_leaf(self) -> bool:
         """Return whether the most recently seen leaf of this value is still visible.
 
         If so, the value's name still has the same type and does not need to be reopened. This
         checks a single leaf, so it is safe without the lock.
         """
-        entry = self._kernel.entries.get(self._known_key)
-        if entry is None or entry is not self._known_entry:
-            if not self._kernel.shown(self._known_key):
+        entry = self._kernel.entries.get(self._cached_key)
+        if entry is None or entry is not self._cached_entry:
+            if not self._kernel.shown(self._cached_key):
                 return False
-            self._known_entry = self._kernel.entries.get(self._known_key, NO_ENTRY)
+            self._cached_entry = self._kernel.entries.get(self._cached_key, ())
         return True
 
-    def find_visible_leaf(self) -> bool:
-        """Return whether any leaf of this value is visible, and remember that leaf for `stands`."""
+    def _cache_visible_leaf(self) -> bool:
+        """Cache the key of a visible leaf of this value, and return whether there is one."""
         first = self._kernel.order.first(self._prefix, self._prefix)
         if first is not None:
-            self._known_key = first
+            self._cached_key = first
         return first is not None
 
     @property
@@ -236,7 +230,7 @@ class Replicated(Schema, ABC):
         Tombstones are deleted entries, counter parts that were reset or deleted, and keys whose
         removal arrived before earlier updates.
         """
-        return len(self._kernel.residue(self._prefix))
+        return len(self._kernel.tombstone_keys(self._prefix))
 
     @mutator(if_reentrant=0)
     def collect(self, stable: CausalContext) -> int:
@@ -280,17 +274,17 @@ class Replicated(Schema, ABC):
 
         Raises `TypeError` or `ValueError` if `ttl` is invalid.
         """
-        end = expiry_time(ttl, self.clock)
-        self._kernel.will_end(full_key, end)
-        return Expiring.of(end, data)
+        expires_at = expiry_time(ttl, self.clock)
+        self._kernel.will_end(full_key, expires_at)
+        return Expiring.of(expires_at, data)
 
     def _write(self, full_key: bytes, payload: Payload, stamp: int = 0) -> Delta:
         """Write `payload` to `full_key`, which includes the prefix, and return the delta."""
         if self._prefix:
             self._require_type(full_key)
-        kernel = self._kernel
         kind, prefix_length = self._root
-        return Delta(kind, (), full_key[prefix_length:], kernel.write(full_key, payload, stamp))
+        update = self._kernel.write(full_key, payload, stamp)
+        return Delta(kind, (), full_key[prefix_length:], update)
 
     def _require_type(self, key: bytes) -> None:
         """Raise `CrdtError` if this value's name, or an enclosing name, now has a different type.
@@ -298,21 +292,15 @@ class Replicated(Schema, ABC):
         The type cannot have changed while any leaf of this value is visible, such as the leaf
         written last. Most writes therefore need only one lookup.
         """
-        for candidate in (self._known_key, key):
+        for candidate in (self._cached_key, key):
             entry = self._kernel.entries.get(candidate)
             if entry is not None and self.visible(entry):
                 return
         require_type(self._kernel.order, key, self._kernel.schema.INSIDE)
-        self._known_key = key
+        self._cached_key = key
 
-    def _change(
-        self, writes: Sequence[NewWrite], removals: Sequence[bytes] = (), *, whole: bool = False
-    ) -> Delta:
-        """Apply `writes` and `removals` atomically, and return a single delta.
-
-        The keys include the prefix. With `whole`, other cluster members also see the change
-        atomically.
-        """
+    def _change(self, writes: Sequence[NewWrite], removals: Sequence[bytes] = ()) -> Delta:
+        """Apply `writes` and `removals`, whose keys include the prefix, and return one delta."""
         kind, prefix_length = self._root
         if not writes and not removals:
             return Delta(kind, (Fragment({}),))
@@ -320,7 +308,7 @@ class Replicated(Schema, ABC):
             # All keys belong to this value, so checking the first key is enough.
             for key, _, _ in writes[:1]:
                 self._require_type(key)
-        fragment = self._kernel.change(writes, removals, whole=whole)
+        fragment = self._kernel.change(writes, removals)
         if prefix_length:
             entries = {key[prefix_length:]: entry for key, entry in fragment.entries.items()}
             key_contexts = {
@@ -337,19 +325,13 @@ class Replicated(Schema, ABC):
     def _keys(self) -> Iterator[bytes]:
         """Return an iterator over a sorted snapshot of the visible keys."""
         prefix_length = len(self._prefix)
-        keys = self._kernel.order.listed(self._prefix, after_prefix(self._prefix))
+        keys = self._kernel.order.list_range(self._prefix, after_prefix(self._prefix))
         return iter([key[prefix_length:] for key in keys])
 
 
 def stamps(fragment: Fragment) -> list[int]:
     """Return the timestamps of all writes in `fragment`."""
-    return [write[0] for entry in fragment.entries.values() for write in entry]
-
-
-MAX_UNJOINED_FRAGMENTS = 64
-"""A delta accumulates this many fragments before it joins them, or as many as its largest fragment
-has leaves. A join visits every leaf, so this amortizes the cost.
-"""
+    return [write[STAMP] for entry in fragment.entries.values() for write in entry]
 
 
 class Delta:
@@ -363,7 +345,7 @@ class Delta:
     the cluster that has missed such updates must merge the full value once.
     """
 
-    __slots__ = ("_event", "_key", "_parts", "kind")
+    __slots__ = ("_key", "_parts", "_update", "kind")
 
     def __init__(
         self,
@@ -372,26 +354,23 @@ class Delta:
         key: bytes = b"",
         event: LocalUpdate | None = None,
     ) -> None:
-        """Create a delta from the fragments in `parts`, or from one local update of `key`.
-
-        The fragment for `event` is built lazily, because many deltas are never sent.
-        """
+        """Create a delta from the fragments in `parts`, or from `event`, an update of `key`."""
         self.kind = kind
         self._parts = parts
         self._key = key
-        self._event = event
+        self._update = event
+        """Converted to a fragment only on demand, because many deltas are never sent."""
 
     @property
     def parts(self) -> tuple[Fragment, ...]:
         """The fragments of this delta, to be merged in sequence."""
-        if self._event is not None:
-            key, (entry, counter, base, replaced) = self._key, self._event
+        if self._update is not None:
+            entry, counter, base, replaced = self._update
             known = base.context.copy()
             known.add_span(base.replica, min(known.last(base.replica) + 1, counter), counter)
             known.merge(dots(replaced))
-            key_contexts = {} if entry else {key: KeyContext(((base.replica, counter, counter),))}
-            self._parts = (Fragment({key: entry} if entry else {}, known, key_contexts),)
-            self._event = None
+            self._parts = (Fragment({self._key: entry}, known),)
+            self._update = None
         return self._parts
 
     @property
@@ -411,8 +390,8 @@ class Delta:
                 f"a {self.type_name} delta can only be joined with another {self.type_name} delta"
             )
         parts = self.parts + other.parts
-        leaves = (len(part.entries) + len(part.key_contexts) for part in parts)
-        if len(parts) > MAX_UNJOINED_FRAGMENTS and len(parts) > max(leaves):
+        leaf_counts = (len(part.entries) + len(part.key_contexts) for part in parts)
+        if len(parts) > MAX_UNJOINED_FRAGMENTS and len(parts) > max(leaf_counts):
             parts = (join_fragments(parts),)
         return Delta(self.kind, parts)
 
@@ -424,10 +403,10 @@ class Delta:
 
     def to_bytes(self) -> bytes:
         """Serialize the delta. Equal deltas produce equal bytes."""
-        if self._event is not None and self._event[0]:
-            *_, base, replaced = self._event
-            if not replaced or base.has(replaced):
-                return encode_write(self.kind, self._key, self._event)
+        if (update := self._update) is not None:
+            _, _, base, replaced = update
+            if not replaced or base.has_seen(replaced):
+                return encode_write(self.kind, self._key, update)
         return encode(self.kind, self.fragment())
 
     @staticmethod

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 
 from .clock import MAX_TIMESTAMP
 from .errors import CrdtError
-from .fragment import Entry, Payload
+from .fragment import PAYLOAD, Entry, Payload
 from .values import DELETED, Expired, check_value
 
 
@@ -61,7 +61,7 @@ class Schema:
         return check_value(payload)
 
     @classmethod
-    def checked(
+    def check_columns(
         cls, keys: Sequence[bytes], stamps: Sequence[int], payloads: Sequence[Payload]
     ) -> Sequence[Payload]:
         """Validate untrusted writes, and return their normalized payloads.
@@ -83,7 +83,7 @@ class Schema:
         By default, a leaf is visible if it has an unexpired write and the latest such write is not
         a delete.
         """
-        payload = entry[0][3]
+        payload = entry[0][PAYLOAD]
         if type(payload) is Expired:
             return len(entry) > 1 and cls.visible(entry[1:])
         return payload is not DELETED

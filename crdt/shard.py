@@ -15,6 +15,7 @@ replica can accept a write without having seen the previous value, and that valu
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import NamedTuple
 
 import msgpack
@@ -24,14 +25,13 @@ from .codec import decode, encode
 from .context import CausalContext, Dot
 from .errors import CrdtError
 from .expiry import EXPIRY_UNIT_NS
-from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, dots
+from .fragment import EMPTY_CONTEXT, PAYLOAD, STAMP, Entry, Fragment, Payload, dot_of, dots, is_seen
 from .registers import LWWMap
 from .replicated import stamps
 from .values import DELETED, EXPIRING_TYPES, EXPIRY_BYTES, Expired, pack, unpack
 
 CONTEXT_RECORD_KEY = b""
 """The key of the record that holds the causal context. The keys of leaves are never empty."""
-
 
 MAX_SHARD_TRANSFER_BYTES = 4 * 1024 * 1024
 """Approximate maximum size of the entries sent in one transfer."""
@@ -75,7 +75,7 @@ class Shard(LWWMap):
         An unknown key yields `(0, DELETED)`.
         """
         entry = self._kernel.entries.get(key)
-        return (entry[0][0], entry[0][3]) if entry else (0, DELETED)
+        return (entry[0][STAMP], entry[0][PAYLOAD]) if entry else (0, DELETED)
 
     def lookup(self, key: bytes) -> tuple[int, Payload]:
         """Return the timestamp of the latest write to `key`, and the key's current value.
@@ -87,11 +87,11 @@ class Shard(LWWMap):
             return stamp, payload.value if is_visible(payload, self.clock.present()) else DELETED
         return stamp, payload
 
-    def leaves(self, present: int) -> Iterator[tuple[bytes, Payload]]:
-        """Yield the keys and payloads that are visible at the time `present`, in any order."""
+    def leaves(self, now: int) -> Iterator[tuple[bytes, Payload]]:
+        """Yield the keys and payloads that are visible at the time `now`, in any order."""
         for key, entry in self._kernel.entries.items():
-            if is_visible(entry[0][3], present):
-                yield key, entry[0][3]
+            if is_visible(entry[0][PAYLOAD], now):
+                yield key, entry[0][PAYLOAD]
 
     def write(self, key: bytes, payload: Payload, stamp: int) -> Entry:
         """Write `payload` to `key`, and return the writes that it replaces."""
@@ -119,11 +119,12 @@ class Shard(LWWMap):
 
     def last_dot(self, key: bytes) -> Dot:
         """Return the dot of the latest write to `key`."""
-        return self._kernel.entries[key][0][1:3]
+        return dot_of(self._kernel.entries[key][0])
 
     def add_marker(self, dot: Dot) -> None:
         """Add `dot` to the causal context, where it replicates like the dot of a removed write."""
-        self._kernel.join(Fragment({}, CausalContext([(dot[0], dot[1], dot[1])]), complete=True))
+        replica, counter = dot
+        self._kernel.join(Fragment({}, CausalContext([(replica, counter, counter)]), complete=True))
 
     # Synchronization.
 
@@ -139,25 +140,18 @@ class Shard(LWWMap):
         peer's context, so the next call returns less.
         """
         state = self._kernel.state()
-        fresh = {
-            key: entry
-            for key, entry in state.entries.items()
-            if any(write[1:3] not in seen for write in entry)
-        }
-        part, size = dict[bytes, Entry](), 0
-        for key, entry in fresh.items():
-            if size > MAX_SHARD_TRANSFER_BYTES:
-                return _pack_fragments(Fragment(part, state.known))
-            part[key] = entry
-            size += len(encode(self.KIND, Fragment({key: entry})))
+        missing: dict[bytes, Entry] = {}
+        size = 0
+        for key, entry in state.entries.items():
+            if not is_seen(entry, seen):
+                if size > MAX_SHARD_TRANSFER_BYTES:
+                    return _pack_fragments(Fragment(missing, state.known))
+                missing[key] = entry
+                size += len(encode(self.KIND, Fragment({key: entry})))
         if not seen:
             return _pack_fragments(state)
-        live = CausalContext(
-            (replica, counter, counter)
-            for entry in state.entries.values()
-            for _, replica, counter, _ in entry
-        )
-        fragment = Fragment(fresh, state.known, state.key_contexts)
+        live = dots(tuple(chain.from_iterable(state.entries.values())))
+        fragment = Fragment(missing, state.known, state.key_contexts)
         return _pack_fragments(fragment, Fragment({}, live))
 
     def merge_missing(self, missing: MissingWrites) -> list[bytes]:
@@ -166,14 +160,15 @@ class Shard(LWWMap):
         if live is None and not fragment.complete:
             # The transfer was cut off, so it describes only the keys that it contains.
             return self.merge_write(fragment)
-        kernel, entries = self._kernel, dict(fragment.entries)
-        before = dict(kernel.entries)
+        kernel = self._kernel
+        entries, before = dict(fragment.entries), dict(kernel.entries)
         if live is not None:
+            # Reconstruct the leaves that the sender omitted, from the local copies of its writes.
             for key, entry in before.items():
                 if key not in entries:
-                    same = tuple(write for write in entry if write[1:3] in live)
-                    if same:
-                        entries[key] = same
+                    shared = tuple(write for write in entry if dot_of(write) in live)
+                    if shared:
+                        entries[key] = shared
         self.clock.observe(stamps(fragment))
         kernel.join(Fragment(entries, fragment.known, fragment.key_contexts, complete=True))
         after = kernel.entries
@@ -193,7 +188,7 @@ class Shard(LWWMap):
     def _track_tombstones(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             entry = self._kernel.entries.get(key)
-            if entry and entry[0][3] is DELETED:
+            if entry and entry[0][PAYLOAD] is DELETED:
                 self.tombstones[key] = None
             elif self.tombstones:
                 self.tombstones.pop(key, None)
@@ -204,15 +199,14 @@ class Shard(LWWMap):
 
     def expired_keys(self) -> list[bytes]:
         """Return the keys whose latest write has expired."""
-        ends, expired = self._kernel.ends, list[bytes]()
-        ends.hide()
-        for key in [*ends.hidden]:
-            if type(self.latest(key)[1]) is Expired:
-                expired.append(key)
-            else:
+        expiries = self._kernel.ends
+        expiries.hide()
+        for key in [*expiries.hidden]:
+            _, payload = self.latest(key)
+            if type(payload) is not Expired:
                 # The index adds the key again when its latest write expires.
-                del ends.hidden[key]
-        return expired
+                del expiries.hidden[key]
+        return [*expiries.hidden]
 
     def purge(self, key: bytes) -> bool:
         """Remove all writes of `key` without leaving a tombstone, and return whether it did.
@@ -241,12 +235,13 @@ class Shard(LWWMap):
         Returns:
             The timestamp of the latest removed write of each key that had one.
         """
-        kernel, erased = self._kernel, dict[bytes, int]()
+        kernel = self._kernel
+        erased: dict[bytes, int] = {}
         for key in keys:
             entry = self.writes(key)
-            kept = tuple(write for write in entry if write[0] > until)
+            kept = tuple(write for write in entry if write[STAMP] > until)
             if len(kept) < len(entry):
-                erased[key] = entry[len(kept)][0]
+                erased[key] = entry[len(kept)][STAMP]
             if kept:
                 kernel.entries[key] = kept
             else:
@@ -267,18 +262,19 @@ class Shard(LWWMap):
         """
         if key == CONTEXT_RECORD_KEY:
             return self.summary() or None
-        entry, context = self._kernel.entries.get(key), self._kernel.context
+        entry = self._kernel.entries.get(key)
         if not entry:
             return None
         known = dots(entry)
         for _, replica, _, _ in entry:
-            if seen := context.seen(replica):
+            if seen := self._kernel.context.seen(replica):
                 known.add_span(replica, 1, seen)
         return encode(self.KIND, Fragment({key: entry}, known))
 
     def load(self, records: Mapping[bytes, bytes]) -> None:
         """Restore the records of an earlier process. Raises `CrdtError` if they are malformed."""
-        seen, entries = CausalContext(), dict[bytes, Entry]()
+        seen = CausalContext()
+        entries: dict[bytes, Entry] = {}
         for record in records.values():
             fragment = decode_fragment(record)
             entries.update(fragment.entries)
@@ -291,10 +287,10 @@ class Shard(LWWMap):
         self._track_tombstones(entries)
 
 
-def is_visible(payload: Payload, present: int) -> bool:
-    """Return whether `payload` is a value that has not expired at the time `present`."""
+def is_visible(payload: Payload, now: int) -> bool:
+    """Return whether `payload` is a value that has not expired at the time `now`."""
     if type(payload) in EXPIRING_TYPES:
-        return bool(payload.end * EXPIRY_UNIT_NS > present)
+        return bool(payload.end * EXPIRY_UNIT_NS > now)
     return payload is not DELETED
 
 

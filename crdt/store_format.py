@@ -1,4 +1,8 @@
-"""The formats of a store's keys, messages and disk records."""
+"""The formats of a store's keys, messages and disk records.
+
+A key starts with the *section* of its value: the value's name and type. A store is saved as
+key-value records. There is one record for each leaf and each log entry, and a few for contexts.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from .batch import MAX_BATCH_KEYS
 from .codec import FORMAT, decode, encode, require, require_ints, unpack_payloads
 from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
-from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, is_seen, union
+from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, dot_of, is_seen, union
 from .keys import decode_key, encode_component, encode_key, escape, split
 from .paths import check, leaf_type, walk
 from .range_sync import RangeContext
@@ -41,7 +45,6 @@ VALID_KEY_CACHE_SIZE = 1024
 at most slightly over 16 KiB, which bounds the cache's memory.
 """
 
-
 PARSED_KEY_CACHE_SIZE = 64
 """Number of parsed keys to cache. Thousands of subscribers may parse the same changed key."""
 
@@ -61,7 +64,7 @@ class StoreSchema(Schema):
         return check(key, TYPES)
 
     @classmethod
-    def checked(
+    def check_columns(
         cls, keys: Sequence[bytes], stamps: Sequence[int], payloads: Sequence[Payload]
     ) -> Sequence[Payload]:
         """Validate untrusted writes, and return their normalized payloads.
@@ -90,7 +93,7 @@ class StoreSchema(Schema):
             ):
                 end += 1
             leaves = [*map(itemgetter(slice(len(section), None)), keys[start:end])]
-            normalized += kind.checked(leaves, stamps[start:end], payloads[start:end])
+            normalized += kind.check_columns(leaves, stamps[start:end], payloads[start:end])
         return normalized
 
 
@@ -120,10 +123,8 @@ def decode_fragment(data: bytes, baseline: Baseline = NO_BASELINE) -> Fragment:
 
     Raises `CrdtError` if the message is malformed.
     """
-    fragment = decode(data, {STORE: StoreSchema}, baseline)[1]
-    covered = (
-        span for key_context in fragment.key_contexts.values() for span in key_context.covered
-    )
+    _, fragment = decode(data, {STORE: StoreSchema}, baseline)
+    covered = (span for spans, _ in fragment.key_contexts.values() for span in spans)
     if sum(high - low + 1 for _, low, high in covered) > MAX_FRAGMENT_DOTS:
         raise CrdtError(f"message covers too many dots: the limit is {MAX_FRAGMENT_DOTS}")
     return fragment
@@ -142,21 +143,19 @@ _decode_cached = lru_cache(MESSAGE_CACHE_SIZE)(decode_fragment)
 
 def decode_message(data: bytes, baseline: Baseline) -> Fragment:
     """Decode a message like `decode_fragment`, but cache the results for small messages."""
-    return (_decode_cached if len(data) <= MAX_CACHED_MESSAGE_BYTES else decode_fragment)(
-        data, baseline
-    )
+    decoder = _decode_cached if len(data) <= MAX_CACHED_MESSAGE_BYTES else decode_fragment
+    return decoder(data, baseline)
 
 
-CONTEXT_RECORD, LEAF_RECORD, LOG_RECORD, FLOOR_RECORD, BATCH_RECORD, RANGE_RECORD = (
-    b"c",
-    b"k",
-    b"s",
-    b"f",
-    b"t",
-    b"r",
-)
-BASELINE_RECORD, BASELINE_HASH_RECORD = b"b", b"m"
-"""The first byte of a record's key identifies the type of the record."""
+# The first byte of a record's key identifies the type of the record.
+CONTEXT_RECORD = b"c"
+LEAF_RECORD = b"k"
+LOG_RECORD = b"s"
+TRUNCATED_RECORD = b"f"
+BATCH_RECORD = b"t"
+RANGE_RECORD = b"r"
+BASELINE_RECORD = b"b"
+BASELINE_HASH_RECORD = b"m"
 
 COMPACT_LEAF_TAG = b"\x04"
 """The first byte of a compact leaf record, which holds a single write. Such a leaf has no extra
@@ -187,14 +186,9 @@ def log_records(spans: Iterable[Span], key: bytes | None) -> list[Record]:
 
 def baseline_records(baseline: Baseline) -> list[Record]:
     """Return the records of a baseline: its dots, and its hash, which is slow to recompute."""
-    data, checksum = (
-        encode(STORE, Fragment({}, CausalContext(baseline=baseline))),
-        baseline.checksum,
-    )
-    return [
-        (BASELINE_RECORD, data),
-        (BASELINE_HASH_RECORD, _baseline_hash_record(checksum.to_bytes(16, "big"), data)),
-    ]
+    data = encode(STORE, Fragment({}, CausalContext(baseline=baseline)))
+    hash_record = _baseline_hash_record(baseline.checksum.to_bytes(16, "big"), data)
+    return [(BASELINE_RECORD, data), (BASELINE_HASH_RECORD, hash_record)]
 
 
 def _baseline_hash_record(baseline_hash: bytes, baseline: bytes) -> bytes:
@@ -212,7 +206,8 @@ def read_baseline(data: bytes, hash_record: bytes) -> Baseline:
         return decode_fragment(data).known.as_baseline()
     # In a baseline, each replica has exactly one span, which starts at 1.
     _, replicas, _, spans, *_ = unpack(data[1:])
-    vector = dict(zip(replicas, map(add, spans[1::3], spans[2::3]), strict=True))
+    lows, lengths = spans[1::3], spans[2::3]
+    vector = dict(zip(replicas, map(add, lows, lengths), strict=True))
     return Baseline(vector, int.from_bytes(hash_record[:16], "big"))
 
 
@@ -260,10 +255,9 @@ class SavedState:
 
     def __init__(self) -> None:
         self.context = CausalContext()
-        self.floor = CausalContext()
-        """The log's low-water mark: the dots that have been truncated."""
-        self.unlogged_batches: Sequence[Span] = ()
-        """See `BatchIndex.unlogged`."""
+        self.truncated = CausalContext()
+        """The dots of the context that are not in the log."""
+        self.truncated_batches: Sequence[Span] = ()
         self.entries: dict[bytes, Entry] = {}
         self.extra: dict[bytes, CausalContext] = {}
         self.log: dict[str, dict[int, bytes]] = {}
@@ -276,8 +270,6 @@ class SavedState:
         """The contexts of the adopted ranges, by the dots of their writes."""
         self.unseen: list[bytes] = []
         """Keys with writes outside the context, because a crash interrupted a range sync."""
-        self.is_ahead = False
-        """Whether any write is still outside the context after the repair."""
         self.removed: list[bytes] = []
         """Keys whose entries may contain removals or be empty."""
         self._replicas: dict[str, str] = {}
@@ -300,9 +292,8 @@ class SavedState:
         """Add the leaves stored in untrusted `records`."""
         is_compact = [*map(COMPACT_LEAF_TAG.__eq__, map(itemgetter(slice(1)), records))]
         if not all(is_compact):
-            self._add_fragment_records(
-                dict(compress(zip(keys, records, strict=True), map(not_, is_compact)))
-            )
+            encoded_fragments = compress(zip(keys, records, strict=True), map(not_, is_compact))
+            self._add_fragment_records(dict(encoded_fragments))
             keys, records = [*compress(keys, is_compact)], [*compress(records, is_compact)]
         # The tag byte is also a valid msgpack integer, so each record decodes as two values.
         decoded = unpack_all(records, 2)
@@ -310,7 +301,7 @@ class SavedState:
             raise CrdtError("malformed leaf record")
         self._add_writes(keys, decoded[1::2])
         for key in keys if self._range_of else ():
-            if known := self._range_of.get(self.entries[key][0][1:3]):
+            if known := self._range_of.get(dot_of(self.entries[key][0])):
                 self.extra[key] = known
 
     def _add_fragment_records(self, records: Mapping[bytes, bytes]) -> None:
@@ -339,7 +330,7 @@ class SavedState:
         stamps, names, counters, payloads = zip(*writes, strict=True)
         if {*map(type, stamps), *map(type, counters)} != {int} or {*map(type, names)} != {str}:
             raise CrdtError("malformed leaf record")
-        checked = StoreSchema.checked(keys, stamps, payloads)
+        checked = StoreSchema.check_columns(keys, stamps, payloads)
         replicas = map(self._replicas.setdefault, names, names)
         entries = zip(zip(stamps, replicas, counters, checked, strict=True))
         self.entries.update(zip(keys, entries, strict=True))
@@ -354,11 +345,6 @@ def read_records(
 ) -> SavedState:
     """Decode the `records` whose keys start with `prefix`, and repair gaps in the log.
 
-    Releases up to 0.1 could omit a dot's log record if Ctrl-C interrupted a write. Unless a live
-    write reveals the dot's key, the dot is treated as unseen, so that other members resend it if
-    they have it. The dot is also added to the extra context of every logged key. Otherwise a write
-    that was replaced locally could be resurrected.
-
     Args:
         records: The saved records by key.
         prefix: The prefix of this store's record keys.
@@ -367,8 +353,10 @@ def read_records(
     Raises:
         CrdtError: The records are malformed.
     """
-    saved, logged, names = SavedState(), CausalContext(), sorted(records)
-    entries, extra, log, prefix_length = saved.entries, saved.extra, saved.log, len(prefix)
+    saved = SavedState()
+    logged = CausalContext()
+    names = sorted(records)
+    prefix_length = len(prefix)
 
     def names_of(kind: bytes) -> list[bytes]:
         after = prefix + bytes([kind[0] + 1])
@@ -376,16 +364,17 @@ def read_records(
 
     if prefix + CONTEXT_RECORD in records:
         saved.context.merge(read(records[prefix + CONTEXT_RECORD]).known)
-    if prefix + FLOOR_RECORD in records:
-        _, saved.floor, _, _, saved.unlogged_batches = read(records[prefix + FLOOR_RECORD])
-        # The dots in the log continue from the low-water mark.
-        logged.merge(saved.floor)
+    if prefix + TRUNCATED_RECORD in records:
+        fragment = read(records[prefix + TRUNCATED_RECORD])
+        saved.truncated, saved.truncated_batches = fragment.known, fragment.batches
+        logged.merge(saved.truncated)
     for name in names_of(LOG_RECORD):
-        (replica, counter), key = _parse_dot_record(name[prefix_length:]), records[name]
+        replica, counter = _parse_dot_record(name[prefix_length:])
+        key = records[name]
         # A key that has a leaf record is validated together with the leaf.
         if prefix + LEAF_RECORD + key not in records:
             StoreSchema.check_key(key)
-        log.setdefault(replica, {})[counter] = key
+        saved.log.setdefault(replica, {})[counter] = key
         logged.add((replica, counter))
     for name in names_of(BATCH_RECORD):
         replica, first = _parse_dot_record(name[prefix_length:])
@@ -398,28 +387,35 @@ def read_records(
         chunk = leaves[start : start + LOAD_SLICE_RECORDS]
         keys = [*map(itemgetter(slice(prefix_length + len(LEAF_RECORD), None)), chunk)]
         saved.add_leaves(keys, [*map(records.__getitem__, chunk)])
-    ahead = saved.unseen
-    if not all(
-        is_seen(entries[key], saved.context, extra.get(key, EMPTY_CONTEXT)) for key in ahead
-    ):
-        raise CrdtError(
-            f"malformed records: a write is missing from the context. {CORRUPTION_REMEDY}"
-        )
+    for key in saved.unseen:
+        if not is_seen(saved.entries[key], saved.context, saved.extra.get(key, EMPTY_CONTEXT)):
+            problem = "malformed records: a write is missing from the context"
+            raise CrdtError(f"{problem}. {CORRUPTION_REMEDY}")
     if not logged.covers(saved.context):
-        for key, entry in entries.items():
-            for _, replica, counter, _ in entry:
-                if logged.add((replica, counter)):
-                    log.setdefault(replica, {})[counter] = key
-                    saved.repaired.setdefault(key, []).append((replica, counter, counter))
-        lost = CausalContext(saved.context.beyond(logged))
-        saved.context = saved.context.common(logged)
-        ahead = [key for key, entry in entries.items() if not is_seen(entry, saved.context)]
-        for key in {key: None for replica_log in log.values() for key in replica_log.values()}:
-            extra[key] = union(extra.get(key, EMPTY_CONTEXT), lost)
-            saved.repaired.setdefault(key, [])
+        _repair_log(saved, logged)
     saved.batches.sort()
-    saved.is_ahead = bool(ahead)
     return saved
+
+
+def _repair_log(saved: SavedState, logged: CausalContext) -> None:
+    """Repair a state whose context has dots that are neither logged nor truncated.
+
+    Releases up to 0.1 could omit a dot's log record if Ctrl-C interrupted a write. Unless a live
+    write reveals the dot's key, the dot is treated as unseen, so that other members resend it if
+    they have it. The dot is also added to the extra context of every logged key. Otherwise a write
+    that was replaced locally could be resurrected.
+    """
+    for key, entry in saved.entries.items():
+        for _, replica, counter, _ in entry:
+            if logged.add((replica, counter)):
+                saved.log.setdefault(replica, {})[counter] = key
+                saved.repaired.setdefault(key, []).append((replica, counter, counter))
+    lost = CausalContext(saved.context.beyond(logged))
+    saved.context = context = saved.context.common(logged)
+    saved.unseen = [key for key, entry in saved.entries.items() if not is_seen(entry, context)]
+    for key in {key: None for log in saved.log.values() for key in log.values()}:
+        saved.extra[key] = union(saved.extra.get(key, EMPTY_CONTEXT), lost)
+        saved.repaired.setdefault(key, [])
 
 
 def _parse_legacy_leaf(key: bytes, body: Any) -> tuple[list[Any], tuple[object, ...]] | None:
@@ -431,20 +427,11 @@ def _parse_legacy_leaf(key: bytes, body: Any) -> tuple[list[Any], tuple[object, 
         The write and a hashable form of its context, or None for any other kind of record.
     """
     match body:
-        case [
-            0,
-            [*names],
-            False,
-            seen,
-            [int(index), counter, 0],
-            _,
-            [stamp],
-            payloads,
-            [key_context],
-        ] if seen == [index, counter, 0] and 0 <= index < len(names):
-            match key_context:
-                case [bytes(context_key), [], [*spans]] if context_key == key:
-                    require({*map(type, names), *map(type, spans)} <= {str, int})
-                    write = [stamp, names[index], counter, unpack_payloads(payloads, 1)[0]]
-                    return write, (*names, *spans)
+        case [0, [*names], False, seen, live, _, [stamp], payloads, [key_context]] if seen == live:
+            match live, key_context:
+                case [int(index), counter, 0], [bytes(context_key), [], [*spans]]:
+                    if context_key == key and 0 <= index < len(names):
+                        require({*map(type, names), *map(type, spans)} <= {str, int})
+                        (payload,) = unpack_payloads(payloads, 1)
+                        return [stamp, names[index], counter, payload], (*names, *spans)
     return None

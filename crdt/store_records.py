@@ -23,11 +23,11 @@ from .store_format import (
     BASELINE_RECORD,
     COMPACT_LEAF_TAG,
     CONTEXT_RECORD,
-    FLOOR_RECORD,
     INTERNAL_KEY_PREFIX,
     LEAF_RECORD,
     RANGE_RECORD,
     STORE,
+    TRUNCATED_RECORD,
     Record,
     baseline_records,
     batch_record_key,
@@ -82,8 +82,8 @@ class StoreRecords:
 
     def __init__(self, store: StoreState) -> None:
         self._store = store
-        self.floor_changed = False
-        """Whether the log's low-water mark has moved since the last save."""
+        self.has_truncated = False
+        """Whether the store's set of truncated dots has changed since the last save."""
         self._to_delete: list[Span] = []
         """Dots that were truncated from the log and whose records must be deleted."""
         self._unsaved_batches: dict[bytes, bytes | None] = {}
@@ -103,24 +103,24 @@ class StoreRecords:
     def delete_log_entries(self, span: Span) -> None:
         """Schedule the deletion of the log records for the truncated dots in `span`."""
         self._to_delete.append(span)
-        self.floor_changed = True
+        self.has_truncated = True
 
     def take(self, prefix: bytes) -> list[Record]:
         """Return the pending records with `prefix` before each key, and mark them as saved."""
         store = self._store
-        if not store.unsaved and not self.floor_changed:
+        if not store.unsaved and not self.has_truncated:
             return []
         records: list[Record] = [(CONTEXT_RECORD, store.summary())]
         baseline = store.context.baseline
         if self._saved_baseline is not baseline:
             self._saved_baseline = baseline
             records += baseline_records(baseline)
-            # The saved low-water mark may be encoded relative to the previous baseline.
-            self.floor_changed = True
-        if self.floor_changed:
-            based = store._floor.baseline is baseline
-            floor = Fragment({}, store._floor, batches=store.batches.unlogged())
-            records.append((FLOOR_RECORD, encode(STORE, floor, based=based)))
+            # The saved truncated dots may be encoded relative to the previous baseline.
+            self.has_truncated = True
+        if self.has_truncated:
+            truncated = Fragment({}, store._floor, batches=store.batches.truncated_batches())
+            data = encode(STORE, truncated, relative=truncated.known.baseline is baseline)
+            records.append((TRUNCATED_RECORD, data))
         for key, spans in store.unsaved.items():
             if spans:
                 records += log_records(spans, key)
@@ -132,30 +132,28 @@ class StoreRecords:
         records = [(prefix + name, data) for name, data in records]
         leaf_prefix = prefix + LEAF_RECORD
         records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
-        pending = store.unsaved, store.comparer.taken
-        own = self._to_delete, self.floor_changed, self._unsaved_batches
+        store_state = store.unsaved, store.comparer.taken
+        own_state = self._to_delete, self.has_truncated, self._unsaved_batches
         try:
-            store.unsaved, self._to_delete, self.floor_changed = {}, [], False
-            self._unsaved_batches, store.comparer.taken = {}, []
+            self.discard()
             return records
         except BaseException:
             # The caller did not receive the records, so the next call must produce them again.
-            store.unsaved, store.comparer.taken = pending
-            self._to_delete, self.floor_changed, self._unsaved_batches = own
+            store.unsaved, store.comparer.taken = store_state
+            self._to_delete, self.has_truncated, self._unsaved_batches = own_state
             raise
 
     def _range_records(self) -> Iterator[Record]:
         """Yield records for newly adopted key ranges, and deletions for obsolete range records.
 
         A range needs a record only until the store's context covers the range's context. This
-        method is safe to repeat until `comparer.taken` is cleared.
+        method is safe to repeat until `discard` is called.
         """
         context, range_merger = self._store.context, self._store.comparer
-        last = int.from_bytes(
-            next(reversed(self._ranges), RANGE_RECORD)[len(RANGE_RECORD) :], "big"
-        )
-        # Look for obsolete records only when the low-water mark moves, not after every write.
-        if self.floor_changed and range_merger.progress is None:
+        last_name = next(reversed(self._ranges), RANGE_RECORD)
+        last = int.from_bytes(last_name.removeprefix(RANGE_RECORD), "big")
+        # Look for obsolete records only after a truncation, not after every write.
+        if self.has_truncated and range_merger.progress is None:
             for name, known in [*self._ranges.items()]:
                 if context.covers(known):
                     yield name, None
@@ -167,9 +165,11 @@ class StoreRecords:
 
     def discard(self) -> None:
         """Drop the pending records without building them."""
-        store = self._store
-        store.unsaved, self._to_delete, self.floor_changed = {}, [], False
-        self._unsaved_batches, store.comparer.taken = {}, []
+        self._store.unsaved = {}
+        self._store.comparer.taken = []
+        self._to_delete = []
+        self._unsaved_batches = {}
+        self.has_truncated = False
 
     def load(self, records: Mapping[bytes, bytes], prefix: bytes) -> None:
         """Restore the store from the `records` whose keys start with `prefix`."""
@@ -188,18 +188,18 @@ class StoreRecords:
         plan.leaves = saved.entries
         for key in dict.fromkeys(saved.removed):
             draft._set_writes(key, plan.leaves.pop(key))
-        plan.extra = {key: ahead for key, ahead in saved.extra.items() if ahead}
-        plan.floor = saved.floor
+        plan.extra = {key: extra for key, extra in saved.extra.items() if extra}
+        plan.truncated = saved.truncated
         store.hashes.changed.update(dict.fromkeys(plan.extra))
         self._ranges = saved.ranges
-        if saved.is_ahead:
+        if saved.unseen:
             store.comparer.progress = RangeSyncProgress()
         store.log.update(saved.log)
         store.unsaved.update(saved.repaired)
         store._commit_draft(draft)
-        # Applying the plan flagged the low-water mark as changed, but it came from the disk.
-        self.floor_changed = False
-        store.batches.learn(saved.unlogged_batches)
+        # Applying the plan flagged the truncated dots as changed, but they came from the disk.
+        self.has_truncated = False
+        store.batches.learn(saved.truncated_batches)
         for batch in saved.batches:
             store.batches.add(*batch)
 
@@ -209,19 +209,19 @@ def has_compact_record(store: StoreState, key: bytes) -> bool:
 
     Such a record is about ten times faster to process than an encoded fragment.
     """
-    entry, ahead = store.entries.get(key, ()), store.extra.get(key)
+    entry, extra = store.entries.get(key, ()), store.extra.get(key)
     if len(entry) != 1 or key in store.removals:
         return False
     _, replica, counter, _ = entry[0]
-    return ahead is None or (type(ahead) is RangeContext and counter <= ahead.seen(replica))
+    return extra is None or (type(extra) is RangeContext and counter <= extra.seen(replica))
 
 
 def leaf_record(store: StoreState, key: bytes) -> bytes | None:
     """Encode the leaf at `key` as a record, or return None if its record should be deleted."""
     if has_compact_record(store, key):
         return COMPACT_LEAF_TAG + pack_small(store.entries[key][0])
-    entry, (_, ahead) = store.leaf(key, ())
-    if not entry and not ahead:
+    entry, (_, beyond) = store.leaf(key, ())
+    if not entry and not beyond:
         return None
-    key_contexts = {key: KeyContext(beyond=ahead)} if ahead else {}
+    key_contexts = {key: KeyContext(beyond=beyond)} if beyond else {}
     return encode(STORE, Fragment({key: entry} if entry else {}, dots(entry), key_contexts))

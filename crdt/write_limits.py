@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from .errors import OverLimit, StoreFull
-from .fragment import Entry, NewWrite
+from .fragment import PAYLOAD, Entry, NewWrite
 from .values import pack
 
 
@@ -27,18 +27,19 @@ class WriteLimits:
 
     def check(self, entries: Mapping[bytes, Entry], writes: Iterable[NewWrite]) -> None:
         """Raise `OverLimit` if a write exceeds a limit, or `StoreFull` if it grows a full store."""
-        full = self.full()
+        full_reason = self.full()
         for key, payload, _ in writes:
             if self.key is not None and len(key) > self.key:
                 raise OverLimit(
                     f"a key of {len(key)} bytes exceeds the max_key limit of {self.key}"
                 )
-            if self.value is None and not full:
+            if self.value is None and not full_reason:
                 continue
-            size, before = len(pack(payload)), entries.get(key, ())
+            size = len(pack(payload))
             if self.value is not None and size > self.value:
                 raise OverLimit(
                     f"a value of {size} bytes exceeds the max_value limit of {self.value}"
                 )
-            if full and size > sum(len(pack(write[3])) for write in before):
-                raise StoreFull(f"{full}: only deletes and smaller values are accepted")
+            replaced = entries.get(key, ())
+            if full_reason and size > sum(len(pack(write[PAYLOAD])) for write in replaced):
+                raise StoreFull(f"{full_reason}: only deletes and smaller values are accepted")

@@ -18,7 +18,7 @@ from coterie.crdt import (
     Store,
 )
 from coterie.crdt.counter import Part
-from coterie.crdt.fragment import Entry, join_entries
+from coterie.crdt.fragment import PAYLOAD, STAMP, Entry, join_entries
 from coterie.crdt.keys import encode_key
 from coterie.crdt.values import Value
 
@@ -34,9 +34,9 @@ def _join_with(patch: pytest.MonkeyPatch, mutant: Join) -> None:
 def drops_the_losing_sibling(patch: pytest.MonkeyPatch) -> None:
     """Keep only the latest concurrent write. This shows when a delete has seen only the winner."""
 
-    def mutant(mine: Entry, *others: Any) -> Entry:
-        joined = join_entries(mine, *others)
-        return joined[:1] if joined and joined[0][0] else joined
+    def mutant(local: Entry, *others: Any) -> Entry:
+        joined = join_entries(local, *others)
+        return joined[:1] if joined and joined[0][STAMP] else joined
 
     _join_with(patch, mutant)
 
@@ -44,9 +44,9 @@ def drops_the_losing_sibling(patch: pytest.MonkeyPatch) -> None:
 def breaks_ties_by_arrival(patch: pytest.MonkeyPatch) -> None:
     """Break timestamp ties by arrival order."""
 
-    def mutant(mine: Entry, *others: Any) -> Entry:
-        joined = join_entries(mine, *others)
-        return tuple(sorted(joined, key=lambda write: (-write[0], write not in mine)))
+    def mutant(local: Entry, *others: Any) -> Entry:
+        joined = join_entries(local, *others)
+        return tuple(sorted(joined, key=lambda write: (-write[STAMP], write not in local)))
 
     _join_with(patch, mutant)
 
@@ -54,9 +54,9 @@ def breaks_ties_by_arrival(patch: pytest.MonkeyPatch) -> None:
 def lets_removals_win(patch: pytest.MonkeyPatch) -> None:
     """Treat a remotely empty key as removed, even if the remote side never saw the key."""
 
-    def mutant(mine: Entry, *others: Any) -> Entry:
-        *_, theirs, _ = others
-        return join_entries(mine, *others) if theirs else ()
+    def mutant(local: Entry, *others: Any) -> Entry:
+        *_, remote, _ = others
+        return join_entries(local, *others) if remote else ()
 
     _join_with(patch, mutant)
 
@@ -86,9 +86,9 @@ def sums_concurrent_resets(patch: pytest.MonkeyPatch) -> None:
     """Subtract the same amount twice if two concurrent resets have both seen the amount."""
 
     def mutant(entry: Entry) -> Part:
-        parts = [write[3] for write in entry] or [(0, 0, 0, 0)]
-        up, down = (max(part[at] for part in parts) for at in (0, 1))
-        return up, down, sum(part[2] for part in parts), sum(part[3] for part in parts)
+        parts = [write[PAYLOAD] for write in entry] or [(0, 0, 0, 0)]
+        ups, downs, up_resets, down_resets = zip(*parts, strict=True)
+        return max(ups), max(downs), sum(up_resets), sum(down_resets)
 
     patch.setattr("coterie.crdt.counter._merge_parts", mutant)
 
@@ -97,26 +97,26 @@ def sums_concurrent_parts(patch: pytest.MonkeyPatch) -> None:
     """Add up the concurrent totals of a part, although the later total includes the earlier."""
 
     def mutant(entry: Entry) -> Part:
-        up, down, up_reset, down_reset = (sum(write[3][at] for write in entry) for at in range(4))
-        return up, down, up_reset, down_reset
+        parts = [write[PAYLOAD] for write in entry] or [(0, 0, 0, 0)]
+        return tuple(map(sum, zip(*parts, strict=True)))
 
     patch.setattr("coterie.crdt.counter._merge_parts", mutant)
 
 
 def deletes_only_the_first_level(patch: pytest.MonkeyPatch) -> None:
     """Skip nested maps when an `ORMap` key is deleted."""
-    real = ORMap.delete
+    original = ORMap.delete
 
     def mutant(self: ORMap, key: str | bytes) -> Delta:
         kernel, keys = self._kernel, self._kernel.keys
-        with pytest.MonkeyPatch.context() as hidden:
-            hidden.setattr(
+        with pytest.MonkeyPatch.context() as inner_patch:
+            inner_patch.setattr(
                 kernel,
                 "keys",
                 lambda prefix: [k for k in keys(prefix) if k[len(prefix)] != ORMap.KIND],
             )
             try:
-                return real(self, key)
+                return original(self, key)
             except KeyError:
                 return self._change([])
 
@@ -133,19 +133,19 @@ def keeps_transferred_rights(patch: pytest.MonkeyPatch) -> None:
 
     def mutant(self: BoundedCounter) -> int:
         rows = self._rows()
-        mine = rows.get(self.replica)
-        got = sum(n for row in rows.values() for to, n in row.handed if to == self.replica)
-        return got + (mine.added - mine.taken if mine else 0)
+        local = rows.get(self.replica)
+        received = sum(n for row in rows.values() for to, n in row.handed if to == self.replica)
+        return received + (local.added - local.taken if local else 0)
 
     patch.setattr(BoundedCounter, "rights", property(mutant))
 
 
 def hides_concurrent_values(patch: pytest.MonkeyPatch) -> None:
     """Make a multi-value register return only its first value."""
-    real = vars(MVRegister)["value"]
+    original = vars(MVRegister)["value"]
 
     def mutant(self: MVRegister) -> list[Value]:
-        values: list[Value] = real.fget(self)
+        values: list[Value] = original.fget(self)
         return values[:1]
 
     patch.setattr(MVRegister, "value", property(mutant))
@@ -162,8 +162,8 @@ def ignores_drift_limit(patch: pytest.MonkeyPatch) -> None:
 
 def ignores_replaced_timestamp(patch: pytest.MonkeyPatch) -> None:
     """Ignore the timestamp of the replaced write, even if it came from a fast clock."""
-    real = HybridClock.tick
-    patch.setattr(HybridClock, "tick", lambda self, after=0: real(self))
+    original = HybridClock.tick
+    patch.setattr(HybridClock, "tick", lambda self, after=0: original(self))
 
 
 def shows_expired_writes(patch: pytest.MonkeyPatch) -> None:
@@ -173,10 +173,10 @@ def shows_expired_writes(patch: pytest.MonkeyPatch) -> None:
 
 def drops_expired_writes_early(patch: pytest.MonkeyPatch) -> None:
     """Drop a write immediately after local expiry."""
-    real = Store.drop_ended
+    original = Store.drop_ended
 
     def drop_ended(self: Store, key: bytes, *, at_once: bool) -> bool:
-        return real(self, key, at_once=True)
+        return original(self, key, at_once=True)
 
     patch.setattr(Store, "drop_ended", drop_ended)
 

@@ -1,7 +1,7 @@
 """Real stores that write, push and pull over a network that drops, duplicates and reorders.
 
-This is a port of the executable specification of the synchronization rules (R1 to R5 and R7).
-Removal with a token (R6) is omitted, because coterie does not implement it.
+Each store holds one small set. An oracle records which writes every update replaced, so it knows
+the live dots that all stores must have after they converge.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from coterie.crdt import HybridClock, ORSet, Store
 from coterie.crdt.context import CausalContext, Dot, Span
-from coterie.crdt.keys import encode_component, encode_key
+from coterie.crdt.paths import section
 from coterie.crdt.store_format import decode_fragment
 from coterie.crdt.values import element_to_key
 from tests.crdt.messages import message
@@ -50,10 +50,10 @@ steps_with_truncation = st.one_of(
 
 def leaf_key(name: str) -> bytes:
     """Return the store key of the element `name` in the set "s"."""
-    return encode_component(encode_key("s")) + bytes([ORSet.KIND]) + element_to_key(name)
+    return section(b"", "s", ORSet) + element_to_key(name)
 
 
-def make(name: str) -> Store:
+def new_store(name: str) -> Store:
     return Store(name, HybridClock(lambda: 1000))
 
 
@@ -67,12 +67,12 @@ def live_dots(store: Store) -> dict[bytes, set[Dot]]:
 
 def pull(sender: Store, receiver: Store) -> None:
     """Send `receiver` all missing updates, in as many messages as necessary."""
-    more = True
-    while more:
+    has_more = True
+    while has_more:
         if sender.is_behind(receiver.context):
             range_sync(sender, receiver)
             continue
-        keys, more = sender.missing(receiver.context)
+        keys, has_more = sender.missing(receiver.context)
         receiver.join(decode_fragment(message(sender, keys)))
     receiver.prune()
     receiver.check()
@@ -100,9 +100,9 @@ class Cluster:
     """The stores, all messages sent, and an oracle that records every write and replacement."""
 
     def __init__(self) -> None:
-        self.stores = [make(f"r{i}") for i in range(SIZE)]
+        self.stores = [new_store(f"r{i}") for i in range(SIZE)]
         self.sets = [store.open("s", ORSet) for store in self.stores]
-        self.wire: list[bytes] = []
+        self.sent_messages: list[bytes] = []
         self.sync_peers: dict[int, int] = {}
         """The peer of each store's current range sync."""
         self.writes: dict[Dot, str] = {}
@@ -154,9 +154,9 @@ class Cluster:
 
     def cut(self, i: int) -> None:
         """Truncate the log of store `i` at the updates known to be on all its peers."""
-        store, known = self.stores[i], [self.seen.get((i, j)) for j in range(SIZE) if j != i]
+        store = self.stores[i]
         stable = store.context.copy()
-        for context in known:
+        for context in [self.seen.get((i, j)) for j in range(SIZE) if j != i]:
             if context is None or not store.context.covers(context):
                 return
             stable = stable.common(context)
@@ -181,14 +181,14 @@ class Cluster:
 
     def redeliver(self, j: int, seed: int) -> None:
         """Deliver an arbitrary old message to store `j`."""
-        if self.wire:
-            self._receive(j, self.wire[seed % len(self.wire)])
+        if self.sent_messages:
+            self._receive(j, self.sent_messages[seed % len(self.sent_messages)])
 
     def _send(
         self, i: int, j: int, keys: dict[bytes, tuple[Span, ...]], random: Random | None
     ) -> None:
         datagrams = list(self._datagrams(self.stores[i], list(keys.items()), random))
-        self.wire += datagrams
+        self.sent_messages += datagrams
         if random is not None:
             random.shuffle(datagrams)
         for datagram in datagrams:
@@ -202,15 +202,15 @@ class Cluster:
         """Yield messages with at most two keys each."""
         if random is not None:
             random.shuffle(keys)
-        for at in range(0, len(keys), 2):
-            yield message(store, dict(keys[at : at + 2]))
+        for offset in range(0, len(keys), 2):
+            yield message(store, dict(keys[offset : offset + 2]))
 
     def _receive(self, j: int, datagram: bytes) -> None:
         self.stores[j].join(decode_fragment(datagram))
 
     # Convergence and verification.
 
-    def settle(self, first: int = 0) -> None:
+    def converge(self, first: int = 0) -> None:
         """Pull between all pairs without faults. Stores before index `first` count as lost."""
         for _ in range(SIZE):
             for i in range(first, SIZE):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.crdt import Store
-from tests.crdt.cluster import make
+from tests.crdt.cluster import new_store
 
 
 class Disk:
@@ -29,7 +29,7 @@ class Disk:
 
 
 def load_store(records: dict[bytes, bytes], name: str) -> Store:
-    store = make(name)
+    store = new_store(name)
     store.load(records)
     store.check()
     return store

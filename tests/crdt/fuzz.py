@@ -36,10 +36,10 @@ def state(kind: type[Replicated], data: bytes) -> None:
     except CrdtError:
         return
     _assert_valid(value)
-    again = kind.from_bytes(value.to_bytes(), "y", clock=clock())
-    assert again.to_bytes() == value.to_bytes()
-    again.merge(value)
-    assert not again.merge(value)
+    reloaded = kind.from_bytes(value.to_bytes(), "y", clock=clock())
+    assert reloaded.to_bytes() == value.to_bytes()
+    reloaded.merge(value)
+    assert not reloaded.merge(value)
 
 
 def delta(data: bytes) -> None:
@@ -75,9 +75,9 @@ def message(data: bytes) -> None:
 
 
 def _check_forwarding(store: Store) -> None:
-    other, more = Store("y", clock()), True
-    while more:
-        keys, more = store.missing(other.context)
+    other, has_more = Store("y", clock()), True
+    while has_more:
+        keys, has_more = store.missing(other.context)
         other.join(decode_fragment(messages.message(store, keys)))
     assert {*other.entries} <= {*store.entries}
 

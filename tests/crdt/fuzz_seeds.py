@@ -146,21 +146,23 @@ def mutate_structure(data: bytes, random: Random) -> bytes:
 
 def _mutate(part: Any, random: Random) -> Any:
     if type(part) is list and part and random.random() < 0.9:
-        at = random.randrange(len(part))
+        index = random.randrange(len(part))
         kind = random.randrange(12)
         if kind == 0:
-            return part[:at] + part[at + 1 :]
+            return part[:index] + part[index + 1 :]
         if kind == 1:
-            return part[:at] + [part[at]] * random.randrange(2, 5) + part[at + 1 :]
+            return part[:index] + [part[index]] * random.randrange(2, 5) + part[index + 1 :]
         if kind == 2:
             other = random.randrange(len(part))
             swapped = list(part)
-            swapped[at], swapped[other] = part[other], part[at]
+            swapped[index], swapped[other] = part[other], part[index]
             return swapped
-        return [*part[:at], _mutate(part[at], random), *part[at + 1 :]]
+        return [*part[:index], _mutate(part[index], random), *part[index + 1 :]]
     if type(part) is int and random.random() < 0.8:
         return max(-(2**63), min(part + random.choice([-2, -1, 1, 2]), 2**64 - 1))
     if type(part) in (bytes, str) and random.random() < 0.6:
-        at = random.randrange(len(part) + 1)
-        return part[:at] + random.choice([part[:3], part[at + 1 :], part[at : at + 1] * 2])
+        index = random.randrange(len(part) + 1)
+        return part[:index] + random.choice(
+            [part[:3], part[index + 1 :], part[index : index + 1] * 2]
+        )
     return random.choice([*NUMBERS, *PLAIN])

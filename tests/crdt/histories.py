@@ -36,27 +36,26 @@ class ReplicaGroup:
         self.deltas: list[tuple[Delta, Any]] = []
 
     def run(self, history: History, *, checked: bool = False) -> ReplicaGroup:
-        for step in history:
-            self._step(*step)
+        for kind, name, argument in history:
+            self._step(kind, name, argument)
             if checked:
-                self.check(step[1])
+                self.check(name)
         return self
 
-    def _step(self, kind: str, name: str, what: Any) -> None:
-        value = self.values[name]
+    def _step(self, kind: str, name: str, argument: Any) -> None:
         if kind == "change":
-            self.change(name, what)
+            self.change(name, argument)
         elif kind == "merge":
-            self.merge(name, what)
+            self.merge(name, argument)
         elif self.deltas:
-            delta, event = self.deltas[what % len(self.deltas)]
-            value.merge(delta)
-            self.reference.deliver(name, event)
+            delta, reference_delta = self.deltas[argument % len(self.deltas)]
+            self.values[name].merge(delta)
+            self.reference.deliver(name, reference_delta)
 
-    def change(self, name: str, what: Change) -> None:
+    def change(self, name: str, call: Change) -> None:
         """Apply a local update, and assert that it fails exactly if the reference rejects it."""
-        delta = change(self.values[name], what)
-        reference_delta = self.reference.change(name, what, delta)
+        delta = change(self.values[name], call)
+        reference_delta = self.reference.change(name, call, delta)
         assert (delta is None) is (reference_delta is None)
         if delta is not None:
             self.deltas.append((delta, reference_delta))
@@ -69,13 +68,13 @@ class ReplicaGroup:
     def check(self, name: str) -> None:
         value = self.values[name]
         value._kernel.check()
-        assert self.subject.shown(value) == self.reference.shown(name)
+        assert self.subject.read(value) == self.reference.read(name)
 
     def parts(self) -> list[Any]:
         """Return everything that can be merged: all states and all deltas."""
         return [*self.values.values(), *(delta for delta, _ in self.deltas)]
 
-    def settle(self) -> None:
+    def converge(self) -> None:
         """Merge full states between all pairs of replicas until they converge."""
         for _ in range(2):
             for name in self.values:

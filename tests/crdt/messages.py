@@ -24,7 +24,9 @@ def encode_message(
     """Encode a message with the context `known` and the given `leaves`."""
     leaves = leaves or {}
     entries = {key: entry for key, (entry, _) in leaves.items() if entry}
-    marks = {
-        key: mark for key, (entry, mark) in leaves.items() if mark != NO_KEY_CONTEXT or not entry
+    key_contexts = {
+        key: key_context
+        for key, (entry, key_context) in leaves.items()
+        if key_context != NO_KEY_CONTEXT or not entry
     }
-    return encode(STORE, Fragment(entries, known, marks))
+    return encode(STORE, Fragment(entries, known, key_contexts))

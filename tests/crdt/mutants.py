@@ -38,9 +38,7 @@ from tests.crdt import (
 )
 
 SETTINGS = "_hypothesis_internal_use_settings"
-"""The attribute in which Hypothesis stores a test's settings. If it moves, tests just run
-slower.
-"""
+"""The attribute in which Hypothesis stores a test's settings. If it moves, tests run slower."""
 
 
 @dataclass(frozen=True)
@@ -65,8 +63,8 @@ class Mutant:
     def is_caught(self) -> bool:
         """Return whether the test fails with the defect in place. A crash does not count."""
         with pytest.MonkeyPatch.context() as patch:
-            if usual := getattr(self.caught_by, SETTINGS, None):
-                patch.setattr(self.caught_by, SETTINGS, _first_failure(usual))
+            if original := getattr(self.caught_by, SETTINGS, None):
+                patch.setattr(self.caught_by, SETTINGS, _first_failure(original))
             self.plant(patch)
             try:
                 self.caught_by(*self.arguments)
@@ -75,20 +73,20 @@ class Mutant:
         return False
 
 
-def _first_failure(usual: settings) -> settings:
+def _first_failure(original: settings) -> settings:
     """Return settings that try ten times as many examples and stop at the first failure.
 
     The test's usual number of examples may be too low, and shrinking is not needed.
     """
-    phases = [phase for phase in usual.phases if phase is not Phase.shrink]
-    many = 10 * usual.max_examples
-    return settings(usual, phases=phases, report_multiple_bugs=False, max_examples=many)
+    phases = [phase for phase in original.phases if phase is not Phase.shrink]
+    many = 10 * original.max_examples
+    return settings(original, phases=phases, report_multiple_bugs=False, max_examples=many)
 
 
 CONVERGES = test_sync_model.test_stores_converge_to_the_live_dots
 
 MUTANTS: list[Mutant] = [
-    # Replication. The first three are the broken variants from the executable specification.
+    # Replication.
     Mutant(kernel.adopts_sender_context, CONVERGES),
     Mutant(kernel.discards_extra_context, CONVERGES),
     Mutant(kernel.sends_dots_without_their_keys, CONVERGES),

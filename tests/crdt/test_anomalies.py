@@ -22,7 +22,7 @@ from coterie.crdt import (
     ORSet,
     PNCounter,
 )
-from tests.crdt.laws import SUBJECTS, Subject, agree, change, frozen_clock
+from tests.crdt.laws import SUBJECTS, Subject, change, converged_value, frozen_clock
 
 every_type = pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 every_order = pytest.mark.parametrize("order", list(permutations(range(3))))
@@ -38,7 +38,7 @@ def test_reset_keeps_concurrent_increments() -> None:
     b.reset()
     a.increment(2)
     a.decrement(1)
-    assert agree(a, b) == 1
+    assert converged_value(a, b) == 1
 
 
 def test_concurrent_resets_do_not_subtract_twice() -> None:
@@ -49,9 +49,9 @@ def test_concurrent_resets_do_not_subtract_twice() -> None:
     c.increment(1)
     c.reset()
     a.increment(3)
-    assert agree(a, b, c) == 3
+    assert converged_value(a, b, c) == 3
     b.reset()
-    assert agree(a, b, c) == 0
+    assert converged_value(a, b, c) == 0
 
 
 @every_order
@@ -64,7 +64,7 @@ def test_reset_amounts_are_not_resurrected(order: tuple[int, ...]) -> None:
     b.increment(1)
     for delta in deltas:
         b.merge(delta)
-    assert agree(a, b) == 1
+    assert converged_value(a, b) == 1
 
 
 @every_order
@@ -76,7 +76,7 @@ def test_deleted_counter_restarts_from_zero(order: tuple[int, ...]) -> None:
     assert b.value == {"k": 2}
     assert b.counter("k").value == 2
     b.counter("k").increment(1)
-    assert agree(a, b) == {"k": 3}
+    assert converged_value(a, b) == {"k": 3}
 
 
 # Sets.
@@ -88,16 +88,16 @@ def test_add_survives_concurrent_remove() -> None:
     b = a.fork("b")
     a.remove("x")
     b.add("x")
-    assert agree(a, b) == {"x"}
+    assert converged_value(a, b) == {"x"}
 
 
 def test_removed_element_can_be_added_again() -> None:
     a, b = ORSet("a"), ORSet("b")
     for _ in range(3):
         a.add("x")
-        assert agree(a, b) == {"x"}
+        assert converged_value(a, b) == {"x"}
         b.remove("x")
-        assert agree(a, b) == frozenset()
+        assert converged_value(a, b) == frozenset()
 
 
 @every_order
@@ -118,7 +118,7 @@ def test_deleting_one_key_of_a_bulk_update_keeps_the_other_key() -> None:
     b = a.fork("b")
     b.merge(a.update({"x": 1, "y": 2}))
     b.delete("x")
-    assert agree(a, b) == {"y": 2}
+    assert converged_value(a, b) == {"y": 2}
 
 
 def test_returning_replica_does_not_resurrect_removed_elements() -> None:
@@ -129,7 +129,7 @@ def test_returning_replica_does_not_resurrect_removed_elements() -> None:
     away.add("mine")
     for element in range(9):
         a.remove(element)
-    assert agree(a, away) == {9, "mine"}
+    assert converged_value(a, away) == {9, "mine"}
 
 
 def test_equal_values_of_different_types_stay_distinct() -> None:
@@ -137,15 +137,15 @@ def test_equal_values_of_different_types_stay_distinct() -> None:
     a.add(1)
     b.add(1.0)
     c.add(True)
-    agree(a, b, c)
+    converged_value(a, b, c)
     assert sorted(map(repr, a)) == ["1", "1.0", "True"]
     b.remove(1)
-    agree(a, b, c)
+    converged_value(a, b, c)
     assert sorted(map(repr, a)) == ["1.0", "True"]
     values = MVRegister("v"), MVRegister("w")
     values[0].set(1)
     values[1].set(True)
-    assert len(agree(*values)) == 2
+    assert len(converged_value(*values)) == 2
 
 
 # Maps.
@@ -178,7 +178,7 @@ def test_delete_leaves_only_the_concurrent_update(
     (top,) = a
     one.delete(top)
     getattr(leaf(other), new[0])(new[1])
-    agree(a, b)
+    converged_value(a, b)
     assert leaf(a).value == kept
 
 
@@ -186,20 +186,20 @@ def test_recreated_map_starts_empty() -> None:
     a, b = ORMap("a"), ORMap("b")
     a.map("m").counter("n").increment(7)
     a.map("m").set("s").add("old")
-    agree(a, b)
+    converged_value(a, b)
     b.delete("m")
     b.map("m").set("s").add("new")
-    assert agree(a, b) == {"m": {"s": {"new"}}}
+    assert converged_value(a, b) == {"m": {"s": {"new"}}}
 
 
 def test_update_survives_two_concurrent_deletes() -> None:
     a, b, c = ORMap("a"), ORMap("b"), ORMap("c")
     a.map("m").counter("n").increment(7)
-    agree(a, b, c)
+    converged_value(a, b, c)
     a.delete("m")
     b.map("m").delete("n")
     c.map("m").counter("n").decrement(1)
-    assert agree(a, b, c) == {"m": {"n": -1}}
+    assert converged_value(a, b, c) == {"m": {"n": -1}}
 
 
 @every_order
@@ -209,7 +209,7 @@ def test_key_with_conflicting_types_converges(order: tuple[int, ...]) -> None:
     late = ORMap("late")
     for at in order:
         late.merge(deltas[at])
-    agree(a, b, c)
+    converged_value(a, b, c)
     assert late == a
     assert late.value == a.value
     assert (late.counter("k").value, *late.set("k")) == (1, 1)
@@ -220,11 +220,11 @@ def test_timestamp_ties_have_the_same_winner_everywhere() -> None:
     maps = [LWWMap(name, clock=frozen_clock()) for name in "abc"]
     for mapping in maps:
         mapping["k"] = mapping.replica
-    assert agree(*maps) == {"k": "c"}
+    assert converged_value(*maps) == {"k": "c"}
     registers = [LWWRegister(name, clock=frozen_clock()) for name in "cab"]
     for register in registers:
         register.set(register.replica)
-    assert agree(*registers) == "c"
+    assert converged_value(*registers) == "c"
 
 
 def test_winner_does_not_depend_on_merge_order() -> None:
@@ -300,4 +300,4 @@ def test_reordered_transfers_never_yield_a_negative_value(
     for at in order:
         late.merge(deltas[at])
         assert late.value >= late.rights >= 0
-    assert late.value == agree(a, b) == 0
+    assert late.value == converged_value(a, b) == 0

@@ -15,7 +15,7 @@ from tests.crdt.cluster import (
     Cluster,
     leaf_key,
     live_dots,
-    make,
+    new_store,
     pull,
     range_sync,
     replicas,
@@ -61,7 +61,7 @@ class WithBackups(Cluster):
             store.on_change = self.running[i].notice
         if not self.running[i].advance():
             pieces = list(self.running.pop(i).chunks())
-            fresh = make("fresh")
+            fresh = new_store("fresh")
             restore(pieces, fresh)
             assert live_dots(fresh) == live_dots(store)
             # During a range sync, the store has writes that its context does not cover yet.
@@ -90,10 +90,10 @@ class WithBackups(Cluster):
         if j not in self.restoring:
             super().range_sync(i, j, seed)
 
-    def settle(self, first=0):
+    def converge(self, first=0):
         while self.restoring:
             self.restore(next(iter(self.restoring)), 0)
-        super().settle(first)
+        super().converge(first)
 
 
 STEPS = st.one_of(
@@ -111,7 +111,7 @@ STEPS = st.one_of(
 @given(st.lists(STEPS, min_size=30, max_size=120))
 def test_restoring_a_backup_preserves_convergence(history):
     cluster = WithBackups().run(history)
-    cluster.settle()
+    cluster.converge()
     cluster.verify()
 
 
@@ -138,12 +138,12 @@ def excluded_dots(pieces):
 @given(st.lists(STEPS, min_size=30, max_size=120))
 def test_keys_excluded_from_a_restore_survive_on_other_replicas(history):
     cluster = WithExcludedKeys().run(history)
-    cluster.settle()
+    cluster.converge()
     cluster.verify()
 
 
 def populated_store(name="old"):
-    store = make(name)
+    store = new_store(name)
     store.open("cart", ORMap).map("ann").counter("milk").increment(2)
     store.open("cart", ORMap).map("ann").register("note").set("ripe")
     store.open("m", LWWMap).update({str(number): number for number in range(600)})
@@ -159,7 +159,7 @@ def values(store):
 def test_restore_into_new_cluster_recovers_everything():
     old = populated_store()
     pieces = take_backup(old)
-    one, two = make("one"), make("two")
+    one, two = new_store("one"), new_store("two")
     for _ in range(2):
         restore(pieces, one)
         assert values(one) == values(old)
@@ -196,7 +196,7 @@ def undelete(pieces, store):
 
 
 def test_undelete_rewrites_deleted_data_and_replicates_it():
-    store, other = populated_store(), make("other")
+    store, other = populated_store(), new_store("other")
     pieces, before = take_backup(store), values(store)
     pull(store, other)
     entries = other.open("m", LWWMap)
@@ -258,7 +258,7 @@ def test_corrupt_chunks_are_rejected_or_merge_cleanly(number, data):
         found = list(ranges(pieces))
     except CrdtError:
         return
-    store = make("x")
+    store = new_store("x")
     store.comparer.begin()
     for span, fragment in found:
         store.comparer.join_range(span, fragment)
@@ -272,7 +272,7 @@ def test_reordered_chunks_or_missing_context_are_rejected():
 
 
 def test_stores_converge_after_restore_interrupts_range_sync():
-    store, other = make("store"), populated_store("other")
+    store, other = new_store("store"), populated_store("other")
     range_sync(other, store, 0)
     assert store.comparer.progress is not None
     restore(CHUNKS, store)

@@ -27,7 +27,7 @@ from coterie.crdt import batch as batch_module
 from coterie.crdt import store as store_module
 from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import decode_fragment
-from tests.crdt.cluster import make
+from tests.crdt.cluster import new_store
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import at_least
 from tests.crdt.test_interrupts import every_line, verify
@@ -71,7 +71,7 @@ def observable_state(store: Store) -> tuple[Any, ...]:
 
 
 def test_batch_is_visible_in_its_block_and_notifies_on_commit() -> None:
-    store, notified, woken = make("a"), list[tuple[bytes, Any]](), list[int]()
+    store, notified, woken = new_store("a"), list[tuple[bytes, Any]](), list[int]()
     store.on_change = lambda key: notified.append((key, balance(store)))
     store.on_write = lambda: woken.append(1)
     with store.batch():
@@ -84,7 +84,7 @@ def test_batch_is_visible_in_its_block_and_notifies_on_commit() -> None:
 
 
 def test_batch_uses_one_dot_per_changed_key() -> None:
-    store = make("a")
+    store = new_store("a")
     with store.batch():
         for _ in range(100):
             store.open("c", PNCounter).increment()
@@ -110,7 +110,7 @@ FILL: dict[str, tuple[type[Any], Callable[[Any], object], Callable[[Any], object
 
 
 def test_exception_rolls_back_batch() -> None:
-    store, other = make("a"), make("b")
+    store, other = new_store("a"), new_store("b")
     for name, (kind, fill, _) in FILL.items():
         fill(store.open(name, kind))
     for fragment in push_messages(store):
@@ -138,7 +138,7 @@ def test_exception_rolls_back_batch() -> None:
 
 
 def test_nested_batch_is_part_of_outer_batch() -> None:
-    store = make("a")
+    store = new_store("a")
     with store.batch():
         move(store, "a", "b")
         with suppress(KeyError), store.batch():
@@ -157,7 +157,7 @@ def test_nested_batch_is_part_of_outer_batch() -> None:
     ],
 )
 def test_oversized_batch_is_rolled_back(entries: dict[str, Any], limit: str) -> None:
-    store = make("a")
+    store = new_store("a")
     with pytest.raises(ValueError, match=limit), store.batch():
         store.open("m", LWWMap).update(entries)
     assert (len(store.open("m", LWWMap)), store.unsent) == (0, {})
@@ -165,7 +165,7 @@ def test_oversized_batch_is_rolled_back(entries: dict[str, Any], limit: str) -> 
     with store.batch():
         store.open("m", LWWMap).update(entries)
     (fragment,) = push_messages(store)
-    assert make("b").join(fragment)
+    assert new_store("b").join(fragment)
 
 
 @pytest.mark.parametrize(
@@ -175,12 +175,12 @@ def test_oversized_batch_is_rolled_back(entries: dict[str, Any], limit: str) -> 
         Store.take_unsent,
         Store.take_records,
         Store.summary,
-        lambda store: store.missing(make("b").context),
+        lambda store: store.missing(new_store("b").context),
         lambda store: store.cut(store.context.copy()),
     ],
 )
 def test_node_work_during_batch_rolls_it_back(work: Callable[[Store], Any]) -> None:
-    store = make("a")
+    store = new_store("a")
     store.open("before", EWFlag).enable()
     before = observable_state(store)
     with pytest.raises(CrdtError, match="before or after the batch"), store.batch():  # noqa: PT012
@@ -196,7 +196,7 @@ def test_node_work_during_batch_rolls_it_back(work: Callable[[Store], Any]) -> N
 
 
 def test_open_batch_rejects_writes_from_other_tasks() -> None:
-    store, task = make("a"), ["one"]
+    store, task = new_store("a"), ["one"]
     with store.batch(lambda: task[0]):
         store.open("a", PNCounter).increment()
         task[0] = "other"
@@ -210,7 +210,7 @@ def test_open_batch_rejects_writes_from_other_tasks() -> None:
 def test_interrupted_batch_is_atomic(second_after: int) -> None:
     seen = []
     for injector in every_line(second_after):
-        store, disk = make("a"), Disk()
+        store, disk = new_store("a"), Disk()
         move(store, "a", "b")
         store.open("s", ORSet).add(1)
         disk.save(store)
@@ -234,7 +234,7 @@ def test_interrupted_batch_is_atomic(second_after: int) -> None:
 
 
 def test_batch_is_sent_and_forwarded_in_one_message() -> None:
-    first, second, third = make("a"), make("b"), make("c")
+    first, second, third = new_store("a"), new_store("b"), new_store("c")
     move(first, "a", "b")
     assert [second.join(fragment) for fragment in push_messages(first)] == [True]
     assert [third.join(fragment) for fragment in pull_messages(second, third)] == [True]
@@ -242,7 +242,7 @@ def test_batch_is_sent_and_forwarded_in_one_message() -> None:
 
 
 def test_update_is_rejected_without_the_batch_it_depends_on() -> None:
-    first, second, third = make("a"), make("b"), make("c")
+    first, second, third = new_store("a"), new_store("b"), new_store("c")
     move(first, "a", "b")
     push_messages(first)
     # The new total includes the amount that the batch moved.
@@ -259,7 +259,7 @@ def test_update_is_rejected_without_the_batch_it_depends_on() -> None:
 
 
 def test_one_of_two_concurrent_batches_wins_all_keys() -> None:
-    first, second = make("a"), make("b")
+    first, second = new_store("a"), new_store("b")
     with first.batch():
         for key in ("x", "y", "z"):
             first.open("m", LWWMap)[key] = "first"
@@ -277,7 +277,7 @@ def test_limited_pull_response_contains_only_complete_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(batch_module, "MAX_PULL_KEYS", 3)
-    first, second = make("a"), make("b")
+    first, second = new_store("a"), new_store("b")
     for number in range(20):
         first.open("s", ORSet).add(number)
         move(first, ACCOUNTS[number % 4], ACCOUNTS[number % 3])
@@ -293,7 +293,7 @@ def test_limited_pull_response_contains_only_complete_batches(
 
 def test_batch_over_message_limit_is_split(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_MESSAGE_BYTES", 60)
-    first, second = make("a"), make("b")
+    first, second = new_store("a"), new_store("b")
     move(first, "a", "b")
     fragments = pull_messages(first, second)
     assert len(fragments) == 4
@@ -302,14 +302,17 @@ def test_batch_over_message_limit_is_split(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_batch_stays_atomic_across_restart() -> None:
-    store, disk, stable = make("a"), Disk(), None
+    store, disk, stable = new_store("a"), Disk(), None
     for number in range(4):
         store.open("s", ORSet).add(number)
         move(store, "a", "b", number)
         disk.save(store)
         stable = stable or store.context.copy()
     for transactions in range(5):
-        restarted, other = load_store(disk.read(transactions), f"reborn {transactions}"), make("b")
+        restarted, other = (
+            load_store(disk.read(transactions), f"reborn {transactions}"),
+            new_store("b"),
+        )
         assert balance(restarted) == (0, 0)
         for fragment in pull_messages(restarted, other):
             assert other.join(fragment)
@@ -346,7 +349,7 @@ HISTORIES = st.lists(
 @given(HISTORIES)
 def test_no_replica_exposes_a_partial_batch(history: list[tuple[Any, ...]]) -> None:
     """Check atomicity while messages are lost, delayed, duplicated and reordered."""
-    replicas, sent = [make(f"r{number}") for number in range(4)], list[Fragment]()
+    replicas, sent = [new_store(f"r{number}") for number in range(4)], list[Fragment]()
 
     def deliver(receiver: Store, fragments: list[Fragment], seed: int) -> None:
         random = Random(seed)
@@ -393,7 +396,7 @@ def test_no_replica_exposes_a_partial_batch(history: list[tuple[Any, ...]]) -> N
 
 @pytest.mark.parametrize("name", [*FILL])
 def test_dropped_name_can_be_reused_with_another_type(name: str) -> None:
-    store, other = make("a"), make("b")
+    store, other = new_store("a"), new_store("b")
     kind, fill, _ = FILL[name]
     fill(store.open("n", kind))
     store.open("n2", EWFlag).enable()
@@ -410,7 +413,7 @@ def test_dropped_name_can_be_reused_with_another_type(name: str) -> None:
 
 
 def test_drop_keeps_only_concurrent_updates() -> None:
-    store, other = make("a"), make("b")
+    store, other = new_store("a"), new_store("b")
     store.open("c", PNCounter).increment(5)
     other.open("c", PNCounter).increment(3)
     for fragment in push_messages(store):
@@ -426,7 +429,7 @@ def test_drop_keeps_only_concurrent_updates() -> None:
 
 
 def test_unknown_replica_rejects_updates_that_depend_on_truncated_batch():
-    store, unknown_replica = make("a"), make("b")
+    store, unknown_replica = new_store("a"), new_store("b")
     move(store, "a", "b")
     push_messages(store)
     while store.cut(store.context.copy()):
@@ -445,9 +448,9 @@ def test_unknown_replica_rejects_updates_that_depend_on_truncated_batch():
 
 def test_list_of_truncated_batches_is_bounded_across_restarts(monkeypatch):
     monkeypatch.setattr(batch_module, "MAX_STABLE_REPLICAS", 3)
-    store = make("a")
+    store = new_store("a")
     for name in "bcdef":
-        other = make(name)
+        other = new_store(name)
         move(other, "a", "b")
         for message in push_messages(other):
             store.join(message)

@@ -213,8 +213,8 @@ def test_value_is_never_negative_and_exact_after_convergence(history: list[Any])
     for step in history:
         group.run([step])
         assert all(counter.value >= counter.rights >= 0 for counter in group.values.values())
-    group.settle()
-    events = [event.what for event in group.reference.history.events]
+    group.converge()
+    events = [event.call for event in group.reference.history.events]
     exact = sum(n for kind, n, *_ in events if kind == "increment")
     exact -= sum(n for kind, n, *_ in events if kind == "decrement")
     assert {counter.value for counter in group.values.values()} == {exact}

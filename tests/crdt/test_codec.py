@@ -50,7 +50,7 @@ def assert_rejected_or_valid(subject: Subject, data: bytes) -> None:
         pass
     else:
         y._kernel.check()
-        subject.shown(y)
+        subject.read(y)
         assert subject.type.from_bytes(y.to_bytes(), "z") == y
         x.merge(y)
         assert x == y
@@ -67,7 +67,7 @@ def assert_rejected_or_valid(subject: Subject, data: bytes) -> None:
     else:
         assert x.merge(delta) is False
         x._kernel.check()
-        subject.shown(x)
+        subject.read(x)
         assert subject.type.from_bytes(x.to_bytes(), "z") == x
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from random import Random
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given
@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, Delta, HybridClock, LWWMap, ORSet
 from coterie.crdt.codec import FORMAT, encode
-from coterie.crdt.fragment import Entry, Fragment, KeyContext, Payload
+from coterie.crdt.fragment import Fragment, KeyContext, Payload
 from coterie.crdt.keys import encode_key
+from coterie.crdt.paths import section
 from coterie.crdt.store_format import decode_fragment
-from tests.crdt.cluster import leaf_key
 from tests.crdt.histories import ReplicaGroup, histories
 from tests.crdt.laws import SUBJECTS, Subject
 from tests.crdt.messages import encode_message
@@ -44,10 +44,10 @@ GOLDEN_MAP = (
 
 def shuffled(fragment: Fragment, random: Random) -> Fragment:
     """Return an equal fragment whose dicts have a different insertion order."""
-    entries, marks = list(fragment.entries.items()), list(fragment.key_contexts.items())
+    entries, key_contexts = list(fragment.entries.items()), list(fragment.key_contexts.items())
     random.shuffle(entries)
-    random.shuffle(marks)
-    return fragment._replace(entries=dict(entries), key_contexts=dict(marks))
+    random.shuffle(key_contexts)
+    return fragment._replace(entries=dict(entries), key_contexts=dict(key_contexts))
 
 
 def assert_encoding_is_order_independent(
@@ -66,16 +66,16 @@ def assert_encoding_is_order_independent(
 
 def test_equal_states_encode_equally_regardless_of_merge_order() -> None:
     sets = [ORSet(name) for name in ("a", "b", "c")]
-    for at, elements in enumerate(sets):
+    for index, elements in enumerate(sets):
         for number in range(3):
-            elements.add(number * 3 + at)
-    one, two = ORSet("x"), ORSet("y")
+            elements.add(number * 3 + index)
+    forward, backward = ORSet("x"), ORSet("y")
     for elements in sets:
-        one.merge(elements)
+        forward.merge(elements)
     for elements in reversed(sets):
-        two.merge(elements)
-    assert list(one._kernel.entries) != list(two._kernel.entries)
-    assert one.to_bytes() == two.to_bytes()
+        backward.merge(elements)
+    assert list(forward._kernel.entries) != list(backward._kernel.entries)
+    assert forward.to_bytes() == backward.to_bytes()
 
 
 @every_type
@@ -97,61 +97,47 @@ def test_replica_name_is_encoded_once() -> None:
     assert a.to_bytes().count(name.encode()) == 1
 
 
-# Arbitrary leaves.
+# Messages with arbitrary leaves.
 
-names = st.sampled_from(["a", "ü" * 20, "\U0001f600" * 100])
-contexts = st.lists(st.tuples(names, st.integers(1, 2**40)), max_size=4).map(
-    lambda dots: CausalContext((r, n, n) for r, n in dots)
+replicas = st.sampled_from(["a", "ü" * 20, "\U0001f600" * 100])
+contexts = st.lists(st.tuples(replicas, st.integers(1, 2**40)), max_size=4).map(
+    lambda dots: CausalContext((replica, counter, counter) for replica, counter in dots)
 )
-elements = st.one_of(st.integers(0, 2**20), st.text(max_size=40), st.text("e", min_size=200))
-payloads = st.one_of(st.none(), st.integers(), st.text(max_size=9), st.binary(max_size=300))
+payloads = st.binary(max_size=300) | st.integers(0, 2**63)
 
 
-@dataclass
-class Leaf:
-    """The state of one key of a map in a store, as it is sent."""
+class MapEntry(NamedTuple):
+    """The drawn state of one map entry, whose writes have no dots yet."""
 
-    key: bytes
-    entry: Entry
-    mark: KeyContext
-
-
-@dataclass
-class Leaves:
-    """Leaves that are valid in one message, because their keys and dots are unique."""
-
-    drawn: list[tuple[str, list[tuple[str, Payload]], CausalContext, CausalContext]]
-    leaves: list[Leaf] = field(default_factory=list)
-    known: CausalContext = field(default_factory=CausalContext)
-
-    def __post_init__(self) -> None:
-        prefix = leaf_key("")[:-2] + bytes([LWWMap.KIND])
-        for name, writes, covered, beyond in self.drawn:
-            entry = []
-            for replica, payload in writes:
-                counter = self.known.last(replica) + 1 + len(name)
-                self.known.add((replica, counter))
-                entry.append((2**62 + counter, replica, counter, payload))
-            key = prefix + encode_key(name)
-            mark = KeyContext(tuple(covered.spans()), beyond)
-            self.leaves.append(Leaf(key, tuple(sorted(entry, reverse=True)), mark))
+    name: str
+    writes: list[tuple[str, Payload]]
+    covered: CausalContext
+    beyond: CausalContext
 
 
-leaves = st.lists(
-    st.tuples(
-        st.text(max_size=30),
-        st.lists(st.tuples(names, st.binary(max_size=300) | st.integers(0, 2**63)), max_size=3),
-        contexts,
-        contexts,
-    ),
-    max_size=8,
-    unique_by=lambda leaf: leaf[0],
-).map(Leaves)
+map_entries = st.builds(
+    MapEntry,
+    name=st.text(max_size=30),
+    writes=st.lists(st.tuples(replicas, payloads), max_size=3),
+    covered=contexts,
+    beyond=contexts,
+)
 
 
-@given(leaves)
-def test_leaves_round_trip(drawn: Leaves) -> None:
-    leaves = {leaf.key: (leaf.entry, leaf.mark) for leaf in drawn.leaves}
-    fragment = decode_fragment(encode_message(drawn.known, leaves))
-    assert {key: (entry, mark) for key, entry, mark in fragment.leaves()} == leaves
-    assert fragment.known == drawn.known
+@given(st.lists(map_entries, max_size=8, unique_by=lambda entry: entry.name))
+def test_leaves_round_trip(drawn_entries: list[MapEntry]) -> None:
+    known = CausalContext()
+    leaves = {}
+    for drawn in drawn_entries:
+        writes = []
+        for replica, payload in drawn.writes:
+            # Dots must be unique in a message. The name's length adds gaps between them.
+            counter = known.last(replica) + 1 + len(drawn.name)
+            known.add((replica, counter))
+            writes.append((2**62 + counter, replica, counter, payload))
+        key = section(b"", "s", LWWMap) + encode_key(drawn.name)
+        key_context = KeyContext(tuple(drawn.covered.spans()), drawn.beyond)
+        leaves[key] = tuple(sorted(writes, reverse=True)), key_context
+    fragment = decode_fragment(encode_message(known, leaves))
+    assert {key: (entry, context) for key, entry, context in fragment.leaves()} == leaves
+    assert fragment.known == known

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from coterie.crdt import BoundedCounter, GCounter, PNCounter
 from coterie.crdt import counter as module
 from coterie.crdt.counter import MAX_UNCACHED_PARTS
-from tests.crdt.cluster import make, pull
+from tests.crdt.cluster import new_store, pull
 
 REPLICAS = 4
 replica_indexes = st.integers(0, REPLICAS - 1)
@@ -84,7 +84,7 @@ def test_every_update_counts_once(few_parts, history):
 
 @pytest.mark.parametrize("others", [0, 3 * MAX_UNCACHED_PARTS])
 def test_parts_taken_over_by_release_0_3_count_once(others):
-    store = make("reader")
+    store = new_store("reader")
     counter = store.open("visits", PNCounter)
     write_parts(counter, {f"other {at}": (1, 0, 0, 0) for at in range(others)} | TAKEN_OVER)
     assert counter.value == others + 12
@@ -98,9 +98,9 @@ def test_parts_taken_over_by_release_0_3_count_once(others):
 
 @pytest.mark.parametrize("kind", [GCounter, PNCounter, BoundedCounter])
 def test_read_after_merge_visits_only_changed_parts(kind, monkeypatch):
-    reader = make("reader")
+    reader = new_store("reader")
     for boot in range(100):
-        writer = make(f"boot {boot}")
+        writer = new_store(f"boot {boot}")
         writer.open("visits", kind).increment(2)
         pull(writer, reader)
     counter = reader.open("visits", kind)

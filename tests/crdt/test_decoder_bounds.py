@@ -129,7 +129,7 @@ def test_maximal_context_is_stored_as_one_range() -> None:
     delta = Delta.from_bytes(body(ORSet.KIND, FAR, [], [], [], [], [[b"\x01", [], []]]))
     value = ORSet("x")
     assert peak_memory(lambda: value.merge(delta)) < 100_000
-    assert value._kernel.known(b"\x01") == CausalContext([("a", 1, MAX_COUNTER)])
+    assert value._kernel.context_of(b"\x01") == CausalContext([("a", 1, MAX_COUNTER)])
     assert value.add(1).fragment().known.covers(CausalContext([("a", 1, MAX_COUNTER)]))
 
 

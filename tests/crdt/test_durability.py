@@ -17,7 +17,7 @@ from coterie.crdt.store_format import (
     decode_fragment,
 )
 from coterie.crdt.values import pack
-from tests.crdt.cluster import Cluster, Step, leaf_key, live_dots, make, pull, steps
+from tests.crdt.cluster import Cluster, Step, leaf_key, live_dots, new_store, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.messages import message
@@ -28,7 +28,7 @@ from tests.test_call_budgets import Calls
 def test_crash_between_transactions_loses_no_replicated_data(
     history: list[Step], data: st.DataObject
 ) -> None:
-    cluster, disk, states = Cluster(), Disk(), [(0, EMPTY_CONTEXT, make("r0").digest())]
+    cluster, disk, states = Cluster(), Disk(), [(0, EMPTY_CONTEXT, new_store("r0").digest())]
     store = cluster.stores[0]
     for step in history:
         cluster.run([step])
@@ -45,7 +45,7 @@ def test_crash_between_transactions_loses_no_replicated_data(
     # The store continues as a new replica. All stores converge, including on the old replica's last
     # updates.
     restarted.open("s", ORSet).add("after")
-    cluster.settle()
+    cluster.converge()
     for other in cluster.stores:
         pull(other, restarted)
         pull(restarted, other)
@@ -56,7 +56,7 @@ def test_crash_between_transactions_loses_no_replicated_data(
 
 
 def test_removal_persists_context_log_and_removal_marker() -> None:
-    store, disk = make("a"), Disk()
+    store, disk = new_store("a"), Disk()
     live = store.open("s", ORSet)
     live.add("x")
     disk.save(store)
@@ -65,13 +65,13 @@ def test_removal_persists_context_log_and_removal_marker() -> None:
     assert sorted(key[:1] for key in disk.read(2)) == [b"c", b"k", b"s", b"s"]
     restarted = load_store(disk.read(2), "b")
     assert (restarted.entries, restarted.removals) == ({}, store.removals)
-    pull(restarted, other := make("c"))
+    pull(restarted, other := new_store("c"))
     assert other.context == store.context
     assert other.log == store.log
 
 
 def test_pruned_extra_context_is_removed_from_disk() -> None:
-    sender, receiver, disk = make("a"), make("b"), Disk()
+    sender, receiver, disk = new_store("a"), new_store("b"), Disk()
     sender.open("s", ORSet).add("x")
     sender.open("s", ORSet).add("y")
     sender.open("s", ORSet).remove("x")
@@ -90,7 +90,7 @@ def test_pruned_extra_context_is_removed_from_disk() -> None:
 
 def test_extra_context_survives_a_crash() -> None:
     """Deliver a write, crash, and then deliver the earlier write that it replaced."""
-    sender, receiver, disk, messages = make("a"), make("b"), Disk(), list[bytes]()
+    sender, receiver, disk, messages = new_store("a"), new_store("b"), Disk(), list[bytes]()
     for counter in (1, 2):
         sender.open("s", ORSet).add("x")
         messages.append(message(sender, {leaf_key("x"): (("a", counter, counter),)}))
@@ -103,7 +103,7 @@ def test_extra_context_survives_a_crash() -> None:
 
 
 def test_discard_records_drops_pending_records() -> None:
-    store = make("a")
+    store = new_store("a")
     store.open("s", ORSet).add("x")
     store.discard_records()
     assert store.take_records() == []
@@ -123,11 +123,11 @@ def test_corrupt_records_load_cleanly_or_change_nothing(
             if data.draw(st.booleans()):
                 key, value = data.draw(mutated(key)), data.draw(mutated(value))
                 records[key] = value
-    fresh = make("fresh")
+    fresh = new_store("fresh")
     try:
         fresh.load(records)
     except CrdtError:
-        assert fresh.digest() == make("fresh").digest()
+        assert fresh.digest() == new_store("fresh").digest()
         assert not fresh.log
     else:
         fresh.missing(EMPTY_CONTEXT)
@@ -135,7 +135,7 @@ def test_corrupt_records_load_cleanly_or_change_nothing(
 
 
 def test_log_record_with_malformed_key_or_replica_is_rejected() -> None:
-    store, disk = make("a"), Disk()
+    store, disk = new_store("a"), Disk()
     store.open("s", ORSet).add("x")
     disk.save(store)
     records = disk.read(1)
@@ -148,10 +148,10 @@ def test_log_record_with_malformed_key_or_replica_is_rejected() -> None:
         {**lost, log_record[:-1]: records[log_record]},
         {**lost, log_record.replace(b"a", b"\xff"): records[log_record]},
     ]:
-        fresh = make("fresh")
+        fresh = new_store("fresh")
         with pytest.raises(CrdtError):
             fresh.load(corrupted)
-        assert fresh.state() == make("fresh").state()
+        assert fresh.state() == new_store("fresh").state()
 
 
 def without_log_records(records: dict[bytes, bytes], *counters: int) -> dict[bytes, bytes]:
@@ -161,7 +161,7 @@ def without_log_records(records: dict[bytes, bytes], *counters: int) -> dict[byt
 
 
 def test_missing_log_record_is_recovered_from_its_leaf() -> None:
-    store, disk = make("a"), Disk()
+    store, disk = new_store("a"), Disk()
     store.open("s", ORSet).add("x")
     store.open("s", ORSet).add("y")
     store.open("s", ORSet).remove("x")
@@ -174,7 +174,7 @@ def test_missing_log_record_is_recovered_from_its_leaf() -> None:
 
 def test_replaced_write_without_log_record_is_not_resurrected() -> None:
     """Lose the log record of a removed write that a lagging member still has."""
-    store, lagging, disk = make("a"), make("behind"), Disk()
+    store, lagging, disk = new_store("a"), new_store("behind"), Disk()
     store.open("s", ORSet).add("x")
     pull(store, lagging)
     store.open("s", ORSet).remove("x")
@@ -184,7 +184,7 @@ def test_replaced_write_without_log_record_is_not_resurrected() -> None:
     assert ("a", 1) not in restarted.context
     disk.transactions.append(restarted.take_records())
     for reloaded in (restarted, load_store(disk.read(2), "c")):
-        other = make("other")
+        other = new_store("other")
         pull(lagging, other)
         pull(reloaded, other)
         pull(lagging, reloaded)
@@ -194,7 +194,7 @@ def test_replaced_write_without_log_record_is_not_resurrected() -> None:
 
 
 def test_write_lost_with_its_leaf_is_recovered_from_peers() -> None:
-    store, other, disk = make("a"), make("other"), Disk()
+    store, other, disk = new_store("a"), new_store("other"), Disk()
     store.open("s", ORSet).add("x")
     store.open("s", ORSet).add("y")
     pull(store, other)
@@ -209,7 +209,7 @@ def test_write_lost_with_its_leaf_is_recovered_from_peers() -> None:
 
 @given(st.lists(st.integers(0, 10**6) | st.text() | st.binary() | st.none(), min_size=2))
 def test_partial_range_sync_survives_a_crash(values) -> None:
-    writer, newcomer = make("a"), make("b")
+    writer, newcomer = new_store("a"), new_store("b")
     writer.open("m", LWWMap).update({str(index): value for index, value in enumerate(values)})
     *keys, _ = writer.hashes.range_keys(b"", None)
     newcomer.comparer.begin()
@@ -242,7 +242,7 @@ def sync_range(writer, newcomer, low, high):
 
 @pytest.mark.parametrize("crashes", [False, True])
 def test_newcomer_saves_each_leaf_once_in_the_same_form_as_its_writer(crashes) -> None:
-    writer, newcomer, disk = make("a"), make("b"), {}
+    writer, newcomer, disk = new_store("a"), new_store("b"), {}
     writer.open("m", LWWMap).update({f"secret-{number}": number for number in range(10)})
     written = {name: data for name, data in writer.take_records() if name.startswith(LEAF_RECORD)}
     middle = [*writer.hashes.range_keys(b"", None)][5]
@@ -268,7 +268,7 @@ def test_newcomer_saves_each_leaf_once_in_the_same_form_as_its_writer(crashes) -
 
 
 @pytest.mark.parametrize(
-    "record", [b"", b"\x01", pack([b"", {}]), pack([make("a").summary(), {"a": 1}])]
+    "record", [b"", b"\x01", pack([b"", {}]), pack([new_store("a").summary(), {"a": 1}])]
 )
 def test_malformed_range_record_is_rejected(record) -> None:
     with pytest.raises(CrdtError):
@@ -276,9 +276,9 @@ def test_malformed_range_record_is_rejected(record) -> None:
 
 
 def test_uncovered_range_does_not_keep_other_range_records_alive() -> None:
-    writer, newcomer = make("a"), make("b")
+    writer, newcomer = new_store("a"), new_store("b")
     writer.open("m", LWWMap).update({"1": 1, "2": 2})
-    lost, second = make("lost"), [*writer.hashes.range_keys(b"", None)][1]
+    lost, second = new_store("lost"), [*writer.hashes.range_keys(b"", None)][1]
     pull(writer, lost)
     lost.open("z", ORSet).add("only here")
     newcomer.comparer.begin()
@@ -302,7 +302,7 @@ def test_leaf_record_with_nested_lists_in_its_context_is_rejected() -> None:
 
 def store_after_restarts(number):
     """Return a store that `number` replicas have written to, and its records."""
-    store = make("a")
+    store = new_store("a")
     store.open("s", ORSet).add("x")
     others = CausalContext((f"boot-{at}", 1, 1 + at % 5) for at in range(number))
     store.comparer.begin()

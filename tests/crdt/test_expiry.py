@@ -372,11 +372,11 @@ steps_with_expiry = st.one_of(
 def assert_converges_after_expiry(history):
     """Assert that after all TTLs pass, every store has exactly the live writes without a TTL."""
     cluster = ExpiringCluster().run(history)
-    cluster.settle()
+    cluster.converge()
     cluster.wait(100)
     for number in range(SIZE):
         cluster.expire(number, at_once=True)
-    cluster.settle()
+    cluster.converge()
     cluster.verify()
     assert all(not store.ends.at and not store.ended for store in cluster.stores)
 

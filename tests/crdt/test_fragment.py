@@ -30,13 +30,13 @@ steps = st.lists(
 )
 
 
-def make(name: str) -> Kernel:
+def new_store(name: str) -> Kernel:
     return Kernel(name, HybridClock(lambda: 1000), ORSet)
 
 
 def leaf(kernel: Kernel, key: bytes, covered: CausalContext) -> tuple[dict[bytes, Any], KeyContext]:
     entry = kernel.entries.get(key, ())
-    ahead = CausalContext(kernel.known(key).beyond(kernel.context))
+    ahead = CausalContext(kernel.context_of(key).beyond(kernel.context))
     mark = KeyContext(tuple(covered.beyond(dots(entry))), ahead)
     return ({key: entry} if entry else {}), mark
 
@@ -45,7 +45,7 @@ class Exchange:
     """Kernels that exchange fragments as stores and deltas do, and a list of all fragments sent."""
 
     def __init__(self) -> None:
-        self.kernels = {name: make(name) for name in REPLICAS}
+        self.kernels = {name: new_store(name) for name in REPLICAS}
         self.key_by_dot: dict[tuple[str, int], bytes] = {}
         self.sent: list[Fragment] = []
 
@@ -94,7 +94,7 @@ def to_bytes(fragment: Fragment) -> bytes:
 
 
 def state_after(fragments: list[Fragment], start: list[Fragment]) -> Fragment:
-    kernel = make("x")
+    kernel = new_store("x")
     for fragment in [*start, *fragments]:
         kernel.join(fragment)
         kernel.check()
@@ -149,7 +149,7 @@ def test_join_without_leaves_is_empty() -> None:
 
 def test_join_of_removal_and_unrelated_write_preserves_both() -> None:
     """Write two keys, and remove one on a replica whose removal the writer has not seen."""
-    a, b = make("a"), make("b")
+    a, b = new_store("a"), new_store("b")
     exchange = Exchange()
     exchange.kernels = {"a": a, "b": b}
     exchange.write("b", KEYS[0])
@@ -159,7 +159,7 @@ def test_join_of_removal_and_unrelated_write_preserves_both() -> None:
     joined = join_fragments([exchange.sent[2], exchange.sent[1]])
     assert joined.entries == {KEYS[1]: ((0, "b", 2, "b"),)}
     assert joined.known == CausalContext([("a", 1, 1), ("b", 1, 2)])
-    reader = make("x")
+    reader = new_store("x")
     reader.join(joined)
     reader.join(exchange.sent[0])
     assert reader.entries == {KEYS[1]: ((0, "b", 2, "b"),)}

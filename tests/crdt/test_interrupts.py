@@ -35,7 +35,7 @@ from coterie.crdt import (
     Store,
 )
 from coterie.crdt.store_format import decode_fragment
-from tests.crdt.cluster import make, pull
+from tests.crdt.cluster import new_store, pull
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import SCALE
 from tests.crdt.messages import message
@@ -189,7 +189,7 @@ def verify(store: Store, disk: Disk) -> None:
     disk.save(store)
     restarted = load_store(disk.read(len(disk.transactions)), "reborn")
     assert (restarted.digest(), restarted.context) == (store.digest(), store.context)
-    peer = make("peer")
+    peer = new_store("peer")
     pull(store, peer)
     assert (peer.digest(), peer.log) == (store.digest(), store.log)
 
@@ -201,7 +201,7 @@ def test_interrupted_update_in_store_is_atomic(case: str, second_after: int) -> 
     kind, prepare, change = CASES[case]
     seen = []
     for injector in every_line(second_after):
-        store, disk = make("a"), Disk()
+        store, disk = new_store("a"), Disk()
         value = store.open("v", kind)
         prepare(value)
         disk.save(store)
@@ -227,7 +227,7 @@ def missing_fragment(store: Store, seen: CausalContext) -> Any:
 
 @pytest.mark.parametrize("second_after", [0, 3])
 def test_interrupted_join_is_atomic(second_after: int) -> None:
-    sender = make("giver")
+    sender = new_store("giver")
     elements = sender.open("s", ORSet)
     for number in range(3):
         elements.add(number)
@@ -237,7 +237,7 @@ def test_interrupted_join_is_atomic(second_after: int) -> None:
     sender.open("n", PNCounter).increment()
     second, states = missing_fragment(sender, seen), []
     for injector in every_line(second_after):
-        receiver, disk = make("taker"), Disk()
+        receiver, disk = new_store("taker"), Disk()
         receiver.join(first)
         receiver.open("s", ORSet).add("mine")
         disk.save(receiver)
@@ -281,22 +281,22 @@ def test_interrupted_full_state_merge_is_atomic(empty: bool, second_after: int) 
 
 
 def test_interrupted_load_is_atomic() -> None:
-    store, disk = make("a"), Disk()
+    store, disk = new_store("a"), Disk()
     store.open("s", ORSet).add(1)
     store.open("s", ORSet).add(2)
     store.open("s", ORSet).remove(1)
     disk.save(store)
     for injector in every_line():
-        fresh = make("fresh")
+        fresh = new_store("fresh")
         injector.during(lambda fresh=fresh: fresh.load(disk.read(1)))
         fresh.check()
-        assert fresh.digest() in (make("b").digest(), store.digest())
-        pull(fresh, make("other"))
+        assert fresh.digest() in (new_store("b").digest(), store.digest())
+        pull(fresh, new_store("other"))
 
 
 def test_interrupted_take_records_returns_the_records_next_time() -> None:
     for injector in every_line():
-        store, disk = make("a"), Disk()
+        store, disk = new_store("a"), Disk()
         store.open("s", ORSet).add(1)
         injector.during(
             lambda store=store, disk=disk: disk.transactions.append(store.take_records())
@@ -354,7 +354,7 @@ def test_reentrant_update_runs_before_or_after_the_interrupted_update(
     allowed = [outcome(case, more, change), outcome(case, change, more)]
     seen = []
     for injector in every_line(kind=CallInjector):
-        store, other = make("a"), PNCounter("other")
+        store, other = new_store("a"), PNCounter("other")
         value = store.open("v", kind) if stored else kind("a", clock=clock())
         prepare(value)
 
@@ -379,7 +379,7 @@ def test_reentrant_update_runs_before_or_after_the_interrupted_update(
 def test_read_interrupted_by_update_sees_the_old_or_new_state(stored: bool) -> None:
     seen = []
     for injector in every_line(kind=CallInjector):
-        elements = make("a").open("s", ORSet) if stored else ORSet("a")
+        elements = new_store("a").open("s", ORSet) if stored else ORSet("a")
         for number in range(9):
             elements.add(number)
         assert len(elements) == 9
@@ -399,7 +399,7 @@ def test_read_interrupted_by_update_sees_the_old_or_new_state(stored: bool) -> N
 
 def test_reentrant_update_during_batch_is_not_lost() -> None:
     for injector in every_line(kind=CallInjector):
-        store = make("a")
+        store = new_store("a")
         count, elements, entries = (
             store.open("n", PNCounter),
             store.open("s", ORSet),

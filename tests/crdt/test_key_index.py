@@ -70,7 +70,7 @@ class Model:
     def _all_keys(self) -> Collection[bytes]:
         return CountingKeys(self)
 
-    def shown(self) -> list[bytes]:
+    def visible_keys(self) -> list[bytes]:
         return sorted(key for key, shown in self.visibility.items() if shown)
 
     def show(self, key: bytes) -> None:
@@ -93,31 +93,35 @@ class Model:
         self.order.forget()
 
     def count(self, prefix: bytes) -> None:
-        expected = sum(1 for key in self.shown() if key.startswith(prefix))
+        expected = sum(1 for key in self.visible_keys() if key.startswith(prefix))
         assert self.order.count(prefix) == expected
 
     def names(self, prefix: bytes) -> None:
         """Check the name count, which is defined only if `prefix` ends at a step boundary."""
         if not prefix or prefix.endswith(b"/"):
             expected = {
-                key[:end] for key in self.shown() for start, end, _ in slashes(key)
+                key[:end] for key in self.visible_keys() for start, end, _ in slashes(key)
                 if key[:start] == prefix
             }  # fmt: skip
             assert self.order.names(prefix) == len(expected)
 
     def range(self, low: bytes, high: bytes | None) -> None:
-        expected = [key for key in self.shown() if low <= key and (high is None or key < high)]
+        expected = [
+            key for key in self.visible_keys() if low <= key and (high is None or key < high)
+        ]
         assert list(self.order.range(low, high)) == expected
 
     def walk(self, low: bytes, high: bytes | None) -> None:
-        expected = [key for key in self.shown() if low <= key and (high is None or key < high)]
+        expected = [
+            key for key in self.visible_keys() if low <= key and (high is None or key < high)
+        ]
         assert list(self.order.walk(low, high)) == expected
 
     def advance(self) -> None:
         self.order.advance()
 
     def first(self, low: bytes, prefix: bytes) -> None:
-        first = min((key for key in self.shown() if low <= key), default=None)
+        first = min((key for key in self.visible_keys() if low <= key), default=None)
         expected = first if first is not None and first.startswith(prefix) else None
         assert self.order.first(low, prefix) == expected
 

@@ -16,12 +16,12 @@ from coterie.crdt.fragment import Fragment
 from tests.crdt.laws import keys
 
 
-def make(name: str, now: int = 1000) -> LWWMap:
+def new_store(name: str, now: int = 1000) -> LWWMap:
     return LWWMap(name, clock=HybridClock(lambda: now))
 
 
 def test_map_implements_mapping() -> None:
-    a = make("a")
+    a = new_store("a")
     a["k"] = 1
     assert isinstance(a, Mapping)
     assert (a["k"], a.get("x"), "k" in a, len(a), dict(a)) == (1, None, True, 1, {"k": 1})
@@ -34,10 +34,10 @@ def test_map_implements_mapping() -> None:
 
 
 def test_later_timestamp_wins_and_replica_name_breaks_ties() -> None:
-    early, late, tied = make("z", 1), make("a", 2), make("b", 2)
+    early, late, tied = new_store("z", 1), new_store("a", 2), new_store("b", 2)
     early["k"], late["k"], tied["k"] = "early", "late", "tied"
     for order in [(early, late), (late, early)]:
-        both = make("c")
+        both = new_store("c")
         for other in order:
             both.merge(other)
         assert both["k"] == "late"
@@ -46,7 +46,7 @@ def test_later_timestamp_wins_and_replica_name_breaks_ties() -> None:
 
 
 def test_delete_competes_like_any_other_write() -> None:
-    a = make("a")
+    a = new_store("a")
     a["k"] = 1
     b = a.fork("b", clock=HybridClock(lambda: 2000))
     deleted = b.delete("k")
@@ -65,7 +65,7 @@ def test_delete_competes_like_any_other_write() -> None:
 
 
 def test_update_returns_a_single_delta() -> None:
-    a, b = make("a"), make("b")
+    a, b = new_store("a"), new_store("b")
     b.merge(Delta.from_bytes(a.update({"x": 1, b"x": 2, "y": [3]}).to_bytes()))
     assert a.value == b.value == {"x": 1, "y": [3], b"x": 2}
     assert not b.merge(a.update({}))
@@ -73,14 +73,14 @@ def test_update_returns_a_single_delta() -> None:
 
 @pytest.mark.parametrize("bad", [{"x": {1}}, {1: 1}, {"x" * 5000: 1}, {"x": "\ud800"}])
 def test_update_with_invalid_entry_changes_nothing(bad: dict[Any, Any]) -> None:
-    a = make("a")
+    a = new_store("a")
     with pytest.raises((TypeError, ValueError)):
         a.update({"first": 1, **bad} if all(type(k) is str for k in bad) else {"first": 1} | bad)
-    assert a == make("b")
+    assert a == new_store("b")
 
 
 def test_max_timestamp_does_not_lock_keys() -> None:
-    a = make("a")
+    a = new_store("a")
     last = Fragment({b"\x01z": ((MAX_TIMESTAMP, "b", 1, "last"),)}, CausalContext([("b", 1, 1)]))
     a.merge(Delta.from_bytes(Delta(LWWMap.KIND, (last,)).to_bytes()))
     b = a.fork("b")
@@ -113,7 +113,7 @@ def test_out_of_range_clock_raises_and_changes_nothing(change: str) -> None:
 
 @pytest.mark.parametrize("ahead", [10**9, 3600 * 10**9, MAX_WALL_CLOCK_NS - 1000])
 def test_write_after_merge_wins_despite_clock_skew(ahead: int) -> None:
-    a, b = make("a", 1000), make("b", 1000 + ahead)
+    a, b = new_store("a", 1000), new_store("b", 1000 + ahead)
     b["k"] = "future"
     a.merge(b)
     a["k"] = "now"
@@ -127,7 +127,7 @@ def test_write_after_merge_wins_despite_clock_skew(ahead: int) -> None:
 def test_write_order_survives_backward_clock_jumps() -> None:
     wall = [10**18]
     a = LWWMap("a", clock=HybridClock(lambda: wall[0]))
-    b = make("b", 10**18)
+    b = new_store("b", 10**18)
     for number in range(5):
         b.merge(a.put("k", number))
         assert b["k"] == number
@@ -135,7 +135,7 @@ def test_write_order_survives_backward_clock_jumps() -> None:
 
 
 def test_values_are_copied_in_and_out() -> None:
-    a, mine = make("a"), {"list": [1]}
+    a, mine = new_store("a"), {"list": [1]}
     a["k"] = mine
     mine["list"].append(2)
     a["k"]["list"].append(3)
@@ -146,7 +146,7 @@ def test_values_are_copied_in_and_out() -> None:
 
 
 def test_values_keep_their_type() -> None:
-    a = make("a")
+    a = new_store("a")
     a.update({"nan": math.nan, "zero": -0.0, "one": True, "tuple": (1, 2)})
     b = LWWMap.from_bytes(a.to_bytes(), "b")
     assert repr(b.value) == "{'nan': nan, 'one': True, 'tuple': [1, 2], 'zero': -0.0}"
@@ -155,16 +155,16 @@ def test_values_keep_their_type() -> None:
 
 @pytest.mark.parametrize("key", [None, 1, ("a",), "\ud800", "x" * 5000])
 def test_invalid_key_is_rejected_and_reported_absent(key: Any) -> None:
-    a = make("a")
+    a = new_store("a")
     with pytest.raises((TypeError, ValueError)):
         a[key] = 1
     assert key not in a
     assert a.get(key) is None
-    assert a == make("b")
+    assert a == new_store("b")
 
 
 def test_invalid_value_changes_nothing() -> None:
-    a = make("a")
+    a = new_store("a")
     a["k"] = 1
     before = a.to_bytes()
     bad: list[Any] = [{1}, object(), 2**64, -(2**63) - 1, {1: 1}, "\ud800", ["\ud800"], "x" * 2**25]
@@ -177,7 +177,7 @@ def test_invalid_value_changes_nothing() -> None:
 
 
 def test_map_reads_like_a_dict() -> None:
-    a = make("a")
+    a = new_store("a")
     a.update({"b": 2, "a": 1, b"a": 3})
     assert list(a) == ["a", "b", b"a"]
     assert list(a.keys()) == list(a)
@@ -205,7 +205,7 @@ def test_range_and_prefix_return_sorted_slices(
     def order(key: str | bytes) -> tuple[bool, Any]:
         return (type(key) is bytes, key)
 
-    a = make("a")
+    a = new_store("a")
     a.update(entries)
     for key in deleted & entries.keys():
         a.delete(key)
@@ -230,7 +230,7 @@ def test_range_and_prefix_return_sorted_slices(
 
 
 def test_oldest_returns_least_recently_written_keys() -> None:
-    a = make("a")
+    a = new_store("a")
     for key in ("c", "a", b"b", "d", "c"):
         a[key] = 1
     del a["a"]
@@ -239,7 +239,7 @@ def test_oldest_returns_least_recently_written_keys() -> None:
 
 
 def test_map_can_be_modified_during_iteration() -> None:
-    a = make("a")
+    a = new_store("a")
     a.update({"a": 1, "b": 2})
     for key in a:
         a.delete(key)

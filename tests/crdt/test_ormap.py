@@ -32,7 +32,7 @@ VALUES = {"counter": 3, "set": {"x"}, "register": "x", "mvregister": ["x"], "fla
 every_leaf = pytest.mark.parametrize("accessor", FIRST_UPDATES)
 
 
-def make(name: str = "a") -> ORMap:
+def new_store(name: str = "a") -> ORMap:
     return ORMap(name, clock=HybridClock(lambda: 1000))
 
 
@@ -45,7 +45,7 @@ def put(mapping: ORMap, accessor: str, key: str | bytes = "k") -> Delta:
 
 def populated_map() -> ORMap:
     """Return a map with one value of each type at the top level and three levels deep."""
-    mapping = make()
+    mapping = new_store()
     for accessor in FIRST_UPDATES:
         put(mapping, accessor, accessor)
         put(mapping.map("m").map("m").map("m"), accessor, accessor)
@@ -53,7 +53,7 @@ def populated_map() -> ORMap:
 
 
 def test_accessors_return_the_standalone_types() -> None:
-    a = make()
+    a = new_store()
     views = [getattr(a, accessor)(accessor) for accessor in ACCESSORS]
     assert [type(view) for view in views] == [
         PNCounter, ORSet, ORMap, LWWRegister, MVRegister, EWFlag
@@ -78,7 +78,7 @@ def test_key_exists_while_it_has_a_visible_leaf() -> None:
 
 
 def test_emptied_value_disappears_from_the_map() -> None:
-    a = make()
+    a = new_store()
     for accessor, undo in [("counter", "reset"), ("set", "clear"), ("flag", "disable")]:
         put(a, accessor, accessor)
         assert accessor in a
@@ -88,15 +88,15 @@ def test_emptied_value_disappears_from_the_map() -> None:
 
 
 def test_counter_that_sums_to_zero_stays_in_the_map() -> None:
-    a = make()
+    a = new_store()
     a.counter("k").increment(2)
     a.counter("k").decrement(2)
     assert a.value == {"k": 0}
 
 
 def test_view_reflects_later_updates() -> None:
-    a = make()
-    view, b = a.map("m").set("s"), make("b")
+    a = new_store()
+    view, b = a.map("m").set("s"), new_store("b")
     b.merge(a.map("m").set("s").add(1))
     assert view.value == {1}
     a.merge(b.map("m").set("s").add(2))
@@ -109,9 +109,9 @@ def test_view_reflects_later_updates() -> None:
 
 
 def test_nested_update_returns_a_delta_of_the_outer_map() -> None:
-    a, b = populated_map(), make("b")
+    a, b = populated_map(), new_store("b")
     for accessor in FIRST_UPDATES:
-        other = make(f"the one with a {accessor}")
+        other = new_store(f"the one with a {accessor}")
         delta = put(other.map("m").map("n"), accessor)
         assert b.merge(Delta.from_bytes(delta.to_bytes()))
         assert b.value["m"]["n"] == {"k": VALUES[accessor]}
@@ -122,7 +122,7 @@ def test_nested_update_returns_a_delta_of_the_outer_map() -> None:
 
 @every_leaf
 def test_delete_removes_observed_data_at_every_depth(accessor: str) -> None:
-    a = make()
+    a = new_store()
     put(a, accessor)
     put(a.map("m"), accessor)
     put(a.map("m").map("m"), accessor)
@@ -137,13 +137,13 @@ def test_delete_removes_observed_data_at_every_depth(accessor: str) -> None:
 
 @every_leaf
 def test_concurrent_update_survives_delete_without_old_data(accessor: str) -> None:
-    a = make()
+    a = new_store()
     put(a.map("m"), accessor, "old")
     put(a.map("m"), accessor, "k")
     b = a.fork("b", clock=HybridClock(lambda: 1000))
     deleted, again = a.delete("m"), put(b.map("m"), accessor, "k")
     for order in ([deleted, again], [again, deleted]):
-        late = make("late")
+        late = new_store("late")
         for delta in order:
             late.merge(delta)
         assert late.value == {"m": {"k": VALUES[accessor]}}
@@ -169,7 +169,7 @@ def test_deleting_a_missing_key_raises_key_error() -> None:
 @pytest.mark.parametrize("accessor", ACCESSORS)
 @pytest.mark.parametrize("existing", ACCESSORS)
 def test_key_cannot_be_opened_with_a_different_type(existing: str, accessor: str) -> None:
-    a = make()
+    a = new_store()
     parent = a.map("outer")
     if existing == "map":
         put(parent.map("k"), "flag")
@@ -186,7 +186,7 @@ def test_key_cannot_be_opened_with_a_different_type(existing: str, accessor: str
 
 
 def test_stale_view_cannot_write_after_the_key_changes_type() -> None:
-    a, b = make(), make("b")
+    a, b = new_store(), new_store("b")
     counter, leaf = a.counter("k"), a.map("k").flag("x")
     b.register("k").set(1)
     a.merge(b)
@@ -202,7 +202,7 @@ def test_stale_view_cannot_write_after_the_key_changes_type() -> None:
 
 
 def test_concurrently_created_types_coexist_under_one_key() -> None:
-    a, b = make(), make("b")
+    a, b = new_store(), new_store("b")
     a.counter("k").increment(2)
     a.map("m").set("s").add(1)
     b.set("k").add("x")
@@ -230,15 +230,15 @@ def test_concurrently_created_types_coexist_under_one_key() -> None:
      ("x" * 5000, ValueError), (b"x" * 5000, ValueError)],
 )  # fmt: skip
 def test_invalid_key_is_rejected(accessor: str, key: Any, error: type[Exception]) -> None:
-    a = make()
+    a = new_store()
     with pytest.raises(error):
         getattr(a, accessor)(key)
     assert key not in a
-    assert a == make("b")
+    assert a == new_store("b")
 
 
 def test_path_length_is_limited() -> None:
-    parent = root = make()
+    parent = root = new_store()
     for _ in range(16):
         parent = parent.map("x" * 1000)
     with pytest.raises(ValueError, match="path"):
@@ -271,7 +271,7 @@ def test_nested_value_cannot_be_merged_or_collected_directly() -> None:
     before = a.to_bytes()
     nested: list[tuple[Any, Any]] = [
         (a.counter("counter"), PNCounter("b")),
-        (a.map("m"), make("b")),
+        (a.map("m"), new_store("b")),
     ]
     for view, standalone in nested:
         with pytest.raises(CrdtError, match="nested in a node or a map"):
@@ -282,7 +282,7 @@ def test_nested_value_cannot_be_merged_or_collected_directly() -> None:
 
 
 def test_reads_return_copies() -> None:
-    a = make()
+    a = new_store()
     a.map("m").register("r").set([1])
     value = a.value
     value["m"]["r"].append(2)
@@ -292,7 +292,7 @@ def test_reads_return_copies() -> None:
 
 
 def test_keys_keep_their_type_and_are_sorted() -> None:
-    a = make()
+    a = new_store()
     names: list[str | bytes] = [
         "",
         "\0",
@@ -324,7 +324,7 @@ def test_keys_keep_their_type_and_are_sorted() -> None:
 def test_key_is_not_confused_with_a_key_that_extends_it(
     one: str | bytes, other: str | bytes
 ) -> None:
-    a = make()
+    a = new_store()
     put(a, "counter", other)
     assert one not in a
     with pytest.raises(KeyError):
@@ -339,7 +339,7 @@ def test_key_is_not_confused_with_a_key_that_extends_it(
 
 
 def test_map_can_be_modified_during_iteration() -> None:
-    a = make()
+    a = new_store()
     for key in "abc":
         a.flag(key).enable()
     for key in map(str, a):

@@ -14,7 +14,7 @@ Register = LWWRegister | MVRegister
 both = pytest.mark.parametrize("kind", [LWWRegister, MVRegister])
 
 
-def make(kind: type[Register], name: str, now: int = 1000) -> Any:
+def new_store(kind: type[Register], name: str, now: int = 1000) -> Any:
     return kind(name, clock=HybridClock(lambda: now))
 
 
@@ -35,7 +35,7 @@ def test_unset_register_is_empty() -> None:
 
 @both
 def test_write_replaces_observed_writes(kind: type[Register]) -> None:
-    a = make(kind, "a")
+    a = new_store(kind, "a")
     b = a.fork("b")
     for writer, other, value in [(a, b, 1), (b, a, "two"), (a, b, None), (b, a, [3, {"k": b""}])]:
         assert other.merge(Delta.from_bytes(writer.set(value).to_bytes()))
@@ -43,11 +43,11 @@ def test_write_replaces_observed_writes(kind: type[Register]) -> None:
 
 
 def test_later_timestamp_wins_and_replica_name_breaks_ties() -> None:
-    early, late, tied = (make(LWWRegister, *who) for who in [("z", 1), ("a", 2), ("b", 2)])
+    early, late, tied = (new_store(LWWRegister, *who) for who in [("z", 1), ("a", 2), ("b", 2)])
     for register, value in [(early, "early"), (late, "late"), (tied, "tied")]:
         register.set(value)
     for order in [(early, late), (late, early)]:
-        register = make(LWWRegister, "c")
+        register = new_store(LWWRegister, "c")
         for other in order:
             register.merge(other)
         assert register.value == "late"
@@ -56,11 +56,11 @@ def test_later_timestamp_wins_and_replica_name_breaks_ties() -> None:
 
 
 def test_concurrent_values_are_kept_until_the_next_write() -> None:
-    a, b, c = (make(MVRegister, name) for name in "abc")
+    a, b, c = (new_store(MVRegister, name) for name in "abc")
     for register, value in [(a, "x"), (b, "y"), (c, "x")]:
         register.set(value)
     for order in [(a, b, c), (c, b, a)]:
-        late = make(MVRegister, "late")
+        late = new_store(MVRegister, "late")
         for other in order:
             late.merge(other)
         assert late.value == ["x", "y"]
@@ -73,7 +73,7 @@ def test_concurrent_values_are_kept_until_the_next_write() -> None:
 
 
 def test_equal_concurrent_values_appear_once_and_are_replaced_together() -> None:
-    a, b = make(MVRegister, "a"), make(MVRegister, "b")
+    a, b = new_store(MVRegister, "a"), new_store(MVRegister, "b")
     a.set([1, 2])
     b.set((1, 2))
     a.merge(b)
@@ -85,9 +85,9 @@ def test_equal_concurrent_values_appear_once_and_are_replaced_together() -> None
 def test_values_are_distinguished_by_type_and_ordered_consistently() -> None:
     registers = []
     for name, value in zip("abcdefg", [1, 1.0, True, -0.0, 0.0, math.nan, math.nan], strict=True):
-        registers.append(make(MVRegister, name))
+        registers.append(new_store(MVRegister, name))
         registers[-1].set(value)
-    first, last = make(MVRegister, "x"), make(MVRegister, "y")
+    first, last = new_store(MVRegister, "x"), new_store(MVRegister, "y")
     for register in registers:
         first.merge(register)
     for register in reversed(registers):
@@ -99,7 +99,7 @@ def test_values_are_distinguished_by_type_and_ordered_consistently() -> None:
 
 @both
 def test_values_are_copied_in_and_out(kind: type[Register]) -> None:
-    a, mine = make(kind, "a"), {"list": [1]}
+    a, mine = new_store(kind, "a"), {"list": [1]}
     a.set(mine)
     mine["list"].append(2)
     latest(a)["list"].append(3)
@@ -109,7 +109,7 @@ def test_values_are_copied_in_and_out(kind: type[Register]) -> None:
 @both
 @pytest.mark.parametrize("value", [{1}, object(), 2**64, -(2**63) - 1, {1: 1}, "\ud800"])
 def test_invalid_value_changes_nothing(kind: type[Register], value: Any) -> None:
-    a = make(kind, "a")
+    a = new_store(kind, "a")
     a.set("kept")
     before = a.to_bytes()
     for bad in (value, [value], {"k": value}):
@@ -120,7 +120,7 @@ def test_invalid_value_changes_nothing(kind: type[Register], value: Any) -> None
 
 @both
 def test_value_depth_and_size_are_limited(kind: type[Register]) -> None:
-    a = make(kind, "a")
+    a = new_store(kind, "a")
     nested: Any = None
     for _ in range(64):
         nested = [nested]
@@ -134,7 +134,7 @@ def test_value_depth_and_size_are_limited(kind: type[Register]) -> None:
 
 
 def test_out_of_range_clock_raises_and_changes_nothing() -> None:
-    a = make(LWWRegister, "a", now=2**63)
+    a = new_store(LWWRegister, "a", now=2**63)
     with pytest.raises(OutOfRange):
         a.set(1)
     assert a == LWWRegister("b")

@@ -130,7 +130,7 @@ def test_mutation_equals_merging_its_delta(subject: Subject, data: st.DataObject
 def test_random_histories_match_the_reference(subject: Subject, data: st.DataObject) -> None:
     group = ReplicaGroup(subject)
     group.run(data.draw(histories(subject, size=50)), checked=True)
-    group.settle()
+    group.converge()
     for name in REPLICAS:
         group.check(name)
         assert_same(group.values[name], group.values["a"])
@@ -141,7 +141,7 @@ def test_random_histories_match_the_reference(subject: Subject, data: st.DataObj
 def test_deltas_alone_converge_in_any_order(subject: Subject, data: st.DataObject) -> None:
     group = random_group(data, subject)
     deltas = [delta for delta, _ in group.deltas]
-    group.settle()
+    group.converge()
     late = subject.new("late")
     for delta in data.draw(st.permutations(deltas)):
         late.merge(delta)
@@ -157,7 +157,7 @@ def test_full_state_merge_recovers_from_lost_deltas(subject: Subject, data: st.D
         some = st.lists(st.sampled_from([delta for delta, _ in group.deltas]), max_size=20)
         for delta in data.draw(some):
             late.merge(delta)
-    group.settle()
+    group.converge()
     late.merge(group.values["b"])
     assert_same(late, group.values["a"])
 

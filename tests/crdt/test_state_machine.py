@@ -62,17 +62,17 @@ class ReplicaMachine(RuleBasedStateMachine):
     @rule(replica=choices, data=st.data())
     def change(self, replica: int, data: st.DataObject) -> None:
         name = self.name(replica)
-        for what in data.draw(st.lists(self.subject.changes, min_size=1, max_size=4)):
+        for call in data.draw(st.lists(self.subject.changes, min_size=1, max_size=4)):
             before, delta_count = self.group.values[name].to_bytes(), len(self.group.deltas)
-            self.group.change(name, what)
+            self.group.change(name, call)
             rejected = len(self.group.deltas) == delta_count
             assert not rejected or self.group.values[name].to_bytes() == before
             self.group.check(name)
 
-    @rule(replica=choices, other=choices, what=st.data())
-    def change_and_deliver(self, replica: int, other: int, what: st.DataObject) -> None:
+    @rule(replica=choices, other=choices, call=st.data())
+    def change_and_deliver(self, replica: int, other: int, call: st.DataObject) -> None:
         """Make an update, and deliver its delta immediately to a single replica."""
-        self.change(replica, what)
+        self.change(replica, call)
         if self.group.deltas:
             self.deliver(other, len(self.group.deltas) - 1)
 
@@ -142,7 +142,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             self.group.reference.deliver(first, events)
         # States saved before a collection must never be restored after it.
         self.saved.clear()
-        self.group.settle()
+        self.group.converge()
         dropped = set()
         for name, value in self.group.values.items():
             residue = value.residue
@@ -156,7 +156,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.group.check(name)
 
     def teardown(self) -> None:
-        self.group.settle()
+        self.group.converge()
         for name, value in self.group.values.items():
             self.group.check(name)
             assert value == self.group.values[self.name(0)]

@@ -15,7 +15,7 @@ from coterie.crdt.fragment import EMPTY_CONTEXT, KeyContext
 from coterie.crdt.key_index import SORT_SLICE_KEYS as STEP
 from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import MAX_FRAGMENT_DOTS, decode_fragment
-from tests.crdt.cluster import SIZE, Cluster, Step, leaf_key, make, pull, steps
+from tests.crdt.cluster import SIZE, Cluster, Step, leaf_key, new_store, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import at_least
@@ -25,7 +25,7 @@ from tests.crdt.messages import encode_message, message
 
 
 def test_named_value_is_live_and_has_one_type() -> None:
-    store = make("a")
+    store = new_store("a")
     visits, online = store.open("visits", PNCounter), store.open("online", ORSet)
     visits.increment(3)
     online.add("x")
@@ -37,7 +37,7 @@ def test_named_value_is_live_and_has_one_type() -> None:
 
 
 def test_type_is_fixed_by_first_write_and_freed_by_last_removal() -> None:
-    store = make("a")
+    store = new_store("a")
     store.open("n", ORSet)
     store.open("n", LWWMap)
     element = store.open("n", ORSet)
@@ -49,7 +49,7 @@ def test_type_is_fixed_by_first_write_and_freed_by_last_removal() -> None:
 
 
 def test_name_created_concurrently_with_two_types_keeps_both() -> None:
-    one, two = make("a"), make("b")
+    one, two = new_store("a"), new_store("b")
     one.open("n", ORSet).add(1)
     two.open("n", PNCounter).increment()
     pull(one, two)
@@ -64,7 +64,7 @@ def test_name_created_concurrently_with_two_types_keeps_both() -> None:
 
 @given(st.sets(st.sampled_from(["", "a", "a\0", "a\0b", "ab", "b", "ä", "\U0001f600"])), st.data())
 def test_types_filters_names_by_prefix(names: set[str], data: st.DataObject) -> None:
-    store = make("a")
+    store = new_store("a")
     for name in sorted(names):
         store.open(name, ORSet).add(1)
         store.open(name, ORSet).add(2)
@@ -75,7 +75,7 @@ def test_types_filters_names_by_prefix(names: set[str], data: st.DataObject) -> 
 
 
 def test_values_with_similar_names_are_isolated() -> None:
-    store = make("a")
+    store = new_store("a")
     one, two = store.open("m", LWWMap), store.open("m\0", LWWMap)
     one["k"] = 1
     two["k"] = 2
@@ -90,7 +90,7 @@ def test_values_with_similar_names_are_isolated() -> None:
 
 
 def test_live_value_can_be_serialized_and_merged_elsewhere() -> None:
-    store = make("a")
+    store = new_store("a")
     store.open("other", ORSet).add("z")
     live = store.open("s", ORSet)
     live.add("x")
@@ -102,7 +102,7 @@ def test_live_value_can_be_serialized_and_merged_elsewhere() -> None:
 
 
 def test_name_opened_as_two_types_takes_the_type_written_first() -> None:
-    store = make("a")
+    store = new_store("a")
     counter, live = store.open("x", PNCounter), store.open("x", ORSet)
     counter.increment()
     with pytest.raises(CrdtError, match="'x' is a counter, not a set"):
@@ -114,11 +114,11 @@ def test_name_opened_as_two_types_takes_the_type_written_first() -> None:
 
 def test_name_must_be_a_str() -> None:
     with pytest.raises(TypeError, match="name must be a str"):
-        make("a").open(b"x", ORSet)  # type: ignore[arg-type]
+        new_store("a").open(b"x", ORSet)  # type: ignore[arg-type]
 
 
 def test_value_in_store_rejects_direct_merge() -> None:
-    store = make("a")
+    store = new_store("a")
     one, two = store.open("one", ORSet), store.open("two", ORSet)
     one.add(1)
     two.add(2)
@@ -133,7 +133,7 @@ def test_value_in_store_rejects_direct_merge() -> None:
 
 
 def test_missing_returns_exactly_the_unseen_updates() -> None:
-    store = make("a")
+    store = new_store("a")
     live = store.open("s", ORSet)
     live.add("x")
     before = store.context.copy()
@@ -149,14 +149,14 @@ def test_missing_returns_exactly_the_unseen_updates() -> None:
 def test_missing_is_limited_in_keys_and_dots(monkeypatch: pytest.MonkeyPatch) -> None:
     events = 1000
     monkeypatch.setattr("coterie.crdt.batch.MAX_PULL_DOTS", events)
-    store, many = make("a"), make("b")
+    store, many = new_store("a"), new_store("b")
     for number in range(MAX_PULL_KEYS + 1):
         store.open("s", ORSet).add(number)
     keys, more = store.missing(EMPTY_CONTEXT)
     assert (len(keys), more) == (MAX_PULL_KEYS, True)
     pull(store, many)
     assert many.digest() == store.digest()
-    counter = make("c")
+    counter = new_store("c")
     for _ in range(events + 1):
         counter.open("n", PNCounter).increment()
     (covered,) = counter.missing(EMPTY_CONTEXT).keys.values()
@@ -167,7 +167,7 @@ def test_missing_is_limited_in_keys_and_dots(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_unsent_dots_are_coalesced_and_returned_once() -> None:
-    store, written = make("a"), list[None]()
+    store, written = new_store("a"), list[None]()
     store.on_write = lambda: written.append(None)
     visits = store.open("n", PNCounter)
     for _ in range(3):
@@ -178,7 +178,7 @@ def test_unsent_dots_are_coalesced_and_returned_once() -> None:
     assert [*store.take_unsent().values()] == [(("a", 1, 3),), (("a", 4, 4),)]
     assert not store.unsent
     assert store.take_unsent() == {}
-    pull(store, other := make("b"))
+    pull(store, other := new_store("b"))
     assert not other.unsent
 
 
@@ -193,7 +193,7 @@ def test_message_covering_too_many_dots_is_rejected() -> None:
 
 
 def test_merge_advances_the_clock() -> None:
-    fast, slow = Store("a", HybridClock(lambda: 5000)), make("b")
+    fast, slow = Store("a", HybridClock(lambda: 5000)), new_store("b")
     fast.open("m", LWWMap)["k"] = 1
     pull(fast, slow)
     slow.open("m", LWWMap)["other"] = 2
@@ -216,7 +216,7 @@ def test_digests_are_equal_exactly_when_states_are(history: list[Step]) -> None:
 
 
 def test_digest_can_be_computed_incrementally() -> None:
-    one, two = make("one"), make("two")
+    one, two = new_store("one"), new_store("two")
     elements = one.open("s", ORSet)
     for number in range(3 * STEP):
         elements.add(number)
@@ -232,7 +232,7 @@ def test_digest_can_be_computed_incrementally() -> None:
 
 def test_digest_ignores_extra_contexts() -> None:
     """Lose a replica with an update whose dot only some peers know and that no peer received."""
-    lost, one, two = make("lost"), make("one"), make("two")
+    lost, one, two = new_store("lost"), new_store("one"), new_store("two")
     lost.open("s", ORSet).add("never delivered")
     lost.open("s", ORSet).add("x")
     (key,) = [key for key in lost.entries if key.endswith(b"x")]
@@ -255,13 +255,13 @@ MESSAGES = [
         + [("pull", (i + seed) % SIZE, i, seed) for i in range(SIZE)]
         + [("remove", seed % SIZE, f"k{seed % 4}"), ("push", seed % SIZE, (seed + 1) % SIZE, 0)]
     )
-    .wire
+    .sent_messages
 ]
 
 
 @given(st.one_of(st.binary(), st.sampled_from(MESSAGES).flatmap(mutated)))
 def test_untrusted_message_merges_or_raises_crdt_error(data: bytes) -> None:
-    store, disk = make("a"), Disk()
+    store, disk = new_store("a"), Disk()
     store.open("s", ORSet).add("k1")
     try:
         fragment = decode_fragment(data)
@@ -301,7 +301,7 @@ def test_malformed_key_is_rejected_even_without_live_writes(key: bytes) -> None:
 
 def test_leaf_covers_the_dots_of_all_its_live_writes() -> None:
     """Guard against a lost replica's write reaching only some stores, with no way to pull it."""
-    lost, one, two = make("lost"), make("one"), make("two")
+    lost, one, two = new_store("lost"), new_store("one"), new_store("two")
     lost.open("s", ORSet).add("x")
     one.open("s", ORSet).add("x")
     pull(lost, one)
@@ -319,7 +319,7 @@ def push(sender: Store, receiver: Store, covered: tuple[Span, ...]) -> None:
 
 def test_removal_dot_travels_with_its_effect() -> None:
     """Guard against two stores that have equal contexts but differ in a removed write."""
-    author, remover, relay, one, other = (make(name) for name in "abyno")
+    author, remover, relay, one, other = (new_store(name) for name in "abyno")
     author.open("s", ORSet).add("x")
     for store in (remover, one, other):
         push(author, store, (("a", 1, 1),))
@@ -335,7 +335,7 @@ def test_removal_dot_travels_with_its_effect() -> None:
 
 
 def test_removal_is_retained_until_a_later_update_has_seen_it() -> None:
-    a, b = make("a"), make("b")
+    a, b = new_store("a"), new_store("b")
     a.open("s", ORSet).add("x")
     pull(a, b)
     a.open("s", ORSet).remove("x")
@@ -352,7 +352,7 @@ def test_removal_is_retained_until_a_later_update_has_seen_it() -> None:
 
 
 def test_removed_element_leaves_no_trace_on_disk():
-    store, disk = make("r"), {}
+    store, disk = new_store("r"), {}
 
     def save() -> None:
         for key, value in store.take_records():
@@ -373,7 +373,7 @@ def test_removed_element_leaves_no_trace_on_disk():
 
 def test_alternating_writes_are_saved_and_logged_completely() -> None:
     """Check that the fast path of a write does the same bookkeeping as the slow path."""
-    store, disk = make("a"), Disk()
+    store, disk = new_store("a"), Disk()
     visits, entries = store.open("n", PNCounter), store.open("m", LWWMap)
     for number in range(40):
         visits.increment()
@@ -395,7 +395,7 @@ def test_alternating_writes_are_saved_and_logged_completely() -> None:
 
 def test_delta_size_does_not_grow_with_restarts() -> None:
     """Also check that a standalone value can still apply the deltas in any order."""
-    store, deltas = make("boot 0"), list[tuple[str, Delta]]()
+    store, deltas = new_store("boot 0"), list[tuple[str, Delta]]()
     for boot in range(1, 50):
         entries, tags = store.open("m", LWWMap), store.open("s", ORSet)
         deltas += [("m", entries.put("last", boot)), ("s", tags.add(boot))]
@@ -403,7 +403,7 @@ def test_delta_size_does_not_grow_with_restarts() -> None:
         deltas += [("r", store.open("r", MVRegister).set(boot))]
         if boot > 3:
             deltas += [("m", entries.delete(str(boot - 3))), ("s", tags.remove(boot - 3))]
-        before, store = store, make(f"boot {boot}")
+        before, store = store, new_store(f"boot {boot}")
         pull(before, store)
         assert store.stand_on(store.context.as_baseline())
     sizes = [len(delta.to_bytes()) for _, delta in deltas]

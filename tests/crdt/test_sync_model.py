@@ -16,7 +16,7 @@ from tests.crdt.cluster import (
     Step,
     leaf_key,
     live_dots,
-    make,
+    new_store,
     pull,
     steps,
     steps_with_truncation,
@@ -29,7 +29,7 @@ HISTORIES = st.lists(steps, min_size=30, max_size=90)
 
 def assert_converges(history: list[Step]) -> None:
     cluster = Cluster().run(history)
-    cluster.settle()
+    cluster.converge()
     cluster.verify()
 
 
@@ -39,7 +39,7 @@ def assert_relay_forwards_extra_context() -> None:
     def push(sender: Store, receiver: Store, *covered: Span) -> None:
         receiver.join(decode_fragment(message(sender, {leaf_key("k"): covered})))
 
-    first, second, relay, last = (make(name) for name in ("first", "second", "relay", "last"))
+    first, second, relay, last = (new_store(name) for name in ("first", "second", "relay", "last"))
     first.open("s", ORSet).add("k")
     push(first, last, ("first", 1, 1))
     pull(first, second)
@@ -76,7 +76,7 @@ def test_stores_converge_despite_log_truncation(history: list[Step]) -> None:
 @given(st.lists(steps_with_truncation, min_size=30, max_size=90))
 def test_stores_converge_after_a_store_is_lost_with_unsent_updates(history: list[Step]) -> None:
     cluster = Cluster().run(history)
-    cluster.settle(first=1)
+    cluster.converge(first=1)
     expected, *others = cluster.stores[1:]
     for store in others:
         assert store.context == expected.context

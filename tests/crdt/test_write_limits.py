@@ -19,7 +19,7 @@ from coterie.crdt import (
     Replicated,
 )
 from coterie.crdt.clock import MAX_TIMESTAMP, MAX_WALL_CLOCK_NS
-from tests.crdt.laws import agree, frozen_clock
+from tests.crdt.laws import converged_value, frozen_clock
 
 # Extreme values.
 
@@ -105,12 +105,12 @@ def test_far_future_write_converges_and_can_be_overwritten(far: int) -> None:
     wrong["k"] = "from the future"
     assert a.merge(wrong)
     assert (a.clock.drifted, wrong.clock.drifted) == (1, 0)
-    assert agree(a, b, wrong) == {"k": "from the future"}
+    assert converged_value(a, b, wrong) == {"k": "from the future"}
     for writer in (a, b, wrong, a):
         writer["k"] = writer.replica
-        assert agree(a, b, wrong) == {"k": writer.replica}
+        assert converged_value(a, b, wrong) == {"k": writer.replica}
         del writer["k"]
-        assert agree(a, b, wrong) == {}
+        assert converged_value(a, b, wrong) == {}
     a["other"] = 1
     assert a.clock.tick() < 1000  # Other keys keep sane timestamps.
 
@@ -121,10 +121,10 @@ def test_extreme_timestamp_does_not_lock_a_register() -> None:
     boundless.observe([MAX_TIMESTAMP - 1])
     wrong = LWWRegister("wrong", clock=boundless)
     wrong.set("last")
-    assert agree(a, b, wrong) == "last"
+    assert converged_value(a, b, wrong) == "last"
     for writer in (a, b, a):
         writer.set(writer.replica)
-        assert agree(a, b, wrong) == writer.replica
+        assert converged_value(a, b, wrong) == writer.replica
 
 
 # Growth.
@@ -149,7 +149,7 @@ def test_collected_entries_are_not_resurrected() -> None:
     b = a.fork("b")
     deltas = [a.put(f"k{at}", at) for at in range(1000)]
     deltas += [a.delete(f"k{at}") for at in range(999)]
-    agree(a, b)
+    converged_value(a, b)
     assert a.residue == b.residue == 999
     assert [each.collect(each.context) for each in (a, b)] == [999, 999]
     assert [each.collect(each.context) for each in (a, b)] == [0, 0]
@@ -157,9 +157,9 @@ def test_collected_entries_are_not_resurrected() -> None:
     # Deliver all deltas a second time.
     for delta in deltas:
         assert not b.merge(delta)
-    assert agree(a, b) == {"k999": 999}
+    assert converged_value(a, b) == {"k999": 999}
     b["k0"] = "new"
-    assert agree(a, b) == {"k0": "new", "k999": 999}
+    assert converged_value(a, b) == {"k0": "new", "k999": 999}
 
 
 def test_collected_counters_restart_from_zero() -> None:
@@ -167,7 +167,7 @@ def test_collected_counters_restart_from_zero() -> None:
     deltas = []
     for at in range(100):
         deltas += [a.map("m").counter(f"k{at}").increment(3), a.map("m").delete(f"k{at}")]
-    agree(a, b)
+    converged_value(a, b)
     assert a.residue == 100
     assert [each.collect(each.context) for each in (a, b)] == [100, 100]
     assert len(a.to_bytes()) < 32
@@ -175,7 +175,7 @@ def test_collected_counters_restart_from_zero() -> None:
     a.map("m").counter("k1").increment(1)
     for delta in deltas:
         a.merge(delta)
-    assert agree(a, b) == {"m": {"k1": 3}}
+    assert converged_value(a, b) == {"m": {"k1": 3}}
 
 
 def test_unstable_tombstones_are_not_collected() -> None:
@@ -185,6 +185,6 @@ def test_unstable_tombstones_are_not_collected() -> None:
     b.merge(a)
     b.delete("k")
     assert b.collect(a.context) == 0
-    assert agree(a, b) == {"l": 1}
+    assert converged_value(a, b) == {"l": 1}
     assert a.collect(a.context) == b.collect(b.context) == 1
-    assert agree(a, b) == {"l": 1}
+    assert converged_value(a, b) == {"l": 1}
