@@ -14,7 +14,7 @@ import time
 from functools import lru_cache
 from hashlib import blake2b
 from math import ceil, floor
-from typing import Any
+from typing import Any, NamedTuple
 
 from limits.errors import ConfigurationError
 from limits.limits import GRANULARITIES
@@ -34,9 +34,7 @@ STORAGE = "coterie://"
 EXACT = "coterie+exact://"
 
 RESETS = "limits resets"
-"""Name of the counter of resets. Its value prefixes every key, so an increment clears all
-limits.
-"""
+"""Name of the reset counter. Its value prefixes every key, so an increment clears all limits."""
 
 MAX_CACHED_KEYS = 4096
 """Maximum number of keys whose window length a process caches."""
@@ -46,16 +44,14 @@ class SharedStorage(Storage):
     """Base class of the storages that keep their counters in the workers."""
 
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any) -> None:
-        scheme, _sign, rest = (uri or "").partition("://")
+        scheme, _separator, address = (uri or "").partition("://")
         # Reject an address or name, as used by server-based storages, instead of ignoring it.
-        if rest:
-            problem = (
-                f"invalid storage URI {uri!r}: an in-process storage takes no address, got {rest!r}"
+        if address:
+            raise ConfigurationError(
+                f"invalid storage URI {uri!r}: an in-process storage takes no address, got"
+                f" {address!r}; try: use {scheme}:// alone, and configure the node with"
+                " coterie.adapters.use(node)"
             )
-            remedy = (
-                f"use {scheme}:// alone, and configure the node with coterie.adapters.use(node)"
-            )
-            raise ConfigurationError(f"{problem}; try: {remedy}")
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
 
     @property
@@ -79,6 +75,7 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **_: Any) -> None:
         super().__init__(uri, wrap_exceptions)
         self._expiries: dict[str, int] = {}
+        """The window lengths of the most recent keys that do not contain their limit."""
 
     # Fixed-window strategy.
 
@@ -88,17 +85,14 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
             self._expiries[key] = expiry
             if len(self._expiries) > MAX_CACHED_KEYS:
                 del self._expiries[next(iter(self._expiries))]
-        limiter, hits = _limiter("fixed", expiry), _hit_count(amount)
-        return (
-            limiter.count(_limiter_key(key), hits)
-            if hits
-            else limiter.counted(_limiter_key(key))[0]
-        )
+        if hits := _hit_count(amount):
+            return _limiter("fixed", expiry).count(_limiter_key(key), hits)
+        return _fixed_window_count(key, expiry)
 
     def get(self, key: str) -> int:
         """Return the count for `key` across all workers."""
         expiry = self._expiry(key)
-        return _limiter("fixed", expiry).counted(_limiter_key(key))[0] if expiry else 0
+        return _fixed_window_count(key, expiry) if expiry else 0
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which the count resets, or the current time if the count is 0."""
@@ -118,7 +112,7 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
     def _expiry(self, key: str) -> int:
         """Return the window length for `key` in seconds, or 0 if it is unknown."""
         limit = limit_of(key)
-        return self._expiries.get(key, 0) if limit is None else limit[1]
+        return self._expiries.get(key, 0) if limit is None else limit.seconds
 
     # Sliding-window strategy. The previous window is weighted by how much of it still overlaps.
 
@@ -126,27 +120,23 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
         """Count `amount` hits if they fit within `limit`, and return whether they were admitted."""
-        before, left, count, _ = self.get_sliding_window(key, expiry)
-        per, hits = _window(expiry), _hit_count(amount)
-        capacity = min(MAX_RATE, limit - floor(before * left / per))
+        previous_count, overlap, count, _ = self.get_sliding_window(key, expiry)
+        window = _window(expiry)
+        capacity = min(MAX_RATE, limit - floor(previous_count * overlap / window))
+        hits = _hit_count(amount)
         if not hits:
             return count <= capacity
         if capacity < hits:
             return False
-        return (
-            shared_node()
-            .limiter("limits sliding", rate=capacity, per=per)
-            .hit(_limiter_key(key), hits)
-        )
+        limiter = shared_node().limiter("limits sliding", rate=capacity, per=window)
+        return limiter.hit(_limiter_key(key), hits)
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        """Return the count and TTL of the previous window, then the count and TTL of the
-        current.
-        """
+        """Return the count and TTL of the previous window, and then of the current window."""
         limiter = _limiter("sliding", expiry)
-        count, before = limiter.counted(_limiter_key(key))
-        left = max(0.0, limiter.reset_at() - time.time())
-        return before, left, count, left + expiry
+        count, previous_count = limiter.counted(_limiter_key(key))
+        remaining = max(0.0, limiter.reset_at() - time.time())
+        return previous_count, remaining, count, remaining + expiry
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Reset the sliding-window count for `key` on all workers."""
@@ -177,14 +167,15 @@ class ExactStorage(SharedStorage):
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:  # noqa: ARG002
         """Consume `amount` of the quota. Return a count above the limit if the hit is rejected."""
-        rate, hits = _require_limit(key)[0], _hit_count(amount)
+        rate = _require_limit(key).rate
+        hits = _hit_count(amount)
         admitted = not hits or (rate > 0 and _exact_limiter(key).hit(_shorten(key), hits))
         return self.get(key) if admitted else rate + 1
 
     def get(self, key: str) -> int:
         """Return the limit minus the quota that this worker can use without contacting others."""
-        rate = _require_limit(key)[0]
-        return rate and rate - _exact_limiter(key).remaining(_shorten(key))
+        rate = _require_limit(key).rate
+        return rate - _exact_limiter(key).remaining(_shorten(key)) if rate else 0
 
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which the next window begins."""
@@ -199,18 +190,24 @@ class ExactStorage(SharedStorage):
         raise NotImplementedError("cannot reset an exact limit before its window ends")
 
 
-@lru_cache(MAX_CACHED_KEYS)
-def limit_of(key: str) -> tuple[int, int] | None:
-    """Parse the rate and the window length in seconds from the end of a `limits` key.
+class _Limit(NamedTuple):
+    rate: int
+    seconds: int
 
-    Returns:
-        `(rate, seconds)`, or None if `key` was not generated from a rate limit item.
-    """
+
+@lru_cache(MAX_CACHED_KEYS)
+def limit_of(key: str) -> _Limit | None:
+    """Parse a `limits` key, `…/RATE/MULTIPLES/GRANULARITY`. Return None for any other key."""
     _, *numbers, granularity = f"///{key}".rsplit("/", 3)
     if granularity not in GRANULARITIES or not all(map(str.isdecimal, numbers)):
         return None
     rate, multiples = map(int, numbers)
-    return rate, multiples * GRANULARITIES[granularity].GRANULARITY.seconds
+    return _Limit(rate, multiples * GRANULARITIES[granularity].GRANULARITY.seconds)
+
+
+def _fixed_window_count(key: str, expiry: int) -> int:
+    count, _ = _limiter("fixed", expiry).counted(_limiter_key(key))
+    return count
 
 
 def _hit_count(cost: float) -> int:
@@ -249,8 +246,7 @@ def _resets(node: SharedNode) -> PNCounter:
     return node.counter(RESETS)
 
 
-def _require_limit(key: str) -> tuple[int, int]:
-    """Return the rate and window length encoded in `key`, or raise `ValueError`."""
+def _require_limit(key: str) -> _Limit:
     limit = limit_of(key)
     if limit is None:
         raise ValueError(f"invalid key {key!r}: an exact limit needs the key of a `limits` item")

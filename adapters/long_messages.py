@@ -43,10 +43,9 @@ class Reassembler:
 
     def __init__(self) -> None:
         self._pending: dict[bytes, tuple[float, dict[int, bytes]]] = {}
-        """For each message ID, the arrival time of the first chunk and the chunks received so
-        far.
-        """
+        """The arrival time and the chunks of each incomplete message by ID, oldest first."""
         self._bytes = 0
+        """Always the total size of the chunks in `_pending`."""
 
     def add(self, message_id: bytes, index: int, total: int, data: bytes) -> list[Any] | None:
         """Store a chunk, and return the decoded fields if it completes the message."""
@@ -59,12 +58,12 @@ class Reassembler:
             self._discard(message_id)
             # Ignore undecodable data, which another application may have broadcast.
             with suppress(CrdtError):
-                fields = unpack(b"".join(chunks[each] for each in sorted(chunks)))
+                fields = unpack(b"".join(chunk for _, chunk in sorted(chunks.items())))
                 return fields if isinstance(fields, list) else None
-        for old, (since, _) in list(self._pending.items()):
-            if self._bytes <= MAX_PENDING_BYTES and since > now - REASSEMBLY_TIMEOUT_SECONDS:
+        for oldest_id, (arrived_at, _) in list(self._pending.items()):
+            if self._bytes <= MAX_PENDING_BYTES and arrived_at > now - REASSEMBLY_TIMEOUT_SECONDS:
                 break
-            self._discard(old)
+            self._discard(oldest_id)
         return None
 
     def _discard(self, message_id: bytes) -> None:

@@ -11,15 +11,13 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from coterie.adapters.shared_node import started_node, wait_during_start
+from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.node.errors import CopiesUnreachable
 from coterie.node.initial_data import InitialDataMissing
 
 if TYPE_CHECKING:
     from coterie.node import BlockingNode
     from coterie.node.threaded.blocking import BlockingShardedMap
-
-TTL_MAX = 10 * 366 * 24 * 3600
-"""Maximum TTL in seconds. Must match the limit in `coterie.crdt.expiry`."""
 
 
 class ShardedValues:
@@ -50,12 +48,12 @@ class ShardedValues:
 
     @property
     def _map(self) -> BlockingShardedMap:
-        """The map, once a starting node can locate the shards or has had its time to."""
+        """The sharded map. A starting node first waits a limited time to locate the shards."""
         wait_during_start(self._node, lambda: self._has_caught_up)
         return self._node.sharded(self._name)
 
     def find(self, key: str) -> Any:
-        """Return the value of `key` like `get`, but never mistake a start for a missing key.
+        """Return the value of `key` like `get`, but None only if the key is known to be missing.
 
         Raises:
             InitialDataMissing: The node is starting, and cannot locate the key yet.
@@ -85,16 +83,14 @@ class ShardedValues:
         from coterie.gossip.sharding.operations import Operation
         from coterie.node.threaded.blocking import apply_atomically
 
-        return apply_atomically(
-            self._map, Operation[operation], key, value, _limited(ttl), expected
-        )
+        return apply_atomically(self._map, Operation[operation], key, value, _clamp(ttl), expected)
 
     def put(self, key: str, value: Any, ttl: float | None) -> None:
         """Store `value` for `ttl` seconds. A `ttl` of 0 or less deletes the key."""
         if ttl is not None and ttl <= 0:
             self._map.delete(key)
         else:
-            self._map.put(key, value, _limited(ttl))
+            self._map.put(key, value, _clamp(ttl))
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store `value` unless `key` exists, and return whether it was stored."""
@@ -128,13 +124,13 @@ class ShardedValues:
 
     def clear(self) -> None:
         """Delete all values."""
-        for entry in self._map.items():
-            self._map.delete(entry[0])
+        for key, _ in self._map.items():  # noqa: PERF102  # A sharded map has no `keys`.
+            self._map.delete(key)
 
     def replicated_writes(self) -> AbstractContextManager[None]:
         """Do nothing, because every sharded write already waits for enough replicas."""
         return nullcontext()
 
 
-def _limited(ttl: float | None) -> float | None:
-    return None if ttl is None else min(ttl, TTL_MAX)
+def _clamp(ttl: float | None) -> float | None:
+    return None if ttl is None else min(ttl, MAX_TTL_SECONDS)
