@@ -4,7 +4,6 @@ import json
 import os
 import random
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -19,6 +18,7 @@ import pytest
 from tests.examples.example import children
 from tests.node.waiting import until
 from tests.node.workers import clean_up
+from tests.ports import reserve_port
 
 RATE, DAILY = 40, 300
 """The rates of the two limits in `workers_app.py`."""
@@ -26,9 +26,7 @@ RATE, DAILY = 40, 300
 
 @pytest.fixture
 def port():
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return free.getsockname()[1]
+    return reserve_port()
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 import os
 import re
-import socket
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
@@ -16,31 +15,26 @@ from coterie import BlockingNode, Config
 from tests.adapters.test_workers import Visitor
 from tests.node.waiting import until
 from tests.node.workers import clean_up
+from tests.ports import reserve_port
 
 RECIPES = Path(__file__).parent.parent.parent / "docs" / "how-to"
 WORKERS = 2
 
 
 @pytest.fixture
-def unused_port():
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return free.getsockname()[1]
-
-
-@pytest.fixture
-def serve(tmp_path, unused_port):
+def serve(tmp_path):
     """Return a context manager that serves the program containing `snippet` from a manual page."""
     application = f"test-{uuid4()}"
+    port = reserve_port()
 
     @contextmanager
     def serve(page, snippet):
         text = (RECIPES / page).read_text("utf-8")
         programs = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-        (program,) = [each for each in programs if snippet in each]
+        (program,) = [source for source in programs if snippet in source]
         (tmp_path / "recipe.py").write_text(program.replace('"shop"', f'"{application}"'), "utf-8")
         command = [
-            sys.executable, "-m", "uvicorn", f"--workers={WORKERS}", f"--port={unused_port}",
+            sys.executable, "-m", "uvicorn", f"--workers={WORKERS}", f"--port={port}",
             "recipe:app",
         ]  # fmt: skip
         with BlockingNode(Config.local(application, name="~")) as observer:
@@ -53,9 +47,9 @@ def serve(tmp_path, unused_port):
                 stderr=subprocess.DEVNULL,
             ) as server:  # fmt: skip
                 until(lambda: states() == ["alive"] * WORKERS)
-                until(lambda: is_serving(unused_port))
+                until(lambda: is_serving(port))
                 try:
-                    yield unused_port
+                    yield port
                 finally:
                     server.terminate()
             assert states() == ["left"] * WORKERS

@@ -2,7 +2,6 @@
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from contextlib import suppress
@@ -16,6 +15,7 @@ import pytest
 
 from tests.node.waiting import until
 from tests.node.workers import clean_up
+from tests.ports import reserve_port
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -43,9 +43,7 @@ def port(request):
     module, option = request.param
     application = f"test-{uuid4()}"
     settings = {"COTERIE_APPLICATION": application, "COTERIE_HANDOVER": "10"}
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = reserve_port()
     server = subprocess.Popen(
         [
             sys.executable, "-m", "gunicorn", "--workers=3", "--max-requests=20", option,
