@@ -187,7 +187,7 @@ UNDELETE_SLICE_COUNTERS = 100
 class Undelete:
     """Recovers accidentally deleted data by rewriting what a backup has and the store does not.
 
-    After merging the backup, pass each of its ranges to `take`, then call `finish`.
+    After merging the backup, the caller restores the leaves of each range, and then the counters.
     Each missing leaf becomes a new write. A counter's parts belong to the replicas that wrote them,
     so a counter is restored as a single total, and only if none of it remains.
     """
@@ -241,7 +241,7 @@ class Undelete:
         return True
 
     def _save_counter_part(self, key: bytes, entry: Entry) -> None:
-        """Save a part of a deleted counter for `finish`, which needs all parts to get the value."""
+        """Save a part of a deleted counter, whose value is known only after all its parts."""
         section = key[: max(step.end for step in walk(key, TYPES))]
         if section not in self._is_deleted:
             self._is_deleted[section] = not self._store.count(section)

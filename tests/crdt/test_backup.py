@@ -105,6 +105,7 @@ STEPS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @patch("coterie.crdt.backup.SNAPSHOT_SLICE_KEYS", 1)
 @patch("coterie.crdt.backup.BACKUP_CHUNK_KEYS", 1)
 @at_least(48)
@@ -132,6 +133,7 @@ def excluded_dots(pieces):
     return CausalContext((replica, at, at) for _, replica, at, _ in writes)
 
 
+@pytest.mark.slow
 @patch("coterie.crdt.backup.SNAPSHOT_SLICE_KEYS", 1)
 @patch("coterie.crdt.backup.BACKUP_CHUNK_KEYS", 1)
 @at_least(96)

@@ -345,6 +345,7 @@ HISTORIES = st.lists(
 )
 
 
+@pytest.mark.slow
 @at_least(36)
 @given(HISTORIES)
 def test_no_replica_exposes_a_partial_batch(history: list[tuple[Any, ...]]) -> None:

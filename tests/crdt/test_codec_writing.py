@@ -124,6 +124,7 @@ map_entries = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(map_entries, max_size=8, unique_by=lambda entry: entry.name))
 def test_leaves_round_trip(drawn_entries: list[MapEntry]) -> None:
     known = CausalContext()

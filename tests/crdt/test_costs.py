@@ -87,6 +87,7 @@ def test_delta_with_too_many_extra_context_spans_is_rejected() -> None:
     Delta.from_bytes(body(ORSet.KIND, known, [], [], [], [], marks[:100]))
 
 
+@pytest.mark.slow
 def test_cyclic_or_exponentially_shared_list_is_rejected() -> None:
     many: list[Any] = []
     for _ in range(60):

@@ -90,6 +90,7 @@ LARGE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LARGE)
 def test_memory_is_bounded_by_input_size(name: str) -> None:
     data = LARGE[name]

@@ -343,7 +343,7 @@ def outcome(case: str, *changes: Prepare) -> Any:
     return shown(value)
 
 
-@pytest.mark.parametrize("stored", [False, True])
+@pytest.mark.parametrize("stored", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("case", REENTRANT_CHANGES)
 def test_reentrant_update_runs_before_or_after_the_interrupted_update(
     case: str, stored: bool
@@ -397,6 +397,7 @@ def test_read_interrupted_by_update_sees_the_old_or_new_state(stored: bool) -> N
     assert {*seen} == {8, 10}
 
 
+@pytest.mark.slow
 def test_reentrant_update_during_batch_is_not_lost() -> None:
     for injector in every_line(kind=CallInjector):
         store = new_store("a")

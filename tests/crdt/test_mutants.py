@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from tests.crdt.mutants import MUTANTS, Mutant
+from tests.crdt.mutants import CONVERGES, MUTANTS, Mutant
+
+# The convergence test may have to search hundreds of histories before it finds a defect.
+CASES = [
+    pytest.param(mutant, marks=pytest.mark.slow) if mutant.caught_by is CONVERGES else mutant
+    for mutant in MUTANTS
+]
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=repr)
+@pytest.mark.parametrize("mutant", CASES, ids=repr)
 def test_mutant_is_caught(mutant: Mutant) -> None:
     assert mutant.is_caught(), f"{mutant!r} survives {mutant.check}"
 

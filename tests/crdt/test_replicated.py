@@ -125,7 +125,14 @@ def test_mutation_equals_merging_its_delta(subject: Subject, data: st.DataObject
     assert_same(observer, x)
 
 
-@every_type
+@pytest.mark.parametrize(
+    "subject",
+    [
+        pytest.param(subject, marks=pytest.mark.slow) if subject.type.NAME == "ormap" else subject
+        for subject in SUBJECTS
+    ],
+    ids=repr,
+)
 @given(st.data())
 def test_random_histories_match_the_reference(subject: Subject, data: st.DataObject) -> None:
     group = ReplicaGroup(subject)

@@ -163,6 +163,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             assert value.to_bytes() == self.group.values[self.name(0)].to_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS, ids=repr)
 def test_replicas_match_the_reference_under_random_faults(subject: Subject) -> None:
     examples = max(EXAMPLES, 6 * SCALE)  # more of them in `make long`
