@@ -150,9 +150,9 @@ def _encode_live_dots(
 def encode_write(kind: int, key: bytes, update: LocalUpdate) -> bytes:
     """Encode the delta of a single write. Matches `encode`, but is several times faster."""
     ((stamp, _, counter, payload),), _, base, _ = update
-    if kind not in base.templates:
-        base.templates[kind] = _delta_template(kind, base)
-    header, spans, own_span = base.templates[kind]
+    if base.template is None or base.template[0] != kind:
+        base.template = kind, *_delta_template(kind, base)
+    _, header, spans, own_span = base.template
     known = spans.copy()
     known[own_span + 2] += counter
     rest = [

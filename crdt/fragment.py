@@ -90,14 +90,14 @@ class BaseContext:
     does not need to copy the context. A new snapshot is needed only after a join.
     """
 
-    __slots__ = ("context", "replica", "templates")
+    __slots__ = ("context", "replica", "template")
 
     def __init__(self, replica: str, context: CausalContext) -> None:
         self.replica = replica
         self.context = context
         """Must not be mutated."""
-        self.templates: dict[int, tuple[bytes, list[int], int]] = {}
-        """The codec's cached encodings of this context by CRDT kind, reused for later deltas."""
+        self.template: tuple[int, bytes, list[int], int] | None = None
+        """The codec's cached encoding of this context, reused for the deltas of later updates."""
 
     def has_seen(self, entry: Entry) -> bool:
         """Return whether an update based on this context has seen all writes in `entry`."""
