@@ -90,6 +90,7 @@ LARGE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LARGE)
 def test_memory_is_bounded_by_input_size(name: str) -> None:
     data = LARGE[name]
@@ -129,7 +130,7 @@ def test_maximal_context_is_stored_as_one_range() -> None:
     delta = Delta.from_bytes(body(ORSet.KIND, FAR, [], [], [], [], [[b"\x01", [], []]]))
     value = ORSet("x")
     assert peak_memory(lambda: value.merge(delta)) < 100_000
-    assert value._kernel.known(b"\x01") == CausalContext([("a", 1, MAX_COUNTER)])
+    assert value._kernel.context_of(b"\x01") == CausalContext([("a", 1, MAX_COUNTER)])
     assert value.add(1).fragment().known.covers(CausalContext([("a", 1, MAX_COUNTER)]))
 
 
