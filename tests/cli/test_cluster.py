@@ -93,4 +93,4 @@ def test_leave_extends_default_timeout_by_handover_time(
 
 
 def test_info_shows_quorum(agent: Agent, capsys: Output) -> None:
-    assert "1 of 1 present\n" in run_ok(capsys, "info")
+    assert "1 of 1 expected members present\n" in run_ok(capsys, "info")

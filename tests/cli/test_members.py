@@ -187,7 +187,7 @@ def test_info_suggests_force_leave_for_all_missing_members(
     until(lambda: states(cluster) == {"a": "alive", "b": "failed", "c": "failed"})
     assert run_json(capsys, a, "info")[1]["quorum"]["missing"] == ["b", "c"]
     shown_lines = run_text(capsys, a, "info")[1].splitlines()
-    assert "missing:     b, c" in shown_lines
+    assert ["missing", "members", "b,", "c"] in [line.split() for line in shown_lines]
     remedy = next(line for line in shown_lines if "force-leave" in line)
     subcommand, *names = remedy.partition("coterie ")[2].split()
     assert run_text(capsys, a, subcommand, "x", *names) == (
@@ -195,7 +195,7 @@ def test_info_suggests_force_leave_for_all_missing_members(
         "b marked as left\nc marked as left\n",
     )
     until(lambda: states(cluster) == {"a": "alive", "b": "left", "c": "left"})
-    assert "missing:" not in run_text(capsys, a, "info")[1]
+    assert "missing" not in run_text(capsys, a, "info")[1]
 
 
 def test_reachability_shows_blocked_link_without_failing_members(
@@ -212,8 +212,8 @@ def test_reachability_shows_blocked_link_without_failing_members(
     code, text = run_text(capsys, c, "reachability")
     assert code == 1
     assert [line.split() for line in text.splitlines()[1:]] == [
-        ["a", "b", "others", "do"],
-        ["b", "a", "others", "do"],
+        ["a", "b", "other", "members", "reach", "it"],
+        ["b", "a", "other", "members", "reach", "it"],
     ]
     seen = {m["state"] for agent in (a, b, c) for m in agent.client.get("v1", "members")["members"]}
     assert seen <= {"alive", "suspect"}

@@ -19,4 +19,4 @@ def test_sharded_entries_are_put_read_listed_and_deleted(agent, capsys):
 
 def test_shards_reports_replication_status(agent, capsys):
     assert json.loads(run_ok(capsys, "shards", "-o", "json"))["copies"] == 2
-    assert "lacking" in run_ok(capsys, "shards")
+    assert "under-replicated" in run_ok(capsys, "shards")
