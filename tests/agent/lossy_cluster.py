@@ -4,6 +4,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from coterie.cli.demo import cluster as demo_cluster
+from tests.agent.clusters import Cluster
 from tests.node.waiting import until
 
 
@@ -20,7 +21,7 @@ def lossy_cluster(*names):
         at = options.index("--data-dir")
         return spawn_agent(log, "--copies", "1", *options[:at], *options[at + 2 :])
 
-    cluster = demo_cluster.Cluster(names)
+    cluster = Cluster(names)
     try:
         with patch.object(demo_cluster, "spawn_agent", spawn_without_disk):
             start(cluster.agents[0])

@@ -16,6 +16,7 @@ import pytest
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import READY_LINE_PATTERN, spawn_agent
 from tests.node.waiting import until
+from tests.ports import reserve_port
 
 MAX_DATAGRAM_BYTES = 2**16
 
@@ -44,7 +45,7 @@ class Relay(threading.Thread):
         self.recorded: list[Recorded] = []
         self.ports = {name: socket.socket(type=socket.SOCK_DGRAM) for name in names}
         for port in self.ports.values():
-            port.bind(("127.0.0.1", 0))
+            port.bind(("127.0.0.1", reserve_port()))
         self.agents: dict[str, tuple[str, int]] = {}
         """The real address of each agent."""
         self._stop_reader, self._stop_writer = os.pipe()

@@ -16,7 +16,8 @@ from contextlib import ExitStack
 import pytest
 
 from coterie.agent.client import AgentProblemError, Client
-from coterie.cli.demo.cluster import Agent, Cluster
+from coterie.cli.demo.cluster import Agent
+from tests.agent.clusters import Cluster
 from tests.node.waiting import until
 
 Launch = Callable[..., list[Agent]]

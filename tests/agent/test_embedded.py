@@ -22,8 +22,10 @@ from coterie.cli.diagnosis import offline_checks
 from coterie.node import ConfigError, NodeClosed, NodeError, StartError
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group.runtime_dirs import api_sockets, group_directories
+from tests.agent.other_processes import hide_agents_of_other_tests  # noqa: F401
 from tests.node.waiting import until
 from tests.node.workers import clean_up
+from tests.ports import reserve_port
 
 
 @pytest.fixture
@@ -51,8 +53,7 @@ def cli(application, capsys):
 
 @pytest.fixture
 def address():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{reserve_port()}"
 
 
 def status_of(address, method, *path, token=None):

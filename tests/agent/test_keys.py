@@ -14,8 +14,9 @@ import pytest
 
 from coterie.agent.client import AgentProblemError
 from coterie.cli.command import main
-from coterie.cli.demo.cluster import Agent, Cluster
+from coterie.cli.demo.cluster import Agent
 from coterie.node.configuration.key_derivation import new_secret
+from tests.agent.clusters import Cluster
 from tests.node.waiting import until
 
 pytestmark = pytest.mark.slow

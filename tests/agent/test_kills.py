@@ -7,7 +7,7 @@ from threading import Event, Thread
 import pytest
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
-from coterie.cli.demo.cluster import Cluster
+from tests.agent.clusters import Cluster
 from tests.node.waiting import until
 
 KEYS = 50

@@ -24,8 +24,9 @@ from coterie.agent import daemon
 from coterie.agent import discovery_listeners as interfaces
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from coterie.agent.process.listeners import open_listeners
-from coterie.cli.demo.cluster import Agent, Cluster
+from coterie.cli.demo.cluster import Agent
 from coterie.node import Config, Node
+from tests.agent.clusters import Cluster
 from tests.marks import linux_only
 from tests.node.waiting import until
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from coterie import BlockingNode, Config
-from coterie.cli.demo.cluster import Cluster
+from tests.agent.clusters import Cluster
 from tests.node.waiting import until
 
 ENTRIES, VALUE_BYTES = 20_000, 50_000

@@ -13,7 +13,7 @@ import pytest
 
 from coterie.agent.client import AgentUnreachableError, Client
 from coterie.agent.http.requests.bodies import MAX_BODY_BYTES
-from coterie.cli.demo.cluster import Cluster
+from tests.agent.clusters import UNUSED_ADDRESS, Cluster
 from tests.agent.http.requests import http_request
 from tests.cli.running import run_failing, run_ok
 from tests.node.waiting import until
@@ -62,7 +62,7 @@ def test_backup_and_restore_errors_are_one_line(agent, capsys, tmp_path):
         message = f"operating system error on {words[1]} (No such file or directory)"
         assert (done.returncode, done.stdout, done.stderr) == (1, "", f"coterie: {message}\n")
     assert "is not a regular file" in run_failing(capsys, 1, "backup", str(tmp_path))
-    unreachable = ["--agent", "127.0.0.1:1"]
+    unreachable = ["--agent", UNUSED_ADDRESS]
     assert "cannot reach" in run_failing(capsys, 3, "backup", str(tmp_path / "new"), *unreachable)
     assert "cannot reach" in run_failing(capsys, 3, "restore", str(wrong), *unreachable)
     assert [path.name for path in tmp_path.iterdir()] == ["wrong"]

@@ -25,6 +25,7 @@ from coterie.cli.diagnosis import offline_checks, top
 from coterie.cli.subcommands import diagnosis
 from tests.cli.running import Output, run, run_failing, run_ok
 from tests.node.waiting import until
+from tests.ports import reserve_port
 
 JSON_PARTS = "doctor members why reachability names settings log versions status".split()
 TEXT_FILES = ["tasks.txt", "threads.txt", "metrics.txt"]
@@ -58,11 +59,6 @@ def test_doctor_lists_well_known_ports(capsys: Output, monkeypatch: pytest.Monke
     assert "ports: other hosts join through UDP 7847 and 27493" in lines
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
-
-
 def test_offline_doctor_checks_settings_data_dir_and_port(
     tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -77,7 +73,7 @@ def test_offline_doctor_checks_settings_data_dir_and_port(
             f'bind = "127.0.0.1:{port}"\ndata_dir = "{tmp_path}/data"\n'
             '[on_query]\nload = "/nowhere/load"\n'
         )
-        arguments = ("doctor", "--agent", f"127.0.0.1:{free_port()}", "--config", str(file))
+        arguments = ("doctor", "--agent", f"127.0.0.1:{reserve_port()}", "--config", str(file))
         code, lines = run_lines(capsys, *arguments)
     assert code == 1
     first, command, directory, port_owner = lines
@@ -97,7 +93,7 @@ def test_offline_doctor_checks_settings_data_dir_and_port(
 def test_doctor_takes_agent_address_from_config_file(
     running: Agent, tmp_path: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("COTERIE_AGENT", f"127.0.0.1:{free_port()}")
+    monkeypatch.setenv("COTERIE_AGENT", f"127.0.0.1:{reserve_port()}")
     file = tmp_path / "agent.toml"
     file.write_text(f'http = "{running.http.removeprefix("http://")}"')
     assert json.loads(run_lines(capsys, "doctor", "--config", str(file), "-o", "json")[1][0])[
@@ -123,7 +119,7 @@ def test_offline_doctor_reports_low_disk_space(
     monkeypatch.setattr(findings, "MIN_FREE_BYTES", 2**80)
     file = tmp_path / "agent.toml"
     file.write_text(f'bind = "127.0.0.1:0"\ndata_dir = "{tmp_path}/data"\n')
-    arguments = ("doctor", "--agent", f"127.0.0.1:{free_port()}", "--config", str(file))
+    arguments = ("doctor", "--agent", f"127.0.0.1:{reserve_port()}", "--config", str(file))
     code, (_, line) = run_lines(capsys, *arguments)
     assert code == 1
     assert re.fullmatch(rf"disk: {tmp_path} has only \d+ MiB free; try: free up disk space", line)
@@ -199,7 +195,7 @@ def test_debug_bundle_redacts_user_data_in_findings(
         Finding("settings", "on_event: the command 'my-command' for 'my-topic' is not there"),
     ]
     monkeypatch.setattr(diagnosis, "_diagnose", lambda _: diagnosis._offline_report(unredacted))
-    assert run("debug", str(tmp_path / "a.zip"), "--agent", f"127.0.0.1:{free_port()}") == 3
+    assert run("debug", str(tmp_path / "a.zip"), "--agent", f"127.0.0.1:{reserve_port()}") == 3
     capsys.readouterr()
     with zipfile.ZipFile(tmp_path / "a.zip") as packed:
         findings = json.loads(packed.read("coterie-debug/doctor.json"))["findings"]
@@ -211,7 +207,7 @@ def test_debug_bundle_redacts_user_data_in_findings(
 
 def test_debug_bundle_is_written_without_agent(tmp_path: Path, capsys: Output) -> None:
     path = tmp_path / "a.tgz"
-    assert run("debug", str(path), "--agent", f"127.0.0.1:{free_port()}") == 3
+    assert run("debug", str(path), "--agent", f"127.0.0.1:{reserve_port()}") == 3
     assert f"{path} has only local diagnostics" in capsys.readouterr().err
     with tarfile.open(path) as archive:
         assert len(archive.getnames()) == 2

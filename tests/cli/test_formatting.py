@@ -15,6 +15,7 @@ from coterie.cli.output import MAX_HELP_SUMMARY_CHARS
 from coterie.cli.subcommands.argparse_internals import subcommand_help_entries
 from coterie.cli.subcommands.parser import build_parser
 from tests.cli.running import Output, run, run_ok
+from tests.ports import reserve_port
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "cp1252", "utf-8"])
@@ -93,8 +94,9 @@ def test_offline_doctor_lists_only_http_api_addresses(
 ) -> None:
     address = agent.http.removeprefix("http://")
     monkeypatch.setattr(offline_checks, "local_agent_pids", lambda: iter([7]))
-    others = [agent.gossip, "127.0.0.1:9"]
+    unused = f"127.0.0.1:{reserve_port()}"
+    others = [agent.gossip, unused]
     monkeypatch.setattr(offline_checks.Ports, "listen_addresses", lambda *_: [*others, address])
-    assert run("doctor", "--agent", "127.0.0.1:9") == 1
+    assert run("doctor", "--agent", unused) == 1
     out = capsys.readouterr().out
     assert f"agents on this host are listening on {address}; try: pass --agent {address}\n" in out

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from coterie.cli.demo.cluster import Cluster
+from tests.agent.clusters import Cluster
 from tests.cli.running import run_failing
 from tests.node.waiting import until
 

@@ -16,8 +16,8 @@ import trio
 
 from coterie.agent.access.tokens import generate_token
 from coterie.agent.http.requests import streams
-from coterie.cli.demo.cluster import Cluster
 from coterie.cli.subcommands import render
+from tests.agent.clusters import UNUSED_ADDRESS, Cluster
 from tests.agent.http.served import served
 from tests.cli.running import run, run_failing, run_ok
 from tests.node.waiting import until
@@ -150,7 +150,7 @@ def test_render_once_gives_up_if_agent_stays_unreachable(
     out.write_text("before")
     command = "render", str(template), str(out), "--once"
     monkeypatch.setattr(render, "ONCE_TIMEOUT_SECONDS", 0.0)
-    error = run_failing(capsys, 1, *command, "--agent", "127.0.0.1:1")
+    error = run_failing(capsys, 1, *command, "--agent", UNUSED_ADDRESS)
     assert "gave up after 0 s (cannot reach" in error
     assert out.read_text() == "before"
 

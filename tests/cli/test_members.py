@@ -8,10 +8,12 @@ import pytest
 
 from coterie.agent.client import AgentProblemError
 from coterie.cli.command import main
-from coterie.cli.demo.cluster import Agent, Cluster, block
+from coterie.cli.demo.cluster import Agent, block
 from coterie.cli.subcommands import members
+from tests.agent.clusters import Cluster
 from tests.cli.running import Output, run_failing, run_ok
 from tests.node.waiting import until
+from tests.ports import reserve_port
 
 
 def test_rtt_prints_time_and_fails_for_unknown_member(agent: Agent, capsys: Output) -> None:
@@ -203,7 +205,10 @@ def test_reachability_shows_blocked_link_without_failing_members(
 ) -> None:
     a, b, c = cluster.agents
     all_reachable: tuple[int, Any] = (0, {"unreached": [], "more": {}, "silent": []})
-    assert run_json(capsys, c, "reachability") == all_reachable
+    # Earlier tests restart b and c. A restarted member delays the first query of each origin until
+    # the origin has said where its stream starts, which a cannot do once the link is blocked.
+    until(lambda: run_json(capsys, a, "reachability") == all_reachable)
+    until(lambda: run_json(capsys, c, "reachability") == all_reachable)
     block(a, [b])
     block(b, [a])
     both = [{"from": "a", "to": "b", "others": True}, {"from": "b", "to": "a", "others": True}]
@@ -224,7 +229,7 @@ def test_reachability_shows_blocked_link_without_failing_members(
 
 def test_join_reports_unresponsive_address(cluster: Cluster, capsys: Output) -> None:
     first, second, _ = cluster.agents
-    wrong = "127.0.0.1:9"
+    wrong = f"127.0.0.1:{reserve_port()}"
     line = run_failing(capsys, 1, "join", wrong, "--timeout", "100ms", "--agent", first.http)
     assert line.startswith(f"coterie: no response from {wrong}")
     assert run_ok(capsys, "join", second.gossip, "--agent", first.http) == (

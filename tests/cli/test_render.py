@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
@@ -18,6 +17,7 @@ from coterie.agent.access.tokens import generate_token
 from tests.agent.http.served import served
 from tests.cli.running import run, run_failing, run_ok
 from tests.node.waiting import until
+from tests.ports import reserve_port
 from tests.programs import need
 from tests.urls import urlopen
 
@@ -78,7 +78,9 @@ def servers():
     with ExitStack() as stack:
         running = {}
         for _ in range(2):
-            server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), PortEchoHandler))
+            server = stack.enter_context(
+                ThreadingHTTPServer(("127.0.0.1", reserve_port()), PortEchoHandler)
+            )
             running[server.server_port] = server
             Thread(target=server.serve_forever, daemon=True).start()
             stack.callback(server.shutdown)
@@ -87,8 +89,7 @@ def servers():
 
 @pytest.fixture
 def port():
-    with socket.create_server(("127.0.0.1", 0)) as sock:
-        return sock.getsockname()[1]
+    return reserve_port()
 
 
 def responding_backends(port):

@@ -23,7 +23,8 @@ from random import Random
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError
 from coterie.bench.agents import AgentLog
-from coterie.cli.demo.cluster import Agent, Cluster, block
+from coterie.cli.demo.cluster import Agent, block
+from tests.agent.clusters import Cluster
 from tests.soak.deployments import fixed_plan, run_deployments, run_history
 from tests.soak.growth import Member, figures, grown
 from tests.soak.load import Load, wait_for

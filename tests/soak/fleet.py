@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import shutil
-import socket
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -20,13 +18,11 @@ from coterie.node.configuration.key_derivation import new_secret
 from tests.deployments.clients import ViolationError
 from tests.deployments.setups import Setup
 from tests.node.workers import clean_up
+from tests.ports import reserve_ports
 from tests.soak.remote import Channel, Remote
 from tests.soak.worker import STARTED, run_worker
 
 MAX_HOSTS = 100
-
-PORTS = range(10_000, 20_000)
-"""Neither the system nor `Config.local` chooses these ports for other processes."""
 
 FORK_SERVER = multiprocessing.get_context("forkserver")
 """Starts a worker without the delay of its imports, so that a restart can be very quick."""
@@ -79,7 +75,8 @@ class Fleet:
         self._directory = directory
         self._application = f"soak-{token_hex(4)}" if is_local else None
         self._secret = new_secret()
-        self._network, self._first_port = f"127.0.{1 + randbelow(250)}", _free_ports(setup.workers)
+        self._network = f"127.0.{1 + randbelow(250)}"
+        self._ports = reserve_ports(setup.workers)
         self._unused_hosts = iter(range(setup.hosts, MAX_HOSTS))
         self._cuts: list[set[int]] = []
         self._spawned: list[Process] = []
@@ -107,7 +104,7 @@ class Fleet:
         return next(self._unused_hosts)
 
     def _address(self, host: int, worker: int) -> Address:
-        return Address(f"{self._network}.{host + 1}", self._first_port + worker)
+        return Address(f"{self._network}.{host + 1}", self._ports[worker])
 
     # Processes.
 
@@ -223,16 +220,3 @@ class Fleet:
             for worker in range(self._setup.workers)
             if any((host in cut) != (other in cut) for cut in self._cuts)
         ]
-
-
-def _free_ports(count: int) -> int:
-    """Return the first of `count` consecutive UDP ports that no process has bound."""
-    for _ in range(100):
-        first = PORTS[randbelow(len(PORTS) - count)]
-        with suppress(OSError):
-            for port in range(first, first + count):
-                with socket.socket(type=socket.SOCK_DGRAM) as probe:
-                    # The wildcard address conflicts with a socket on any address.
-                    probe.bind(("", port))
-            return first
-    raise OSError(f"cannot find {count} free UDP ports in {PORTS}")

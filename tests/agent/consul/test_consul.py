@@ -15,6 +15,7 @@ from coterie.agent.access import tokens
 from coterie.agent.consul import application
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
 from coterie.node.configuration.service_definitions import MAX_CHECKS
+from tests.agent.clusters import UNUSED_ADDRESS
 from tests.agent.discovery.listeners import (
     count_blocked_queries,
     discovery_agent,
@@ -289,7 +290,7 @@ async def test_registration_accepts_legacy_client_formats():
 async def test_go_zero_values_are_treated_as_unset():
     zero_values = {"TTL": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": 0, "Name": ""}
     zero_values |= {"Args": None, "Header": {}, "Status": "", "CheckID": "0"}
-    check = zero_values | {"TCP": "127.0.0.1:1", "Interval": "10s"}
+    check = zero_values | {"TCP": UNUSED_ADDRESS, "Interval": "10s"}
     async with discovery_agent() as agent:
         service = {"Name": "go", "Tags": ["", "v1"], "Meta": {"a": None, "b": ""}, "Check": check}
         await agent.put("agent/service/register", service)
@@ -385,7 +386,7 @@ async def test_host_level_alias_check_recovers_with_its_service():
 
 
 async def test_duplicate_check_id_is_replaced_except_for_ttl_checks():
-    check = {"ID": "api", "TCP": "127.0.0.1:1", "Interval": "10s"}
+    check = {"ID": "api", "TCP": UNUSED_ADDRESS, "Interval": "10s"}
     async with discovery_agent() as agent:
         for name in ("web", "db", "db"):
             await agent.put("agent/service/register", {"Name": name, "Check": check})
@@ -744,7 +745,7 @@ async def test_malformed_or_oversized_request_is_rejected(request_, status):
 
 async def test_catalog_read_waits_for_initial_sync(monkeypatch):
     monkeypatch.setattr(application, "READY_TIMEOUT_SECONDS", 0.05)
-    async with discovery_agent(join=["127.0.0.1:1"]) as agent:
+    async with discovery_agent(join=[UNUSED_ADDRESS]) as agent:
         assert not agent.node.readiness.ready
         reply = await agent.http_request("GET", "catalog/services")
         assert (reply.status, b"No cluster leader" in reply.body) == (500, True)

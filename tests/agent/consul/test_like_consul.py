@@ -13,8 +13,10 @@ from http.client import HTTPConnection
 import pytest
 import trio
 
+from tests.agent.clusters import UNUSED_ADDRESS
 from tests.agent.discovery.listeners import discovery_agent
-from tests.agent.discovery.test_clients import free_ports, get
+from tests.agent.discovery.test_clients import get
+from tests.ports import reserve_ports
 
 CONSUL = shutil.which("consul")
 
@@ -25,7 +27,7 @@ pytestmark = [
 
 WEB = {"Name": "web", "ID": "web/1", "Port": 80, "Tags": ["x"], "Meta": {"a": "b"}}
 CHECK = {"TTL": "60s", "Status": "passing"}
-ZERO_DURATION_CHECK = {"TCP": "127.0.0.1:1", "Interval": "10s", "Timeout": "0s", "TTL": "0s"}
+ZERO_DURATION_CHECK = {"TCP": UNUSED_ADDRESS, "Interval": "10s", "Timeout": "0s", "TTL": "0s"}
 
 REQUESTS = [
     ("PUT", "agent/service/register", WEB | {"Check": CHECK}),
@@ -127,7 +129,7 @@ def send_request(port, method, path, body):
 
 @pytest.fixture
 def consul_port():
-    http, dns, lan, wan, server = map(str, free_ports(5))
+    http, dns, lan, wan, server = map(str, reserve_ports(5))
     ports = {"http": http, "dns": dns, "serf-lan": lan, "serf-wan": wan, "server": server}
     command = [CONSUL, "agent", "-dev", "-bind=127.0.0.1", "-node=a", "-grpc-port=-1"]
     command += [f"-{name}-port={port}" for name, port in ports.items()]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.cli.demo.cluster import Cluster
+from tests.agent.clusters import Cluster
 from tests.agent.dashboard.browser import browser
 from tests.node.waiting import until
 

@@ -12,6 +12,7 @@ import pytest
 
 from coterie.agent.client import Client
 from tests.node.waiting import until
+from tests.ports import reserve_ports
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,10 @@ class Agent:
 @pytest.mark.long
 def test_service_health_propagates_through_crash_restart_and_reload(tmp_path):
     with ExitStack() as stack:
-        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in "abc"]
+        servers = [
+            stack.enter_context(socket.create_server(("127.0.0.1", port)))
+            for port in reserve_ports(3)
+        ]
         agents = [Agent(tmp_path, name, stack) for name in "abc"]
         a, b, c = agents
         for agent, server in zip(agents, servers, strict=True):

@@ -5,10 +5,8 @@ clients share a single scenario because each takes seconds to start.
 """
 
 import json
-import random
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import threading
@@ -27,6 +25,7 @@ import trio
 
 from coterie.agent.consul.application import Application
 from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, until
+from tests.ports import reserve_port, reserve_ports
 from tests.programs import need
 from tests.urls import urlopen
 
@@ -47,19 +46,6 @@ time.time_ns, time.time = lambda: ns() - 86400 * 10**9, lambda: seconds() - 8640
 runpy.run_module("coterie.cli.child_agent", run_name="__main__", alter_sys=True)
 """
 """A program that starts an agent with its clock set back by a day."""
-
-
-def free_ports(count):
-    """Return `count` ports that are free for TCP and UDP and lie below the ephemeral range."""
-    found = []
-    for port in random.sample(range(10_000, 32_000), 100):
-        with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as datagrams:
-            datagrams.bind(("0.0.0.0", port))
-            socket.create_server(("0.0.0.0", port)).close()
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise AssertionError("no ports are free")
 
 
 def get(url, method="GET", body=None):
@@ -93,7 +79,7 @@ class Host:
 
     def __init__(self, number, port, join, directory):
         self.name, self.directory, self.join = NAMES[number], directory, join
-        self.gossip, self.http, self.dns, self.consul = free_ports(4)
+        self.gossip, self.http, self.dns, self.consul = reserve_ports(4)
         self.server = ThreadingHTTPServer((f"127.0.0.{number + 1}", port), Instance)
         self.server.name, self.server.healthy = self.name, True
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
@@ -146,7 +132,7 @@ class Client:
     def start(self, stack, host, directory):
         """Start the client with the documented configuration, rewritten to use free ports."""
         page = PAGE.read_text("utf-8")
-        self.port, *_ = free_ports(1)
+        self.port = reserve_port()
         config = re.search(rf"^# {self.file}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)[1]
         host_port = host.server.server_address[1]
         for old, new in (
@@ -256,7 +242,7 @@ def observations(tmp_path_factory):
     directory = tmp_path_factory.mktemp("clients")
     seen = {name: {} for name, client in CLIENTS.items() if shutil.which(client.program)}
     with ExitStack() as stack:
-        port, *_ = free_ports(1)
+        port = reserve_port()
         a = Host(0, port, [], directory)
         stack.callback(a.kill)
         b, c = (Host(number, port, [a.gossip], directory) for number in (1, 2))

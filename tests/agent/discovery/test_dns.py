@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from coterie.agent.dns import responder as dns_responder
 from coterie.agent.dns import zone as dns_zone
 from coterie.node.discovery.registry import Services
+from tests.agent.clusters import UNUSED_ADDRESS
 from tests.agent.discovery.listeners import discovery_agent, until
 from tests.marks import linux_only
 
@@ -376,7 +377,7 @@ async def test_response_is_sent_from_queried_address():
 
 
 async def test_query_returns_servfail_before_initial_sync():
-    async with discovery_agent(join=["127.0.0.1:1"]) as agent:
+    async with discovery_agent(join=[UNUSED_ADDRESS]) as agent:
         reply = await resolve(agent, "web.service.consul")
         assert reply.rcode() == dns.rcode.SERVFAIL
 

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from coterie.cli.demo.cluster import Agent, Cluster
+from coterie.cli.demo.cluster import Agent
+from tests.agent.clusters import Cluster
 from tests.node.waiting import until
 
 

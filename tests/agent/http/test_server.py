@@ -32,6 +32,7 @@ from coterie.gossip import Address
 from coterie.node import Config
 from tests.agent.http.served import served
 from tests.node.waiting import until as blocking_until
+from tests.ports import reserve_port
 
 SHORT_TIMEOUT_SECONDS = 0.3
 
@@ -246,8 +247,7 @@ http {{ access_log off; server {{ listen 127.0.0.1:{port}; location / {{ proxy_p
 @pytest.mark.needs("nginx")
 async def test_streams_pass_through_nginx_with_default_settings(tmp_path: Path) -> None:
     def subscribe(agent: str) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = reserve_port()
         file = tmp_path / "nginx.conf"
         file.write_text(NGINX.format(directory=tmp_path, port=port, agent=agent))
         with subprocess.Popen(["nginx", "-e", "stderr", "-p", tmp_path, "-c", file]) as proxy:
