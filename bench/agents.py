@@ -52,12 +52,14 @@ class Server(NamedTuple):
 class Agent:
     """A running agent: its process, its log, and the secret of its cluster."""
 
-    def __init__(self, name: str, process: subprocess.Popen[bytes], log: Path, secret: str) -> None:
+    def __init__(
+        self, name: str, process: subprocess.Popen[bytes], log_path: Path, secret: str
+    ) -> None:
         self.name = name
         self.secret = secret.encode("ascii")
         self.pid = process.pid
-        self.log = log
-        self.journal = AgentLog(log)
+        self.log_path = log_path
+        self.log = AgentLog(log_path)
         self._process = process
 
     def is_ready(self) -> bool:
@@ -66,37 +68,39 @@ class Agent:
         Raises:
             ChildProcessError: The process exited before it became ready.
         """
-        self.journal.read()
-        if not self.journal.http and self._process.poll() is not None:
-            last = self.log.read_text("utf-8").strip().rpartition("\n")[2]
-            raise ChildProcessError(f"{self.name} exited with {self._process.returncode}: {last}")
-        return bool(self.journal.http)
+        self.log.read()
+        if not self.log.http and self._process.poll() is not None:
+            last_line = self.log_path.read_text("utf-8").strip().rpartition("\n")[2]
+            raise ChildProcessError(
+                f"{self.name} exited with {self._process.returncode}: {last_line}"
+            )
+        return bool(self.log.http)
 
     @property
     def address(self) -> Address:
         """The gossip address. Available once the agent is ready."""
-        assert self.journal.gossip is not None, "the agent is not ready yet"
-        return self.journal.gossip
+        assert self.log.gossip is not None, "the agent is not ready yet"
+        return self.log.gossip
 
     def client(self) -> Client:
-        return Client(self.journal.http, timeout=WAIT_TIMEOUT_SECONDS)
+        return Client(self.log.http, timeout=WAIT_TIMEOUT_SECONDS)
 
     def signal(self, number: signal.Signals) -> float:
         """Send a signal, and return the Unix time just before it was sent."""
-        at = time.time()
+        sent_at = time.time()
         os.kill(self.pid, number)
-        return at
+        return sent_at
 
     def kill(self) -> None:
         """Kill the process if it is still running, and wait for it to exit."""
         self._process.kill()
         self._process.communicate()
-        self.journal.close()
+        self.log.close()
 
     @property
     def server(self) -> Server:
         """The HTTP server. Available once the agent is ready."""
-        return Server(self.pid, self.journal.http)
+        return Server(self.pid, self.log.http)
 
     def cpu_seconds(self) -> float:
         """Return the user and system time that the process has used so far."""
@@ -104,19 +108,16 @@ class Agent:
 
     def wake_ups(self) -> Counter[str]:
         """Return the number of voluntary context switches of each thread so far."""
-        slept = Counter[str]()
+        switches = Counter[str]()
         for task in Path(f"/proc/{self.pid}/task").iterdir():
             # The thread may exit while its status is being read.
             with suppress(OSError):
-                found = re.search(
-                    r"^voluntary_ctxt.*?(\d+)$", (task / "status").read_text(), re.MULTILINE
-                )
-                slept[task.name] = int(found[1]) if found else 0
-        return slept
+                _, _, rest = (task / "status").read_text().partition("\nvoluntary_ctxt_switches:")
+                switches[task.name] = int(rest.split()[0]) if rest else 0
+        return switches
 
-    def mebibytes(self, field: str) -> float:
-        """Return the sum of the `smaps_rollup` fields that start with `field`, in MiB."""
-        return mebibytes(self.pid, field)
+    def memory_mib(self, field: str = "Private_") -> float:
+        return memory_mib(self.pid, field)
 
 
 class Agents(ExitStack):
@@ -128,13 +129,13 @@ class Agents(ExitStack):
     def __init__(self, size: int = 0, command: Sequence[str] = ()) -> None:
         """Start `size` agents and wait until they all see each other.
 
-        `command` replaces the default agent command and must accept the same options. See `release`
-        and `member`.
+        `command` replaces the default agent command and must accept the same options. See
+        `release_command` and `member_command`.
         """
         super().__init__()
         self._command = command
         self._directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coterie-")))
-        self._started = 0
+        self._started_count = 0
         self.secret = secrets.token_hex(32)
         (self._directory / "secret").touch(mode=0o600)
         (self._directory / "secret").write_text(self.secret, "ascii")
@@ -152,15 +153,15 @@ class Agents(ExitStack):
             batch = min(count, MAX_CONCURRENT_STARTS) if self.running else 1
             join = [self.running[0].address] if self.running else []
             for _ in range(batch):
-                self.fork(join)
+                self.spawn(join)
             wait_for(lambda: all(agent.is_ready() for agent in self.running), "to be ready")
             count -= batch
-        self.wait_until_together()
+        self.wait_for_convergence()
 
-    def fork(self, join: Sequence[Address], *options: str, bind: str = "127.0.0.1:0") -> Agent:
+    def spawn(self, join: Sequence[Address], *options: str, bind: str = "127.0.0.1:0") -> Agent:
         """Start one more agent without waiting for it to become ready."""
-        name = f"bench-{self._started}"
-        self._started += 1
+        name = f"bench-{self._started_count}"
+        self._started_count += 1
         argv = ["--name", name, "--secret-file", str(self._directory / "secret")]
         argv += [item for address in join for item in ("--join", str(address))]
         argv += ["--bind", bind, "--http", "127.0.0.1:0", *options]
@@ -175,47 +176,55 @@ class Agents(ExitStack):
         self.running.append(agent)
         return agent
 
-    def wait_until_together(self, settled: float = 0.0) -> float:
+    def spawn_concurrently(self, count: int) -> None:
+        """Start a seed and `count - 1` agents that join it, without waiting for any of them."""
+        seed_address = Address("127.0.0.1", free_port())
+        self.spawn([], bind=str(seed_address))
+        for _ in range(count - 1):
+            self.spawn([seed_address])
+
+    def wait_for_convergence(self, quiet_seconds: float = 0.0) -> float:
         """Wait until every agent lists all others as alive, and return the time of the last event.
 
-        The logs must also show no membership event for `settled` seconds.
+        The logs must also show no membership event for `quiet_seconds`.
         """
+        size = len(self.running)
 
-        def together() -> bool:
-            self.read()
-            quiet = time.time() - self.latest >= settled
-            return quiet and all(a.journal.alive == len(self.running) for a in self.running)
+        def has_converged() -> bool:
+            self.read_logs()
+            is_quiet = time.time() - self.last_event_at >= quiet_seconds
+            return is_quiet and all(agent.log.alive_count == size for agent in self.running)
 
-        wait_for(together, f"for {len(self.running)} agents to see each other")
-        return self.latest
+        wait_for(has_converged, f"for {size} agents to see each other")
+        return self.last_event_at
 
-    def read(self) -> None:
-        """Read the new lines of all logs."""
+    def read_logs(self) -> None:
         for agent in self.running:
-            agent.journal.read()
+            agent.log.read()
 
     @property
-    def latest(self) -> float:
+    def last_event_at(self) -> float:
         """The time of the last membership event in any log."""
-        return max(agent.journal.latest for agent in self.running)
+        return max(agent.log.last_event_at for agent in self.running)
 
     def wait_until_all_see(self, name: str, state: str) -> list[float]:
         """Wait until every agent has logged member `name` in `state`, and return the log times."""
 
-        def seen() -> bool:
-            self.read()
-            return all(a.journal.first(name, state) is not None for a in self.running)
+        def log_times() -> list[float]:
+            self.read_logs()
+            times = (agent.log.first_time(name, state) for agent in self.running)
+            return [logged_at for logged_at in times if logged_at is not None]
 
-        wait_for(seen, f"until {name} is {state}")
-        return [at for a in self.running if (at := a.journal.first(name, state)) is not None]
+        wait_for(lambda: len(log_times()) == len(self.running), f"until {name} is {state}")
+        return log_times()
 
 
-def release(python: str) -> list[str]:
+def release_command(python: str) -> list[str]:
     """Return the command that starts an agent of the release installed in `python`."""
     return [python, "-E", "-P", "-m", "coterie", "agent"]
 
 
-def member(product: str) -> list[str]:
+def member_command(product: str) -> list[str]:
     """Return the command that starts an embedded coterie or kinship node, or a Serf agent."""
     return [sys.executable, "-P", str(Path(__file__).with_name("member_program.py")), product]
 
@@ -229,18 +238,20 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def mebibytes(pid: int | None, field: str) -> float:
-    """Return the sum of a process's `smaps_rollup` fields that start with `field`, in MiB."""
+def memory_mib(pid: int | None, field: str = "Private_") -> float:
+    """Sum the `smaps_rollup` fields that start with `field`. The default is private memory."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text("ascii").splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith(field)) / 1024
 
 
-def wait_for(condition: Callable[[], bool], what: str) -> None:
+def wait_for(condition: Callable[[], bool], description: str) -> None:
     """Poll until `condition` returns True, or raise `TimeoutError` after `WAIT_TIMEOUT_SECONDS`."""
-    until = time.monotonic() + WAIT_TIMEOUT_SECONDS
+    deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
     while not condition():
-        if time.monotonic() > until:
-            raise TimeoutError(f"timed out after {WAIT_TIMEOUT_SECONDS:.0f} s waiting {what}")
+        if time.monotonic() > deadline:
+            raise TimeoutError(
+                f"timed out after {WAIT_TIMEOUT_SECONDS:.0f} s waiting {description}"
+            )
         time.sleep(POLL_SECONDS)
 
 
@@ -251,10 +262,10 @@ def free_port(kind: SocketKind = SOCK_DGRAM) -> int:
         return int(probe.getsockname()[1])
 
 
-LINE = re.compile(r"(\S+) INFO (\w+): (.*)")
-READY = re.compile(r"name=\S+ gossip=(\S+) http=(\S+)")
+LOG_LINE_PATTERN = re.compile(r"(\S+) INFO (\w+): (.*)")
+READY_PATTERN = re.compile(r"name=\S+ gossip=(\S+) http=(\S+)")
 
-STATES = {
+STATE_BY_EVENT = {
     "MemberJoined": "alive",
     "MemberRecovered": "alive",
     "MemberSuspected": "suspect",
@@ -277,46 +288,47 @@ class AgentLog:
 
     def __init__(self, path: Path) -> None:
         self._file = path.open(encoding="utf-8")
-        self._rest = ""
-        self.listening: float | None = None
+        self._partial_line = ""
+        self.listening_at: float | None = None
         """The time at which the agent bound its socket."""
         self.gossip: Address | None = None
         self.http = ""
         """The agent's HTTP address. Empty until the agent is ready."""
         self.state_changes: list[StateChange] = []
-        self.others: dict[str, str] = {}
+        self.member_states: dict[str, str] = {}
         """The last logged state of each other member."""
 
     def read(self) -> None:
         """Read the lines that were written since the last call."""
-        *lines, self._rest = (self._rest + self._file.read()).split("\n")
+        *lines, self._partial_line = (self._partial_line + self._file.read()).split("\n")
         for line in lines:
-            if match := LINE.match(line):
+            if match := LOG_LINE_PATTERN.match(line):
                 self._on_log_line(datetime.fromisoformat(match[1]).timestamp(), match[2], match[3])
 
     def close(self) -> None:
         self._file.close()
 
-    def _on_log_line(self, at: float, item: str, text: str) -> None:
-        if item in STATES:
+    def _on_log_line(self, logged_at: float, event: str, text: str) -> None:
+        if event in STATE_BY_EVENT:
             name = text.partition(" ")[0]
-            self.state_changes.append(StateChange(at, name, STATES[item]))
-            self.others[name] = STATES[item]
-        elif item == "listening":
-            self.listening = at
-        elif item == "ready" and (match := READY.match(text)):
+            self.state_changes.append(StateChange(logged_at, name, STATE_BY_EVENT[event]))
+            self.member_states[name] = STATE_BY_EVENT[event]
+        elif event == "listening":
+            self.listening_at = logged_at
+        elif event == "ready" and (match := READY_PATTERN.match(text)):
             self.gossip, self.http = Address.parse(match[1]), match[2]
 
     @property
-    def alive(self) -> int:
+    def alive_count(self) -> int:
         """The number of members that the agent lists as alive, including itself."""
-        return 1 + sum(state == "alive" for state in self.others.values())
+        return 1 + sum(state == "alive" for state in self.member_states.values())
 
     @property
-    def latest(self) -> float:
+    def last_event_at(self) -> float:
         """The time of the most recent membership event."""
         return self.state_changes[-1].at if self.state_changes else 0.0
 
-    def first(self, name: str, state: str) -> float | None:
+    def first_time(self, name: str, state: str) -> float | None:
         """Return the time at which member `name` was first logged in `state`, or None."""
-        return next((n.at for n in self.state_changes if (n.name, n.state) == (name, state)), None)
+        changes = (change for change in self.state_changes if change.name == name)
+        return next((change.at for change in changes if change.state == state), None)

@@ -10,17 +10,16 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from socket import AF_INET, SOCK_DGRAM, socket
 from statistics import mean, median
 
-from coterie.bench.agents import Agent, Agents, free_port, release, wait_for
+from coterie.bench.agents import Agent, Agents, release_command, wait_for
 from coterie.bench.cluster import SIZE, broadcast_events, kill_one
 from coterie.bench.idle import observe_idle
-from coterie.bench.measure import Measurement, Progress
-from coterie.gossip import Address
+from coterie.bench.measure import Measurement, Progress, summarize
 from coterie.gossip.wire.envelope import JOIN_FORM
 
 PROGRAM = Path(__file__).with_name("channel_program.py")
@@ -29,7 +28,7 @@ CRASHES = 9
 EVENTS = 50
 IDLE_SECONDS = 10.0
 
-GARBAGE = 20_000
+INVALID_DATAGRAMS = 20_000
 """Number of undecryptable datagrams to send to an agent."""
 BURST_DATAGRAMS = 50
 """Datagrams per burst. A socket buffer holds a few hundred."""
@@ -38,38 +37,28 @@ BURST_DATAGRAMS = 50
 def measure(progress: Progress, *, python: str = sys.executable) -> Iterator[Measurement]:
     progress("without agents")
     command = [python, "-P", str(PROGRAM)]
-    done = subprocess.run(command, cwd="/", stdout=subprocess.PIPE, check=True)
-    for what, value in json.loads(done.stdout).items():
-        yield measurement(what, value)
+    for label, (value, unit) in json.loads(subprocess.check_output(command, cwd="/")).items():
+        yield summarize("channel", label, [value], unit)
     progress(f"{SIZE} agents")
-    with Agents(command=release(python)) as cluster:
-        seed_address, began = Address("127.0.0.1", free_port()), time.monotonic()
-        cluster.fork([], bind=str(seed_address))
-        for _ in range(SIZE - 1):
-            cluster.fork([seed_address])
+    with Agents(command=release_command(python)) as cluster:
+        started_at = time.monotonic()
+        cluster.spawn_concurrently(SIZE)
         wait_for(lambda: all(agent.is_ready() for agent in cluster.running), "to be ready")
-        yield measurement(f"{SIZE} agents from start to ready, s", time.monotonic() - began)
+        seconds = time.monotonic() - started_at
+        yield summarize("channel", f"{SIZE} agents from start to ready", [seconds], "s")
         # Wait long enough for every agent to have probed each of the others once.
-        cluster.wait_until_together(SIZE + 2.0)
-        idle = [each.share for each in observe_idle(cluster.running, IDLE_SECONDS)]
-        yield measurement("CPU of an idle agent, % of a core", mean(idle))
-        yield measurement("CPU time per invalid datagram, µs", garbage(cluster.running[-1]))
-        arrived = broadcast_events(cluster, EVENTS)
-        yield measurement(f"user event delivery to all {SIZE} agents, s", median(map(max, arrived)))
-        took = [max(kill_one(cluster)) for _ in range(CRASHES)]
-        yield measurement("crash detection by all other agents, s", median(took))
+        cluster.wait_for_convergence(SIZE + 2.0)
+        cpu = mean(usage.cpu_percent for usage in observe_idle(cluster.running, IDLE_SECONDS))
+        yield summarize("channel", "CPU of an idle agent", [cpu], "% of a core")
+        cost = invalid_datagram_cost(cluster.running[-1])
+        yield summarize("channel", "CPU time per invalid datagram", [cost], "µs")
+        seconds = median(map(max, broadcast_events(cluster, EVENTS)))
+        yield summarize("channel", f"user event delivery to all {SIZE} agents", [seconds], "s")
+        seconds = median(max(kill_one(cluster)) for _ in range(CRASHES))
+        yield summarize("channel", "crash detection by all other agents", [seconds], "s")
 
 
-def measurement(what: str, value: float) -> Measurement:
-    what, _, unit = what.rpartition(", ") if ", " in what else (what, "", "")
-    return Measurement.of("channel", what, [value], unit)
-
-
-def _at_least(count: Callable[[], int], least: int) -> bool:
-    return count() >= least
-
-
-def garbage(agent: Agent) -> float:
+def invalid_datagram_cost(agent: Agent) -> float:
     """Return the CPU microseconds that an agent spends on an invalid handshake datagram."""
     with socket(AF_INET, SOCK_DGRAM) as sender, agent.client() as client:
 
@@ -77,11 +66,14 @@ def garbage(agent: Agent) -> float:
             count: int = client.get("v1", "status")["statistics"]["datagrams_received"]
             return count
 
-        before, cpu = received(), agent.cpu_seconds()
-        for sent in range(BURST_DATAGRAMS, GARBAGE + 1, BURST_DATAGRAMS):
+        def has_received(count: int) -> bool:
+            return received() - received_before >= count
+
+        received_before, cpu_before = received(), agent.cpu_seconds()
+        for sent in range(BURST_DATAGRAMS, INVALID_DATAGRAMS + 1, BURST_DATAGRAMS):
             for _ in range(BURST_DATAGRAMS):
                 sender.sendto(JOIN_FORM + os.urandom(200), agent.address)
-            if not sent % 1000:
-                arrived = partial(_at_least, received, before + sent * 9 // 10)
-                wait_for(arrived, "for the invalid datagrams to arrive")
-        return (agent.cpu_seconds() - cpu) / (received() - before) * 1e6
+            # Let the agent catch up, allowing for 10% loss in its socket buffer.
+            if sent % 1000 == 0:
+                wait_for(partial(has_received, sent * 9 // 10), "for the invalid datagrams")
+        return (agent.cpu_seconds() - cpu_before) / (received() - received_before) * 1e6

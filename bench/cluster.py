@@ -19,9 +19,9 @@ from threading import Thread
 from typing import TypeVar
 
 from coterie.agent.client import AgentUnreachableError
-from coterie.bench.agents import Agent, Agents, free_port, wait_for
-from coterie.bench.measure import Measurement, Progress
-from coterie.gossip import Address
+from coterie.bench.agents import Agent, Agents, wait_for
+from coterie.bench.case_names import select_cases
+from coterie.bench.measure import Measurement, Progress, summarize
 
 SIZE = 16
 """Default number of agents in a cluster."""
@@ -37,7 +37,7 @@ EVENT_INTERVAL_SECONDS = 0.05
 REPAIR_SECONDS = 10.0
 """Time after which an undelivered broadcast counts as missed."""
 
-STOPPED_SECONDS = 20.0
+PAUSE_SECONDS = 20.0
 """How long half of the agents stay paused."""
 
 SETTLE_SECONDS = 2.0
@@ -51,18 +51,11 @@ Case = Callable[[int, Progress], Iterator[Measurement]]
 
 def measure(progress: Progress, *, full: bool = False, only: str = "") -> Iterator[Measurement]:
     """Run the cases whose name contains `only`: once each, or for all their trials if `full`."""
-    chosen = [case for name, case in CASES.items() if only in name]
-    if not chosen:
-        progress(f"no case matches {only!r}; available cases: {', '.join(CASES)}")
-    for trials, case in chosen:
+    for trials, case in select_cases(CASES, only, progress).values():
         yield from case(trials if full else 1, progress)
 
 
-def measurement(what: str, samples: Sequence[float], bar: str, unit: str = "s") -> Measurement:
-    return Measurement.of("cluster", what, samples, unit, bar=bar)
-
-
-def repeated(
+def run_trials(
     trial: Callable[[Agents], T], trials: int, progress: Progress, size: int = SIZE
 ) -> list[T]:
     """Run `trial` repeatedly and return the results. Dead agents are replaced between trials."""
@@ -76,80 +69,76 @@ def repeated(
     return results
 
 
-# A crash.
-
-
-def killed(size: int) -> Case:
+def crash_case(size: int) -> Case:
     """Build a case that kills one of `size` agents and times the first and last detection."""
 
     def case(trials: int, progress: Progress) -> Iterator[Measurement]:
-        took = repeated(kill_one, trials, progress, size)
-        yield measurement(f"crash detection, first of {size} agents", [*map(min, took)], "")
-        yield measurement(f"crash detection, all {size} agents", [*map(max, took)], "≤ 2.0")
+        results = run_trials(kill_one, trials, progress, size)
+        first, last = [*map(min, results)], [*map(max, results)]
+        yield summarize("cluster", f"crash detection, first of {size} agents", first, "s")
+        yield summarize("cluster", f"crash detection, all {size} agents", last, "s", "≤ 2.0")
 
     return case
 
 
 def kill_one(cluster: Agents) -> list[float]:
     """Kill an agent at a random moment, and return each other agent's detection time in seconds."""
-    cluster.wait_until_together(SETTLE_SECONDS)
+    cluster.wait_for_convergence(SETTLE_SECONDS)
     # Agents probe once a second, and a crash can happen at any point in that interval.
     time.sleep(random.random())
     # Spare the first agent, because new agents join through it.
     victim = cluster.running.pop(random.randrange(1, len(cluster.running)))
-    at = victim.signal(signal.SIGKILL)
-    return [seen - at for seen in cluster.wait_until_all_see(victim.name, "failed")]
-
-
-# A leave.
+    signaled_at = victim.signal(signal.SIGKILL)
+    return [
+        logged_at - signaled_at for logged_at in cluster.wait_until_all_see(victim.name, "failed")
+    ]
 
 
 def leave(trials: int, progress: Progress) -> Iterator[Measurement]:
     """Measure how long a graceful leave takes to reach all other agents."""
-    took = [max(seconds) for seconds in repeated(leave_one, trials, progress)]
-    yield measurement(f"leave propagation to all {SIZE} agents", took, "≤ 0.05")
+    samples = [max(seconds) for seconds in run_trials(leave_one, trials, progress)]
+    yield summarize("cluster", f"leave propagation to all {SIZE} agents", samples, "s", "≤ 0.05")
 
 
 def leave_one(cluster: Agents) -> list[float]:
     """Make one agent leave, and return the seconds until each other agent noticed."""
-    cluster.wait_until_together(SETTLE_SECONDS)
+    cluster.wait_for_convergence(SETTLE_SECONDS)
     leaver = cluster.running.pop()
-    at = leaver.signal(signal.SIGTERM)
-    return [seen - at for seen in cluster.wait_until_all_see(leaver.name, "left")]
+    signaled_at = leaver.signal(signal.SIGTERM)
+    return [
+        logged_at - signaled_at for logged_at in cluster.wait_until_all_see(leaver.name, "left")
+    ]
 
 
-# A broadcast.
-
-
-def event(trials: int, progress: Progress) -> Iterator[Measurement]:
+def broadcast(trials: int, progress: Progress) -> Iterator[Measurement]:
     """Measure broadcast latency to a client of each agent, rotating the sender."""
     progress(f"starting {SIZE} agents")
     with Agents(SIZE) as cluster:
         progress(f"{trials * EVENTS} events")
-        arrived = broadcast_events(cluster, trials * EVENTS)
-    yield from summarize_broadcasts(arrived, SIZE)
+        latencies = broadcast_events(cluster, trials * EVENTS)
+    yield from summarize_broadcasts(latencies, SIZE)
 
 
-def summarize_broadcasts(arrived: Sequence[Sequence[float]], size: int) -> Iterator[Measurement]:
+def summarize_broadcasts(latencies: Sequence[Sequence[float]], size: int) -> Iterator[Measurement]:
     """Summarize broadcast latency and loss.
 
-    For each event, `arrived` has the latency in seconds at every agent that received the event.
+    For each event, `latencies` has the latency in seconds at every agent that received the event.
     """
-    took = sorted(max(each) for each in arrived if len(each) == size)
-    what = f"user event delivery to all {size} agents"
-    yield measurement(what, took, "≤ 0.05")
-    yield replace(
-        measurement(f"{what}, p99", took, "≤ 0.25"), value=took[ceil(0.99 * len(took)) - 1]
-    )
-    missed = sum(size - len(each) for each in arrived)
-    yield measurement("user events missed by at least one agent", [missed], "0", "")
+    samples = sorted(max(event) for event in latencies if len(event) == size)
+    label = f"user event delivery to all {size} agents"
+    delivery = summarize("cluster", label, samples, "s", "≤ 0.05")
+    yield delivery
+    p99 = samples[ceil(0.99 * len(samples)) - 1]
+    yield replace(delivery, label=f"{label}, p99", value=p99, target="≤ 0.25")
+    missed = sum(size - len(event) for event in latencies)
+    yield summarize("cluster", "user events missed by at least one agent", [missed], "", "0")
 
 
 class Listener:
     """A client of one agent that records when events arrive."""
 
     def __init__(self, agent: Agent) -> None:
-        self.arrived: dict[int, float] = {}
+        self.arrival_times: dict[int, float] = {}
         """The arrival time of each event, by its number."""
         self._agent = agent
         Thread(target=self._listen, daemon=True).start()
@@ -159,7 +148,7 @@ class Listener:
             with self._agent.client() as client:
                 for event in client.stream("v1", "broadcasts", topic="bench"):
                     if event["kind"] == "event":
-                        self.arrived[event["payload"]] = time.time()
+                        self.arrival_times[event["payload"]] = time.time()
         except AgentUnreachableError:
             # The agent was killed, which means that the measurement is over.
             pass
@@ -171,92 +160,82 @@ def broadcast_events(cluster: Agents, events: int) -> list[list[float]]:
     clients = [agent.client() for agent in cluster.running]
 
     def send(number: int) -> float:
-        at = time.time()
+        sent_at = time.time()
         body = json.dumps({"topic": "bench", "payload": number})
         clients[number % len(clients)].request("POST", "v1", "broadcast", body=body)
         time.sleep(EVENT_INTERVAL_SECONDS)
-        return at
+        return sent_at
 
-    def open_() -> bool:
+    def are_streams_open() -> bool:
         send(-1)
-        return all(-1 in listener.arrived for listener in listeners)
+        return all(-1 in listener.arrival_times for listener in listeners)
 
-    wait_for(open_, "for the event streams to open")
-    sent = [send(number) for number in range(events)]
-    until = time.monotonic() + REPAIR_SECONDS
-    while time.monotonic() < until and any(len(each.arrived) <= events for each in listeners):
-        time.sleep(EVENT_INTERVAL_SECONDS)
+    wait_for(are_streams_open, "for the event streams to open")
+    send_times = [send(number) for number in range(events)]
+    deadline = time.monotonic() + REPAIR_SECONDS
+    for listener in listeners:
+        # Each listener also has the event -1, which tested its stream.
+        while len(listener.arrival_times) < events + 1 and time.monotonic() < deadline:
+            time.sleep(EVENT_INTERVAL_SECONDS)
     for client in clients:
         client.close()
+    arrivals = [listener.arrival_times for listener in listeners]
     return [
-        [each.arrived[number] - at for each in listeners if number in each.arrived]
-        for number, at in enumerate(sent)
+        [times[number] - sent_at for times in arrivals if number in times]
+        for number, sent_at in enumerate(send_times)
     ]
 
 
-# A cold start.
-
-
-def cold(trials: int, progress: Progress) -> Iterator[Measurement]:
+def cold_start(trials: int, progress: Progress) -> Iterator[Measurement]:
     """Measure how long agents that start concurrently from one seed take to see each other.
 
     Starting an agent costs Python about a third of a second of CPU time, so most of the time since
     the first fork passes before the last agent has bound its socket.
     """
-    since_fork, since_bound = [], []
+    since_fork, since_bind = [], []
     for trial in range(trials):
         progress(f"starting {COLD_START_AGENTS} agents at once, {trial + 1} of {trials}")
-        forked, bound, together = start_concurrently(COLD_START_AGENTS)
-        since_fork.append(together - forked)
-        since_bound.append(together - bound)
-    yield measurement(
-        f"{COLD_START_AGENTS} agents start, first fork to convergence", since_fork, "≤ 3.0"
-    )
-    yield measurement(
-        f"{COLD_START_AGENTS} agents start, last bind to convergence", since_bound, "≤ 3.0"
-    )
+        forked_at, bound_at, converged_at = start_concurrently(COLD_START_AGENTS)
+        since_fork.append(converged_at - forked_at)
+        since_bind.append(converged_at - bound_at)
+    for start, samples in ("first fork", since_fork), ("last bind", since_bind):
+        label = f"{COLD_START_AGENTS} agents start, {start} to convergence"
+        yield summarize("cluster", label, samples, "s", "≤ 3.0")
 
 
 def start_concurrently(size: int) -> tuple[float, float, float]:
     """Start `size` agents, and return the times of the first fork, last bind and last event."""
     with Agents() as cluster:
-        seed_address = Address("127.0.0.1", free_port())
-        forked = time.time()
-        cluster.fork([], bind=str(seed_address))
-        for _ in range(size - 1):
-            cluster.fork([seed_address])
-        together = cluster.wait_until_together(SETTLE_SECONDS)
-        bound = [agent.journal.listening for agent in cluster.running]
-        return forked, max(at for at in bound if at is not None), together
+        forked_at = time.time()
+        cluster.spawn_concurrently(size)
+        converged_at = cluster.wait_for_convergence(SETTLE_SECONDS)
+        bound_at = max(agent.log.listening_at or 0.0 for agent in cluster.running)
+        return forked_at, bound_at, converged_at
 
 
-# A pause.
-
-
-def stopped(trials: int, progress: Progress) -> Iterator[Measurement]:
+def pause(trials: int, progress: Progress) -> Iterator[Measurement]:
     """Measure how long the cluster takes to converge after half of its agents were paused."""
-    took = repeated(partial(stop_half, seconds=STOPPED_SECONDS), trials, progress)
-    yield measurement(
-        f"convergence after half of {SIZE} pause for {STOPPED_SECONDS:.0f} s", took, "≤ 1.0"
-    )
+    samples = run_trials(partial(pause_half, seconds=PAUSE_SECONDS), trials, progress)
+    label = f"convergence after half of {SIZE} pause for {PAUSE_SECONDS:.0f} s"
+    yield summarize("cluster", label, samples, "s", "≤ 1.0")
 
 
-def stop_half(cluster: Agents, seconds: float) -> float:
+def pause_half(cluster: Agents, seconds: float) -> float:
     """Pause half of the agents for `seconds`, and return the time from resuming to convergence."""
-    cluster.wait_until_together(SETTLE_SECONDS)
+    cluster.wait_for_convergence(SETTLE_SECONDS)
     half = cluster.running[-(len(cluster.running) // 2) :]
     for agent in half:
         agent.signal(signal.SIGSTOP)
     time.sleep(seconds)
-    at = min([agent.signal(signal.SIGCONT) for agent in half])
-    return max(0.0, cluster.wait_until_together(SETTLE_SECONDS) - at)
+    resumed_at = min([agent.signal(signal.SIGCONT) for agent in half])
+    return max(0.0, cluster.wait_for_convergence(SETTLE_SECONDS) - resumed_at)
 
 
 CASES: dict[str, tuple[int, Case]] = {
-    **{f"crash of {size}": (5, killed(size)) for size in SIZES},
-    "event": (5, event),
+    **{f"crash of {size}": (5, crash_case(size)) for size in SIZES},
+    "event": (5, broadcast),
     "leave": (5, leave),
-    "cold start": (10, cold),
-    "stop": (5, stopped),
+    "cold start": (10, cold_start),
+    "pause": (5, pause),
 }
 """The cases by name, each with its number of trials under `--full`."""

@@ -17,7 +17,6 @@ from itertools import count
 
 from coterie.bench.libraries import Loro, Pair, Pycrdt, library_runs, with_library
 from coterie.bench.measure import (
-    Comparison,
     Measurement,
     Prepare,
     Progress,
@@ -25,8 +24,9 @@ from coterie.bench.measure import (
     compare,
     rates,
     run_interleaved,
+    summarize,
 )
-from coterie.bench.probe_load import member
+from coterie.bench.probe_load import new_peer
 from coterie.crdt import Delta, LWWMap, ORSet, PNCounter
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment
@@ -59,11 +59,11 @@ TARGETS = {
 
 def measure(progress: Progress) -> Iterator[Measurement]:
     pairs = [(f"k{number:07}", f"v{number:015}") for number in range(ENTRIES)]
-    speed = (puts, update, increments, elements, reads, in_key_order, merges, encodings)
-    for part in (*speed, states, differences, overwritten, memory, deltas):
-        for measurement in part(pairs, progress):
-            yield replace(measurement, bar=TARGETS.get(measurement.what, ""))
-    yield from in_member(progress)
+    speed_cases = (puts, update, increments, set_writes, reads, in_key_order, merges, encodings)
+    for case in (*speed_cases, state_size, sync_size, overwritten_size, memory, delta_sizes):
+        for measurement in case(pairs, progress):
+            yield replace(measurement, target=TARGETS.get(measurement.label, ""))
+    yield from writes_in_node(progress)
 
 
 KEYS_PER_PREFIX = 100
@@ -72,7 +72,7 @@ KEYS_PER_PREFIX = 100
 Pairs = Sequence[Pair]
 
 
-def filled(pairs: Pairs) -> LWWMap:
+def filled_map(pairs: Pairs) -> LWWMap:
     """Return a map with `pairs` written one at a time."""
     entries = LWWMap("bench")
     for key, value in pairs:
@@ -80,9 +80,9 @@ def filled(pairs: Pairs) -> LWWMap:
     return entries
 
 
-def rate(number: int) -> Callable[[float], float]:
-    """Return a function that converts the time for `number` operations to operations per second."""
-    return lambda taken: number / taken
+def per_second(count: int) -> Callable[[float], float]:
+    """Return a function that converts the time for `count` operations to operations per second."""
+    return lambda seconds: count / seconds
 
 
 # Writing.
@@ -91,12 +91,12 @@ def rate(number: int) -> Callable[[float], float]:
 def puts(pairs: Pairs, progress: Progress) -> list[Measurement]:
     """Measure one `put` per entry."""
     progress("LWWMap.put")
-    ours: dict[str, Prepare] = {
+    runs: dict[str, Prepare] = {
         "LWWMap.put, each with its delta": partial(put_each, pairs),
         "LWWMap.put, each delta as bytes": partial(put_each_as_bytes, pairs),
     }
-    theirs = dict([library_runs(Pycrdt, lambda doc: partial(doc.put_each, pairs))])
-    return compare("crdt", ours, theirs, "writes/s", rate(len(pairs)))
+    other_runs = dict([library_runs(Pycrdt, lambda doc: partial(doc.put_each, pairs))])
+    return compare("crdt", runs, other_runs, "writes/s", per_second(len(pairs)))
 
 
 def put_each(pairs: Pairs) -> Run:
@@ -127,19 +127,19 @@ def update(pairs: Pairs, progress: Progress) -> list[Measurement]:
     """Measure a single `update` with all entries."""
     progress("LWWMap.update")
     mapping: dict[str | bytes, str] = dict(pairs)
-    ours: dict[str, Prepare] = {
+    runs: dict[str, Prepare] = {
         "LWWMap.update of all entries, one delta": lambda: partial(LWWMap("bench").update, mapping)
     }
-    theirs = dict([library_runs(Pycrdt, lambda doc: partial(doc.put_all, pairs))])
-    return compare("crdt", ours, theirs, "writes/s", rate(len(pairs)))
+    other_runs = dict([library_runs(Pycrdt, lambda doc: partial(doc.put_all, pairs))])
+    return compare("crdt", runs, other_runs, "writes/s", per_second(len(pairs)))
 
 
 def increments(pairs: Pairs, progress: Progress) -> list[Measurement]:
     """Measure `len(pairs)` counter increments."""
     progress("PNCounter.increment")
-    ours: dict[str, Prepare] = {"PNCounter.increment": lambda: increment_each(len(pairs))}
-    theirs = dict([library_runs(Loro, lambda doc: partial(doc.increment_each, len(pairs)))])
-    return compare("crdt", ours, theirs, "writes/s", rate(len(pairs)))
+    runs: dict[str, Prepare] = {"PNCounter.increment": lambda: increment_each(len(pairs))}
+    other_runs = dict([library_runs(Loro, lambda doc: partial(doc.increment_each, len(pairs)))])
+    return compare("crdt", runs, other_runs, "writes/s", per_second(len(pairs)))
 
 
 def increment_each(times: int) -> Run:
@@ -154,25 +154,25 @@ def increment_each(times: int) -> Run:
     return run
 
 
-def elements(pairs: Pairs, progress: Progress) -> list[Measurement]:
+def set_writes(pairs: Pairs, progress: Progress) -> list[Measurement]:
     """Measure adding the keys to a set and removing them again."""
     progress("ORSet")
     keys = [key for key, _ in pairs]
-    held: list[ORSet] = []
+    latest_set: list[ORSet] = []
 
     def add() -> Run:
-        held[:] = [ORSet("bench")]
-        return partial(each, held[0].add, keys)
+        latest_set[:] = [ORSet("bench")]
+        return partial(call_with_keys, latest_set[0].add, keys)
 
     def remove() -> Run:
         # Reuse the set that the preceding `add` run filled.
-        return partial(each, held[0].remove, keys)
+        return partial(call_with_keys, latest_set[0].remove, keys)
 
-    ours: dict[str, Prepare] = {"ORSet.add": add, "ORSet.remove": remove}
-    return compare("crdt", ours, {}, "writes/s", rate(len(keys)))
+    runs: dict[str, Prepare] = {"ORSet.add": add, "ORSet.remove": remove}
+    return compare("crdt", runs, {}, "writes/s", per_second(len(keys)))
 
 
-def each(operation: Callable[[str], object], keys: Sequence[str]) -> None:
+def call_with_keys(operation: Callable[[str], object], keys: Sequence[str]) -> None:
     """Call `operation` with each key."""
     for key in keys:
         operation(key)
@@ -184,7 +184,7 @@ def each(operation: Callable[[str], object], keys: Sequence[str]) -> None:
 def reads(pairs: Pairs, progress: Progress) -> list[Measurement]:
     progress("LWWMap[key]")
     keys = [key for key, _ in pairs]
-    entries = filled(pairs)
+    entries = filled_map(pairs)
 
     def look_up() -> None:
         for key in keys:
@@ -194,30 +194,30 @@ def reads(pairs: Pairs, progress: Progress) -> list[Measurement]:
         doc.put_all(pairs)
         return lambda: partial(doc.read, keys)
 
-    theirs = dict([with_library(Loro, lookups), with_library(Pycrdt, lookups)])
-    return compare("crdt", {"LWWMap[key]": lambda: look_up}, theirs, "reads/s", rate(len(keys)))
+    other_runs = dict([with_library(Loro, lookups), with_library(Pycrdt, lookups)])
+    return compare(
+        "crdt", {"LWWMap[key]": lambda: look_up}, other_runs, "reads/s", per_second(len(keys))
+    )
 
 
 def in_key_order(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure a full scan in key order and prefix scans."""
     progress("LWWMap in key order")
-    entries = filled(pairs)
-    ours: dict[str, Prepare] = {
+    entries = filled_map(pairs)
+    runs: dict[str, Prepare] = {
         "LWWMap in key order, first read": lambda: partial(walk, entries.fork("bench")),
         "LWWMap in key order, repeated read": lambda: partial(walk, entries),
     }
-    yield from compare("crdt", ours, {}, "entries/s", rate(len(pairs)))
-    prefixes = [
-        key[:-2] for key, _ in pairs[:: max(KEYS_PER_PREFIX, len(pairs) // KEYS_PER_PREFIX)]
-    ]
+    yield from compare("crdt", runs, {}, "entries/s", per_second(len(pairs)))
+    stride = max(KEYS_PER_PREFIX, len(pairs) // KEYS_PER_PREFIX)
+    prefixes = [key[:-2] for key, _ in pairs[::stride]]
 
     def read_prefixes() -> None:
         for prefix in prefixes:
             assert len(list(entries.prefix(prefix))) == KEYS_PER_PREFIX
 
-    what = f"LWWMap.prefix, {KEYS_PER_PREFIX} entries"
-    scale = 1e6 / len(prefixes)
-    yield from compare("crdt", {what: lambda: read_prefixes}, {}, "µs", lambda taken: taken * scale)
+    runs = {f"LWWMap.prefix, {KEYS_PER_PREFIX} entries": lambda: read_prefixes}
+    yield from compare("crdt", runs, {}, "µs", lambda seconds: 1e6 * seconds / len(prefixes))
 
 
 def walk(entries: LWWMap) -> None:
@@ -238,35 +238,34 @@ MERGES = 10
 def merges(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure merging a small delta into two maps. The time should not depend on the map size."""
     progress(f"LWWMap.merge of {CHANGES} entries")
-    sizes = [len(pairs), len(pairs) // 10]
-    names = [f"LWWMap.merge of {CHANGES} entries into {size:,}" for size in sizes]
-    taken = run_interleaved(
-        {name: merging(pairs[:size]) for name, size in zip(names, sizes, strict=True)}
-    )
-    for name in names:
-        yield Measurement.of("crdt", name, [1e3 * each / MERGES for each in taken[name]], "ms")
-    many, few = (taken[name] for name in names)
-    ratios = [much / little for much, little in zip(many, few, strict=True)]
-    yield Measurement.of("crdt", "LWWMap.merge, large map relative to small", ratios, "×")
+    runs = {
+        f"LWWMap.merge of {CHANGES} entries into {size:,}": prepare_merges(pairs[:size])
+        for size in (len(pairs), len(pairs) // 10)
+    }
+    durations = run_interleaved(runs)
+    for label, samples in durations.items():
+        yield summarize("crdt", label, [1e3 * seconds / MERGES for seconds in samples], "ms")
+    ratios = [large / small for large, small in zip(*durations.values(), strict=True)]
+    yield summarize("crdt", "LWWMap.merge, large map relative to small", ratios, "×")
 
 
-def merging(pairs: Pairs) -> Prepare:
+def prepare_merges(pairs: Pairs) -> Prepare:
     """Prepare runs that merge another replica's changes, spread evenly over the keys."""
-    here = filled(pairs)
-    there = here.fork("other")
+    local = filled_map(pairs)
+    remote = local.fork("other")
     stride = len(pairs) // CHANGES
-    turn = count()
+    offsets = count()
 
-    def changed() -> Delta:
-        few = pairs[next(turn) % stride :: stride][:CHANGES]
-        return Delta.from_bytes(there.update(dict(few)).to_bytes())
+    def next_delta() -> Delta:
+        changes = pairs[next(offsets) % stride :: stride][:CHANGES]
+        return Delta.from_bytes(remote.update(dict(changes)).to_bytes())
 
     def prepare() -> Run:
-        deltas = [changed() for _ in range(MERGES)]
+        deltas = [next_delta() for _ in range(MERGES)]
 
         def run() -> None:
             for delta in deltas:
-                here.merge(delta)
+                local.merge(delta)
 
         return run
 
@@ -276,57 +275,57 @@ def merging(pairs: Pairs) -> Prepare:
 def encodings(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure encoding and decoding a full state."""
     progress("LWWMap serialization")
-    state = filled(pairs).to_bytes()
-    ours: dict[str, Prepare] = {
+    state = filled_map(pairs).to_bytes()
+    runs: dict[str, Prepare] = {
         "LWWMap.from_bytes": lambda: partial(LWWMap.from_bytes, state, "other")
     }
-    theirs = dict([with_library(Pycrdt, partial(applying, pairs))])
-    yield from compare("crdt", ours, theirs, "entries/s", rate(len(pairs)))
+    other_runs = dict([with_library(Pycrdt, partial(prepare_pycrdt_decode, pairs))])
+    yield from compare("crdt", runs, other_runs, "entries/s", per_second(len(pairs)))
 
-    ours = {
-        "LWWMap.to_bytes, one entry changed": encoding(pairs, new=False),
-        "LWWMap.to_bytes, one entry added": encoding(pairs, new=True),
+    runs = {
+        "LWWMap.to_bytes, one entry changed": prepare_encode(pairs, adds_key=False),
+        "LWWMap.to_bytes, one entry added": prepare_encode(pairs, adds_key=True),
     }
-    theirs = dict([with_library(Pycrdt, partial(their_encoding, pairs))])
-    yield from compare("crdt", ours, theirs, "entries/s", rate(len(pairs)))
+    other_runs = dict([with_library(Pycrdt, partial(prepare_pycrdt_encode, pairs))])
+    yield from compare("crdt", runs, other_runs, "entries/s", per_second(len(pairs)))
 
 
-def applying(pairs: Pairs, doc: Pycrdt) -> Prepare:
+def prepare_pycrdt_decode(pairs: Pairs, doc: Pycrdt) -> Prepare:
     """Prepare runs that apply a full state to a new pycrdt document."""
     doc.put_all(pairs)
     state = doc.state()
     return lambda: partial(Pycrdt().apply, state)
 
 
-def encoding(pairs: Pairs, *, new: bool) -> Prepare:
+def prepare_encode(pairs: Pairs, *, adds_key: bool) -> Prepare:
     """Prepare runs that encode the full state, after one write that invalidates any cached bytes.
 
     The map stores entries in write order. Overwriting an entry breaks that order, but adding a
-    `new` entry does not.
+    new entry does not.
     """
-    entries, turn = filled(pairs), count()
+    entries, indexes = filled_map(pairs), count()
 
     def prepare() -> Run:
-        key, value = pairs[next(turn)]
-        entries.put(key + "+" if new else key, value[::-1])
+        key, value = pairs[next(indexes)]
+        entries.put(key + "+" if adds_key else key, value[::-1])
         return entries.to_bytes
 
     return prepare
 
 
-def their_encoding(pairs: Pairs, doc: Pycrdt) -> Prepare:
+def prepare_pycrdt_encode(pairs: Pairs, doc: Pycrdt) -> Prepare:
     doc.put_all(pairs)
-    turn = count()
+    indexes = count()
 
     def prepare() -> Run:
-        key, value = pairs[next(turn)]
+        key, value = pairs[next(indexes)]
         doc.put_all([(key, value[::-1])])
         return doc.state
 
     return prepare
 
 
-KEYS = 10
+OVERWRITTEN_KEYS = 10
 """Number of keys that are overwritten repeatedly."""
 REPLICAS = (1, 10, 100)
 """Numbers of replicas that have written a map."""
@@ -335,65 +334,69 @@ REPLICAS = (1, 10, 100)
 # Sizes do not vary between runs, so each is measured once.
 
 
-def size(what: str, ours: float, unit: str, *theirs: tuple[str, float | None]) -> Measurement:
-    beside = [
-        Comparison(peer) if other is None else Comparison.of(peer, [ours], [other])
-        for peer, other in theirs
-    ]
-    return Measurement.of("crdt", what, [ours], unit, beside)
+def size_row(label: str, size: float, *other_sizes: tuple[str, float | None]) -> Measurement:
+    """Report `size` in bytes, compared with the size for each library, if it is installed."""
+    others = {library: [] if other is None else [other] for library, other in other_sizes}
+    return summarize("crdt", label, [size], "B", others=others)
 
 
-def states(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+def in_both_libraries(size: Callable[[Pycrdt | Loro], float]) -> list[tuple[str, float | None]]:
+    return [with_library(Pycrdt, size), with_library(Loro, size)]
+
+
+def state_size(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure the size of a full state."""
     progress("state size")
 
-    def theirs(doc: Pycrdt | Loro) -> float:
+    def library_size(doc: Pycrdt | Loro) -> float:
         doc.put_all(pairs)
         return len(doc.state()) / len(pairs)
 
-    ours = len(filled(pairs).to_bytes()) / len(pairs)
-    what = "state of an LWWMap, per entry"
-    yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
+    size = len(filled_map(pairs).to_bytes()) / len(pairs)
+    label = "state of an LWWMap, per entry"
+    yield size_row(label, size, *in_both_libraries(library_size))
 
 
-def differences(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+def sync_size(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure the bytes of digest and delta needed to sync a few changes in a large map."""
     progress("digest and delta size")
-    few = [(key, value[::-1]) for key, value in pairs[:: len(pairs) // CHANGES]][:CHANGES]
+    changes = [(key, value[::-1]) for key, value in pairs[:: len(pairs) // CHANGES]][:CHANGES]
 
-    def theirs(doc: Pycrdt | Loro) -> float:
+    def library_size(doc: Pycrdt | Loro) -> float:
         doc.put_all(pairs)
         digest = doc.digest()
-        doc.put_all(few)
-        return len(digest) + len(doc.since(digest))
+        doc.put_all(changes)
+        return len(digest) + len(doc.delta_since(digest))
 
-    entries = filled(pairs)
+    entries = filled_map(pairs)
     digest = encode(LWWMap.KIND, Fragment({}, entries.context))
-    first, *others = [entries.put(key, value) for key, value in few]
-    for other in others:
-        first = first.join(other)
-    what = f"digest and delta, {CHANGES} entries changed"
-    ours = len(digest) + len(first.to_bytes())
-    yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
+    delta, *later_deltas = [entries.put(key, value) for key, value in changes]
+    for later_delta in later_deltas:
+        delta = delta.join(later_delta)
+    label = f"digest and delta, {CHANGES} entries changed"
+    size = len(digest) + len(delta.to_bytes())
+    yield size_row(label, size, *in_both_libraries(library_size))
 
 
-def overwritten(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+def overwritten_size(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure the size of a state after a few keys have been overwritten many times."""
-    progress(f"size after overwriting {KEYS} keys")
-    again = [(pairs[number % KEYS][0], value) for number, (_, value) in enumerate(pairs)]
+    progress(f"size after overwriting {OVERWRITTEN_KEYS} keys")
+    writes = [
+        (pairs[number % OVERWRITTEN_KEYS][0], value) for number, (_, value) in enumerate(pairs)
+    ]
 
-    def theirs(doc: Pycrdt | Loro) -> float:
-        doc.put_all(again)
+    def library_size(doc: Pycrdt | Loro) -> float:
+        doc.put_all(writes)
         return len(doc.state())
 
     def without_history(doc: Loro) -> float:
-        doc.put_all(again)
+        doc.put_all(writes)
         return len(doc.shallow_state())
 
-    ours = len(filled(again).to_bytes())
-    what = f"state after {len(again):,} writes to {KEYS} keys"
-    yield size(what, ours, "B", with_library(Pycrdt, theirs), with_library(Loro, theirs))
-    yield size(f"{what}, loro's shallow snapshot", ours, "B", with_library(Loro, without_history))
+    size = len(filled_map(writes).to_bytes())
+    label = f"state after {len(writes):,} writes to {OVERWRITTEN_KEYS} keys"
+    yield size_row(label, size, *in_both_libraries(library_size))
+    yield size_row(f"{label}, loro's shallow snapshot", size, with_library(Loro, without_history))
 
 
 def memory(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
@@ -406,14 +409,14 @@ def memory(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     tracemalloc.start()
     try:
         before, _ = tracemalloc.get_traced_memory()
-        entries = filled(pairs)
-        written = allocated() - before
+        entries = filled_map(pairs)
+        after_writes = allocated() - before
         walk(entries)
-        walked = allocated() - before
+        after_scan = allocated() - before
     finally:
         tracemalloc.stop()
-    yield size("memory of an LWWMap, per entry", written / len(pairs), "B")
-    yield size("memory of an LWWMap read in key order, per entry", walked / len(pairs), "B")
+    yield size_row("memory of an LWWMap, per entry", after_writes / len(pairs))
+    yield size_row("memory of an LWWMap read in key order, per entry", after_scan / len(pairs))
 
 
 def allocated() -> int:
@@ -422,25 +425,25 @@ def allocated() -> int:
     return tracemalloc.get_traced_memory()[0]
 
 
-def deltas(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
+def delta_sizes(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
     """Measure the delta size of one `put` in maps written by 1 to 100 replicas."""
     progress("size of a delta")
-    each = pairs[: max(1, len(pairs) // max(REPLICAS))]
+    share = pairs[: max(1, len(pairs) // max(REPLICAS))]
     for replicas in REPLICAS:
         entries = LWWMap("replica 00")
-        entries.update(dict(each))
+        entries.update(dict(share))
         for number in range(1, replicas):
             other = LWWMap(f"replica {number:02}")
-            for key, value in each:
+            for key, value in share:
                 other.put(f"{key} {number}", value)
             entries.merge(other)
-        (key, value), *_ = each
-        what = f"delta of a put, replicas in its context: {replicas}"
-        yield size(what, len(entries.put(key, value).to_bytes()), "B")
+        key, value = share[0]
+        label = f"delta of a put, replicas in its context: {replicas}"
+        yield size_row(label, len(entries.put(key, value).to_bytes()))
 
 
 WRITES = 10_000
-BATCH = 100
+WRITES_PER_WAKE = 100
 
 Write = Callable[[int], object]
 
@@ -450,37 +453,37 @@ Write = Callable[[int], object]
 # anti-entropy log entry and persistence, but no sending.
 
 
-def in_member(progress: Progress) -> Iterator[Measurement]:
+def writes_in_node(progress: Progress) -> Iterator[Measurement]:
     cases: dict[str, Callable[[Peer], Write]] = {
-        "LWWMap.put of a new key, inside a node": lambda peer: puts_in(peer.map("m")),
+        "LWWMap.put of a new key, inside a node": map_writer,
         "PNCounter.increment, inside a node": lambda peer: peer.counter("c").increment,
-        "ORSet.add of a new element, inside a node": lambda peer: adds_in(peer.set("s")),
+        "ORSet.add of a new element, inside a node": set_writer,
     }
-    for what, collection in cases.items():
-        progress(what)
-        samples = rates(partial(driven, collection), WRITES)
-        yield Measurement.of("crdt", what, samples, "writes/s")
+    for label, make_writer in cases.items():
+        progress(label)
+        samples = rates(partial(prepare_node_writes, make_writer), WRITES)
+        yield summarize("crdt", label, samples, "writes/s")
 
 
-def puts_in(values: LWWMap) -> Write:
-    """Return a function that writes a new key on each call."""
-    return lambda number: values.put(f"key {number}", number)
+def map_writer(peer: Peer) -> Write:
+    entries = peer.map("m")
+    return lambda number: entries.put(f"key {number}", number)
 
 
-def adds_in(elements: ORSet) -> Write:
-    """Return a function that adds a new element on each call."""
+def set_writer(peer: Peer) -> Write:
+    elements = peer.set("s")
     return lambda number: elements.add(f"element {number}")
 
 
-def driven(collection: Callable[[Peer], Write]) -> Write:
-    """Return a function that writes to a new member and wakes it after every `BATCH` writes."""
-    peer = member("bench", b"bench", Address("127.0.0.1", 7847))
+def prepare_node_writes(make_writer: Callable[[Peer], Write]) -> Write:
+    """Return a function that writes to a new peer, and wakes the peer between batches."""
+    peer = new_peer("bench", b"bench", Address("127.0.0.1", 7847))
     peer.start(time.monotonic_ns(), join=[])
-    write = collection(peer)
+    write = make_writer(peer)
 
     def write_and_drive(number: int) -> None:
         write(number)
-        if number % BATCH == BATCH - 1:
+        if number % WRITES_PER_WAKE == WRITES_PER_WAKE - 1:
             peer.wake(time.monotonic_ns())
             peer.effects()
 

@@ -1,6 +1,4 @@
-"""Measures service discovery: check propagation, memory per instance, lookups and DNS/HTTP
-queries.
-"""
+"""Measures service discovery: check propagation, memory, lookups, and DNS and HTTP queries."""
 
 from __future__ import annotations
 
@@ -12,7 +10,6 @@ import socket
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from functools import partial
 
 import trio
 import trio.lowlevel
@@ -20,8 +17,8 @@ import trio.lowlevel
 from coterie import Node
 from coterie.bench import many_services
 from coterie.bench.agents import Agents, wait_for
-from coterie.bench.http import connected, read_response, request
-from coterie.bench.measure import RUNS, Measurement, Progress, rates
+from coterie.bench.http import connect, encode_request, read_response
+from coterie.bench.measure import RUNS, Measurement, Progress, rates, summarize
 from coterie.bench.store_members import Members
 from coterie.gossip import Address
 
@@ -31,38 +28,37 @@ INSTANCES = 10_000
 SERVICES = 100
 CALLS = 500
 
-of = partial(Measurement.of, "discovery")
-
 
 def measure(progress: Progress) -> Iterator[Measurement]:
     with Members(MEMBERS) as members:
-        owner, *others = members.running
+        owner, observer = members.running[0], members.running[-1]
         progress("propagating a failed check")
-        taken = []
+        samples = []
         for _ in range(RUNS):
             owner.call(register_with_ttl_check)
             for member in members.running:
-                member.call(until_status, "passing")
+                member.call(wait_for_status, "passing")
             for member in members.running:
-                member.ask(until_status, "critical")
-            knew = [member.answer() for member in members.running]
-            taken.append((max(knew) - min(knew)) * 1000)
-        what = f"propagation of a failed check, first to last of {MEMBERS} members"
-        yield of(what, taken, "ms", bar="≤ 50")
+                member.submit(wait_for_status, "critical")
+            noticed_at = [member.result() for member in members.running]
+            samples.append((max(noticed_at) - min(noticed_at)) * 1000)
+        label = f"propagation of a failed check, first to last of {MEMBERS} members"
+        yield summarize("discovery", label, samples, "ms", "≤ 50")
         owner.call(deregister_checked)
 
         progress(f"registering {INSTANCES:,} instances")
-        reader = others[-1]
-        before = reader.memory
+        memory_before = observer.memory_mib
         owners = members.running[:-1]
         for number, member in enumerate(owners):
             member.call(register_many, number, INSTANCES // len(owners))
-        wait_for(lambda: reader.call(count) == INSTANCES, "for all instances")
-        more = reader.memory - before
-        yield of(f"memory of a member for {INSTANCES:,} instances", [more], "MiB", bar="≤ 20")
-        each = INSTANCES // SERVICES
-        for what, samples in reader.call(look_up).items():
-            yield of(f"{what}, of {each} instances", samples, "/s")
+        wait_for(lambda: observer.call(count_instances) == INSTANCES, "for all instances")
+        growth = observer.memory_mib - memory_before
+        yield summarize(
+            "discovery", f"memory of a member for {INSTANCES:,} instances", [growth], "MiB", "≤ 20"
+        )
+        per_service = INSTANCES // SERVICES
+        for label, samples in observer.call(lookup_rates).items():
+            yield summarize("discovery", f"{label}, of {per_service} instances", samples, "/s")
     yield from many_services.measure(progress)
     yield from measure_queries(progress)
 
@@ -73,7 +69,7 @@ async def register_with_ttl_check(node: Node) -> None:
     node.services.report("service:checked", "passing")
 
 
-async def until_status(node: Node, status: str) -> float:
+async def wait_for_status(node: Node, status: str) -> float:
     """Wait until this member sees the service in `status`, and return the current time."""
     async for instances in node.services.watch("checked"):
         if instances and instances[0].status == status:
@@ -85,27 +81,27 @@ async def deregister_checked(node: Node) -> None:
     node.services.deregister("checked")
 
 
-async def register_many(node: Node, member: int, number: int) -> None:
-    """Register `number` instances with realistic tags and metadata."""
-    for at in range(number):
+async def register_many(node: Node, member_index: int, count: int) -> None:
+    """Register `count` instances with realistic tags and metadata."""
+    for index in range(count):
         node.services.register(
-            f"service-{at % SERVICES}",
-            id=f"service-{at % SERVICES}-{at}",
-            address=f"10.0.{member}.{at % 250 + 1}",
-            port=8000 + at % SERVICES,
+            f"service-{index % SERVICES}",
+            id=f"service-{index % SERVICES}-{index}",
+            address=f"10.0.{member_index}.{index % 250 + 1}",
+            port=8000 + index % SERVICES,
             tags=["v1", "http"],
             meta={"version": "1.2.3"},
-            check={"ttl": "1h", "status": "passing"} if at < 2000 else None,
+            check={"ttl": "1h", "status": "passing"} if index < 2000 else None,
         )
-        if at % 100 == 0:
+        if index % 100 == 0:
             await trio.lowlevel.checkpoint()
 
 
-async def count(node: Node) -> int:
+async def count_instances(node: Node) -> int:
     return sum(len(node.services.instances(name)) for name in node.services.names())
 
 
-async def look_up(node: Node) -> dict[str, list[float]]:
+async def lookup_rates(node: Node) -> dict[str, list[float]]:
     """Measure lookups per second."""
     services = node.services
     return {
@@ -122,7 +118,7 @@ DNS_QUERIES = 20_000
 HTTP_QUERIES = 5_000
 IN_FLIGHT = 32
 """Number of concurrent queries."""
-HEALTHY = "/v1/health/service/web-{}?passing"
+HEALTH_PATH = "/v1/health/service/web-{}?passing"
 BLOCKING_QUERIES = 5_000
 """Number of blocking queries, divided evenly among the services."""
 
@@ -132,23 +128,23 @@ class DiscoveryAgent:
 
     def __init__(self, cluster: Agents) -> None:
         listen_options = ("--dns", "127.0.0.1:0", "--consul", "127.0.0.1:0")
-        self.agent = cluster.fork([], *listen_options)
-        log = self.agent.log
+        self.agent = cluster.spawn([], *listen_options)
+        log = self.agent.log_path
         wait_for(lambda: self.agent.is_ready() and "Consul's" in log.read_text(), "for the agent")
-        found = re.search(
+        match = re.search(
             r"serving DNS at (\S+)\n(?s:.*) API at http://(\S+)", log.read_text("utf-8")
         )
-        assert found is not None
-        self.dns, self.consul = Address.parse(found[1]), found[2]
+        assert match is not None
+        self.dns, self.consul = Address.parse(match[1]), match[2]
 
     def register(self, service: str, tag: str = "a") -> None:
         """Register the instances of `service` with `tag`."""
-        with connected(self.consul) as connection:
+        with connect(self.consul) as connection:
             for number in range(INSTANCES_PER_SERVICE):
                 body = {"Name": service, "ID": f"{service}-{number}", "Port": 8000 + number}
                 body |= {"Address": f"127.0.0.{number + 1}", "Tags": [tag]}
                 path = "/v1/agent/service/register"
-                connection.sendall(request("PUT", path, json.dumps(body)))
+                connection.sendall(encode_request("PUT", path, json.dumps(body)))
                 read_response(connection)
 
 
@@ -157,97 +153,101 @@ class DiscoveryAgent:
 
 
 def measure_queries(progress: Progress) -> Iterator[Measurement]:
-    topic = "discovery"
     with Agents() as cluster:
         agent = DiscoveryAgent(cluster)
         for number in range(QUERIED_SERVICES):
             agent.register(f"web-{number}")
         progress(f"{DNS_QUERIES} DNS queries, {RUNS} times")
-        rates = [by_dns(agent) for _ in range(RUNS)]
-        yield Measurement.of(topic, "DNS responses", rates, "/CPU s", bar="≥ 3,000")
+        samples = [dns_rate(agent) for _ in range(RUNS)]
+        yield summarize("discovery", "DNS responses", samples, "/CPU s", "≥ 3,000")
         progress(f"{HTTP_QUERIES} HTTP health queries, {RUNS} times")
-        rates = [over_http(agent) for _ in range(RUNS)]
-        yield Measurement.of(topic, "HTTP responses", rates, "/CPU s", bar="≥ 2,000")
+        samples = [http_rate(agent) for _ in range(RUNS)]
+        yield summarize("discovery", "HTTP responses", samples, "/CPU s", "≥ 2,000")
         progress(f"{BLOCKING_QUERIES} blocking queries")
-        yield from waiting(agent, cluster)
+        yield from blocking_queries(agent, cluster)
 
 
-def by_dns(agent: DiscoveryAgent) -> float:
+def dns_rate(agent: DiscoveryAgent) -> float:
     """Return the number of SRV responses per second of the agent's CPU time."""
+    # Each query is a header with one question, the name, the type SRV and the class IN.
     queries = [
-        b"\0\0\1\0\0\1\0\0\0\0\0\0" + name(f"web-{number}.service.consul") + b"\0\x21\0\1"
+        b"\0\0\1\0\0\1\0\0\0\0\0\0" + encode_name(f"web-{number}.service.consul") + b"\0\x21\0\1"
         for number in range(QUERIED_SERVICES)
     ]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect(agent.dns)
         sock.settimeout(10)
-        began = agent.agent.cpu_seconds()
+        cpu_before = agent.agent.cpu_seconds()
         for first in range(0, DNS_QUERIES, IN_FLIGHT):
             for number in range(first, first + IN_FLIGHT):
                 sock.send(queries[number % QUERIED_SERVICES])
             for _ in range(IN_FLIGHT):
                 data = sock.recv(4096)
-                assert data[7] == INSTANCES_PER_SERVICE, "the response is missing instances"
-        return DNS_QUERIES / (agent.agent.cpu_seconds() - began)
+                answer_count = int.from_bytes(data[6:8])
+                assert answer_count == INSTANCES_PER_SERVICE, "the response is missing instances"
+        return DNS_QUERIES / (agent.agent.cpu_seconds() - cpu_before)
 
 
-def name(text: str) -> bytes:
+def encode_name(text: str) -> bytes:
     """Encode a domain name in DNS wire format."""
     return b"".join(bytes([len(part)]) + part.encode() for part in text.split(".")) + b"\0"
 
 
-def over_http(agent: DiscoveryAgent) -> float:
+def http_rate(agent: DiscoveryAgent) -> float:
     """Return the number of health responses per second of the agent's CPU time."""
     with ExitStack() as stack:
-        connections = [stack.enter_context(connected(agent.consul)) for _ in range(IN_FLIGHT)]
-        began = agent.agent.cpu_seconds()
+        connections = [stack.enter_context(connect(agent.consul)) for _ in range(IN_FLIGHT)]
+        cpu_before = agent.agent.cpu_seconds()
         for first in range(0, HTTP_QUERIES, IN_FLIGHT):
             for number, connection in enumerate(connections, first):
-                connection.sendall(request("GET", HEALTHY.format(number % QUERIED_SERVICES)))
+                connection.sendall(
+                    encode_request("GET", HEALTH_PATH.format(number % QUERIED_SERVICES))
+                )
             for connection in connections:
                 read_response(connection)
-        return HTTP_QUERIES / (agent.agent.cpu_seconds() - began)
+        return HTTP_QUERIES / (agent.agent.cpu_seconds() - cpu_before)
 
 
-def waiting(agent: DiscoveryAgent, stack: ExitStack) -> Iterator[Measurement]:
+def blocking_queries(agent: DiscoveryAgent, stack: ExitStack) -> Iterator[Measurement]:
     """Measure the memory per blocking query, and how quickly a change wakes a service's clients."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     indexes = []
-    with connected(agent.consul) as connection:
+    with connect(agent.consul) as connection:
         for number in range(QUERIED_SERVICES):
-            connection.sendall(request("GET", HEALTHY.format(number)))
+            connection.sendall(encode_request("GET", HEALTH_PATH.format(number)))
             indexes.append(read_response(connection).headers["X-Consul-Index"])
-    before = agent.agent.mebibytes("Private_")
-    parked = []
+    memory_before = agent.agent.memory_mib()
+    blocked = []
     for number in range(BLOCKING_QUERIES):
-        connection = stack.enter_context(connected(agent.consul))
-        path, index = HEALTHY.format(number % QUERIED_SERVICES), indexes[number % QUERIED_SERVICES]
-        connection.sendall(request("GET", f"{path}&wait=10m&index={index}"))
-        parked.append(connection)
-    settle(agent)
-    taken = (agent.agent.mebibytes("Private_") - before) * 1024 / BLOCKING_QUERIES
-    yield Measurement.of("discovery", "memory per blocking query", [taken], "KiB", bar="≤ 32")
-    began = time.perf_counter()
+        connection = stack.enter_context(connect(agent.consul))
+        service = number % QUERIED_SERVICES
+        path = f"{HEALTH_PATH.format(service)}&wait=10m&index={indexes[service]}"
+        connection.sendall(encode_request("GET", path))
+        blocked.append(connection)
+    wait_until_idle(agent)
+    kib_per_query = (agent.agent.memory_mib() - memory_before) * 1024 / BLOCKING_QUERIES
+    yield summarize("discovery", "memory per blocking query", [kib_per_query], "KiB", "≤ 32")
+    started_at = time.perf_counter()
     agent.register("web-0", "changed")
-    responses = answered(parked[::QUERIED_SERVICES])
-    elapsed = 1000 * (time.perf_counter() - began)
-    what = f"notifying all {responses} clients of one of {QUERIED_SERVICES} services"
-    yield Measurement.of("discovery", what, [elapsed], "ms")
-    assert not answered(parked[1::QUERIED_SERVICES], seconds=0.0), "clients of another service woke"
+    responses = count_responses(blocked[::QUERIED_SERVICES])
+    elapsed = 1000 * (time.perf_counter() - started_at)
+    label = f"notifying all {responses} clients of one of {QUERIED_SERVICES} services"
+    yield summarize("discovery", label, [elapsed], "ms")
+    other_clients = blocked[1::QUERIED_SERVICES]
+    assert not count_responses(other_clients, seconds=0.0), "clients of another service woke"
 
 
-def settle(agent: DiscoveryAgent) -> None:
+def wait_until_idle(agent: DiscoveryAgent) -> None:
     """Wait until the agent is nearly idle, which means that it has read all requests."""
-    used = agent.agent.cpu_seconds()
     while True:
+        cpu_before = agent.agent.cpu_seconds()
         time.sleep(0.5)
-        used, before = agent.agent.cpu_seconds(), used
-        if used - before < 0.02:
+        if agent.agent.cpu_seconds() - cpu_before < 0.02:
             return
 
 
-def answered(connections: Sequence[socket.socket], seconds: float = 10.0) -> int:
+def count_responses(connections: Sequence[socket.socket], seconds: float = 10.0) -> int:
     """Return how many of `connections` become readable, waiting up to `seconds` for the next."""
     responses = 0
     with selectors.DefaultSelector() as selector:

@@ -22,7 +22,7 @@ from typing import Any
 
 from coterie import AsyncioNode, BlockingNode, Config
 from coterie.bench.agents import wait_for
-from coterie.bench.measure import RUNS, Measurement, Prepare, Progress, compare
+from coterie.bench.measure import RUNS, Measurement, Prepare, Progress, compare, summarize
 from coterie.node import EntryPut, MemberSuspected
 
 CALLS = 5_000
@@ -39,7 +39,7 @@ THREADS = 8
 WORKERS = 16
 
 
-def config(name: str, *others: Any) -> Config:
+def local_config(name: str, *others: Any) -> Config:
     join = [str(other.address) for other in others]
     return Config(name=name, bind="127.0.0.1:0", profile="local", join=join)
 
@@ -47,21 +47,21 @@ def config(name: str, *others: Any) -> Config:
 def measure(progress: Progress) -> Iterator[Measurement]:
     progress("import, start and memory")
     yield from startup_costs()
-    with BlockingNode(config("here")) as node, worker(OTHER, str(node.address)):
+    with BlockingNode(local_config("here")) as node, worker(IDLE_PROGRAM, str(node.address)):
         node.sync(acks=2, timeout=20)
         progress("BlockingNode calls")
-        yield from calls(node)
+        yield from blocking_calls(node)
     progress("AsyncioNode calls")
     yield asyncio.run(writes_under_asyncio())
     progress("writes that another process reads")
-    yield from visible()
+    yield from replication_latency()
     progress(f"a program that is busy for {BUSY_SECONDS:g} s")
-    yield from busy()
+    yield from suspicions_while_busy()
     progress(f"{WORKERS} workers that start concurrently")
     yield concurrent_start()
 
 
-BEGINS = """
+STARTUP_PROGRAM = """
 import time
 def private():
     return sum(int(l.split()[1]) for l in open("/proc/self/smaps_rollup") if l[:8] == "Private_")
@@ -71,73 +71,70 @@ loaded = time.perf_counter()
 with BlockingNode(Config(name="a", bind="127.0.0.1:0")) as node:
     node.counter("visits").increment()
     started = time.perf_counter()
-    print(loaded - before, started - loaded, private() - memory)
+    print(1e3 * (loaded - before), 1e3 * (started - loaded), (private() - memory) / 1024)
 """
 
 
 def startup_costs() -> Iterator[Measurement]:
     """Measure the import time, startup time and memory of a node."""
-    taken = [[float(each) for each in run(BEGINS).split()] for _ in range(RUNS)]
-    loads, starts, memory = zip(*taken, strict=True)
-    names = "import of BlockingNode", "start until the first write"
-    for what, samples, bar in zip(names, (loads, starts), ("≤ 150", "≤ 300"), strict=True):
-        yield Measurement.of("embed", what, [1e3 * x for x in samples], "ms", bar=bar)
-    sizes = [x / 1024 for x in memory]
-    yield Measurement.of("embed", "private memory of a node", sizes, "MiB", bar="≤ 22")
+    results = [map(float, run_python(STARTUP_PROGRAM).split()) for _ in range(RUNS)]
+    import_ms, start_ms, memory_mib = zip(*results, strict=True)
+    yield summarize("embed", "import of BlockingNode", import_ms, "ms", "≤ 150")
+    yield summarize("embed", "start until the first write", start_ms, "ms", "≤ 300")
+    yield summarize("embed", "private memory of a node", memory_mib, "MiB", "≤ 22")
 
 
-def run(program: str, *args: str, python: Sequence[str] = (sys.executable,)) -> str:
+def run_python(program: str, *args: str, python: Sequence[str] = (sys.executable,)) -> str:
     """Run `program` in a new Python process and return its output."""
     command = [*python, "-c", program, *args]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
 
-def repeat(call: Callable[[], object], threads: int = 1) -> Prepare:
+def repeated(call: Callable[[], object], threads: int = 1) -> Prepare:
     """Prepare runs that make one thread's share of `CALLS` calls."""
 
-    def runs() -> None:
+    def run() -> None:
         for _ in range(CALLS // threads):
             call()
 
-    return lambda: runs
+    return lambda: run
 
 
-def micro(seconds: float) -> float:
-    """Convert the duration of a run in seconds to microseconds per call."""
-    return 1e6 * seconds / CALLS
+def compare_calls(
+    topic: str, runs: dict[str, Prepare], other_runs: dict[str, Prepare | None], target: str = ""
+) -> list[Measurement]:
+    """Compare runs of `CALLS` calls each, in microseconds per call."""
+    return compare(topic, runs, other_runs, "µs", lambda seconds: 1e6 * seconds / CALLS, target)
 
 
-def calls(node: BlockingNode) -> Iterator[Measurement]:
+def blocking_calls(node: BlockingNode) -> Iterator[Measurement]:
     node.map("config")["theme"] = "dark"
     visits = node.counter("visits")
 
-    def in_threads() -> Callable[[], None]:
-        def runs() -> None:
-            threads = [threading.Thread(target=repeat(visits.increment, 4)()) for _ in range(4)]
-            for thread in threads:
-                thread.start()
-            for thread in threads:
-                thread.join()
+    def increment_in_threads() -> None:
+        threads = [threading.Thread(target=repeated(visits.increment, 4)()) for _ in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
 
-        return runs
-
-    with redis() as server:
+    with unix_redis() as server:
         if server is not None:
             server.set("theme", "dark")
-        get = server and repeat(lambda: server.get("theme"))
-        increment = server and repeat(lambda: server.incr("visits"))
-        read = {'node.map("config")["theme"]': repeat(lambda: node.map("config")["theme"])}
-        yield from compare("embed", read, {"redis GET": get}, "µs", micro, "≤ 3")
+        get = server and repeated(lambda: server.get("theme"))
+        increment = server and repeated(lambda: server.incr("visits"))
+        read = {'node.map("config")["theme"]': repeated(lambda: node.map("config")["theme"])}
+        yield from compare_calls("embed", read, {"redis GET": get}, "≤ 3")
         write = {
-            "increment of a counter": repeat(visits.increment),
-            "increment of a counter, four threads": in_threads,
+            "increment of a counter": repeated(visits.increment),
+            "increment of a counter, four threads": lambda: increment_in_threads,
         }
-        yield from compare("embed", write, {"redis INCR": increment}, "µs", micro, "≤ 30")
+        yield from compare_calls("embed", write, {"redis INCR": increment}, "≤ 30")
 
 
 @contextmanager
-def redis(*extra_options: str) -> Iterator[Any]:
-    """Start a private Redis server with `extra_options` options and yield a client.
+def unix_redis(*extra_options: str) -> Iterator[Any]:
+    """Start a private Redis server on a Unix socket with `extra_options`, and yield a client.
 
     Yields None if redis-server or redis-py is not installed.
     """
@@ -149,18 +146,8 @@ def redis(*extra_options: str) -> Iterator[Any]:
 
     with tempfile.TemporaryDirectory() as directory:
         path = str(Path(directory) / "redis.sock")
-        options = [
-            "--port",
-            "0",
-            "--unixsocket",
-            path,
-            "--save",
-            "",
-            "--dir",
-            directory,
-            *extra_options,
-        ]
-        server = subprocess.Popen([program, *options], stdout=subprocess.DEVNULL)
+        argv = [program, "--port", "0", "--unixsocket", path, "--save", "", "--dir", directory]
+        server = subprocess.Popen([*argv, *extra_options], stdout=subprocess.DEVNULL)
         try:
             client = library.Redis(unix_socket_path=path)
             for _ in range(200):
@@ -177,27 +164,27 @@ def redis(*extra_options: str) -> Iterator[Any]:
 async def writes_under_asyncio() -> Measurement:
     """Measure how long a write blocks the application's event loop."""
     samples = []
-    async with AsyncioNode(config("here")) as node:
-        with worker(OTHER, str(node.address)):
+    async with AsyncioNode(local_config("here")) as node:
+        with worker(IDLE_PROGRAM, str(node.address)):
             await node.sync(acks=2, timeout=20)
             visits = node.counter("visits")
             for _ in range(RUNS):
-                began = time.perf_counter()
+                started_at = time.perf_counter()
                 for _ in range(CALLS):
                     visits.increment()
-                samples.append(1e6 * (time.perf_counter() - began) / CALLS)
+                samples.append(1e6 * (time.perf_counter() - started_at) / CALLS)
                 await asyncio.sleep(0.05)
-    return Measurement.of("embed", "increment under asyncio", samples, "µs", bar="≤ 30")
+    return summarize("embed", "increment under asyncio", samples, "µs", "≤ 30")
 
 
-OTHER = """
+IDLE_PROGRAM = """
 import sys, threading
 from coterie import BlockingNode, Config
 with BlockingNode(Config(name="there", bind="127.0.0.1:0", profile="local", join=sys.argv[1:])):
     threading.Event().wait()
 """
 
-READER = """
+READER_PROGRAM = """
 import sys, time
 from coterie import BlockingNode, Config
 from coterie.node import EntryPut
@@ -205,7 +192,7 @@ config = Config(name="reader", bind="127.0.0.1:0", profile="local", join=[sys.ar
 with BlockingNode(config) as node:
     for change in node.watch("times"):
         if isinstance(change, EntryPut):
-            node.map("answers")[change.key] = time.monotonic_ns() - change.value
+            node.map("latencies")[change.key] = time.monotonic_ns() - change.value
         else:
             node.flag("reads").enable()
 """
@@ -222,24 +209,22 @@ def worker(program: str, *args: str) -> Iterator[None]:
         process.wait()
 
 
-def visible() -> Iterator[Measurement]:
+def replication_latency() -> Iterator[Measurement]:
     """Measure the time from a write until another process has read it."""
-    with BlockingNode(config("writer")) as node, worker(READER, str(node.address)):
+    with BlockingNode(local_config("writer")) as node, worker(READER_PROGRAM, str(node.address)):
         wait_for(lambda: node.flag("reads").value, "for the reader")
-        answers = node.watch("answers")
-        next(answers)
-        taken = []
+        reports = node.watch("latencies")
+        next(reports)
+        samples = []
         for number in range(WRITES):
             node.map("times")[f"{number % 10}"] = time.monotonic_ns()
-            while not isinstance(change := next(answers), EntryPut):
+            while not isinstance(change := next(reports), EntryPut):
                 pass
-            taken.append(change.value / 1e6)
+            samples.append(change.value / 1e6)
             time.sleep(0.005)
-    yield Measurement.of("embed", "write until another process reads it", taken, "ms", bar="≤ 5")
-    tail = quantiles(taken, n=100)[-1]
-    yield Measurement.of(
-        "embed", "write until another process reads it, p99", [tail], "ms", bar="≤ 50"
-    )
+    yield summarize("embed", "write until another process reads it", samples, "ms", "≤ 5")
+    p99 = quantiles(samples, n=100)[-1]
+    yield summarize("embed", "write until another process reads it, p99", [p99], "ms", "≤ 50")
 
 
 BUSY_PROGRAM = """
@@ -260,21 +245,22 @@ with BlockingNode(config) as node:
 """
 
 
-def busy() -> Iterator[Measurement]:
+def suspicions_while_busy() -> Iterator[Measurement]:
     """Count how often a member is suspected while its application is CPU-bound."""
-    with BlockingNode(config("watches")) as node:
+    with BlockingNode(local_config("watches")) as node:
         for threads in (1, THREADS):
             events = node.events()
-            run(BUSY_PROGRAM, str(node.address), str(threads), str(BUSY_SECONDS))
+            run_python(BUSY_PROGRAM, str(node.address), str(threads), str(BUSY_SECONDS))
             suspected = 0
             with suppress(TimeoutError):
                 while True:
-                    suspected += isinstance(events.get(timeout=0.1), MemberSuspected)
-            what = f"suspicions, {threads} threads of pure Python"
-            yield Measurement.of("embed", what, [suspected], "", bar="0")
+                    if isinstance(events.get(timeout=0.1), MemberSuspected):
+                        suspected += 1
+            label = f"suspicions, {threads} threads of pure Python"
+            yield summarize("embed", label, [suspected], "", "0")
 
 
-LOCAL = """
+LOCAL_WORKER_PROGRAM = """
 import sys, time
 from coterie import BlockingNode, Config
 with BlockingNode(Config.local(sys.argv[1])) as node:
@@ -289,14 +275,15 @@ with BlockingNode(Config.local(sys.argv[1])) as node:
 def concurrent_start() -> Measurement:
     """Measure the time from the start of the last local worker until all workers see each other."""
     name = f"bench-{time.time_ns()}"
-    command = [sys.executable, "-c", LOCAL, name, str(WORKERS)]
+    command = [sys.executable, "-c", LOCAL_WORKER_PROGRAM, name, str(WORKERS)]
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     workers: list[Any] = [subprocess.Popen(command, **pipes) for _ in range(WORKERS)]
     try:
-        times = [[float(x) for x in worker.stdout.readline().split()] for worker in workers]
+        reports = [map(float, worker.stdout.readline().split()) for worker in workers]
     finally:
         for worker in workers:
             worker.communicate("")
-    took = max(seen for _, seen in times) - max(up for up, _ in times)
-    what = f"{WORKERS} local workers, last start to convergence"
-    return Measurement.of("embed", what, [took], "s", bar="≤ 1")
+    start_times, convergence_times = zip(*reports, strict=True)
+    seconds = max(convergence_times) - max(start_times)
+    label = f"{WORKERS} local workers, last start to convergence"
+    return summarize("embed", label, [seconds], "s", "≤ 1")

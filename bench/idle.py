@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from coterie.bench.agents import Agent, Agents
-from coterie.bench.measure import Measurement, Progress
+from coterie.bench.measure import Measurement, Progress, summarize
 
 SIZES = (1, 5, 16, 48)
 WINDOW_SECONDS = 20.0
@@ -21,42 +21,40 @@ SETTLE_SECONDS = 3.0
 """Required time without a membership event before the measurement starts."""
 
 
-class Idle(NamedTuple):
+class IdleUsage(NamedTuple):
     """The CPU time and wake-ups of an agent in the window."""
 
-    share: float
-    """CPU time, in percent of a core."""
+    cpu_percent: float
     wake_ups: float
     """Wake-ups per second, summed over all threads."""
 
 
-def observe_idle(agents: Sequence[Agent], window: float) -> list[Idle]:
+def observe_idle(agents: Sequence[Agent], window: float) -> list[IdleUsage]:
     """Measure each agent for `window` seconds."""
-    before, began = [(a.cpu_seconds(), a.wake_ups()) for a in agents], time.monotonic()
+    counters_before = [(agent.cpu_seconds(), agent.wake_ups()) for agent in agents]
+    started_at = time.monotonic()
     time.sleep(window)
-    elapsed = time.monotonic() - began
+    elapsed = time.monotonic() - started_at
     return [
-        Idle(
-            100 * (agent.cpu_seconds() - cpu) / elapsed,
-            (agent.wake_ups() - woken).total() / elapsed,
+        IdleUsage(
+            100 * (agent.cpu_seconds() - cpu_before) / elapsed,
+            (agent.wake_ups() - wake_ups_before).total() / elapsed,
         )
-        for agent, (cpu, woken) in zip(agents, before, strict=True)
+        for agent, (cpu_before, wake_ups_before) in zip(agents, counters_before, strict=True)
     ]
 
 
 def measure(progress: Progress) -> Iterator[Measurement]:
     """Measure the CPU share, wake-ups, private memory and resident memory of idle agents."""
     for size in SIZES:
-        where = "alone" if size == 1 else f"of {size}"
-        progress(f"an agent {where}, measured for {WINDOW_SECONDS:.0f} s")
+        subject = "an agent alone" if size == 1 else f"an agent of {size}"
+        progress(f"{subject}, measured for {WINDOW_SECONDS:.0f} s")
         with Agents(size) as cluster:
-            cluster.wait_until_together(SETTLE_SECONDS)
-            idle = observe_idle(cluster.running, WINDOW_SECONDS)
-            private = [agent.mebibytes("Private_") for agent in cluster.running]
-            resident = [agent.mebibytes("Rss:") for agent in cluster.running]
-        shares = [each.share for each in idle]
-        woken = [each.wake_ups for each in idle]
-        yield Measurement.of("idle", f"CPU of an agent {where}", shares, "% of a core", bar="≤ 0.3")
-        yield Measurement.of("idle", f"wake-ups of an agent {where}", woken, "/s")
-        yield Measurement.of("idle", f"private memory of an agent {where}", private, "MiB")
-        yield Measurement.of("idle", f"resident memory of an agent {where}", resident, "MiB")
+            cluster.wait_for_convergence(SETTLE_SECONDS)
+            cpu, wake_ups = zip(*observe_idle(cluster.running, WINDOW_SECONDS), strict=True)
+            private = [agent.memory_mib() for agent in cluster.running]
+            resident = [agent.memory_mib("Rss:") for agent in cluster.running]
+        yield summarize("idle", f"CPU of {subject}", cpu, "% of a core", "≤ 0.3")
+        yield summarize("idle", f"wake-ups of {subject}", wake_ups, "/s")
+        yield summarize("idle", f"private memory of {subject}", private, "MiB")
+        yield summarize("idle", f"resident memory of {subject}", resident, "MiB")

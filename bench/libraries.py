@@ -57,7 +57,7 @@ class Pycrdt:
     def digest(self) -> bytes:
         return bytes(self._doc.get_state())
 
-    def since(self, digest: bytes) -> bytes:
+    def delta_since(self, digest: bytes) -> bytes:
         return bytes(self._doc.get_update(digest))
 
 
@@ -102,9 +102,9 @@ class Loro:
     def digest(self) -> bytes:
         return bytes(self._doc.oplog_vv.encode())
 
-    def since(self, digest: bytes) -> bytes:
-        seen = self._loro.VersionVector.decode(digest)
-        return self._export(self._loro.ExportMode.Updates(seen))
+    def delta_since(self, digest: bytes) -> bytes:
+        version_vector = self._loro.VersionVector.decode(digest)
+        return self._export(self._loro.ExportMode.Updates(version_vector))
 
     def _export(self, mode: object) -> bytes:
         return bytes(self._doc.export(mode))

@@ -15,8 +15,8 @@ from random import Random
 from time import process_time
 from unittest.mock import patch
 
-from coterie.bench.measure import Measurement, Progress
-from coterie.bench.sim import unwatched
+from coterie.bench.measure import Measurement, Progress, summarize
+from coterie.bench.sim import disable_checkers_and_disks
 from coterie.crdt import store_format
 from coterie.gossip.coordination.services import ServiceRecord
 from coterie.node.configuration import service_definitions as definitions
@@ -25,8 +25,7 @@ from coterie.node.discovery.registry import merge_check_states, persisted_option
 from coterie.sim import Simulation
 
 MEMBERS = 50
-EACH = 2
-"""Number of instances per member."""
+INSTANCES_PER_MEMBER = 2
 SETTLE_SECONDS = 5.0
 """Virtual time allowed for join updates to finish spreading after the cluster has formed."""
 CONVERGENCE_TIMEOUT_SECONDS = 60.0
@@ -35,44 +34,49 @@ CONVERGENCE_TIMEOUT_SECONDS = 60.0
 
 def measure(progress: Progress) -> Iterator[Measurement]:
     """Measure CPU time and the number of Python function calls, which is the same on every host."""
-    what = f"per instance and member, {MEMBERS * EACH} instances on {MEMBERS} members"
-    progress(f"{MEMBERS * EACH} instances at {MEMBERS} simulated members, twice")
+    instances = MEMBERS * INSTANCES_PER_MEMBER
+    suffix = f"per instance and member, {instances} instances on {MEMBERS} members"
+    progress(f"{instances} instances at {MEMBERS} simulated members, twice")
     profile = Profile(builtins=False)
-    spread(profile)
-    calls = sum(entry.callcount for entry in profile.getstats())
-    pairs = MEMBERS * MEMBERS * EACH
-    yield Measurement.of(
-        "discovery", f"CPU time {what}", [1e6 * spread() / pairs], "µs", bar="≤ 900"
-    )
-    yield Measurement.of("discovery", f"Python function calls {what}", [calls / pairs], "calls")
+    replicate_instances(profile)
+    replicas = MEMBERS * instances
+    calls = sum(entry.callcount for entry in profile.getstats()) / replicas
+    microseconds = 1e6 * replicate_instances() / replicas
+    yield summarize("discovery", f"CPU time {suffix}", [microseconds], "µs", "≤ 900")
+    yield summarize("discovery", f"Python function calls {suffix}", [calls], "calls")
 
 
-def spread(profile: Profile | None = None) -> float:
+def replicate_instances(profile: Profile | None = None) -> float:
     """Return the CPU seconds until every member sees every instance as healthy."""
     simulation, random = Simulation(nodes=MEMBERS, seed=1), Random(1)
     simulation.run_until(Simulation.converged, CONVERGENCE_TIMEOUT_SECONDS)
     simulation.run(SETTLE_SECONDS)
-    registries = [peer.services for peer in unwatched(simulation)]
+    registries = [peer.services for peer in disable_checkers_and_disks(simulation)]
     # Disable the decode cache, which simulated members in one process would otherwise share.
     with patch.object(store_format, "MAX_CACHED_MESSAGE_BYTES", 0), profile or nullcontext():
-        began = process_time()
+        started_at = process_time()
         for services in registries:
-            for number in range(EACH):
-                services.put(f"web-{number}", record(number, "critical"))
-                passes = partial(services.put, f"web-{number}", record(number, "passing"))
-                at = simulation.now + MAX_FIRST_RUN_DELAY_SECONDS * random.random()
-                simulation.at(at, ignoring(passes))
+            for number in range(INSTANCES_PER_MEMBER):
+                name = f"web-{number}"
+                services.put(name, instance_record(number, "critical"))
+                passes_at = simulation.now + MAX_FIRST_RUN_DELAY_SECONDS * random.random()
+                record = instance_record(number, "passing")
+                simulation.at(passes_at, partial(put_record, services.put, name, record))
         simulation.run(MAX_FIRST_RUN_DELAY_SECONDS)
         simulation.run_until(Simulation.converged, CONVERGENCE_TIMEOUT_SECONDS)
-        taken = process_time() - began
+        cpu_seconds = process_time() - started_at
     for services in registries:
-        found = [each for name in services.names() for each in services.find_instances(name)]
-        passing = [each for each in found if each.record.checks[0][3] == "passing"]
-        assert len(passing) == MEMBERS * EACH, "a member does not know all instances"
-    return taken
+        instances = [
+            instance for name in services.names() for instance in services.find_instances(name)
+        ]
+        passing = [instance for instance in instances if instance.record.checks[0][3] == "passing"]
+        assert len(passing) == MEMBERS * INSTANCES_PER_MEMBER, (
+            "a member does not know all instances"
+        )
+    return cpu_seconds
 
 
-def record(number: int, status: str) -> ServiceRecord:
+def instance_record(number: int, status: str) -> ServiceRecord:
     """Build the record that a node would replicate for an instance."""
     port = 8000 + number
     check = {"http": f"http://127.0.0.1:{port}/health", "interval": "10s", "status": status}
@@ -85,6 +89,5 @@ def record(number: int, status: str) -> ServiceRecord:
     )
 
 
-def ignoring(action: Callable[[], object]) -> Callable[[Simulation], object]:
-    """Wrap `action` as a scenario callback that ignores the simulation argument."""
-    return lambda _: action()
+def put_record(put: Callable[..., object], name: str, record: ServiceRecord, _: Simulation) -> None:
+    put(name, record)

@@ -9,9 +9,10 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from statistics import median
 from time import perf_counter
+from typing import Any
 
 Progress = Callable[[str], None]
 """Callback that receives a progress message."""
@@ -27,12 +28,22 @@ RUNS = 7
 UNFINISHED = math.inf
 """The sample of a run that did not finish. It sorts last, and is null in the JSON output."""
 
+JSON_NAMES = {
+    "label": "what",
+    "comparisons": "beside",
+    "target": "bar",
+    "product": "peer",
+    "metric": "figure",
+    "x_label": "against",
+}
+"""The fields that have another name in the JSON output, which all releases must agree on."""
+
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
     """The same measurement for another product. The numbers are None if it is not installed."""
 
-    peer: str
+    product: str
     value: float | None = None
     low: float | None = None
     high: float | None = None
@@ -43,45 +54,52 @@ class Comparison:
     """
 
     @classmethod
-    def of(cls, peer: str, ours: Sequence[float], theirs: Sequence[float]) -> Comparison:
-        """Compare two lists of interleaved samples."""
-        rounds = zip(ours, theirs, strict=True)
-        ratios = [mine / other for mine, other in rounds if other not in (0, UNFINISHED)]
+    def between(cls, product: str, own: Sequence[float], other: Sequence[float]) -> Comparison:
+        """Compare coterie's samples with those of `product`, which has none if not installed."""
+        if not other:
+            return cls(product)
+        ratios = [a / b for a, b in zip(own, other, strict=True) if b not in (0, UNFINISHED)]
         ratio = median(ratios) if ratios else None
-        return cls(peer, median(theirs), min(theirs), max(theirs), ratio)
+        return cls(product, median(other), min(other), max(other), ratio)
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One measured quantity: the median `value` of the runs, and their range `low` to `high`.
-
-    The field names appear in the JSON output. `what` is the label, which `--against` uses to match
-    measurements across releases, and `beside` holds the results of other products.
-    """
+    """One measured quantity: the median `value` of the runs, and their range `low` to `high`."""
 
     topic: str
-    what: str
+    label: str
+    """`--against` matches measurements across releases by label, so a label should not change."""
     value: float
     unit: str
     low: float
     high: float
-    beside: tuple[Comparison, ...] = ()
-    bar: str = ""
-    """The target value. It is only displayed, never enforced."""
+    comparisons: tuple[Comparison, ...] = ()
+    target: str = ""
+    """The desired value. It is only displayed, never enforced."""
 
-    @classmethod
-    def of(
-        cls,
-        topic: str,
-        what: str,
-        samples: Iterable[float],
-        unit: str,
-        beside: Iterable[Comparison] = (),
-        bar: str = "",
-    ) -> Measurement:
-        """Summarize one or more samples."""
-        taken = sorted(samples)
-        return cls(topic, what, median(taken), unit, taken[0], taken[-1], tuple(beside), bar)
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self, dict_factory=_json_object)
+
+
+def _json_object(fields: Iterable[tuple[str, object]]) -> dict[str, object]:
+    return {
+        JSON_NAMES.get(name, name): None if value == UNFINISHED else value for name, value in fields
+    }
+
+
+def summarize(
+    topic: str,
+    label: str,
+    samples: Sequence[float],
+    unit: str,
+    target: str = "",
+    others: Mapping[str, Sequence[float]] = {},
+) -> Measurement:
+    """Summarize `samples`, and compare them with the samples of each product in `others`."""
+    comparisons = tuple(Comparison.between(name, samples, other) for name, other in others.items())
+    low, high = min(samples), max(samples)
+    return Measurement(topic, label, median(samples), unit, low, high, comparisons, target)
 
 
 def rates(prepare: Callable[[], Callable[[int], object]], count: int) -> list[float]:
@@ -90,71 +108,51 @@ def rates(prepare: Callable[[], Callable[[int], object]], count: int) -> list[fl
     `prepare` is not timed. It returns the operation, which is called with each number in
     `range(count)`.
     """
-    taken = []
+    samples = []
     for _ in range(RUNS):
         operation = prepare()
-        began = perf_counter()
+        started_at = perf_counter()
         for number in range(count):
             operation(number)
-        taken.append(count / (perf_counter() - began))
-    return taken
+        samples.append(count / (perf_counter() - started_at))
+    return samples
 
 
-def seconds(prepare: Prepare) -> float:
+def time_run(prepare: Prepare) -> float:
     """Run a garbage collection, then time one run."""
     run = prepare()
     gc.collect()
-    began = perf_counter()
+    started_at = perf_counter()
     # Hold on to the result, so that freeing it is not timed.
-    kept = run()
-    elapsed = perf_counter() - began
-    del kept
+    result = run()
+    elapsed = perf_counter() - started_at
+    del result
     return elapsed
 
 
 def run_interleaved(contestants: Mapping[str, Prepare]) -> dict[str, list[float]]:
     """Time `RUNS` interleaved runs of each contestant, in seconds."""
-    taken: dict[str, list[float]] = {name: [] for name in contestants}
+    samples: dict[str, list[float]] = {name: [] for name in contestants}
     for _ in range(RUNS):
         for name, prepare in contestants.items():
-            taken[name].append(seconds(prepare))
-    return taken
+            samples[name].append(time_run(prepare))
+    return samples
 
 
 def compare(
     topic: str,
-    ours: Mapping[str, Prepare],
-    theirs: Mapping[str, Prepare | None],
+    runs: Mapping[str, Prepare],
+    other_runs: Mapping[str, Prepare | None],
     unit: str,
-    scale: Callable[[float], float],
-    bar: str = "",
+    to_unit: Callable[[float], float],
+    target: str = "",
 ) -> list[Measurement]:
-    """Measure each of `ours`, and compare it with each of `theirs`.
+    """Measure coterie's `runs`, by label, and compare each with `other_runs`, by product.
 
-    None in `theirs` marks a product that is not installed. `scale` converts the seconds of a run to
-    `unit`.
+    None marks a product that is not installed. `to_unit` converts the seconds of a run to `unit`.
     """
-    present = {peer: prepare for peer, prepare in theirs.items() if prepare is not None}
-    taken = {
-        name: [scale(each) for each in samples]
-        for name, samples in run_interleaved({**ours, **present}).items()
-    }
-    measurements = []
-    for what in ours:
-        beside = [
-            Comparison.of(peer, taken[what], taken[peer]) if peer in present else Comparison(peer)
-            for peer in theirs
-        ]
-        measurements.append(Measurement.of(topic, what, taken[what], unit, beside, bar))
-    return measurements
-
-
-def row(
-    what: str, unit: str, bar: str, ours: Sequence[float], theirs: Mapping[str, Sequence[float]]
-) -> Measurement:
-    """Build a comparison with other products. A product without samples is not installed."""
-    beside = [
-        Comparison.of(peer, ours, samples) if samples else Comparison(peer)
-        for peer, samples in theirs.items()
-    ]
-    return Measurement.of("peers", what, ours, unit, beside, bar)
+    installed = {name: prepare for name, prepare in other_runs.items() if prepare is not None}
+    durations = run_interleaved({**runs, **installed})
+    samples = {name: [*map(to_unit, seconds)] for name, seconds in durations.items()}
+    others = {product: samples.get(product, []) for product in other_runs}
+    return [summarize(topic, label, samples[label], unit, target, others) for label in runs]

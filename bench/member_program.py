@@ -20,11 +20,11 @@ def main(product: str, *argv: str) -> None:
         secret = file.read()
     name, bind, join = options["--name"], options["--bind"], options.get("--join", "")
     if product == "coterie":
-        coterie(name, bind, join, secret)
+        run_coterie(name, bind, join, secret)
     elif product == "kinship":
-        asyncio.run(kinship(name, with_port(bind), join, secret))
+        asyncio.run(run_kinship(name, resolve_port(bind), join, secret))
     else:
-        serf(name, with_port(bind), join, secret)
+        run_serf(name, resolve_port(bind), join, secret)
 
 
 def log(event: str, text: str) -> None:
@@ -35,12 +35,12 @@ def log(event: str, text: str) -> None:
     )
 
 
-def ready(name: str, address: object) -> None:
+def log_ready(name: str, address: object) -> None:
     log("listening", f"gossip={address}")
     log("ready", f"name={name} gossip={address} http=none")
 
 
-def with_port(bind: str) -> str:
+def resolve_port(bind: str) -> str:
     """Return `bind`, with port 0 replaced by a free port."""
     host, _, port = bind.rpartition(":")
     with socket.socket() as probe:
@@ -48,7 +48,7 @@ def with_port(bind: str) -> str:
         return f"{host}:{probe.getsockname()[1]}"
 
 
-def coterie(name: str, bind: str, join: str, secret: str) -> None:
+def run_coterie(name: str, bind: str, join: str, secret: str) -> None:
     import trio
 
     from coterie import Config, Node
@@ -57,7 +57,7 @@ def coterie(name: str, bind: str, join: str, secret: str) -> None:
         node = Node(Config(name=name, bind=bind, join=[join] if join else [], secret=secret))
         events = node.events()
         async with node:
-            ready(name, node.address)
+            log_ready(name, node.address)
             async for event in events:
                 if member := getattr(event, "member", None):
                     log(type(event).__name__, member.name)
@@ -65,7 +65,7 @@ def coterie(name: str, bind: str, join: str, secret: str) -> None:
     trio.run(run)
 
 
-async def kinship(name: str, bind: str, join: str, secret: str) -> None:
+async def run_kinship(name: str, bind: str, join: str, secret: str) -> None:
     import kinship  # type: ignore[import-not-found,unused-ignore]
 
     names = {"MemberSuspect": "MemberSuspected", "MemberDead": "MemberFailed"}
@@ -74,7 +74,7 @@ async def kinship(name: str, bind: str, join: str, secret: str) -> None:
     cluster = kinship.Cluster(kinship.Config.lan(**settings))
     await cluster.start()
     events = cluster.events()
-    ready(name, bind)
+    log_ready(name, bind)
     for member in cluster.members():
         if member.name != name:
             log("MemberJoined", member.name)
@@ -84,23 +84,23 @@ async def kinship(name: str, bind: str, join: str, secret: str) -> None:
             log(names.get(kind, kind), member.name)
 
 
-def serf(name: str, bind: str, join: str, secret: str) -> None:
+def run_serf(name: str, bind: str, join: str, secret: str) -> None:
     """Replace this process with a Serf agent, and translate its log in a forked child."""
-    reads, writes = os.pipe()
+    read_end, write_end = os.pipe()
     if os.fork():
-        os.dup2(writes, 1)
+        os.dup2(write_end, 1)
         key = base64.b64encode(bytes.fromhex(secret)).decode()
         argv = ["serf", "agent", f"-node={name}", f"-bind={bind}", f"-encrypt={key}"]
-        argv += [f"-rpc-addr={with_port('127.0.0.1:0')}", *([f"-join={join}"] if join else [])]
+        argv += [f"-rpc-addr={resolve_port('127.0.0.1:0')}", *([f"-join={join}"] if join else [])]
         os.execvp("serf", argv)  # noqa: S606, S607
-    os.close(writes)
+    os.close(write_end)
     events = {"Join": "MemberJoined", "Failed": "MemberFailed", "Leave": "MemberLeft"}
-    with open(reads, encoding="utf-8") as lines:
+    with open(read_end, encoding="utf-8") as lines:
         for line in lines:
             _, _, details = line.partition("serf: EventMember")
             event, _, member = details.partition(": ")
             if "agent running" in line:
-                ready(name, bind)
+                log_ready(name, bind)
             elif event in events and member.split()[0] != name:
                 log(events[event], member)
 

@@ -11,9 +11,9 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from coterie.bench.membership_figures import (
+from coterie.bench.membership_metrics import (
     Samples,
-    failed_share,
+    failed_fraction,
     longest_tolerated_pause,
     p50,
     p99,
@@ -22,10 +22,10 @@ from coterie.bench.membership_figures import (
 Pooled = Mapping[str, Mapping[str, Samples]]
 """The samples of all seeds, by case and configuration."""
 
-MISSING = "cannot draw plots: matplotlib is not installed (pip install 'coterie[bench]')"
+NO_MATPLOTLIB = "cannot draw plots: matplotlib is not installed (pip install 'coterie[bench]')"
 
-CRASHES = ("process crash", "host gone")
-STARVED, PAUSE_TOLERANCE = "some starved of CPU", "a stop forgiven"
+CRASH_CASES = ("process crash", "host failure")
+STARVATION, PAUSE_TOLERANCE = "CPU starvation", "pause tolerance"
 
 LINE_STYLES = tuple(
     zip(
@@ -57,8 +57,8 @@ def draw(pooled: Pooled, directory: Path) -> Iterator[Path]:
     """Draw every plot whose cases were run. Raises `ModuleNotFoundError` without matplotlib."""
     matplotlib, figures = import_module("matplotlib"), import_module("matplotlib.figure")
     curves: tuple[tuple[str, tuple[str, ...], Callable[[Any, Pooled], None]], ...] = (
-        ("detection", CRASHES, detection),
-        ("trade-off", (*CRASHES, STARVED, PAUSE_TOLERANCE), trade_off),
+        ("detection", CRASH_CASES, detection),
+        ("trade-off", (*CRASH_CASES, STARVATION, PAUSE_TOLERANCE), trade_off),
         ("pauses", (PAUSE_TOLERANCE,), pauses),
     )
     for name, cases, plot in curves:
@@ -76,10 +76,10 @@ def detection(figure: Any, pooled: Pooled) -> None:
     """Plot the fraction of crashes detected by at least one member over time."""
     figure.set_size_inches(9, 4)
     panels = figure.subplots(1, 2, sharex=True, sharey=True)
-    for panel, case in zip(panels, CRASHES, strict=True):
-        for (name, samples), (colour, line, _) in zip(pooled[case].items(), cycle(LINE_STYLES)):
-            times, shares = zip((0.0, 0.0), *steps(samples["first"]), strict=True)
-            panel.step(times, shares, where="post", label=name, color=colour, ls=line, lw=2)
+    for panel, case in zip(panels, CRASH_CASES, strict=True):
+        for (name, samples), (color, line, _) in zip(pooled[case].items(), cycle(LINE_STYLES)):
+            times, fractions = zip((0.0, 0.0), *distribution_points(samples["first"]), strict=True)
+            panel.step(times, fractions, where="post", label=name, color=color, ls=line, lw=2)
         panel.axhline(0.99, color="#888888", lw=0.8)
         panel.annotate("99%", (1, 0.99), (3, 0), "axes fraction", "offset points", va="center")
         panel.set(title=case, xlabel="seconds from crash to first detection")
@@ -89,13 +89,13 @@ def detection(figure: Any, pooled: Pooled) -> None:
     add_legend(figure, panels[0])
 
 
-def steps(times: Sequence[float], max_points: int = 100) -> list[tuple[float, float]]:
+def distribution_points(times: Sequence[float], max_points: int = 100) -> list[tuple[float, float]]:
     """Return the points of the cumulative distribution of `times`.
 
     At most `max_points` evenly spaced points are returned, and the last point is always included.
     """
-    ordered, of = sorted(times), min(len(times), max_points)
-    counts = [len(times) * (rank + 1) // of for rank in range(of)]
+    ordered, point_count = sorted(times), min(len(times), max_points)
+    counts = [len(times) * (rank + 1) // point_count for rank in range(point_count)]
     return [(ordered[count - 1], count / len(times)) for count in counts]
 
 
@@ -103,21 +103,21 @@ def trade_off(figure: Any, pooled: Pooled) -> None:
     """Plot detection time against false positives and against the longest tolerated pause."""
     figure.set_size_inches(9, 7)
     rows = figure.subplots(2, 2, sharex=True, sharey="col")
-    for panels, case in zip(rows, CRASHES, strict=True):
-        for (name, samples), (colour, _, marker) in zip(pooled[case].items(), cycle(LINE_STYLES)):
+    for panels, case in zip(rows, CRASH_CASES, strict=True):
+        for (name, samples), (color, _, marker) in zip(pooled[case].items(), cycle(LINE_STYLES)):
             times = [p50("first")(samples), p99("first")(samples)]
             heights = (
-                sum(pooled[STARVED][name]["false"]),
+                sum(pooled[STARVATION][name]["false"]),
                 longest_tolerated_pause(pooled[PAUSE_TOLERANCE][name]),
             )
             for panel, height in zip(panels, heights, strict=True):
-                style = {"color": colour, "marker": marker, "ms": 8, "clip_on": False}
-                panel.plot(times, [height] * 2, color=colour, lw=1.5)
+                style = {"color": color, "marker": marker, "ms": 8, "clip_on": False}
+                panel.plot(times, [height] * 2, color=color, lw=1.5)
                 panel.plot(times[:1], [height], label=name, ls="", **style)
                 panel.plot(times[1:], [height], mfc="white", ls="", **style)
         panels[0].set_ylabel(f"{case}\n\nhealthy members declared failed")
         panels[1].set_ylabel("longest tolerated pause (s)")
-    worst = max(sum(samples["false"]) for samples in pooled[STARVED].values())
+    worst = max(sum(samples["false"]) for samples in pooled[STARVATION].values())
     rows[0][0].set_title("some members starved of CPU")
     rows[0][1].set_title("one member paused")
     rows[0][0].set_yscale("symlog", linthresh=1)
@@ -133,12 +133,12 @@ def pauses(figure: Any, pooled: Pooled) -> None:
     """Plot the probability that a paused member is declared failed, by pause length."""
     figure.set_size_inches(6, 4)
     panel = figure.subplots()
-    for (name, samples), (colour, line, marker) in zip(
+    for (name, samples), (color, line, marker) in zip(
         pooled[PAUSE_TOLERANCE].items(), cycle(LINE_STYLES)
     ):
-        shares = failed_share(samples)
-        style = {"color": colour, "ls": line, "lw": 2, "marker": marker, "ms": 5}
-        panel.plot(shares.keys(), shares.values(), label=name, clip_on=False, **style)
+        fractions = failed_fraction(samples)
+        style = {"color": color, "ls": line, "lw": 2, "marker": marker, "ms": 5}
+        panel.plot(fractions.keys(), fractions.values(), label=name, clip_on=False, **style)
     panel.set_xlabel("pause duration (s)")
     panel.set_ylabel("probability of being declared failed")
     panel.set_xlim(0, None)

@@ -25,9 +25,10 @@ from typing import Any, NamedTuple, Protocol
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from coterie.bench.against import release_name
-from coterie.bench.agents import Agent, Agents, release
+from coterie.bench.agents import Agent, Agents, release_command
+from coterie.bench.case_names import select_cases
 from coterie.bench.link_emulator import Link
-from coterie.bench.measure import UNFINISHED, Comparison, Measurement, Progress
+from coterie.bench.measure import UNFINISHED, Measurement, Progress, summarize
 from coterie.bench.namespaces import Host, Network, missing_requirement
 from coterie.bench.tcp_downloads import Downloads
 from coterie.node.errors import NodeError
@@ -69,9 +70,9 @@ class Row(NamedTuple):
     """A line of the output."""
 
     key: str
-    what: str
+    label: str
     unit: str
-    bar: str = ""
+    target: str = ""
     baseline: str = ""
     """The label of the TCP result. Empty if the row has no TCP counterpart."""
 
@@ -96,8 +97,8 @@ class Trial(ExitStack):
         self._agents: Agents | None = None
         self.deadline = time.monotonic() + timeout
         self.members: list[Member] = []
-        self.ours: Samples = {}
-        self.tcp: Samples = {}
+        self.samples: Samples = {}
+        self.tcp_samples: Samples = {}
 
     def run(self, case: Case) -> None:
         """Run `case`. After a timeout or a crash, the samples that were not reached are absent."""
@@ -137,26 +138,28 @@ class Trial(ExitStack):
                 options += ["--data-dir", str(directory / str(number))]
             with host.enter() if host else nullcontext():
                 bind = f"{host.address if host else '127.0.0.1'}:0"
-                agent = self._agents.fork(join, *options, bind=bind)
+                agent = self._agents.spawn(join, *options, bind=bind)
             started.append(Member(agent, http))
-        self.wait(lambda: all(each.agent.is_ready() for each in started), "the agents to start")
+        self.wait(lambda: all(agent.is_ready() for agent, _ in started), "the agents to start")
         self.members += started
         return started
 
-    def remaining(self, what: str) -> float:
+    def remaining(self, description: str) -> float:
         """Return the seconds until the deadline, or raise `TimeoutError` if it has passed."""
         remaining = self.deadline - time.monotonic()
         if remaining <= 0:
-            raise TimeoutError(f"the deadline of {self._timeout:.0f} s passed waiting for {what}")
+            raise TimeoutError(
+                f"the deadline of {self._timeout:.0f} s passed waiting for {description}"
+            )
         return remaining
 
     def wait(
-        self, condition: Callable[[], bool], what: str, interval: float = POLL_SECONDS
+        self, condition: Callable[[], bool], description: str, interval: float = POLL_SECONDS
     ) -> None:
         """Poll until `condition` returns True, or raise `TimeoutError` at the deadline."""
         while not condition():
-            time.sleep(min(interval, self.remaining(what)))
-            self.remaining(what)
+            time.sleep(min(interval, self.remaining(description)))
+            self.remaining(description)
 
     def request(self, member: Member, method: str, *path: str, body: object = None) -> Any:
         """Send a request to `member`, and wait for the response until the deadline at most.
@@ -192,9 +195,10 @@ class Trial(ExitStack):
 
         def is_formed() -> bool:
             for member in self.members:
-                member.agent.journal.read()
-            size = len(self.members)
-            return all(m.agent.journal.alive == size and self.is_ready(m) for m in self.members)
+                member.agent.log.read()
+                if member.agent.log.alive_count != len(self.members):
+                    return False
+            return all(map(self.is_ready, self.members))
 
         self.wait(is_formed, "the cluster to form")
 
@@ -202,9 +206,9 @@ class Trial(ExitStack):
         """Count the membership events in all logs after the Unix time `since`, by new state."""
         states = Counter[str]()
         for member in self.members:
-            journal = member.agent.journal
-            journal.read()
-            states.update(change.state for change in journal.state_changes if change.at >= since)
+            log = member.agent.log
+            log.read()
+            states.update(change.state for change in log.state_changes if change.at >= since)
         return states
 
     def wait_for_convergence(self, interval: float = POLL_SECONDS) -> float:
@@ -213,9 +217,8 @@ class Trial(ExitStack):
         def has_converged() -> bool:
             if not all(map(self.is_ready, reversed(self.members))):
                 return False
-            return (
-                len({self.request(m, "GET", "v1", "digest")["digest"] for m in self.members}) == 1
-            )
+            responses = [self.request(member, "GET", "v1", "digest") for member in self.members]
+            return len({response["digest"] for response in responses}) == 1
 
         self.wait(has_converged, "the data to arrive", interval)
         return time.time()
@@ -225,12 +228,12 @@ class Trial(ExitStack):
         # A transfer that finished just in time must not miss the deadline during verification.
         self.deadline = max(self.deadline, time.monotonic() + BASE_TIMEOUT_SECONDS)
         for member in self.members:
-            found = self.request(member, "GET", "v1", "maps", MAP)["value"]
-            if found != entries:
-                wrong = sum(found.get(key) != entries.get(key) for key in {*found, *entries})
+            stored = self.request(member, "GET", "v1", "maps", MAP)["value"]
+            if stored != entries:
+                mismatches = sum(stored.get(key) != entries.get(key) for key in {*stored, *entries})
                 raise NodeError(
                     f"{member.agent.name} does not have the data that was written",
-                    why=f"the digests match, but {wrong:,} of {len(entries):,} entries differ",
+                    why=f"the digests match, but {mismatches:,} of {len(entries):,} entries differ",
                 )
 
 
@@ -265,8 +268,8 @@ class InitialSync:
     members: int
     entries: int
     entry_bytes: int
-    time_bar: str = ""
-    traffic_bar: str = ""
+    time_target: str = ""
+    traffic_target: str = ""
 
     @property
     def title(self) -> str:
@@ -276,8 +279,8 @@ class InitialSync:
     @property
     def rows(self) -> Sequence[Row]:
         return [
-            Row("time", "time", "s", self.time_bar, "TCP"),
-            Row("traffic", "bytes sent per byte needed", "B/B", self.traffic_bar, "TCP"),
+            Row("time", "time", "s", self.time_target, "TCP"),
+            Row("traffic", "bytes sent per byte needed", "B/B", self.traffic_target, "TCP"),
         ]
 
     def run(self, trial: Trial) -> None:
@@ -288,19 +291,19 @@ class InitialSync:
             downloads = Downloads(stack, network.near[0], network.far, size)
             downloads.run_until(trial.deadline)
             trial.remaining("the TCP downloads")
-            trial.tcp["time"] = time.monotonic() - downloads.started_at
-            trial.tcp["traffic"] = network.statistics().tcp_bytes / needed
+            trial.tcp_samples["time"] = time.monotonic() - downloads.started_at
+            trial.tcp_samples["traffic"] = network.statistics().tcp_bytes / needed
 
         entries = random_entries(self.entries, self.entry_bytes)
         (source,) = trial.start(network.near, self.profile)
         trial.put(source, entries, PUT_BATCH_ENTRIES)
         joining = trial.start(network.far, self.profile)
         # The clock starts when the first socket is bound, which excludes Python's startup time.
-        started_at = min(member.agent.journal.listening or math.inf for member in joining)
+        started_at = min(member.agent.log.listening_at or math.inf for member in joining)
         seconds = trial.wait_for_convergence() - started_at
         sent = network.statistics().udp_bytes
         trial.verify(entries)
-        trial.ours.update(time=seconds, traffic=sent / needed)
+        trial.samples.update(time=seconds, traffic=sent / needed)
 
 
 @dataclass(frozen=True)
@@ -323,7 +326,7 @@ class BusyWriter:
 
     def run(self, trial: Trial) -> None:
         network = trial.build_network(self.link, near=2, far=2)
-        trial.tcp["share"] = self._download(network, lambda: None)
+        trial.tcp_samples["share"] = self._download(network, lambda: None)
 
         (writer,) = trial.start(network.near[:1], "wan")
         trial.start([*network.near[1:], *network.far], "wan")
@@ -342,7 +345,7 @@ class BusyWriter:
         # The share counts only if the writes arrive, since sending nothing would score best.
         seconds = trial.wait_for_convergence() - written_at
         trial.verify(entries)
-        trial.ours.update(share=share, time=seconds)
+        trial.samples.update(share=share, time=seconds)
 
     def _download(self, network: Network, on_interval: Callable[[], None]) -> float:
         """Download for `seconds`, and return the goodput as a percentage of the bandwidth."""
@@ -392,7 +395,7 @@ class BulkImport:
             states = trial.count_state_changes(since=started_at)
             trial.progress(f"{states['suspect']} suspicions, {states['failed']} declared failures")
         trial.verify(entries)
-        trial.ours.update(
+        trial.samples.update(
             suspect=states["suspect"], failed=states["failed"], time=converged_at - started_at
         )
 
@@ -421,7 +424,7 @@ def build_cases(scale: float) -> dict[str, Case]:
         "long link": InitialSync(Link(100, 100, 100), "wan", 1, scaled(20_000), 1000, "≤ 3× TCP"),
         "small buffer": InitialSync(Link(40, 10, 20), "wan", 1, scaled(2000), 1000, "≤ 2× TCP"),
         "three members": InitialSync(
-            Link(60, 1, 2000), "lan", 3, scaled(2000), 500, traffic_bar="≤ 1.3"
+            Link(60, 1, 2000), "lan", 3, scaled(2000), 500, traffic_target="≤ 1.3"
         ),
         "busy writer": BusyWriter(
             Link(60, 1, 200), max(MIN_WRITER_SECONDS, WRITER_SECONDS * scale)
@@ -430,12 +433,9 @@ def build_cases(scale: float) -> dict[str, Case]:
     }
 
 
-def select_cases(progress: Progress, only: str, scale: float) -> dict[str, Case]:
+def runnable_cases(progress: Progress, only: str, scale: float) -> dict[str, Case]:
     """Return the cases whose name contains `only` and that this host can run."""
-    cases = build_cases(scale)
-    chosen = {name: case for name, case in cases.items() if only in name}
-    if not chosen:
-        progress(f"no case matches {only!r}; available cases: {', '.join(cases)}")
+    chosen = select_cases(build_cases(scale), only, progress)
     emulated = [name for name, case in chosen.items() if case.link]
     if emulated and (missing := missing_requirement()):
         progress(f"skipping {', '.join(emulated)}: emulated links need {missing}")
@@ -470,32 +470,38 @@ def measure(
             trial.run(case)
         return trial
 
-    for name, case in select_cases(progress, only, scale).items():
-        ours, others = list[Samples](), defaultdict[str, list[Samples]](list)
+    for name, case in runnable_cases(progress, only, scale).items():
+        own_trials: list[Samples] = []
+        other_trials = defaultdict[str, list[Samples]](list)
         for number in range(trials):
             progress(f"{name}, {number + 1} of {trials}")
             trial = run_trial(case, ())
-            ours.append(trial.ours)
-            others["TCP"].append(trial.tcp)
+            own_trials.append(trial.samples)
+            other_trials["TCP"].append(trial.tcp_samples)
             if against:
                 progress(f"{name}, {number + 1} of {trials}, with {against}")
-                others[release_name(against)].append(run_trial(case, release(against)).ours)
+                other_trials[release_name(against)].append(
+                    run_trial(case, release_command(against)).samples
+                )
         for row in case.rows:
-            yield summarize(case, row, ours, others)
+            yield summarize_row(case, row, own_trials, other_trials)
 
 
-def summarize(
-    case: Case, row: Row, ours: Sequence[Samples], others: Mapping[str, Sequence[Samples]]
+def summarize_row(
+    case: Case,
+    row: Row,
+    own_trials: Sequence[Samples],
+    other_trials: Mapping[str, Sequence[Samples]],
 ) -> Measurement:
     """Combine the trials of one row. A trial without a sample did not finish."""
 
     def column(trials: Sequence[Samples]) -> list[float]:
         return [samples.get(row.key, UNFINISHED) for samples in trials]
 
-    beside = [
-        Comparison.of(row.baseline if peer == "TCP" else peer, column(ours), column(trials))
-        for peer, trials in others.items()
-        if peer != "TCP" or row.baseline
-    ]
-    what = f"{case.title}: {row.what}"
-    return Measurement.of("network", what, column(ours), row.unit, beside, row.bar)
+    others = {
+        row.baseline if product == "TCP" else product: column(trials)
+        for product, trials in other_trials.items()
+        if product != "TCP" or row.baseline
+    }
+    label = f"{case.title}: {row.label}"
+    return summarize("network", label, column(own_trials), row.unit, row.target, others)

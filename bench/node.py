@@ -14,7 +14,7 @@ from select import select
 from socket import AF_INET, SOCK_DGRAM, socket
 
 from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agent, Agents
-from coterie.bench.measure import RUNS, Measurement, Progress
+from coterie.bench.measure import RUNS, Measurement, Progress, summarize
 from coterie.bench.probe_load import ProbeGenerator
 from coterie.gossip import Address
 from coterie.node.configuration.key_derivation import cluster_key
@@ -28,52 +28,52 @@ ACK_TIMEOUT_SECONDS = 0.2
 def measure(progress: Progress) -> Iterator[Measurement]:
     """Measure the probes that an agent acks per second, and its CPU time per probe."""
     rates, costs = [], []
-    with Agents(1) as cluster, Membership(cluster.running[0]) as membership:
+    with Agents(1) as cluster, ProbeClient(cluster.running[0]) as client:
         (agent,) = cluster.running
         for number in range(RUNS):
             progress(f"an agent answers {PROBES:,} probes, run {number + 1} of {RUNS}")
-            membership.run_until_ready()
-            probes = membership.generator.make_probes(PROBES)
-            before, began = agent.cpu_seconds(), time.perf_counter()
-            acked = membership.send_probes(probes)
-            rates.append(acked / (time.perf_counter() - began))
-            costs.append((agent.cpu_seconds() - before) * 1e6 / max(1, acked))
-    yield Measurement.of("node", "probes answered by an agent over loopback", rates, "answers/s")
-    yield Measurement.of("node", "CPU time of the agent per ack", costs, "µs")
+            client.run_until_ready()
+            probes = client.generator.make_probes(PROBES)
+            cpu_before, started_at = agent.cpu_seconds(), time.perf_counter()
+            acked = client.send_probes(probes)
+            rates.append(acked / (time.perf_counter() - started_at))
+            costs.append((agent.cpu_seconds() - cpu_before) * 1e6 / max(1, acked))
+    yield summarize("node", "probes answered by an agent over loopback", rates, "answers/s")
+    yield summarize("node", "CPU time of the agent per ack", costs, "µs")
 
 
-class Membership(ExitStack):
+class ProbeClient(ExitStack):
     """A probe generator with two sockets: one for normal gossip and one for the measured probes."""
 
     def __init__(self, agent: Agent) -> None:
         super().__init__()
-        self.agent = agent.address
+        self.agent_address = agent.address
         self.gossip_socket = self.enter_context(loopback())
         self.probe_socket = self.enter_context(loopback())
         secret = cluster_key(agent.secret, None)
         self.generator = ProbeGenerator("asker", secret, Address(*self.gossip_socket.getsockname()))
-        self.generator.peer.start(time.monotonic_ns(), join=[self.agent])
+        self.generator.peer.start(time.monotonic_ns(), join=[self.agent_address])
 
     def run_until_ready(self) -> None:
         """Run as an ordinary member until this member and the agent have converged."""
-        until = time.monotonic() + WAIT_TIMEOUT_SECONDS
-        while self.step(0.01) or not self.generator.ready:
-            if time.monotonic() > until:
+        deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
+        while self.step(0.01) or not self.generator.is_ready:
+            if time.monotonic() > deadline:
                 raise TimeoutError(
                     f"did not converge with the agent within {WAIT_TIMEOUT_SECONDS:.0f} s"
                 )
 
     def step(self, timeout: float = 0) -> bool:
         """Run one iteration of the driver loop, and return whether a datagram arrived."""
-        arrived = bool(select([self.gossip_socket], [], [], timeout)[0])
+        has_datagram = bool(select([self.gossip_socket], [], [], timeout)[0])
         now = time.monotonic_ns()
-        if arrived:
-            self.generator.peer.receive(self.gossip_socket.recv(2048), self.agent, now)
+        if has_datagram:
+            self.generator.peer.receive(self.gossip_socket.recv(2048), self.agent_address, now)
         elif (self.generator.peer.next_wake or now) <= now:
             self.generator.peer.wake(now)
         for transmit in self.generator.outgoing():
             self.gossip_socket.sendto(*transmit)
-        return arrived
+        return has_datagram
 
     def send_probes(self, probes: list[bytes]) -> int:
         """Send all probes, `WINDOW` at a time, and return the number of acks.
@@ -84,7 +84,7 @@ class Membership(ExitStack):
         acked = sent = lost = 0
         while acked + lost < len(probes):
             for probe in probes[sent : acked + lost + WINDOW]:
-                self.probe_socket.sendto(probe, self.agent)
+                self.probe_socket.sendto(probe, self.agent_address)
                 sent += 1
             if not select([self.probe_socket], [], [], ACK_TIMEOUT_SECONDS)[0]:
                 lost = sent - acked

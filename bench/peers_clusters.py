@@ -10,10 +10,10 @@ from functools import partial
 from importlib.util import find_spec
 from shutil import which
 
-from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agents, member
-from coterie.bench.cluster import SETTLE_SECONDS, STOPPED_SECONDS, kill_one, stop_half
+from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agents, member_command
+from coterie.bench.cluster import PAUSE_SECONDS, SETTLE_SECONDS, kill_one, pause_half
 from coterie.bench.idle import observe_idle
-from coterie.bench.measure import Measurement, row
+from coterie.bench.measure import Measurement, summarize
 
 SIZE = 5
 """Default number of members in a cluster."""
@@ -24,90 +24,91 @@ STAGGER_SECONDS = 3.0
 """Offset between the trials of different products, so that they do not compete for the CPU."""
 
 
-def peers() -> list[str]:
+def installed_products() -> list[str]:
     """Return the names of the other products that are installed."""
-    there = {"serf": which("serf"), "kinship": find_spec("kinship")}
-    return [name for name, found in there.items() if found]
+    locations = {"serf": which("serf"), "kinship": find_spec("kinship")}
+    return [name for name, location in locations.items() if location]
 
 
 def compare_products(
-    what: str, unit: str, bar: str, taken: Mapping[str, Sequence[float]]
+    label: str, unit: str, target: str, samples: Mapping[str, Sequence[float]]
 ) -> Measurement:
     """Compare coterie's samples with the samples of the other products."""
-    theirs = {name: taken.get(name, ()) for name in ("serf", "kinship")}
-    return row(what, unit, bar, taken["coterie"], theirs)
+    others = {name: samples.get(name, ()) for name in ("serf", "kinship")}
+    return summarize("peers", label, samples["coterie"], unit, target, others)
 
 
 def idle() -> Iterator[Measurement]:
     """Measure idle members of all products concurrently. Serf runs as agents, the rest embedded."""
-    products = ["coterie", *peers()]
+    products = ["coterie", *installed_products()]
     with ExitStack() as stack:
-        clusters = [stack.enter_context(Agents(SIZE, member(name))) for name in products]
+        clusters = [stack.enter_context(Agents(SIZE, member_command(name))) for name in products]
         for cluster in clusters:
-            cluster.wait_until_together(SETTLE_SECONDS)
-        members = [each for cluster in clusters for each in cluster.running]
-        shares = [each.share for each in observe_idle(members, IDLE_SECONDS)]
-        sizes = [each.mebibytes("Private_") for each in members]
-    where = f"an idle member of {SIZE}"
-    for what, unit, bar, taken in (
-        (f"CPU of {where}", "% of a core", "≤ 0.1", shares),
-        (f"private memory of {where}", "MiB", "≤ 20", sizes),
-    ):
-        measurements = {
-            name: taken[number * SIZE : (number + 1) * SIZE] for number, name in enumerate(products)
-        }
-        yield compare_products(what, unit, bar, measurements)
+            cluster.wait_for_convergence(SETTLE_SECONDS)
+        agents = [agent for cluster in clusters for agent in cluster.running]
+        cpu = [usage.cpu_percent for usage in observe_idle(agents, IDLE_SECONDS)]
+        memory = [agent.memory_mib() for agent in agents]
+
+    def by_product(samples: Sequence[float]) -> dict[str, Sequence[float]]:
+        return {name: samples[SIZE * index :][:SIZE] for index, name in enumerate(products)}
+
+    subject = f"an idle member of {SIZE}"
+    yield compare_products(f"CPU of {subject}", "% of a core", "≤ 0.1", by_product(cpu))
+    yield compare_products(f"private memory of {subject}", "MiB", "≤ 20", by_product(memory))
 
 
-def started(size: int) -> Iterator[Measurement]:
+def concurrent_start(size: int) -> Iterator[Measurement]:
     """Measure convergence when all but one of `size` member processes start concurrently."""
-    took = {name: [bounded(partial(start, size, member(name)))] for name in ("coterie", *peers())}
-    what = f"{size} members start concurrently, until convergence"
-    yield compare_products(what, "s", "≤ 3.3 times kinship", took)
+    samples = {}
+    for name in "coterie", *installed_products():
+        samples[name] = [result_or_timeout(partial(start, size, member_command(name)))]
+    label = f"{size} members start concurrently, until convergence"
+    yield compare_products(label, "s", "≤ 3.3 times kinship", samples)
 
 
 def start(size: int, command: Sequence[str]) -> float:
     """Start `size - 1` members that join a seed, and return the seconds until convergence."""
     with Agents(1, command) as cluster:
-        began = time.time()
+        started_at = time.time()
         for _ in range(size - 1):
-            cluster.fork([cluster.running[0].address])
-        return cluster.wait_until_together(SETTLE_SECONDS) - began
+            cluster.spawn([cluster.running[0].address])
+        return cluster.wait_for_convergence(SETTLE_SECONDS) - started_at
 
 
 def faults(size: int) -> Iterator[Measurement]:
     """Kill one agent and then pause half of the agents, in the clusters of all products."""
-    bars = {5: "≤ 0.2", 16: "≤ 1", 48: "≤ 1.5"}
+    pause_targets = {5: "≤ 0.2", 16: "≤ 1", 48: "≤ 1.5"}
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
-        clusters = {name: stack.enter_context(Agents(size, member(name))) for name in peers()}
+        clusters = {
+            name: stack.enter_context(Agents(size, member_command(name)))
+            for name in installed_products()
+        }
         clusters = {"coterie": stack.enter_context(Agents(size)), **clusters}
 
-        def each(trial: Callable[[Agents], float]) -> dict[str, list[float]]:
-            running = [
-                pool.submit(run_after_delay, trial, cluster, number * STAGGER_SECONDS)
-                for number, cluster in enumerate(clusters.values())
-            ]
-            return {name: [one.result()] for name, one in zip(clusters, running, strict=True)}
+        def run_in_all(trial: Callable[[Agents], float]) -> dict[str, list[float]]:
+            futures = {
+                name: pool.submit(run_after_delay, trial, cluster, index * STAGGER_SECONDS)
+                for index, (name, cluster) in enumerate(clusters.items())
+            }
+            return {name: [future.result()] for name, future in futures.items()}
 
-        killed = each(lambda cluster: max(kill_one(cluster)))
-        what = f"crash detection by all of {size} agents"
-        yield compare_products(what, "s", "≤ 2", killed)
+        detection = run_in_all(lambda cluster: max(kill_one(cluster)))
+        label = f"crash detection by all of {size} agents"
+        yield compare_products(label, "s", "≤ 2", detection)
         for cluster in clusters.values():
             cluster.add(1)
-        stopped = each(partial(stop_half, seconds=STOPPED_SECONDS))
-        what = f"convergence after half of {size} agents pause for {STOPPED_SECONDS:.0f} s"
-        yield compare_products(what, "s", bars.get(size, ""), stopped)
+        recovery = run_in_all(partial(pause_half, seconds=PAUSE_SECONDS))
+        label = f"convergence after half of {size} agents pause for {PAUSE_SECONDS:.0f} s"
+        yield compare_products(label, "s", pause_targets.get(size, ""), recovery)
 
 
 def run_after_delay(trial: Callable[[Agents], float], cluster: Agents, seconds: float) -> float:
     time.sleep(seconds)
-    return bounded(partial(trial, cluster))
+    return result_or_timeout(partial(trial, cluster))
 
 
-def bounded(trial: Callable[[], float]) -> float:
-    """Return the result of `trial`, or the timeout, so that one hung product cannot abort the
-    run.
-    """
+def result_or_timeout(trial: Callable[[], float]) -> float:
+    """Return the result of `trial`, or the timeout, so that a hung product does not end the run."""
     try:
         return trial()
     except TimeoutError:

@@ -15,9 +15,9 @@ from socket import SOCK_STREAM
 from tempfile import TemporaryDirectory
 
 from coterie.bench.against import release_name
-from coterie.bench.agents import Agents, Server, free_port, release, wait_for
-from coterie.bench.http import CONNECTIONS, cpu
-from coterie.bench.measure import Measurement, row
+from coterie.bench.agents import Agents, Server, free_port, release_command, wait_for
+from coterie.bench.http import CONNECTIONS, cpu_per_request
+from coterie.bench.measure import Measurement, summarize
 
 ROUNDS = 3
 REQUESTS = 800
@@ -35,25 +35,31 @@ def over_http() -> Iterator[Measurement]:
         if which("consul"):
             servers["consul"] = stack.enter_context(consul()), "/v1/kv/key"
         kinds = ("write", "PUT", "1"), ("read", "GET", "")
-        for (what, method, body), (how, concurrency) in product(kinds, CONCURRENCY.items()):
+        for (operation, method, body), (suffix, concurrency) in product(kinds, CONCURRENCY.items()):
             timers = {
                 name: partial(
-                    cpu, server, method, path, body, number=REQUESTS, connections=concurrency
+                    cpu_per_request,
+                    server,
+                    method,
+                    path,
+                    body,
+                    count=REQUESTS,
+                    connections=concurrency,
                 )
                 for name, (server, path) in servers.items()
             }
-            yield compare_rates(f"HTTP: {what}{how}", "≥ 0.6 times", timers, "consul")
+            yield compare_rates(f"HTTP: {operation}{suffix}", "≥ 0.6 times", timers, "consul")
 
 
 def compare_rates(
-    what: str, bar: str, timers: Mapping[str, Callable[[], float]], *peers: str
+    label: str, target: str, timers: Mapping[str, Callable[[], float]], *products: str
 ) -> Measurement:
     """Interleave `timers`, which return CPU seconds per request, and report requests per second."""
-    taken: dict[str, list[float]] = {name: [] for name in ("coterie", *peers)}
+    samples: dict[str, list[float]] = {name: [] for name in ("coterie", *products)}
     for _ in range(ROUNDS):
         for name, timer in timers.items():
-            taken[name].append(1 / timer())
-    return row(what, "/CPU s", bar, taken.pop("coterie"), taken)
+            samples[name].append(1 / timer())
+    return summarize("peers", label, samples.pop("coterie"), "/CPU s", target, samples)
 
 
 def over_grpc(against: str) -> Iterator[Measurement]:
@@ -65,46 +71,46 @@ def over_grpc(against: str) -> Iterator[Measurement]:
     from coterie.agent.grpc.values import to_message, v1
 
     change = v1.Change(name="m", map={"put": {"key": to_message("1")}})
-    ours = {
+    coterie_calls = {
         "write": ("/coterie.v1.Data/Write", v1.WriteRequest(changes=[change]).SerializeToString()),
         "read": ("/coterie.v1.Data/Get", v1.GetRequest(names=["m"]).SerializeToString()),
     }
     # Hand-encoded protobuf messages with the fields `key` and `value`.
-    theirs = {
+    etcd_calls = {
         "write": ("/etcdserverpb.KV/Put", b"\n\3key\x12\x011"),
         "read": ("/etcdserverpb.KV/Range", b"\n\3key"),
     }
-    earlier = release_name(against) if against else ""
+    release = release_name(against) if against else ""
     with ExitStack() as stack:
         (agent,) = stack.enter_context(Agents(1)).running
-        servers = {"coterie": (agent.server, ours)}
+        servers = {"coterie": (agent.server, coterie_calls)}
         if which("etcd"):
-            servers["etcd"] = stack.enter_context(etcd()), theirs
+            servers["etcd"] = stack.enter_context(etcd()), etcd_calls
         if against:
             # The other release may be unable to start such an agent.
             with suppress(ChildProcessError):
-                (agent,) = stack.enter_context(Agents(1, release(against))).running
-                servers[earlier] = agent.server, ours
+                (agent,) = stack.enter_context(Agents(1, release_command(against))).running
+                servers[release] = agent.server, coterie_calls
 
-        def seconds(name: str, what: str, concurrency: int) -> float:
+        def seconds(name: str, operation: str, concurrency: int) -> float:
             """Return the server's CPU seconds per call."""
             server, calls = servers[name]
-            path, request = calls[what]
+            path, request = calls[operation]
             with grpc.insecure_channel(re.sub("^http://", "", server.http)) as channel:
                 call = channel.unary_unary(path)
                 # Open the connection before measuring.
                 call(request)
-                before = server.cpu_seconds()
+                cpu_before = server.cpu_seconds()
                 for _ in range(CALLS // concurrency):
                     for future in [call.future(request) for _ in range(concurrency)]:
                         future.result()
-                return (server.cpu_seconds() - before) / CALLS
+                return (server.cpu_seconds() - cpu_before) / CALLS
 
-        peers = ["etcd", earlier] if against else ["etcd"]
-        for what, (how, concurrency) in product(ours, CONCURRENCY.items()):
-            timers = {name: partial(seconds, name, what, concurrency) for name in servers}
+        products = ["etcd", release] if against else ["etcd"]
+        for operation, (suffix, concurrency) in product(coterie_calls, CONCURRENCY.items()):
+            timers = {name: partial(seconds, name, operation, concurrency) for name in servers}
             yield compare_rates(
-                f"gRPC: {what}{how}", "≥ 2 times the earlier release", timers, *peers
+                f"gRPC: {operation}{suffix}", "≥ 2 times the earlier release", timers, *products
             )
 
 
@@ -138,17 +144,16 @@ def etcd() -> Iterator[Server]:
 def run_server(argv: list[str], http: str, path: str, marker: str) -> Iterator[Server]:
     """Start a server, and yield it once the response to `GET path` contains `marker`."""
 
-    def ready() -> bool:
+    def is_ready() -> bool:
         address = http.removeprefix("http://")
         with suppress(OSError), closing(HTTPConnection(address, timeout=10)) as client:
             client.request("GET", path)
             return marker in client.getresponse().read().decode()
         return False
 
-    quiet = subprocess.DEVNULL
-    with subprocess.Popen(argv, stdout=quiet, stderr=quiet) as server:
+    with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
         try:
-            wait_for(ready, f"for {argv[0]} to respond")
+            wait_for(is_ready, f"for {argv[0]} to respond")
             yield Server(server.pid, http)
         finally:
             server.kill()

@@ -14,14 +14,12 @@ from coterie.gossip import Address, Peer, Timing, Transmit
 from coterie.gossip.wire.messages import Probe
 from coterie.sim.environment.wiretap import Wiretap, build_datagram
 
-SECOND = 1_000_000_000
-
 
 class ProbeGenerator:
     """A peer that can repeat its last probe with new sequence numbers."""
 
     def __init__(self, name: str, secret: bytes, address: Address) -> None:
-        self.peer = member(name, secret, address)
+        self.peer = new_peer(name, secret, address)
         self._wiretap = Wiretap(secret)
         self._probe: Probe | None = None
 
@@ -36,10 +34,10 @@ class ProbeGenerator:
         return sent
 
     @property
-    def ready(self) -> bool:
+    def is_ready(self) -> bool:
         """Whether the two members have converged and this member has probed the other."""
-        together = len(self.peer.members()) == 2 and self.peer.converged()
-        return together and self._probe is not None
+        has_converged = len(self.peer.members()) == 2 and self.peer.converged()
+        return has_converged and self._probe is not None
 
     def make_probes(self, count: int) -> list[bytes]:
         """Build `count` encrypted probes for the most recently probed member."""
@@ -48,7 +46,7 @@ class ProbeGenerator:
         return [build_datagram(self.peer, self._probe.target, probe) for probe in probes]
 
 
-def member(name: str, secret: bytes, address: Address) -> Peer:
+def new_peer(name: str, secret: bytes, address: Address) -> Peer:
     """Return an unstarted peer that uses the real clock and system entropy."""
     return Peer(
         name=name,

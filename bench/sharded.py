@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
@@ -12,15 +12,15 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from coterie import BlockingNode, Config
-from coterie.bench.agents import mebibytes
-from coterie.bench.measure import Comparison, Measurement, Progress
+from coterie.bench.agents import memory_mib
+from coterie.bench.measure import Measurement, Progress, summarize
 from coterie.bench.peers import has_redis, redis_server
 
 PROCESSES = 8
 ENTRIES = 20_000
 """Number of entries. `--full` uses 100,000."""
 CALLS = 500
-MANY = 100
+GET_MANY_KEYS = 100
 MAP = "bench"
 
 
@@ -29,15 +29,15 @@ class Member:
 
     def __init__(self, number: int, *join: str, **settings: Any) -> None:
         spawn = get_context("spawn")
-        self._pipe, theirs = spawn.Pipe()
+        self._pipe, child_pipe = spawn.Pipe()
         self.process = spawn.Process(
-            target=serve, args=(theirs, number, join, settings), daemon=True
+            target=serve, args=(child_pipe, number, join, settings), daemon=True
         )
         self.process.start()
         self.address: str = self._pipe.recv()
 
     def begin(self, function: Callable[..., Any], *args: Any) -> None:
-        """Start running `do(node, *args)` in the process, without waiting."""
+        """Start running `function(node, *args)` in the process, without waiting."""
         self._pipe.send((function, args))
 
     def end(self) -> Any:
@@ -45,15 +45,14 @@ class Member:
         return self._pipe.recv()
 
     def call(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Run `do(node, *args)` in the process, and return its result."""
+        """Run `function(node, *args)` in the process, and return its result."""
         self.begin(function, *args)
         return self.end()
 
     @property
-    def memory(self) -> float:
-        """The private memory of the process, in MiB."""
+    def memory_mib(self) -> float:
         assert self.process.pid is not None
-        return mebibytes(self.process.pid, "Private_")
+        return memory_mib(self.process.pid)
 
 
 def serve(pipe: Connection, number: int, join: tuple[str, ...], settings: dict[str, Any]) -> None:
@@ -65,83 +64,91 @@ def serve(pipe: Connection, number: int, join: tuple[str, ...], settings: dict[s
             pipe.send(function(node, *args))
 
 
+LOCAL_GET = "get from a local replica"
+REMOTE_GET = "get from a remote replica"
+PUT = "put"
+GET_MANY = f"get_many of {GET_MANY_KEYS} keys"
+
+TARGETS = {
+    LOCAL_GET: "≤ 0.1 times",
+    REMOTE_GET: "≤ 10 times",
+    PUT: "≤ 12 times",
+    GET_MANY: "≤ 6 times",
+}
+"""The target for each kind of call, relative to Redis."""
+
+
 def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
-    number = 5 * ENTRIES if full else ENTRIES
+    count = 5 * ENTRIES if full else ENTRIES
     with ExitStack() as stack:
-        progress(f"starting {PROCESSES} processes")
-        members = [Member(0)]
-        members += [Member(each, members[0].address) for each in range(1, PROCESSES)]
-        for member in members:
+
+        def start(number: int, *join: str) -> Member:
+            member = Member(number, *join)
             stack.callback(member.process.kill)
-        members[0].call(put_some, 0, 1, 1)
+            return member
+
+        progress(f"starting {PROCESSES} processes")
+        seed = start(0)
+        members = [seed, *(start(number, seed.address) for number in range(1, PROCESSES))]
+        seed.call(put_some, 0, 1, 1)
         for member in members:
             member.call(wait_until_replicated, PROCESSES)
-        before = sum(member.memory for member in members)
-        progress(f"{number:,} entries")
-        for each, member in enumerate(members):
-            member.begin(put_some, each, number, PROCESSES)
+        memory_before = sum(member.memory_mib for member in members)
+
+        progress(f"{count:,} entries")
+        for index, member in enumerate(members):
+            member.begin(put_some, index, count, PROCESSES)
         for member in members:
             member.end()
-        calls = members[0].call(time_calls, number)
-        redis = theirs(number) if has_redis() else {}
-        bars = {"here": "≤ 0.1 times", "elsewhere": "≤ 10 times", "put": "≤ 12 times"}
-        for what, times in calls.items():
-            beside = Comparison.of("redis", times, redis[what]) if redis else Comparison("redis")
-            yield Measurement.of(
-                "sharded", LABELS[what], times, "µs", [beside], bars.get(what, "≤ 6 times")
-            )
+        timings = seed.call(time_calls, count)
+        redis_timings = time_redis_calls(count) if has_redis() else {}
+        for label, samples in timings.items():
+            others = {"redis": redis_timings.get(label, [])}
+            yield summarize("sharded", label, samples, "µs", TARGETS[label], others)
+
         # Allow time for log truncation and for anti-entropy between the replicas.
         time.sleep(3)
-        held = sum(member.memory for member in members) - before
-        alone = Member(99)
-        stack.callback(alone.process.kill)
-        empty = alone.memory
-        alone.call(fill_map, number)
-        one = alone.memory - empty
-        what = f"total memory for {number:,} entries, relative to one node.map"
-        yield Measurement.of("sharded", what, [held / one], "times", [], "≤ 2.6")
+        sharded_memory = sum(member.memory_mib for member in members) - memory_before
+        unsharded = start(99)
+        memory_before = unsharded.memory_mib
+        unsharded.call(fill_map, count)
+        ratio = sharded_memory / (unsharded.memory_mib - memory_before)
+        label = f"total memory for {count:,} entries, relative to one node.map"
+        yield summarize("sharded", label, [ratio], "times", "≤ 2.6")
+
         progress("adding a member")
-        sent = sum(member.call(bytes_sent) for member in members)
-        members.append(Member(PROCESSES, members[0].address))
-        stack.callback(members[-1].process.kill)
-        members[-1].call(wait_until_replicated, PROCESSES + 1)
-        sent = sum(member.call(bytes_sent) for member in members) - sent
-        what = "traffic of a join, relative to the new member's data"
-        yield Measurement.of(
-            "sharded", what, [sent / members[-1].call(bytes_held)], "times", [], "≤ 1.2"
-        )
+        sent_before = sum(member.call(bytes_sent) for member in members)
+        newcomer = start(PROCESSES, seed.address)
+        members.append(newcomer)
+        newcomer.call(wait_until_replicated, PROCESSES + 1)
+        sent = sum(member.call(bytes_sent) for member in members) - sent_before
+        label = "traffic of a join, relative to the new member's data"
+        yield summarize("sharded", label, [sent / newcomer.call(bytes_held)], "times", "≤ 1.2")
+
         progress("killing a member")
         members.pop(3).process.kill()
-        began = time.monotonic()
+        killed_at = time.monotonic()
         for member in members:
             member.call(wait_until_replicated, PROCESSES)
-        what = "full redundancy after a member is killed"
-        yield Measurement.of("sharded", what, [time.monotonic() - began], "s", [], "≤ 10")
+        label = "full redundancy after a member is killed"
+        yield summarize("sharded", label, [time.monotonic() - killed_at], "s", "≤ 10")
 
 
-LABELS = {
-    "here": "get from a local replica",
-    "elsewhere": "get from a remote replica",
-    "put": "put",
-    "many": f"get_many of {MANY} keys",
-}
-
-
-def value(number: int) -> bytes:
+def make_value(number: int) -> bytes:
     """Return a distinct 1 kB value, so that values do not share memory."""
     return b"%01000d" % number
 
 
-def put_some(node: BlockingNode, first: int, number: int, step: int) -> None:
+def put_some(node: BlockingNode, first: int, count: int, step: int) -> None:
     entries = node.sharded(MAP)
-    for each in range(first, number, step):
-        entries.put(f"key {each}", value(each))
+    for index in range(first, count, step):
+        entries.put(f"key {index}", make_value(index))
 
 
-def fill_map(node: BlockingNode, number: int) -> None:
+def fill_map(node: BlockingNode, count: int) -> None:
     entries = node.map(MAP)
-    for each in range(number):
-        entries.put(f"key {each}", value(each))
+    for index in range(count):
+        entries.put(f"key {index}", make_value(index))
 
 
 def wait_until_replicated(node: BlockingNode, members: int) -> None:
@@ -161,39 +168,43 @@ def bytes_held(node: BlockingNode) -> int:
     return node.shards().bytes
 
 
-def time_calls(node: BlockingNode, number: int) -> dict[str, list[float]]:
+def time_calls(node: BlockingNode, count: int) -> dict[str, list[float]]:
     entries = node.sharded(MAP)
-    keys = [f"key {each}" for each in range(min(number, 8 * CALLS))]
-    here = [key for key in keys if node.name in entries.holders(key)][:CALLS]
-    elsewhere = [key for key in keys if node.name not in entries.holders(key)][:CALLS]
+    keys = [f"key {index}" for index in range(min(count, 8 * CALLS))]
+    local_keys = [key for key in keys if node.name in entries.holders(key)][:CALLS]
+    remote_keys = [key for key in keys if node.name not in entries.holders(key)][:CALLS]
     return {
-        "here": timed(entries.get, here),
-        "elsewhere": timed(entries.get, elsewhere),
-        "put": timed(lambda key: entries.put(key, value(0)), keys[:CALLS]),
-        "many": timed(lambda at: entries.get_many(keys[at : at + MANY]), range(50)),
+        LOCAL_GET: timed(entries.get, local_keys),
+        REMOTE_GET: timed(entries.get, remote_keys),
+        PUT: timed(lambda key: entries.put(key, make_value(0)), keys[:CALLS]),
+        GET_MANY: timed(
+            lambda first: entries.get_many(keys[first : first + GET_MANY_KEYS]), range(50)
+        ),
     }
 
 
-def theirs(number: int) -> dict[str, list[float]]:
+def time_redis_calls(count: int) -> dict[str, list[float]]:
     with TemporaryDirectory() as directory, redis_server(directory) as server:
-        keys = [f"key {each}" for each in range(min(number, 8 * CALLS))]
+        keys = [f"key {index}" for index in range(min(count, 8 * CALLS))]
         for key in keys:
-            server.client.set(key, value(0))
+            server.client.set(key, make_value(0))
         get = timed(server.client.get, keys[:CALLS])
         return {
-            "here": get,
-            "elsewhere": get,
-            "put": timed(lambda key: server.client.set(key, value(0)), keys[:CALLS]),
-            "many": timed(lambda at: server.client.mget(keys[at : at + MANY]), range(50)),
+            LOCAL_GET: get,
+            REMOTE_GET: get,
+            PUT: timed(lambda key: server.client.set(key, make_value(0)), keys[:CALLS]),
+            GET_MANY: timed(
+                lambda first: server.client.mget(keys[first : first + GET_MANY_KEYS]), range(50)
+            ),
         }
 
 
-def timed(call: Callable[[Any], object], each: Any) -> list[float]:
+def timed(call: Callable[[Any], object], arguments: Iterable[Any]) -> list[float]:
     """Time `call` on each argument, and return the median microseconds of five batches."""
-    found = list[float]()
-    for one in each:
-        began = time.perf_counter()
-        call(one)
-        found.append((time.perf_counter() - began) * 1e6)
-    size = max(1, len(found) // 5)
-    return [median(found[at : at + size]) for at in range(0, size * 5, size)]
+    durations = []
+    for argument in arguments:
+        started_at = time.perf_counter()
+        call(argument)
+        durations.append((time.perf_counter() - started_at) * 1e6)
+    batch_size = max(1, len(durations) // 5)
+    return [median(durations[batch * batch_size :][:batch_size]) for batch in range(5)]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count, islice
 from time import perf_counter
 
-from coterie.bench.measure import RUNS, Measurement, Progress
+from coterie.bench.measure import RUNS, Measurement, Progress, summarize
 from coterie.gossip import Peer
 from coterie.gossip.encryption.sessions import HINT_BYTES, Session, SessionTable
 from coterie.gossip.wire.envelope import HEAD_BYTES, NONCE_BYTES, SESSION_FORM, TAG_BYTES
@@ -40,24 +40,26 @@ REST_OF_NONCE, TAG = bytes(NONCE_BYTES - HINT_BYTES), bytes(TAG_BYTES)
 def measure(progress: Progress) -> Iterator[Measurement]:
     """Measure random plans, then the time to form and the steady-state speed for each size."""
     progress(f"five members, {PLANS} random plans")
-    yield Measurement.of("sim", "5 members, data, random faults", [*swarm()], "virtual s/s")
+    yield summarize("sim", "5 members, data, random faults", [*swarm()], "virtual s/s")
     for nodes, window in WINDOW_SECONDS.items():
         progress(f"{nodes:,} members, forming")
         simulation = Simulation(nodes=nodes, seed=1)
-        wall = form(simulation)
+        wall_seconds = form_cluster(simulation)
         if not simulation.converged():
-            progress(f"not formed after {wall:.0f} s, {simulation.now:.1f} virtual s: timed out")
+            progress(
+                f"not formed after {wall_seconds:.0f} s, {simulation.now:.1f} virtual s: timed out"
+            )
             continue
-        what = f"{nodes:,} members, until formed"
-        yield Measurement.of("sim", f"{what}, simulated time", [simulation.now], "virtual s")
-        yield Measurement.of("sim", f"{what}, wall-clock time", [wall], "s")
+        label = f"{nodes:,} members, until formed"
+        yield summarize("sim", f"{label}, simulated time", [simulation.now], "virtual s")
+        yield summarize("sim", f"{label}, wall-clock time", [wall_seconds], "s")
         progress(f"{nodes:,} members, settled")
         simulation.run(SETTLE_SECONDS)
-        for what in ("settled", "bare"):
-            if what == "bare":
+        for mode in ("settled", "bare"):
+            if mode == "bare":
                 strip(simulation)
             speeds = [window / timed_run(simulation, window) for _ in range(RUNS)]
-            yield Measurement.of("sim", f"{nodes:,} members, {what}", speeds, "virtual s/s")
+            yield summarize("sim", f"{nodes:,} members, {mode}", speeds, "virtual s/s")
 
 
 def swarm() -> Iterator[float]:
@@ -65,12 +67,12 @@ def swarm() -> Iterator[float]:
 
     Each plan runs until the cluster has converged.
     """
-    drawn = (draw(seed) for seed in count())
-    plans = list(islice((plan for plan in drawn if plan.nodes == 5), PLANS))
+    all_plans = (draw(seed) for seed in count())
+    plans = list(islice((plan for plan in all_plans if plan.nodes == 5), PLANS))
     for _ in range(RUNS):
         outcomes = [run_plan(plan) for plan in plans]
-        virtual = sum(outcome.simulation.now for outcome in outcomes)
-        yield virtual / sum(outcome.wall_seconds for outcome in outcomes)
+        virtual_seconds = sum(outcome.simulation.now for outcome in outcomes)
+        yield virtual_seconds / sum(outcome.wall_seconds for outcome in outcomes)
 
 
 def strip(simulation: Simulation) -> None:
@@ -80,7 +82,7 @@ def strip(simulation: Simulation) -> None:
         host.process._channel.sessions.__class__ = PlaintextSessions
 
 
-def unwatched(simulation: Simulation) -> list[Peer]:
+def disable_checkers_and_disks(simulation: Simulation) -> list[Peer]:
     """Disable the checkers, disable persistence as in a default agent, and return the peers."""
     simulation._driver.checkers = NullCheckers()
     peers = [host.process for host in simulation._driver.hosts]
@@ -92,11 +94,11 @@ def unwatched(simulation: Simulation) -> list[Peer]:
 class PlaintextSessions(SessionTable):
     """Sessions that skip encryption after the handshake but keep the datagram size."""
 
-    def seal(self, pair: Session, plain: bytes, join_key: bytes) -> bytes:
+    def seal(self, session: Session, plaintext: bytes, join_key: bytes) -> bytes:
         """Frame the plaintext, using the session hint padded with zeros as the nonce."""
-        if not pair.is_established:
-            return super().seal(pair, plain, join_key)
-        return SESSION_FORM + pair.hint + REST_OF_NONCE + plain + TAG
+        if not session.is_established:
+            return super().seal(session, plaintext, join_key)
+        return SESSION_FORM + session.hint + REST_OF_NONCE + plaintext + TAG
 
     def open(
         self, datagram: bytes, join_keys: Callable[[], Iterable[bytes]]
@@ -130,16 +132,16 @@ class NullWireChecker(EncryptionChecker):
         """Do nothing."""
 
 
-def form(simulation: Simulation) -> float:
+def form_cluster(simulation: Simulation) -> float:
     """Run until the cluster converges or times out, and return the real seconds elapsed."""
-    wall = 0.0
-    while wall < FORMING_TIMEOUT_SECONDS and not simulation.converged():
-        wall += timed_run(simulation, POLL_SECONDS)
-    return wall
+    wall_seconds = 0.0
+    while wall_seconds < FORMING_TIMEOUT_SECONDS and not simulation.converged():
+        wall_seconds += timed_run(simulation, POLL_SECONDS)
+    return wall_seconds
 
 
 def timed_run(simulation: Simulation, seconds: float) -> float:
     """Run for `seconds` of virtual time, and return the real seconds elapsed."""
-    began = perf_counter()
+    started_at = perf_counter()
     simulation.run(seconds)
-    return perf_counter() - began
+    return perf_counter() - started_at

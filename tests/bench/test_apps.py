@@ -11,7 +11,7 @@ def test_apps_topic_reports_every_measurement(monkeypatch):
     monkeypatch.setattr(embed, "CALLS", 10)
     monkeypatch.setattr(apps, "SESSIONS", 20)
     monkeypatch.setattr(apps, "MEMBERS", 10)
-    monkeypatch.setattr(apps, "SUCCESSIONS", 1)
+    monkeypatch.setattr(apps, "FAILOVERS", 1)
     monkeypatch.setattr(measure, "RUNS", 1)
     monkeypatch.setattr(embed, "which", lambda _: None)
     measurements = [*apps.measure(lambda _: None)]

@@ -14,11 +14,11 @@ from coterie.bench.cluster import (
     broadcast_events,
     kill_one,
     leave_one,
+    pause_half,
     start_concurrently,
-    stop_half,
     summarize_broadcasts,
 )
-from coterie.bench.idle import Idle, observe_idle
+from coterie.bench.idle import IdleUsage, observe_idle
 
 SIZE = 7
 
@@ -32,12 +32,12 @@ def cluster() -> Iterator[Agents]:
 
 @pytest.mark.long
 def test_idle_agent_wakes_only_for_probes(cluster: Agents) -> None:
-    cluster.wait_until_together(1.0)
-    idle: list[Idle] = observe_idle(cluster.running, 4.0)
+    cluster.wait_for_convergence(1.0)
+    idle: list[IdleUsage] = observe_idle(cluster.running, 4.0)
     for agent in idle:
         # An agent wakes to send its probe, to read the ack, and to ack another agent's probe.
         assert 2 <= agent.wake_ups < 6
-        assert agent.share < 1.0
+        assert agent.cpu_percent < 1.0
 
 
 @pytest.mark.long
@@ -73,11 +73,11 @@ def test_broadcasts_reach_all_agents_quickly(cluster: Agents) -> None:
 def test_paused_agents_converge_after_resuming(cluster: Agents) -> None:
     stopped = {agent.name for agent in cluster.running[-(SIZE // 2) :]}
     before = time.time()
-    assert stop_half(cluster, 6.0) < 4.0
+    assert pause_half(cluster, 6.0) < 4.0
     failed = {
         change.name
         for agent in cluster.running
-        for change in agent.journal.state_changes
+        for change in agent.log.state_changes
         if change.state == "failed" and change.at > before
     }
     assert failed

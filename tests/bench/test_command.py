@@ -11,10 +11,10 @@ from importlib import import_module
 
 import pytest
 
-from coterie.bench import channel, channel_program, crdt, idle, measure, peers
-from coterie.bench.agents import Agents, release
-from coterie.bench.command import TOPICS, add, aligned, rounded
-from coterie.bench.measure import RUNS, Comparison, Measurement, rates, run_interleaved
+from coterie.bench import against, channel, channel_program, crdt, idle, measure, peers
+from coterie.bench.agents import Agents, release_command
+from coterie.bench.command import TOPICS, add, format_number, format_plain_table
+from coterie.bench.measure import RUNS, Comparison, Measurement, rates, run_interleaved, summarize
 from coterie.bench.probe_load import ProbeGenerator
 from coterie.gossip import Address
 from tests.bench import libraries
@@ -62,8 +62,10 @@ def test_json_goes_to_stdout_and_progress_to_stderr(
 @pytest.mark.usefixtures("few")
 def test_every_target_matches_a_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     libraries.uninstall(monkeypatch)
-    measured = {measurement.what for measurement in crdt.measure(lambda _: None)}
-    smaller = {bar.replace("100,000", "1,000").replace("10,000", "100") for bar in crdt.TARGETS}
+    measured = {measurement.label for measurement in crdt.measure(lambda _: None)}
+    smaller = {
+        target.replace("100,000", "1,000").replace("10,000", "100") for target in crdt.TARGETS
+    }
     assert smaller <= measured
 
 
@@ -75,7 +77,7 @@ def test_table_includes_installed_libraries(
     libraries.install(monkeypatch)
     assert bench("crdt") == 0
     heading, put, *_ = capsys.readouterr().out.splitlines()
-    assert heading.split()[-2:] == ["beside", "bar"]
+    assert heading.split()[-2:] == ["others", "target"]
     assert re.search(r" writes/s +pycrdt [\d,]+ \([\d.]+×\) +≥ 1\.5× pycrdt", put)
     # Every put produces one update.
     assert libraries.Doc.updates == 1000
@@ -91,7 +93,7 @@ def test_table_marks_missing_libraries(
     libraries.uninstall(monkeypatch)
     assert bench("crdt") == 0
     heading, *lines = capsys.readouterr().out.splitlines()
-    assert heading.split()[-2:] == ["beside", "bar"]
+    assert heading.split()[-2:] == ["others", "target"]
     assert sum("not installed" in line for line in lines) == 12
     assert not any(re.search(r"\d \([\d.]+×\)", line) for line in lines)
 
@@ -100,15 +102,15 @@ def test_table_is_plain_text_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     measurements = [
-        Measurement.of("idle", "CPU", [0.1, 0.2, 0.3], "%"),
-        Measurement.of("idle", "size", [7], "MiB"),
+        summarize("idle", "CPU", [0.1, 0.2, 0.3], "%"),
+        summarize("idle", "size", [7], "MiB"),
     ]
     monkeypatch.setattr(idle, "measure", lambda _: iter(measurements))
     assert bench("idle") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "topic  what  median  lowest  highest  unit",
-        "idle   CPU      0.2     0.1      0.3  %",
-        "idle   size       7       7        7  MiB",
+        "topic  measurement  median  lowest  highest  unit",
+        "idle   CPU             0.2     0.1      0.3  %",
+        "idle   size              7       7        7  MiB",
     ]
 
 
@@ -117,7 +119,7 @@ def test_peers_topic_receives_against_option(monkeypatch: pytest.MonkeyPatch) ->
 
     def measured(_: object, **options: object) -> list[Measurement]:
         calls.append(options)
-        return [Measurement.of("peers", "w", [1.0], "s")]
+        return [summarize("peers", "w", [1.0], "s")]
 
     monkeypatch.setattr(peers, "measure", measured)
     assert bench("peers", "--against", "PYTHON") == 0
@@ -131,11 +133,37 @@ def test_channel_topic_measures_encryption_startup_and_garbage(
 ) -> None:
     monkeypatch.setattr(channel_program, "DATAGRAMS", 10)
     monkeypatch.setattr(channel_program, "ENTRIES", 10)
-    assert channel_program.sealing(159)[1] == 200
-    assert channel_program.started() > 0
-    with Agents(2, release(sys.executable)) as agents:
-        monkeypatch.setattr(channel, "GARBAGE", 1000)
-        assert channel.garbage(agents.running[0]) > 0
+    assert channel_program.measure_encryption(159)[1] == 200
+    assert channel_program.startup_seconds() > 0
+    with Agents(2, release_command(sys.executable)) as agents:
+        monkeypatch.setattr(channel, "INVALID_DATAGRAMS", 1000)
+        assert channel.invalid_datagram_cost(agents.running[0]) > 0
+
+
+def test_json_keeps_the_field_names_of_earlier_releases() -> None:
+    row = summarize("t", "w", [2.0], "s", "≤ 1", {"other": [1.0]}).to_json()
+    comparison = {"peer": "other", "value": 1.0, "low": 1.0, "high": 1.0, "ratio": 2.0}
+    assert json.loads(json.dumps(row)) == {
+        "topic": "t",
+        "what": "w",
+        "value": 2.0,
+        "unit": "s",
+        "low": 2.0,
+        "high": 2.0,
+        "beside": [comparison],
+        "bar": "≤ 1",
+    }
+
+
+def test_against_matches_rows_that_have_a_previous_case_name(monkeypatch) -> None:
+    def output(command, **_):
+        case, value = ("host failure", 2.0) if command[0] == sys.executable else ("host gone", 4.0)
+        return json.dumps({"figures": [{"what": f"{case}: median", "value": value, "unit": "s"}]})
+
+    monkeypatch.setattr(against.subprocess, "check_output", output)
+    (row,) = against.compare_releases("membership", "/0.4.0/.venv/bin/python", lambda _: None)
+    assert (row.label, row.value) == ("host failure: median", 2.0)
+    assert [(other.product, other.ratio) for other in row.comparisons] == [("0.4.0", 0.5)]
 
 
 def test_unknown_topic_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
@@ -151,12 +179,12 @@ def test_every_topic_has_its_module(topic: str) -> None:
 
 
 def test_measurement_reports_median_and_range() -> None:
-    measurement = Measurement.of("t", "w", [5.0, 1.0, 3.0], "u")
+    measurement = summarize("t", "w", [5.0, 1.0, 3.0], "u")
     assert (measurement.low, measurement.value, measurement.high) == (1.0, 3.0, 5.0)
 
 
 def test_comparison_uses_per_round_ratios() -> None:
-    beside = Comparison.of("other", [1.0, 20.0, 3.0], [2.0, 10.0, 1.0])
+    beside = Comparison.between("other", [1.0, 20.0, 3.0], [2.0, 10.0, 1.0])
     assert (beside.low, beside.value, beside.high) == (1.0, 2.0, 10.0)
     # This is the median of the ratios 0.5, 2 and 3, not the ratio of the medians.
     assert beside.ratio == 2.0
@@ -201,12 +229,12 @@ def test_rates_prepares_each_run() -> None:
     ],
 )
 def test_numbers_are_rounded_to_three_digits(number: float, text: str) -> None:
-    assert rounded(number) == text
+    assert format_number(number) == text
 
 
 def test_columns_are_aligned() -> None:
     rows = [("topic", "what", "1", "20", "300", "u"), ("t", "w", "10", "2", "3", "unit")]
-    assert aligned(rows).splitlines() == [
+    assert format_plain_table(rows).splitlines() == [
         "topic  what   1  20  300  u",
         "t      w     10   2    3  unit",
     ]
@@ -215,6 +243,6 @@ def test_columns_are_aligned() -> None:
 def test_probe_generator_is_not_ready_before_joining() -> None:
     generator = ProbeGenerator("asker", b"secret", Address("127.0.0.1", 1))
     generator.peer.start(0)
-    assert not generator.ready
+    assert not generator.is_ready
     with pytest.raises(AssertionError, match="ready"):
         generator.make_probes(1)

@@ -110,7 +110,7 @@ def test_missed_deadline_is_null_in_json(capsys):
 
 @pytest.mark.parametrize("theirs", [0, UNFINISHED])
 def test_comparison_has_no_ratio_to_zero_or_to_an_unfinished_run(theirs):
-    assert Comparison.of("other", [1.0], [theirs]).ratio is None
+    assert Comparison.between("other", [1.0], [theirs]).ratio is None
 
 
 def test_verification_rejects_wrong_data(monkeypatch):
@@ -142,7 +142,7 @@ def test_missing_requirement_leaves_only_the_loopback_case(
     messages = []
     with monkeypatch.context() as patch:
         patch.setattr(target, replacement)
-        cases = network.select_cases(messages.append, "", 1.0)
+        cases = network.runnable_cases(messages.append, "", 1.0)
     assert list(cases) == ["import"]
     (message,) = messages
     assert message.startswith("skipping long link, small buffer, three members, busy writer: ")

@@ -6,9 +6,9 @@ from subprocess import CalledProcessError
 import pytest
 
 from coterie.bench import http, peers, peers_clusters, peers_requests
-from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agents, member
+from coterie.bench.agents import WAIT_TIMEOUT_SECONDS, Agents, member_command
 from coterie.bench.cluster import kill_one
-from coterie.bench.measure import row
+from coterie.bench.measure import summarize
 
 
 @pytest.fixture
@@ -25,7 +25,9 @@ def small(monkeypatch):
 
 
 def test_product_without_samples_counts_as_not_installed():
-    there, missing = row("w", "s", "", [1.0], {"there": [2.0], "missing": []}).beside
+    there, missing = summarize(
+        "t", "w", [1.0], "s", others={"there": [2.0], "missing": []}
+    ).comparisons
     assert there.ratio == 0.5
     assert missing.value is None
 
@@ -33,14 +35,14 @@ def test_product_without_samples_counts_as_not_installed():
 @pytest.mark.slow
 def test_request_rates_are_measured_for_http_and_grpc(small):
     measurements = [*peers_requests.over_http(), *peers_requests.over_grpc(sys.executable)]
-    assert [measurement.what for measurement in measurements] == [
-        f"{protocol}: {what}{how}"
+    assert [measurement.label for measurement in measurements] == [
+        f"{protocol}: {label}{how}"
         for protocol in ("HTTP", "gRPC")
-        for what in ("write", "read")
+        for label in ("write", "read")
         for how in ("", f", {http.CONNECTIONS} connections")
     ]
     assert all(measurement.value > 0 for measurement in measurements)
-    etcd, earlier = measurements[-1].beside
+    etcd, earlier = measurements[-1].comparisons
     assert etcd.value is None
     assert earlier.ratio
 
@@ -48,7 +50,7 @@ def test_request_rates_are_measured_for_http_and_grpc(small):
 @pytest.mark.slow
 @pytest.mark.long
 def test_embedded_nodes_are_measured_at_startup_and_idle(small):
-    started, cpu, memory = *peers_clusters.started(2), *peers_clusters.idle()
+    started, cpu, memory = *peers_clusters.concurrent_start(2), *peers_clusters.idle()
     assert 0 < started.value < 60
     assert cpu.value < 100
     assert 10 < memory.value < 100
@@ -67,7 +69,7 @@ def test_crash_is_read_from_each_products_log(product, monkeypatch):
     if product == "kinship":
         pytest.importorskip("kinship")
     monkeypatch.setattr("coterie.bench.cluster.SETTLE_SECONDS", 0.1)
-    with Agents(3, member(product)) as cluster:
+    with Agents(3, member_command(product)) as cluster:
         assert len(kill_one(cluster)) == 2
 
 
@@ -78,13 +80,15 @@ def test_unmeasurable_release_has_empty_column():
         return 2.0
 
     python = "/releases/0.1.0/.venv/bin/python"
-    measurement = peers.earlier("w", "s", "", python, measured)
+    measurement = peers.compare_with_release("w", "s", "", python, measured)
     assert measurement.value == 2.0
-    assert [(beside.peer, beside.value) for beside in measurement.beside] == [("0.1.0", None)]
+    assert [(beside.product, beside.value) for beside in measurement.comparisons] == [
+        ("0.1.0", None)
+    ]
 
 
 def test_hung_product_is_reported_as_the_timeout():
     def hang():
         raise TimeoutError
 
-    assert peers_clusters.bounded(hang) == WAIT_TIMEOUT_SECONDS
+    assert peers_clusters.result_or_timeout(hang) == WAIT_TIMEOUT_SECONDS

@@ -33,35 +33,35 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def journal(path: Path) -> Iterator[AgentLog]:
-    journal = AgentLog(path)
-    yield journal
-    journal.close()
+def log(path: Path) -> Iterator[AgentLog]:
+    log = AgentLog(path)
+    yield log
+    log.close()
 
 
-def test_log_reader_tracks_state_after_read(path: Path, journal: AgentLog) -> None:
-    assert (journal.alive, journal.latest, journal.listening, journal.http) == (1, 0.0, None, "")
+def test_log_reader_tracks_state_after_read(path: Path, log: AgentLog) -> None:
+    assert (log.alive_count, log.last_event_at, log.listening_at, log.http) == (1, 0.0, None, "")
     path.write_text(START)
-    assert journal.http == ""
-    journal.read()
-    assert (journal.alive, journal.latest, journal.listening) == (2, 1.25, 1.0)
-    assert (journal.gossip, journal.http) == (Address("127.0.0.1", 7001), "http://127.0.0.1:8001")
+    assert log.http == ""
+    log.read()
+    assert (log.alive_count, log.last_event_at, log.listening_at) == (2, 1.25, 1.0)
+    assert (log.gossip, log.http) == (Address("127.0.0.1", 7001), "http://127.0.0.1:8001")
 
 
-def test_log_reader_handles_partial_lines(path: Path, journal: AgentLog) -> None:
-    with path.open("a") as log:
+def test_log_reader_handles_partial_lines(path: Path, log: AgentLog) -> None:
+    with path.open("a") as file:
         for character in START + LATER:
-            log.write(character)
-            log.flush()
-            journal.read()
-    assert journal.state_changes == [
+            file.write(character)
+            file.flush()
+            log.read()
+    assert log.state_changes == [
         StateChange(1.25, "bench-1", "alive"),
         StateChange(2.0, "bench-1", "suspect"),
         StateChange(3.0, "bench-1", "failed"),
         StateChange(4.0, "bench-2", "alive"),
         StateChange(5.0, "bench-1", "failed"),
     ]
-    assert journal.others == {"bench-1": "failed", "bench-2": "alive"}
-    assert (journal.alive, journal.latest) == (2, 5.0)
-    assert journal.first("bench-1", "failed") == 3.0
-    assert journal.first("bench-2", "failed") is None
+    assert log.member_states == {"bench-1": "failed", "bench-2": "alive"}
+    assert (log.alive_count, log.last_event_at) == (2, 5.0)
+    assert log.first_time("bench-1", "failed") == 3.0
+    assert log.first_time("bench-2", "failed") is None
