@@ -45,7 +45,7 @@ def find_socket(application: str) -> str:
 
 def registered_processes() -> Iterator[tuple[str, str]]:
     """Yield the directory name and the gossip address of each process, which may have exited."""
-    for parent in (each.parent for each in group_directories("any")):
+    for parent in (directory.parent for directory in group_directories("any")):
         for slot in sorted(parent.glob("*/[0-9]*")):
             with suppress(OSError, ValueError):
                 if is_private(slot.parent):

@@ -36,8 +36,8 @@ def origin_rejection(
         headers: The request headers, with lower-case names.
         scheme: "http" or "https".
         authority: The host and port in the request line, if any.
-        anywhere: Accept any host name. This is safe only if the agent requires tokens, because a
-            foreign page does not have a token.
+        allow_any_host: Accept any host name. This is safe only if the agent requires tokens,
+            because a foreign page does not have a token.
         writes: The request changes state. A link on a foreign page may lead to the agent only if
             this is false.
     """

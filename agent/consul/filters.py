@@ -20,17 +20,13 @@ from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
 from typing import Any, NamedTuple
 
+from coterie.agent.consul.endpoints import GO_BOOLEANS
+
 MAX_LENGTH = 8192
 """Maximum length of a filter, in characters."""
 
 MAX_DEPTH = 50
 """Maximum nesting depth of parentheses and negations."""
-
-BOOLEANS = {
-    **dict.fromkeys(("true", "True", "TRUE", "t", "T", "1"), True),
-    **dict.fromkeys(("false", "False", "FALSE", "f", "F", "0"), False),
-}
-"""The spellings of true and false that Go programs accept."""
 
 Predicate = Callable[[Any], bool]
 Row = Mapping[str, Any]
@@ -80,18 +76,14 @@ class Match(NamedTuple):
 
     def test(self, example: Row) -> Predicate:
         """Compile the comparison to a predicate on rows shaped like `example`."""
-        path, negated, matches = (
-            self.path,
-            self.negated,
-            self._value_predicate(_field_example(example, self.path)),
-        )
-        if_missing = negated != (self.operator == "empty")
+        matches = self._value_predicate(_field_example(example, self.path))
+        if_missing = self.negated != (self.operator == "empty")
 
         def test(row: Any) -> bool:
             # A path through a list, such as `Checks.Status`, matches if any element matches. A
             # missing map key counts as empty: it equals no value and contains no value.
-            found = list(_values(row, path))
-            return any(matches(value) != negated for value in found) if found else if_missing
+            values = list(_values(row, self.path))
+            return any(matches(value) != self.negated for value in values) if values else if_missing
 
         return test
 
@@ -101,22 +93,22 @@ class Match(NamedTuple):
         if kind in (int, bool) and self.operator != "equal":
             raise FilterError(f"{name} is not a string; use == or !=")
         if self.operator == "empty":
-            return lambda found: not (found if isinstance(found, list | dict) else str(found))
+            return lambda field: not (field if isinstance(field, list | dict) else str(field))
         if self.operator == "in":
-            return lambda found: value in (found if isinstance(found, list | dict) else str(found))
+            return lambda field: value in (field if isinstance(field, list | dict) else str(field))
         if kind in (list, dict):
             raise FilterError(f"{name} has several values; use `in` or `is empty`")
         if self.operator == "matches":
             return _regex_predicate(value)
         if kind is bool:
-            if value not in BOOLEANS:
+            if value not in GO_BOOLEANS:
                 raise FilterError(f"{name} must be true or false, got {value!r}")
-            return lambda found: found is BOOLEANS[value]
+            return lambda field: field is GO_BOOLEANS[value]
         if kind is int:
             if not re.fullmatch("-?[0-9]{1,18}", value):
                 raise FilterError(f"{name} must be an integer, got {value!r}")
-            return lambda found: bool(found == int(value))
-        return lambda found: str(found) == value
+            return lambda field: bool(field == int(value))
+        return lambda field: str(field) == value
 
 
 def _regex_predicate(pattern: str) -> Predicate:
@@ -138,7 +130,7 @@ def _regex_predicate(pattern: str) -> Predicate:
     except re2.error as error:
         why = error.args[0].decode(errors="replace") if error.args else "malformed"
         raise FilterError(f"invalid regular expression {pattern!r}: {why}") from None
-    return lambda found: expression.search(str(found)) is not None
+    return lambda field: expression.search(str(field)) is not None
 
 
 def _field_example(example: Any, path: tuple[str, ...]) -> Any:
@@ -156,8 +148,8 @@ def _values(row: Any, path: tuple[str, ...]) -> Iterator[Any]:
     """Yield the values at `path`, descending into every list element. Missing keys are skipped."""
     for index, name in enumerate(path):
         if isinstance(row, list):
-            for each in row:
-                yield from _values(each, path[index:])
+            for element in row:
+                yield from _values(element, path[index:])
             return
         if name not in row:
             return
@@ -259,8 +251,8 @@ class Parser:
         """Consume the next token if it equals `text`. Quoted strings never match keywords."""
         if self._next == len(self._tokens):
             return False
-        kind, found = self._tokens[self._next]
-        if found != text or kind == "text":
+        kind, next_text = self._tokens[self._next]
+        if next_text != text or kind == "text":
             return False
         self._next += 1
         return True
@@ -271,14 +263,14 @@ class Parser:
 
 
 def _tokens(text: str) -> Iterator[Token]:
-    text, at = text.rstrip(), 0
-    while at < len(text):
-        found = _TOKENS.match(text, at)
-        if found is None:
-            raise FilterError(f"unexpected input {text[at:].strip()[:20]!r}")
-        assert found.lastgroup is not None
-        yield Token(found.lastgroup, found[found.lastgroup])
-        at = found.end()
+    text, offset = text.rstrip(), 0
+    while offset < len(text):
+        match = _TOKENS.match(text, offset)
+        if match is None:
+            raise FilterError(f"unexpected input {text[offset:].strip()[:20]!r}")
+        assert match.lastgroup is not None
+        yield Token(match.lastgroup, match[match.lastgroup])
+        offset = match.end()
 
 
 def _unquoted(token: Token) -> str:
@@ -288,12 +280,12 @@ def _unquoted(token: Token) -> str:
     if token.kind == "number" or token.text[0] == "`":
         return token.text.strip("`")
 
-    def character(found: re.Match[str]) -> str:
-        code = found[1] or found[2] or found[3]
+    def character(match: re.Match[str]) -> str:
+        code = match[1] or match[2] or match[3]
         if code is None:
-            return _SIMPLE_ESCAPES.get(found[4], found[4])
+            return _SIMPLE_ESCAPES.get(match[4], match[4])
         if int(code, 16) > 0x10FFFF:
-            raise FilterError(f"invalid Unicode escape {found[0]}")
+            raise FilterError(f"invalid Unicode escape {match[0]}")
         return chr(int(code, 16))
 
     return _ESCAPES.sub(character, token.text[1:-1])

@@ -26,10 +26,7 @@ SERF_STATUS_CODES = {"alive": 1, "suspect": 1, "left": 3, "failed": 4}
 
 
 def is_live(member: Member) -> bool:
-    """Return whether `member` is presumed running.
-
-    A suspect is live until it is declared failed.
-    """
+    """Return whether `member` is presumed running, as a suspect is until it is declared failed."""
     return member.state in ("alive", "suspect")
 
 
@@ -202,8 +199,8 @@ _EXAMPLE_INSTANCE = Instance(
 
 def _example(row: Row) -> Row:
     """Turn `row` into a sample for filters by emptying free-form maps and removing the indexes."""
-    kept = {key: value for key, value in row.items() if value is not RESPONSE_INDEX}
-    return kept | ({"TaggedAddresses": {}} if "TaggedAddresses" in kept else {})
+    fields = {key: value for key, value in row.items() if value is not RESPONSE_INDEX}
+    return fields | ({"TaggedAddresses": {}} if "TaggedAddresses" in fields else {})
 
 
 NODE = _example(node(_EXAMPLE_MEMBER, ""))

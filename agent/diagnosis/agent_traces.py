@@ -105,11 +105,8 @@ def traced(app: App) -> App:
             name.decode("latin-1"): text.decode("latin-1") for name, text in scope["headers"]
         }
         original_method = scope["method"]
-        method, span_name = (
-            (original_method, original_method)
-            if original_method in KNOWN_METHODS
-            else (OTHER, "HTTP")
-        )
+        method = original_method if original_method in KNOWN_METHODS else OTHER
+        span_name = "HTTP" if method == OTHER else method
         attributes = {"http.request.method": method, "url.scheme": scope["scheme"]}
         if method == OTHER:
             attributes["http.request.method_original"] = original_method[:MAX_METHOD_LENGTH]

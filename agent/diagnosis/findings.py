@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 MIN_FREE_BYTES = 100 * 2**20
 """Free space below which the data directory's disk is reported as nearly full."""
+
+MAX_LISTED_NAMES = 8
 
 
 class Finding(NamedTuple):
@@ -23,9 +25,13 @@ class Finding(NamedTuple):
         return f"{self.check}: {self.what}" + (f"; try: {self.remedy}" if self.remedy else "")
 
 
+def format_names(names: Sequence[str]) -> str:
+    """Join `names` with commas, and abbreviate a long list."""
+    omitted = len(names) - MAX_LISTED_NAMES
+    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {omitted} more" if omitted > 0 else "")
+
+
 def check_free_space(directory: Path, free: int) -> Iterator[Finding]:
-    """Yield a finding if `free`, the number of free bytes on the disk of `directory`, is too
-    low.
-    """
+    """Yield a finding if the disk of `directory` has too few `free` bytes."""
     if free < MIN_FREE_BYTES:
         yield Finding("disk", f"{directory} has only {free >> 20} MiB free", "free up disk space")

@@ -26,12 +26,10 @@ for _file in FILES.file:
 
 
 def messages(file: str) -> Any:
-    """Return a namespace with the message classes and enum values of `file`, like generated
-    code.
-    """
-    found = POOL.FindFileByName(file)
-    types = found.message_types_by_name.items()
-    enums = found.enum_types_by_name.values()
+    """Return the message classes and enum values of `file`, as a generated module has them."""
+    descriptor = POOL.FindFileByName(file)
+    types = descriptor.message_types_by_name.items()
+    enums = descriptor.enum_types_by_name.values()
     numbers = {value.name: value.number for enum in enums for value in enum.values}
     return SimpleNamespace(**{name: GetMessageClass(type_) for name, type_ in types}, **numbers)
 

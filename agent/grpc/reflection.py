@@ -24,19 +24,18 @@ def _response_fields(request: Any) -> dict[str, Any]:
     try:
         match request.WhichOneof("message_request"):
             case "list_services":
-                found = [v1.ServiceResponse(name=name) for name in services()]
-                return {"list_services_response": v1.ListServiceResponse(service=found)}
+                names = [v1.ServiceResponse(name=name) for name in services()]
+                return {"list_services_response": v1.ListServiceResponse(service=names)}
             case "file_by_filename":
                 file = POOL.FindFileByName(request.file_by_filename)
             case "file_containing_symbol":
                 file = _file_containing(request.file_containing_symbol)
             case _:
-                what = "extensions are not supported"
-                return _error(Status.UNIMPLEMENTED, what)
+                return _error(Status.UNIMPLEMENTED, "extensions are not supported")
     except KeyError:
         return _error(Status.NOT_FOUND, "no such file or symbol")
-    found = v1.FileDescriptorResponse(file_descriptor_proto=[file.serialized_pb])
-    return {"file_descriptor_response": found}
+    response = v1.FileDescriptorResponse(file_descriptor_proto=[file.serialized_pb])
+    return {"file_descriptor_response": response}
 
 
 def _file_containing(symbol: str) -> Any:

@@ -100,21 +100,17 @@ class RecentEvents(logging.Handler):
         except Exception:  # noqa: BLE001
             message, event, values = str(record.msg), OTHER, {}
         kind, _, trace = record.exc_info or (None, None, None)
-        self._events.append(
-            LoggedEvent(
-                record.created,
-                record.levelno,
-                event,
-                truncate(message),
-                {key: truncate(each) for key, each in values.items()},
-                "" if kind is None else kind.__name__,
-                tuple(
-                    [describe_frame(frame, line) for frame, line in walk_tb(trace)][
-                        -MAX_STACK_FRAMES:
-                    ]
-                ),
-            )
+        frames = [describe_frame(frame, line) for frame, line in walk_tb(trace)]
+        logged = LoggedEvent(
+            record.created,
+            record.levelno,
+            event,
+            truncate(message),
+            {key: truncate(value) for key, value in values.items()},
+            "" if kind is None else kind.__name__,
+            tuple(frames[-MAX_STACK_FRAMES:]),
         )
+        self._events.append(logged)
 
     def since(self, timestamp: float, level: int = logging.INFO) -> list[LoggedEvent]:
         """Return the events at or after the Unix time `timestamp` that have at least `level`."""

@@ -35,23 +35,19 @@ class LogStream(io.TextIOBase):
         self._changed = threading.Condition()
         self._queue: list[str] = []
         self._size = 0
-        self._full = False
+        self._is_full = False
         self._dropped = 0
-        """The number of lines dropped while the queue was full. The gap follows the queued
-        lines.
-        """
-        self._busy = False
+        """The number of lines dropped while the queue was full. They follow the queued lines."""
+        self._is_writing = False
         self._unreported = 0
-        """The number of lost lines that have not been reported yet. Only the writer thread uses
-        it.
-        """
+        """The number of lost lines that are not reported yet. Only the writer thread uses it."""
         threading.Thread(target=self._run_writer, name="log", daemon=True).start()
 
     def write(self, text: str, /) -> int:
         """Queue `text`. If the queue is full, drop the text and count its lines."""
         with self._changed:
-            self._full = self._full or self._size + len(text) > MAX_QUEUED_CHARS
-            if self._full:
+            self._is_full = self._is_full or self._size + len(text) > MAX_QUEUED_CHARS
+            if self._is_full:
                 self._dropped += text.count("\n")
             else:
                 self._queue.append(text)
@@ -68,17 +64,19 @@ class LogStream(io.TextIOBase):
     def drain(self, seconds: float) -> bool:
         """Wait up to `seconds` for all queued text to be written, and return whether it was."""
         with self._changed:
-            return self._changed.wait_for(lambda: not self._queue and not self._busy, seconds)
+            return self._changed.wait_for(lambda: not self._queue and not self._is_writing, seconds)
 
     def _run_writer(self) -> None:
         while True:
             with self._changed:
-                self._busy = False
+                self._is_writing = False
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: self._queue or self._full)
+                self._changed.wait_for(lambda: self._queue or self._is_full)
                 texts, dropped = self._queue, self._dropped
-                self._queue, self._size, self._dropped, self._full = [], 0, 0, False
-                self._busy = True
+                self._queue = []
+                self._size = self._dropped = 0
+                self._is_full = False
+                self._is_writing = True
             for text in texts:
                 if not (self._report_gap() and self._write(text)):
                     self._unreported += text.count("\n")
@@ -86,10 +84,7 @@ class LogStream(io.TextIOBase):
             self._report_gap()
 
     def _report_gap(self) -> bool:
-        """Write a warning about lost lines, if there are any.
-
-        Return False if that write fails too.
-        """
+        """Write a warning about any lost lines, and return False if that write fails too."""
         if self._unreported:
             values = {"levelname": "WARNING", "msg": GAP_MESSAGE, "args": (self._unreported,)}
             values |= log_event("log.gap", "count")

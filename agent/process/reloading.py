@@ -38,9 +38,7 @@ class ConfigReloader:
     """Compares the current configuration with the running one, and applies the differences."""
 
     def __init__(self, config: Config, read_config: Callable[[], Config]) -> None:
-        """Create a reloader. `read_config` rereads the file and reapplies the command-line
-        options.
-        """
+        """Create a reloader. `read_config` rereads the file and reapplies the flags."""
         self._config = config
         self._read_config = read_config
         self._running: tuple[Node, CommandHandlers] | None = None
@@ -60,11 +58,12 @@ class ConfigReloader:
                 extra=log_event("settings.refused"),
             )
             return
+        node, handlers = self._running
         try:
             new = self._read_config()
             names = [field.name for field in fields(Config)]
             changed = [n for n in names if getattr(new, n) != getattr(self._config, n)]
-            self._apply(new, {name for name in changed if name in RELOADABLE_SETTINGS})
+            self._apply(node, handlers, new, set(changed) & RELOADABLE_SETTINGS)
         except ConfigError as error:
             log.warning(
                 "cannot reload the settings: %s",
@@ -72,11 +71,9 @@ class ConfigReloader:
                 extra=log_event("settings.refused", "mistake"),
             )
             return
-        reloadable = (
-            {*RELOADABLE_SETTINGS, "secret"}
-            if self._reload_secret(new, changed)
-            else RELOADABLE_SETTINGS
-        )
+        reloadable = {*RELOADABLE_SETTINGS}
+        if self._reload_secret(node, new, changed):
+            reloadable.add("secret")
         applied = [name for name in changed if name in reloadable]
         log.info(
             "reloaded the settings; changed: %s",
@@ -90,18 +87,17 @@ class ConfigReloader:
                 extra=log_event("settings.waiting", "changed"),
             )
 
-    def _reload_secret(self, new: Config, changed: list[str]) -> bool:
+    def _reload_secret(self, node: Node, new: Config, changed: list[str]) -> bool:
         """Record a changed secret for the next start, and return whether there was such a change.
 
         This only affects what `coterie keys list` shows. The secrets that the cluster uses are
         rotated with `coterie keys`.
         """
-        assert self._running is not None
         if "cluster" in changed or not (self._config.secret and new.secret):
             return False
         # The node follows its secret file by itself, so its secret may differ from both versions.
-        internal_api.watch_secret_file(self._running[0], new.secret)
-        problem = internal_api.set_configured_secret(self._running[0], new.secret_bytes)
+        internal_api.watch_secret_file(node, new.secret)
+        problem = internal_api.set_configured_secret(node, new.secret_bytes)
         if "secret" not in changed:
             return False
         if problem:
@@ -113,9 +109,7 @@ class ConfigReloader:
         self._config = replace(self._config, secret=new.secret)
         return True
 
-    def _apply(self, new: Config, names: set[str]) -> None:
-        assert self._running is not None
-        node, handlers = self._running
+    def _apply(self, node: Node, handlers: CommandHandlers, new: Config, names: set[str]) -> None:
         # Always reapply `services`, because an API client may have changed or removed a configured
         # service.
         settings = {name: getattr(new, name) for name in names | {"services"}}

@@ -32,9 +32,7 @@ class SystemdNotifier:
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._status = ""
         self.watchdog_timeout = _watchdog_timeout(environ) if self._address else None
-        """Seconds without a ping after which systemd kills the agent, or None without a
-        watchdog.
-        """
+        """Seconds without a ping before systemd kills the agent, or None without a watchdog."""
         if self.watchdog_timeout is not None and sys.__stderr__ is not None:
             # systemd kills a hung agent with SIGABRT, and faulthandler then logs where it hung.
             faulthandler.enable(sys.__stderr__)

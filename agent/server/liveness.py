@@ -36,7 +36,7 @@ def _tcp_options() -> dict[int, int]:
         "TCP_KEEPCNT": ACK_TIMEOUT_SECONDS // PROBE_INTERVAL_SECONDS,
     }
     options = {
-        getattr(socket, name): each for name, each in values.items() if hasattr(socket, name)
+        getattr(socket, name): value for name, value in values.items() if hasattr(socket, name)
     }
     if sys.platform == "darwin":
         options[DARWIN_TCP_RXT_CONNDROPTIME] = ACK_TIMEOUT_SECONDS

@@ -146,16 +146,13 @@ def check(client: Client, name: str, expected: Expected) -> None:
 
 
 def compare(name: str, label: str, actual: Any, expected: Any) -> None:
-    """Raise a `DemoError` that shows the first difference if `actual` is not equal to
-    `expected`.
-    """
+    """Raise a `DemoError` that shows the first difference between `actual` and `expected`."""
     if actual == expected:
         return
     if isinstance(actual, dict):
         key = next(k for k in sorted(actual | expected) if actual.get(k) != expected.get(k))
         actual, expected = {key: actual.get(key)}, {key: expected.get(key)}
     elif isinstance(actual, list):
-        actual, expected = (
-            sorted(set(a) - set(b))[:5] for a, b in ((actual, expected), (expected, actual))
-        )
+        extra, missing = {*actual} - {*expected}, {*expected} - {*actual}
+        actual, expected = sorted(extra)[:5], sorted(missing)[:5]
     raise DemoError(f"{label} differs on {name}", why=f"expected {expected!r}, got {actual!r}")

@@ -44,9 +44,8 @@ def show(agent: Client, members: Members) -> int:
                 except (AgentUnreachableError, AgentProblemError) as error:
                     if isinstance(error, AgentProblemError) and error.status < 500:
                         raise
-                    message = (
-                        f"no response for {time.monotonic() - last_response_time:.0f} s: {error}"
-                    )
+                    silent_seconds = time.monotonic() - last_response_time
+                    message = f"no response for {silent_seconds:.0f} s: {error}"
                     live.update(_frame(before, before, message), refresh=True)
                 else:
                     last_response_time = time.monotonic()

@@ -20,9 +20,7 @@ Members = Sequence[Mapping[str, Any]]
 def rows(before: Members, after: Members) -> list[tuple[str, ...]]:
     """Return one row per member, starting with the members that are not alive."""
     previous = {member["name"]: member["vitals"] for member in before}
-    ordered = sorted(
-        after, key=lambda each: (each["state"] == "alive", natural_sort_key(each["name"]))
-    )
+    ordered = sorted(after, key=lambda m: (m["state"] == "alive", natural_sort_key(m["name"])))
     return [_row(member, previous.get(member["name"])) for member in ordered]
 
 
@@ -32,30 +30,20 @@ def _row(member: Mapping[str, Any], before: Mapping[str, int] | None) -> tuple[s
     identity = (member["name"], member["state"], rtt)
     if now is None:
         return identity + ("-",) * (len(HEADER) - len(identity))
+    memory, entries = f"{now['memory'] / 2**20:,.0f}M", f"{now['entries']:,}"
     if before is None or before["cpu"] > now["cpu"] or now["clock"] <= before["clock"]:
         # Rates are unknown if the member is new, has restarted, or its clock moved backward.
-        rates = ("-",) * 5
-        return (
-            *identity,
-            rates[0],
-            _format_mebibytes(now["memory"]),
-            *rates[1:],
-            f"{now['entries']:,}",
-        )
+        return (*identity, "-", memory, "-", "-", "-", "-", entries)
     delta = {key: now[key] - before[key] for key in now}
     seconds = delta["clock"] / NS
     late = delta["late"] / max(delta["timers"], 1) / 1e6
     return (
         *identity,
         f"{delta['cpu'] / delta['clock']:.1%}",
-        _format_mebibytes(now["memory"]),
+        memory,
         f"{late:.1f}ms",
         f"{delta['received'] / seconds:,.0f}",
         f"{delta['sent'] / seconds:,.0f}",
         f"{delta['writes'] / seconds:,.0f}",
-        f"{now['entries']:,}",
+        entries,
     )
-
-
-def _format_mebibytes(size_bytes: int) -> str:
-    return f"{size_bytes / 2**20:,.0f}M"

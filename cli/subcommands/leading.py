@@ -174,7 +174,8 @@ class Candidacy:
 
     def _campaign(self, agent: Client) -> bool:
         """Hold one candidacy stream open until it ends. Return whether the agent was elected."""
-        self._id, term = token_hex(8), ""
+        self._id = token_hex(8)
+        term = ""
         try:
             for event in agent.hold(*self._path, candidate=self._id, **self._query):
                 if event["kind"] == "leading":
@@ -200,7 +201,8 @@ class Candidacy:
         """
         lease = f"{ceil(self._args.kill_after + LEASE_SECONDS)}s"
         query = {"ttl": lease, "majority": self._query["majority"]}
-        deadline, next_renewal = time.monotonic() + CONFIRM_TIMEOUT_SECONDS, 0.0
+        deadline = time.monotonic() + CONFIRM_TIMEOUT_SECONDS
+        next_renewal = 0.0
         while True:
             now = time.monotonic()
             try:
@@ -223,7 +225,8 @@ class Candidacy:
                     return NodeError("the agent is no longer the leader")
                 if notice:
                     warn(notice)
-                deadline, notice = now + CONFIRM_TIMEOUT_SECONDS, ""
+                    notice = ""
+                deadline = now + CONFIRM_TIMEOUT_SECONDS
             time.sleep(POLL_INTERVAL_SECONDS)
 
     def resign(self) -> None:

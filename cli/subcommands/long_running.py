@@ -61,7 +61,8 @@ class Retrier:
 
     def record_success(self) -> None:
         """Record a success, so that the next error is reported even if it repeats the last one."""
-        self.has_succeeded, self._last_message = True, ""
+        self.has_succeeded = True
+        self._last_message = ""
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
@@ -118,7 +119,9 @@ def reconnecting_stream(
     After `reconnect_timeout` seconds without a stream, iteration stops if the agent left
     gracefully, and raises `AgentUnreachableError` otherwise.
     """
-    retrier, has_left, deadline = Retrier(), False, math.inf
+    retrier = Retrier()
+    has_left = False
+    deadline = math.inf
     while time.monotonic() < deadline:
         with retrier.attempt(), client(args, STREAM_IDLE_TIMEOUT_SECONDS) as agent:
             closed_cleanly = False
@@ -128,7 +131,8 @@ def reconnecting_stream(
             finally:
                 if agent.streams:
                     retrier.record_success()
-                    has_left, deadline = closed_cleanly, time.monotonic() + reconnect_timeout
+                    has_left = closed_cleanly
+                    deadline = time.monotonic() + reconnect_timeout
             raise AgentUnreachableError(f"the agent at {agent.agent} has left")
     if not has_left:
         raise AgentUnreachableError(

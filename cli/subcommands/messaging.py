@@ -1,6 +1,4 @@
-"""The `event` and `query` subcommands, which send messages, and `events` and `monitor`, which
-stream them.
-"""
+"""The `event` and `query` subcommands send messages, and `events` and `monitor` stream them."""
 
 from __future__ import annotations
 
@@ -102,7 +100,7 @@ def run_query(args: argparse.Namespace) -> int:
     # The agent may block for the full timeout, so allow extra time for its response.
     with client(args, args.timeout + REQUEST_TIMEOUT_SECONDS) as agent:
         content = agent.request("POST", "v1", "query", body=json.dumps(body))
-    rows = [(each["responder"], format_value(each["payload"])) for each in content["answers"]]
+    rows = [(reply["responder"], format_value(reply["payload"])) for reply in content["answers"]]
     rows += [(name, "-") for name in content["silent"]]
     show_table(args, content, ("NAME", "ANSWER"), rows)
     return 0 if content["answers"] else 1

@@ -69,7 +69,7 @@ def machine_check_objects(member: Member, checks: Iterable[CheckState]) -> list[
     """Serialize the host-level checks of `member`. If the member has failed, a check that reports
     the failure comes first.
     """
-    return [check_object(each) for each in (member_check(member), *checks) if each is not None]
+    return [check_object(check) for check in (member_check(member), *checks) if check is not None]
 
 
 def instance_object(instance: Instance) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from coterie.agent import daemon
 from coterie.agent.client import Client
 from coterie.agent.daemon import serve
 from coterie.agent.http.requests import bodies
+from coterie.agent.process import supervision
 from coterie.agent.process.listeners import Listeners, listen
 from coterie.agent.server import application as server
 from coterie.agent.server.connections import IDLE_TIMEOUT_SECONDS, ListenerOptions, Server
@@ -311,7 +312,7 @@ async def test_failed_server_import_is_retried_without_stopping_node(
         return server.serve_http
 
     monkeypatch.setattr(daemon, "import_server", fail_at_first)
-    monkeypatch.setattr(daemon, "SERVER_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(supervision, "SERVER_RETRY_SECONDS", 0.01)
     async with served() as address:
         host, port = address.split(":")
         endpoint = host, int(port)
