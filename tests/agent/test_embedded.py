@@ -22,6 +22,7 @@ from coterie.cli.diagnosis import offline_checks
 from coterie.node import ConfigError, NodeClosed, NodeError, StartError
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group.runtime_dirs import api_sockets, group_directories
+from tests.agent.clusters import UNUSED_ADDRESS
 from tests.agent.other_processes import hide_agents_of_other_tests  # noqa: F401
 from tests.node.waiting import until
 from tests.node.workers import clean_up
@@ -83,7 +84,7 @@ def test_client_subcommands_reach_the_application(node, cli, tmp_path):
         code, output = cli(*command.split())
         assert (code, "web" in output) == (0, True)
     assert cli("backup", str(tmp_path / "backup"))[0] == 0
-    assert cli("members", "--agent", "127.0.0.1:9")[0] == 2
+    assert cli("members", "--agent", UNUSED_ADDRESS)[0] == 2
 
 
 def test_doctor_and_monitor_see_the_log_of_the_node(node, application, cli):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.bench.agents import mebibytes
+from coterie.bench.agents import memory_mib
 from tests.agent.http.requests import assert_problem, http_request
 from tests.marks import linux_only
 from tests.node.waiting import until
@@ -110,7 +110,7 @@ def test_misuse_changes_no_data_and_leaks_no_resources(agents, seconds):
     # Warm up, so that lazy imports do not count as memory growth.
     misuse(agent, operations)
     digest, open_files = http_request(agent, "GET", "/v1/digest")[2], count_fds(agent)
-    memory = mebibytes(agent.pid, "Private_")
+    memory = memory_mib(agent.pid)
     deadline = time.monotonic() + seconds
     for _ in cycle([None]):
         misuse(agent, operations)
@@ -118,7 +118,7 @@ def test_misuse_changes_no_data_and_leaks_no_resources(agents, seconds):
             break
     assert http_request(agent, "GET", "/v1/digest")[2] == digest
     until(lambda: count_fds(agent) <= open_files)
-    assert mebibytes(agent.pid, "Private_") < memory + 8
+    assert memory_mib(agent.pid) < memory + 8
     for each in agent, other:
         members = http_request(each, "GET", "/v1/members")[2]["members"]
         assert [member["state"] for member in members] == ["alive", "alive"]
