@@ -1,6 +1,9 @@
 """Clusters of agent processes that tests can restart safely on a busy host."""
 
+from contextlib import contextmanager
+
 from coterie.cli.demo import cluster as demo_cluster
+from tests.node.waiting import until
 from tests.ports import reserve_port
 
 UNUSED_ADDRESS = f"127.0.0.1:{reserve_port()}"
@@ -12,3 +15,23 @@ class Cluster(demo_cluster.Cluster):
 
     def __init__(self, names):
         super().__init__(names, choose_port=reserve_port)
+
+
+@contextmanager
+def ready_agents(names):
+    """Yield agents that have joined the first one, see each other and pass `/readyz`."""
+    cluster = Cluster(names)
+    first, *others = cluster.agents
+    try:
+        first.start(join=[])
+        until(first.is_ready)
+        for agent in others:
+            agent.start(join=[first.gossip])
+        until(lambda: all(agent.is_ready() for agent in others))
+        # An agent logs `ready:` once it listens, but may answer with 503 until it has synchronized.
+        until(lambda: all("/readyz is 200" in agent.log.read_text() for agent in cluster.agents))
+        alive = dict.fromkeys(names, "alive")
+        until(lambda: all(view and view.states == alive for view in cluster.views().values()))
+        yield cluster.agents
+    finally:
+        cluster.close(keep_logs=False)

@@ -17,7 +17,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
-from tests.agent.clusters import Cluster
+from tests.agent.clusters import Cluster, ready_agents
 from tests.node.waiting import until
 
 Launch = Callable[..., list[Agent]]
@@ -45,19 +45,8 @@ def launch() -> Iterator[Launch]:
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[list[Agent]]:
-    cluster = Cluster("abc")
-    first, *others = cluster.agents
-    try:
-        first.start(join=[])
-        until(first.is_ready)
-        for agent in others:
-            agent.start(join=[first.gossip])
-        for agent in others:
-            until(agent.is_ready)
-        until(all_alive(cluster.agents))
-        yield cluster.agents
-    finally:
-        cluster.close(keep_logs=False)
+    with ready_agents("abc") as agents:
+        yield agents
 
 
 def dropped(agent: Agent) -> int:

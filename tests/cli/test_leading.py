@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from tests.agent.clusters import Cluster
+from tests.agent.clusters import ready_agents
 from tests.cli.running import run_failing
 from tests.node.waiting import until
 
@@ -99,16 +99,8 @@ def test_command_is_stopped_when_lead_is_killed(agent):
 
 @pytest.fixture
 def agents():
-    cluster = Cluster(["one", "two"])
-    try:
-        first, second = cluster.agents
-        first.start(join=[])
-        until(first.is_ready)
-        second.start(join=[first.gossip])
-        until(second.is_ready)
-        yield cluster.agents
-    finally:
-        cluster.close(keep_logs=False)
+    with ready_agents(["one", "two"]) as agents:
+        yield agents
 
 
 def test_process_group_is_stopped_when_leadership_is_lost(agents):

@@ -2,9 +2,8 @@
 
 import pytest
 
-from tests.agent.clusters import Cluster
+from tests.agent.clusters import ready_agents
 from tests.agent.dashboard.browser import browser
-from tests.node.waiting import until
 
 
 @pytest.fixture(scope="module")
@@ -22,16 +21,5 @@ def console_errors(chromium):
 
 @pytest.fixture(scope="module")
 def agents():
-    cluster = Cluster(["web-1", "web-2", "web-10"])
-    try:
-        first, *others = cluster.agents
-        first.start(join=[])
-        until(first.is_ready)
-        for other in others:
-            other.start(join=[first.gossip])
-        for other in others:
-            until(other.is_ready)
-        until(lambda: len(first.client.get("v1", "members")["members"]) == 3)
-        yield cluster.agents
-    finally:
-        cluster.close(keep_logs=False)
+    with ready_agents(["web-1", "web-2", "web-10"]) as agents:
+        yield agents
