@@ -16,7 +16,8 @@ from contextlib import ExitStack
 import pytest
 
 from coterie.agent.client import AgentProblemError, Client
-from coterie.cli.demo.cluster import Agent, Cluster
+from coterie.cli.demo.cluster import Agent
+from tests.agent.clusters import Cluster, ready_agents
 from tests.node.waiting import until
 
 Launch = Callable[..., list[Agent]]
@@ -44,19 +45,8 @@ def launch() -> Iterator[Launch]:
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[list[Agent]]:
-    cluster = Cluster("abc")
-    first, *others = cluster.agents
-    try:
-        first.start(join=[])
-        until(first.is_ready)
-        for agent in others:
-            agent.start(join=[first.gossip])
-        for agent in others:
-            until(agent.is_ready)
-        until(all_alive(cluster.agents))
-        yield cluster.agents
-    finally:
-        cluster.close(keep_logs=False)
+    with ready_agents("abc") as agents:
+        yield agents
 
 
 def dropped(agent: Agent) -> int:

@@ -24,6 +24,7 @@ from coterie.agent import daemon
 from coterie.agent.client import Client
 from coterie.agent.daemon import serve
 from coterie.agent.http.requests import bodies
+from coterie.agent.process import supervision
 from coterie.agent.process.listeners import Listeners, listen
 from coterie.agent.server import application as server
 from coterie.agent.server.connections import IDLE_TIMEOUT_SECONDS, ListenerOptions, Server
@@ -32,6 +33,7 @@ from coterie.gossip import Address
 from coterie.node import Config
 from tests.agent.http.served import served
 from tests.node.waiting import until as blocking_until
+from tests.ports import reserve_port
 
 SHORT_TIMEOUT_SECONDS = 0.3
 
@@ -246,8 +248,7 @@ http {{ access_log off; server {{ listen 127.0.0.1:{port}; location / {{ proxy_p
 @pytest.mark.needs("nginx")
 async def test_streams_pass_through_nginx_with_default_settings(tmp_path: Path) -> None:
     def subscribe(agent: str) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = reserve_port()
         file = tmp_path / "nginx.conf"
         file.write_text(NGINX.format(directory=tmp_path, port=port, agent=agent))
         with subprocess.Popen(["nginx", "-e", "stderr", "-p", tmp_path, "-c", file]) as proxy:
@@ -311,7 +312,7 @@ async def test_failed_server_import_is_retried_without_stopping_node(
         return server.serve_http
 
     monkeypatch.setattr(daemon, "import_server", fail_at_first)
-    monkeypatch.setattr(daemon, "SERVER_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(supervision, "SERVER_RETRY_SECONDS", 0.01)
     async with served() as address:
         host, port = address.split(":")
         endpoint = host, int(port)
