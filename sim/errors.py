@@ -6,6 +6,11 @@ from functools import partial
 from typing import Any
 
 
+def format_violation(invariant: str, words: str, detail: str, where: str, replay: str) -> str:
+    """Format a violation on one line. `where` is empty, or continues "invariant violated"."""
+    return f"invariant violated{where}: {words} [{invariant}]; seen: {detail}; replay: {replay}"
+
+
 class SimError(Exception):
     """A simulator call was invalid and had no effect. Also the base of all simulator errors."""
 
@@ -20,7 +25,7 @@ class InvariantViolation(SimError, AssertionError):  # noqa: N818  # The name is
     The message includes the command that reproduces the violation.
 
     Attributes:
-        invariant: The name of the invariant.
+        invariant: The ID of the invariant.
         words: A description of the invariant.
         detail: The observation that violates the invariant.
         node: The node at which the violation was detected.
@@ -40,10 +45,8 @@ class InvariantViolation(SimError, AssertionError):  # noqa: N818  # The name is
         seed: int,
         replay: str,
     ) -> None:
-        super().__init__(
-            f"{invariant} is broken at {node}, {time:.9f} s, seed {seed}: {words}; "
-            f"seen: {detail}; replay: {replay}"
-        )
+        where = f" on {node} at {time:.9f} s, seed {seed}"
+        super().__init__(format_violation(invariant, words, detail, where, replay))
         self.invariant = invariant
         self.words = words
         self.detail = detail

@@ -16,14 +16,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from coterie.sim.canaries import nondeterminism, protocol_defects
+from coterie.sim.canaries import nondeterminism
+from coterie.sim.canaries import protocol_defects as defects
 from coterie.sim.errors import SimError
 from coterie.sim.invariants import Invariant
+from coterie.sim.invariants.catalog import Rule
 from coterie.sim.plans.plan import Step
 
 DETERMINISTIC = Invariant("deterministic", "the same seed produces the same run in every process")
@@ -36,10 +38,10 @@ class Canary:
     plant: Callable[[Any], None]
     """Injects the defect by calling the `setattr` method of its argument. See `planted`."""
     invariant: str
-    """The name of the invariant that the defect breaks."""
+    """The ID of the invariant that the defect breaks."""
     workload: bool = False
     """Whether the defect is detectable only when applications write data."""
-    steps: tuple[Step, ...] = field(default=())
+    steps: tuple[Step, ...] = ()
     """The plan steps that expose the defect."""
     breaks_determinism: bool = False
     """Whether the defect breaks the determinism of a run."""
@@ -57,20 +59,19 @@ class Canary:
         return (self.plant.__doc__ or "").partition("\n")[0]
 
 
-def _crash(node: str) -> tuple[Step, ...]:
-    return (Step(10.0, "crash", {"node": node, "power": True}),)
+_CRASH_N3 = (Step(10.0, "crash", {"node": "n3", "power": True}),)
 
 
 _ISOLATE_N3 = (Step(10.0, "partition", {"groups": [["n3"]]}), Step(25.0, "heal"))
 _INCREMENTS = tuple(
-    Step(5.0 + at, "increment", {"node": "n1", "name": "visitors", "amount": 1}) for at in range(5)
+    Step(5.0 + i, "increment", {"node": "n1", "name": "visitors", "amount": 1}) for i in range(5)
 )
 # During this one-way partition, the writes of n1 reach n0, but the writes of n0 do not reach n1.
 _ONE_WAY_PARTITION = (
     Step(10.0, "partition", {"groups": [["n0"]], "one_way": True}),
     *(
-        Step(10.1 + at / 10, "increment", {"node": f"n{at % 2}", "name": "unheard", "amount": 1})
-        for at in range(20)
+        Step(10.1 + i / 10, "increment", {"node": f"n{i % 2}", "name": "unheard", "amount": 1})
+        for i in range(20)
     ),
     Step(12.0, "heal"),
 )
@@ -78,19 +79,19 @@ _ONE_WAY_PARTITION = (
 CANARIES = {
     canary.name: canary
     for canary in (
-        Canary(protocol_defects.stale_claim, "no-return", steps=_ISOLATE_N3, min_nodes=4),
-        Canary(protocol_defects.second_life, "no-return", steps=_crash("n3"), min_nodes=4),
-        Canary(protocol_defects.lying_ack, "complete", steps=_crash("n3"), min_nodes=4),
-        Canary(protocol_defects.deaf, "accurate", min_nodes=4),
-        Canary(protocol_defects.chatter, "quiet"),
-        Canary(protocol_defects.hoarder, "bounded"),
-        Canary(protocol_defects.lost_write, "kept", workload=True),
-        Canary(protocol_defects.false_receipt, "held", workload=True, steps=_ONE_WAY_PARTITION),
-        Canary(protocol_defects.dot_twice, "one-dot", workload=True),
-        Canary(protocol_defects.blind_digest, "digest", workload=True),
-        Canary(protocol_defects.miscount, "own-write", steps=_INCREMENTS),
-        Canary(protocol_defects.plaintext, "secret", workload=True),
-        Canary(protocol_defects.same_nonce, "nonce"),
+        Canary(defects.stale_claim, Rule.NO_REVIVAL, steps=_ISOLATE_N3, min_nodes=4),
+        Canary(defects.second_life, Rule.NO_REVIVAL, steps=_CRASH_N3, min_nodes=4),
+        Canary(defects.lying_ack, Rule.CRASH_DETECTED, steps=_CRASH_N3, min_nodes=4),
+        Canary(defects.deaf, Rule.NO_FALSE_SUSPICION, min_nodes=4),
+        Canary(defects.chatter, Rule.LOW_IDLE_TRAFFIC),
+        Canary(defects.hoarder, Rule.BOUNDED_MEMORY),
+        Canary(defects.lost_write, Rule.NO_LOST_WRITE, workload=True),
+        Canary(defects.false_receipt, Rule.NO_FALSE_ACK, workload=True, steps=_ONE_WAY_PARTITION),
+        Canary(defects.dot_twice, Rule.UNIQUE_DOTS, workload=True),
+        Canary(defects.blind_digest, Rule.DISTINCT_DIGESTS, workload=True),
+        Canary(defects.miscount, Rule.READ_YOUR_WRITES, steps=_INCREMENTS),
+        Canary(defects.plaintext, Rule.NO_PLAINTEXT, workload=True),
+        Canary(defects.same_nonce, Rule.UNIQUE_NONCES),
         Canary(nondeterminism.set_order, DETERMINISTIC.name, breaks_determinism=True, min_nodes=3),
         Canary(nondeterminism.id_order, DETERMINISTIC.name, breaks_determinism=True, min_nodes=3),
         Canary(nondeterminism.finaliser, DETERMINISTIC.name, breaks_determinism=True),
@@ -117,10 +118,10 @@ def planted(name: str) -> Iterator[Canary | None]:
         yield None
         return
     found = canary(name)
-    with ExitStack() as replaced:
+    with ExitStack() as patches:
 
         def replace(target: Any, attribute: str, value: object) -> None:
-            replaced.enter_context(patch.object(target, attribute, value))
+            patches.enter_context(patch.object(target, attribute, value))
 
         found.plant(SimpleNamespace(setattr=replace))
         yield found

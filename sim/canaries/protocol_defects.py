@@ -29,13 +29,9 @@ def stale_claim(patch: Any) -> None:
 
     def apply(self: Membership, claim: Claim, now: int, *, second_hand: bool = False) -> None:
         known = self.get(claim.name)
-        genuine = not claim.accuser or self._is_attributable(claim, now)
-        if (
-            claim.name != self.me.name
-            and known is not None
-            and (claim.key, genuine) == (known.key, True)
-            and claim.order < known.order
-        ):
+        is_genuine = not claim.accuser or self._is_attributable(claim, now)
+        is_older = known is not None and claim.key == known.key and claim.order < known.order
+        if is_older and is_genuine and claim.name != self.me.name:
             self._accept(claim, known, now, spread=False)
         else:
             original(self, claim, now, second_hand=second_hand)
@@ -102,10 +98,10 @@ def lost_write(patch: Any) -> None:
     """Mark every fifth received change as seen, but drop its write."""
     original = Kernel._join_leaf
 
-    def join_leaf(self: Kernel, key: bytes, theirs: Any, mark: Any, known: CausalContext) -> bool:
-        if any(counter % 5 == 0 for _, _, counter, _ in theirs):
+    def join_leaf(self: Kernel, key: bytes, remote: Any, *contexts: Any) -> bool:
+        if any(counter % 5 == 0 for _, _, counter, _ in remote):
             return False
-        return original(self, key, theirs, mark, known)
+        return original(self, key, remote, *contexts)
 
     patch.setattr(Kernel, "_join_leaf", join_leaf)
 
@@ -114,12 +110,14 @@ def false_receipt(patch: Any) -> None:
     """Assume that the sender of a pull or a delta has every local change."""
     original = Replication._record_context
 
-    def note(self: Replication, name: str, epoch: int, context: CausalContext, now: int) -> None:
+    def record_context(
+        self: Replication, name: str, epoch: int, context: CausalContext, now: int
+    ) -> None:
         original(self, name, epoch, context, now)
         if name in self._member_contexts:
             self._member_contexts[name] = self._store.context.copy()
 
-    patch.setattr(Replication, "_record_context", note)
+    patch.setattr(Replication, "_record_context", record_context)
 
 
 def dot_twice(patch: Any) -> None:
@@ -137,7 +135,7 @@ def blind_digest(patch: Any) -> None:
     """Leave the counters and the causal context out of a store's digest."""
 
     def digest(self: Store) -> str:
-        counters = {b for b in self.entries if b"visitors" in b or b"downloads" in b}
+        counters = {key for key in self.entries if b"visitors" in key or b"downloads" in key}
         rest = sorted((key, entry) for key, entry in self.entries.items() if key not in counters)
         return blake2b(repr(rest).encode(), digest_size=16).hexdigest()
 
@@ -164,9 +162,9 @@ def same_nonce(patch: Any) -> None:
     """Encrypt all datagrams of a session with the same nonce."""
     original = SessionTable.seal
 
-    def seal(self: SessionTable, pair: Session, plain: bytes, call_key: bytes) -> bytes:
-        pair.sent = 0
-        return original(self, pair, plain, call_key)
+    def seal(self: SessionTable, session: Session, plain: bytes, join_key: bytes) -> bytes:
+        session.sent = 0
+        return original(self, session, plain, join_key)
 
     patch.setattr(SessionTable, "seal", seal)
     patch.setattr(sessions, "generate_nonce", lambda *_: bytes(NONCE_SUFFIX_BYTES))

@@ -5,7 +5,9 @@ it to the relevant checkers. Most checkers (`membership`, `data`, `encryption` a
 the run step by step, because the final state no longer shows what went wrong. `state` checks the
 remaining invariants on demand, from the current state of the nodes.
 
-To add an invariant, add an entry to `catalog`, a checker, and a test that provokes a violation.
+To add an invariant, add a `Rule` to `catalog`, a checker, and a test that provokes a violation. A
+checker may accept a violation only under an exception in `docs/reference/guarantees/`. It then
+counts an `Exemption`, or cites the ID of the exception, such as DATA-1, where it skips the check.
 
 The checkers share these terms:
 
@@ -21,27 +23,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from coterie.gossip import (
-    MemberEvent,
-    MemberFailed,
-    MemberJoined,
-    MemberRecovered,
-    MemberSuspected,
-    MemberUpdated,
-    Peer,
-    QueryAnswered,
-    QueryAsked,
-    UserEffect,
-    UserEvent,
-    UserEventsLost,
-)
+from coterie import gossip
+from coterie.gossip import MemberEvent, Peer, UserEffect
 from coterie.sim.environment.host import Host
 from coterie.sim.environment.network import Network
 from coterie.sim.invariants.broadcasts import BroadcastsChecker, QueriesChecker
 from coterie.sim.invariants.catalog import (
     INVARIANTS,
+    Exemption,
     Invariant,
     Report,
+    Rule,
     StuckError,
     Violation,
     invariant_of,
@@ -55,6 +47,7 @@ from coterie.sim.invariants.keys import KeysChecker
 from coterie.sim.invariants.member_events import MemberEventsChecker
 from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
 from coterie.sim.invariants.oracle import Cell, Oracle
+from coterie.sim.invariants.peer_state import ProcessId, process_id
 from coterie.sim.invariants.replays import ReplaysChecker
 from coterie.sim.invariants.sharded_counters import ShardedCounterChecker
 from coterie.sim.invariants.sharded_erasure import ErasureChecker
@@ -62,21 +55,14 @@ from coterie.sim.invariants.sharding import ShardingChecker
 from coterie.sim.invariants.state import check_current_state
 from coterie.sim.value_paths import ValuePath
 
-__all__ = [
-    "INVARIANTS",
-    "MAX_WAKEUPS_PER_INSTANT",
-    "Checkers",
-    "Invariant",
-    "StuckError",
-    "Violation",
-]
+__all__ = ["INVARIANTS", "Checkers", "Invariant", "StuckError", "Violation"]
 
 MAX_WAKEUPS_PER_INSTANT = 1000
 """Maximum number of wake-ups within one nanosecond before a process is considered stuck. This is
 far more than any burst of local writes needs.
 """
 
-SAME_EPOCH_EVENTS = (MemberSuspected, MemberRecovered, MemberUpdated)
+SAME_EPOCH_EVENTS = (gossip.MemberSuspected, gossip.MemberRecovered, gossip.MemberUpdated)
 """Events that always refer to an already known epoch of a member. Any other event may be the first
 of a new epoch, in which incarnation numbers start over.
 """
@@ -89,8 +75,8 @@ class Checkers:
         self._hosts = hosts
         self.report = Report()
         self.violations = self.report.violations
-        # By observing host: its boot, and the highest reported incarnation of each member.
-        self._reported_incarnations: dict[int, tuple[int, dict[tuple[str, str], int]]] = {}
+        self._incarnations: dict[tuple[ProcessId, str, str], int] = {}
+        """The last incarnation that a process reported, by process, member name and member ID."""
         self.exemptions = Exemptions(hosts, self.report)
         self.oracle = Oracle(hosts, self.exemptions, self.report)
         self.encryption = EncryptionChecker(len(hosts), self.report)
@@ -102,8 +88,8 @@ class Checkers:
         self.records = RecordsChecker(hosts, self.report)
         self.suspicions = SuspicionsChecker(self.report)
         self.departures = DeparturesChecker(hosts, self.report)
-        self.broadcasts = BroadcastsChecker(hosts, self.report, self.records.process)
-        self.queries = QueriesChecker(self.report, self.records.process)
+        self.broadcasts = BroadcastsChecker(hosts, self.report, self.records.processes)
+        self.queries = QueriesChecker(self.report, self.records.processes)
         self.coordination = CoordinationChecker(hosts, self.report)
         self.limits = LimitsChecker(self.report)
         self.services = ServicesChecker(hosts, self.report)
@@ -142,7 +128,7 @@ class Checkers:
 
     def on_entry_damaged(self, leaf: bytes, name: str, key: str) -> None:
         """Record the loss of a map entry from the memory of a process."""
-        self.data.damaged_keys[leaf] = "the entry was damaged in memory"
+        self.data.damaged_keys[leaf] = Exemption.ENTRY_DAMAGED
         self.oracle.on_entry_damaged(Cell(ValuePath("map", name), key))
 
     def on_write(self, host: Host, peer: Peer, now: int) -> None:
@@ -160,7 +146,9 @@ class Checkers:
         self.suspicions.on_step(host, peer, clock)
         self.departures.on_step(host, peer, now, clock)
         self.member_events.on_step(host, peer, clock)
-        if self.members.on_step(host, peer, now, clock):
+        self.members.on_step(host, peer, now, clock)
+        if self.members.is_full_check_due(host, now):
+            self.members.check(host, peer, now)
             self.data.check_acks(host, peer, self._hosts, now)
             if not is_syncing(peer.store):
                 self.oracle.check(host, now)
@@ -170,42 +158,39 @@ class Checkers:
             self.services.check(host, peer, now)
             self.keys.check(host, peer, now)
 
-    def report_stale_read(self, node: str, now: int, detail: str) -> None:
-        """Report an application's failure to read its own write."""
-        self.report("own-write", node, now, detail)
-
     def on_member_event(self, host: Host, event: MemberEvent, now: int, *, calm: bool) -> None:
         """Check a membership event delivered to the application on `host`."""
         self.encryption.last_activity = now
         member = event.member
-        self.report.checked("forward")
-        if calm and isinstance(event, MemberFailed):
-            self.report("accurate", host.name, now, f"{member.name} was declared failed")
-        if calm and isinstance(event, MemberSuspected) and self._is_running(member.name):
-            self.report("accurate", host.name, now, f"{member.name} is suspected")
-        incarnations = self._incarnations_reported_by(host)
+        self.report.checked(Rule.INCARNATION_GROWS)
+        is_suspected = calm and isinstance(event, gossip.MemberSuspected)
+        if calm and isinstance(event, gossip.MemberFailed):
+            detail = f"{member.name} was declared failed"
+            self.report(Rule.NO_FALSE_SUSPICION, host.name, now, detail)
+        elif is_suspected and any(h.running and h.member == member.name for h in self._hosts):
+            self.report(Rule.NO_FALSE_SUSPICION, host.name, now, f"{member.name} is suspected")
         # The ID alone is not unique, because a cloned disk gives two members the same ID.
-        key = member.name, member.id
-        previous = incarnations.get(key, member.incarnation)
+        key = process_id(host), member.name, member.id
+        previous = self._incarnations.get(key, member.incarnation)
         if member.incarnation < previous and isinstance(event, SAME_EPOCH_EVENTS):
             detail = f"{member.name} went from incarnation {previous} to {member.incarnation}"
-            self.report("forward", host.name, now, detail)
-        incarnations[key] = member.incarnation
+            self.report(Rule.INCARNATION_GROWS, host.name, now, detail)
+        self._incarnations[key] = member.incarnation
         if host.peer is not None:
             self.members.on_member_event(host, host.peer, member.name, now)
             self.member_events.on_member_event(host, host.peer, event, now)
             self.suspicions.on_member_event(host, host.peer, event, now)
-        if isinstance(event, MemberJoined):
+        if isinstance(event, gossip.MemberJoined):
             self.broadcasts.on_member_joined(host, member.name, member.id, now)
 
     def on_user_effect(self, host: Host, effect: UserEffect, now: int, *, calm: bool) -> None:
         """Check a delivered broadcast, loss notification, query, response or query completion."""
         self.encryption.last_activity = now
-        if isinstance(effect, UserEvent | QueryAsked):
+        if isinstance(effect, gossip.UserEvent | gossip.QueryAsked):
             self.broadcasts.on_deliver(host, effect, now)
-        elif isinstance(effect, UserEventsLost):
+        elif isinstance(effect, gossip.UserEventsLost):
             self.broadcasts.on_events_lost(host, effect)
-        elif isinstance(effect, QueryAnswered):
+        elif isinstance(effect, gossip.QueryAnswered):
             self.queries.on_response(host, effect, now)
         elif host.peer is not None:
             self.queries.on_query_done(host, host.peer, effect, now, calm=calm)
@@ -213,8 +198,7 @@ class Checkers:
     def on_livelock(self, host: Host, now: int) -> None:
         """Report a process that keeps waking up at the same instant, and abort the run."""
         detail = f"the process woke up {MAX_WAKEUPS_PER_INSTANT} times at the same instant"
-        progress = invariant_of("progress")
-        self.violations.append(Violation(progress, host.name, now, detail))
+        self.violations.append(Violation(invariant_of(Rule.NO_LIVELOCK), host.name, now, detail))
         raise StuckError(host.name)
 
     # On-demand checks.
@@ -239,8 +223,10 @@ class Checkers:
             intact: Whether the network has never corrupted a datagram.
             calm: Whether the run has had no faults.
         """
-        self.report.checked("progress", *["accurate"] * calm)
-        self.broadcasts.check_latency(now, calm=calm)
+        self.report.checked(Rule.NO_LIVELOCK)
+        if calm:
+            self.report.checked(Rule.NO_FALSE_SUSPICION)
+            self.broadcasts.check_latency(now)
         self.queries.check_deadlines(hosts, now)
         self.sharding.check_converged_replicas(now)
         for host in hosts:
@@ -250,14 +236,3 @@ class Checkers:
                     self.oracle.check(host, now, everything=True)
         yield from self.violations
         yield from check_current_state(hosts, now, self.report, self.data.may_differ, intact=intact)
-
-    def _is_running(self, name: str) -> bool:
-        return any(host.member == name and host.running for host in self._hosts)
-
-    def _incarnations_reported_by(self, host: Host) -> dict[tuple[str, str], int]:
-        boot, incarnations = self._reported_incarnations.get(host.index, (-1, {}))
-        # A new process does not know what its predecessor reported.
-        if boot != host.boots:
-            incarnations = {}
-            self._reported_incarnations[host.index] = (host.boots, incarnations)
-        return incarnations

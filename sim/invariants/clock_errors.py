@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from coterie.gossip import Peer
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
+from coterie.sim.invariants.peer_state import followed_clock_offset
 
 
 @dataclass(slots=True)
@@ -23,19 +24,21 @@ class ClockErrors:
 
     def __init__(self) -> None:
         self._errors: list[ClockError] = []
-        self._current: dict[tuple[int, int], ClockError] = {}
-        """The latest errors of the wall clock (0) and of the followed clock (1), by host."""
+        self._latest: dict[tuple[int, str], ClockError] = {}
+        """The latest error of each clock, by host index and clock."""
 
     def record(self, host: Host, peer: Peer, now: int) -> None:
         """Record the errors that the process `peer` has at the time `now`."""
-        clocks, followed = host.clocks, peer._clock._followed_offset
-        drift = 0 if followed is None else followed + clocks.monotonic() - clocks.wall()
-        for source, exact in enumerate((clocks.error, clocks.error + drift)):
-            amount, error = round(exact / SECOND) * SECOND, self._current.get((host.index, source))
+        clocks = host.clocks
+        offset = followed_clock_offset(peer)
+        followed_lead = 0 if offset is None else offset + clocks.monotonic() - clocks.wall()
+        for clock, exact in (("wall", clocks.error), ("followed", clocks.error + followed_lead)):
+            amount = round(exact / SECOND) * SECOND
+            error = self._latest.get((host.index, clock))
             if error is not None:
                 error.until = now
             if error is None or error.amount != amount:
-                error = self._current[host.index, source] = ClockError(amount, now)
+                error = self._latest[host.index, clock] = ClockError(amount, now)
                 self._errors.append(error)
 
     def lag(self, since: int) -> int:

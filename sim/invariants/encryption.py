@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from coterie.gossip import Peer
 from coterie.gossip.wire.envelope import DECRYPT_FAILURE_REASONS, decode_notice, nonce_of
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.catalog import Report, Rule
+from coterie.sim.invariants.peer_state import ProcessId, process_id
 
 MAX_TRACKED_NONCES = 1 << 14
 """Maximum number of recent nonces to check for reuse. This covers minutes in a small cluster."""
@@ -38,13 +41,13 @@ class EncryptionChecker:
         self._members = members
         self._report = report
         self._markers: dict[bytes, None] = {}
-        self._nonces: dict[bytes, tuple[str, int]] = {}
-        """The process behind each of the most recent nonces."""
-        self._modified: dict[bytes, None] = {}
-        # The number of modified datagrams that each process has received.
-        self._modified_received: dict[tuple[int, int], int] = {}
-        self._window_start = self._sent_in_window = 0
-        self._previous = b""
+        self._nonce_users: dict[bytes, tuple[str, int]] = {}
+        """The host name and boot number behind each recent nonce, oldest first."""
+        self._modified: set[bytes] = set()
+        self._modified_received: Counter[ProcessId] = Counter()
+        self._window_start = 0
+        self._sent_in_window = 0
+        self._previous_datagram = b""
         self.last_activity = 0
         """The time of the latest activity that justifies more than idle traffic."""
 
@@ -60,65 +63,55 @@ class EncryptionChecker:
         """Check an outgoing datagram for plaintext and nonce reuse, and count it as traffic."""
         for marker in self._markers:
             if marker in datagram:
-                self._report("secret", host.name, now, f"{marker!r} is readable in a datagram")
+                detail = f"{marker!r} is readable in a datagram"
+                self._report(Rule.NO_PLAINTEXT, host.name, now, detail)
         # Two repetitions of a nonce are legitimate: a decryption-failure notice echoes the nonce of
         # the request, and the same datagram is sent to both addresses of a member.
-        if datagram is not self._previous and decode_notice(datagram) is None:
+        if datagram is not self._previous_datagram and decode_notice(datagram) is None:
             self._check_nonce(nonce_of(datagram), host, now)
-        self._previous = datagram
+        self._previous_datagram = datagram
         self._sent_in_window += 1
-        checks = self._report.checks
-        checks["nonce"] += 1
-        checks["secret"] += len(self._markers)
+        self._report.checks[Rule.UNIQUE_NONCES] += 1
+        self._report.checks[Rule.NO_PLAINTEXT] += len(self._markers)
         if now >= self._window_start + IDLE_WINDOW_NS:
             self._check_idle_traffic(host, now, calm=calm)
 
     def _check_nonce(self, nonce: bytes, host: Host, now: int) -> None:
-        process = host.name, host.boots
-        previous = self._nonces.get(nonce)
-        if previous is not None:
-            detail = f"a nonce of {previous[0]} in boot {previous[1]} is reused by {process[0]}"
-            self._report("nonce", host.name, now, f"{detail} in boot {process[1]}")
-        self._nonces[nonce] = process
-        if len(self._nonces) > MAX_TRACKED_NONCES:
-            del self._nonces[next(iter(self._nonces))]
+        if nonce in self._nonce_users:
+            name, boot = self._nonce_users[nonce]
+            detail = f"a nonce of {name} in boot {boot} is reused by {host.name}"
+            self._report(Rule.UNIQUE_NONCES, host.name, now, f"{detail} in boot {host.boots}")
+        self._nonce_users[nonce] = host.name, host.boots
+        if len(self._nonce_users) > MAX_TRACKED_NONCES:
+            del self._nonce_users[next(iter(self._nonce_users))]
 
     def _check_idle_traffic(self, host: Host, now: int, *, calm: bool) -> None:
         """Check the traffic in the past window if the cluster was idle and has had no faults."""
-        assert host.peer is not None
-        interval = host.peer._timing.probe_interval
-        limit = (
-            MAX_IDLE_DATAGRAMS_PER_INTERVAL
-            * self._members
-            * (1 + (now - self._window_start) // interval)
-        )
-        if (
-            calm
-            and self.last_activity + IDLE_WINDOW_NS < self._window_start
-            and self._sent_in_window > limit
-        ):
-            seconds = (now - self._window_start) / SECOND
-            detail = (
-                f"{self._members} members sent {self._sent_in_window} datagrams in {seconds:.1f} s"
-            )
-            self._report("quiet", host.name, now, detail)
-        self._window_start, self._sent_in_window = now, 0
+        duration, sent = now - self._window_start, self._sent_in_window
+        intervals = 1 + duration // host.process._timing.probe_interval
+        limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * self._members * intervals
+        was_idle = self.last_activity + IDLE_WINDOW_NS < self._window_start
+        if calm and was_idle and sent > limit:
+            detail = f"{self._members} members sent {sent} datagrams in {duration / SECOND:.1f} s"
+            self._report(Rule.LOW_IDLE_TRAFFIC, host.name, now, detail)
+        self._window_start = now
+        self._sent_in_window = 0
 
     def on_modified(self, datagram: bytes) -> None:
         """Record a modified datagram just before its delivery."""
-        # Decryption-failure notices are not authenticated, so any host can forge them.
+        # Decryption-failure notices are not authenticated, so anyone can forge them (MEMBER-18).
         if decode_notice(datagram) is None:
-            self._modified[datagram] = None
+            self._modified.add(datagram)
 
     def on_receive(self, host: Host, peer: Peer, datagram: bytes, now: int) -> None:
         """Report a process that has accepted a modified datagram."""
         if datagram not in self._modified:
             return
-        process = host.index, host.boots
-        received = self._modified_received[process] = self._modified_received.get(process, 0) + 1
-        self._report.checked("sealed")
+        self._modified_received[process_id(host)] += 1
+        received = self._modified_received[process_id(host)]
+        self._report.checked(Rule.FORGERY_REJECTED)
         dropped = peer.statistics().dropped
         rejected = sum(dropped.get(reason, 0) for reason in REJECTION_REASONS)
         if rejected < received:
             detail = f"{received} modified datagrams arrived, but only {rejected} were rejected"
-            self._report("sealed", host.name, now, detail)
+            self._report(Rule.FORGERY_REJECTED, host.name, now, detail)

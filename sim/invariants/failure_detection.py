@@ -16,41 +16,62 @@ from dataclasses import dataclass, field
 from math import log, log10
 from typing import NamedTuple
 
-from coterie.gossip import (
-    MemberEvent,
-    MemberFailed,
-    MemberJoined,
-    MemberLeft,
-    MemberSuspected,
-    MemberUpdated,
-    Peer,
-    Timing,
-)
+from coterie import gossip
+from coterie.gossip import MemberEvent, Peer, Timing
 from coterie.gossip.identity import member_id
 from coterie.gossip.lifecycle.handoff import MAX_HANDOFF_NS
 from coterie.gossip.lifecycle.leave import MIN_SHARD_HANDOFF_NS
 from coterie.gossip.member import Claim, State, replica_name
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.catalog import Report, Rule
+from coterie.sim.invariants.peer_state import ProcessId, process_id
 
 ROUNDING_TOLERANCE_NS = 1000
 """Tolerance for rounding differences between two computations of the same time."""
 
 
+class TableSize(NamedTuple):
+    """The size of a member table, from the time `since` on its process's own clock."""
+
+    since: int
+    members: int
+    unsuspected: int
+
+
 @dataclass(slots=True)
 class StepHistory:
-    """The times of a process's last two steps, and the history of its cluster size."""
+    """The recent steps of a process. All times are on the process's own clock."""
 
-    boot: int
-    now: int
-    previous: int
-    """The time of the previous step, on the process's own clock."""
-    version: int = -1
-    sizes: list[tuple[int, int, int]] = field(default_factory=list)
-    """For each change of the member table: the local time, the new table size, and the number of
-    unsuspected members.
-    """
+    latest_step: int
+    previous_step: int
+    table_version: int = -1
+    sizes: list[TableSize] = field(default_factory=list)
+    """Every change in the size of the member table, oldest first."""
+    reported_states: dict[str, str] = field(default_factory=dict)
+    joined_at: dict[str, int] = field(default_factory=dict)
+
+    def sizes_since(self, start: int) -> tuple[int, int, int]:
+        """Return the minimum size, maximum size and fewest unsuspected members since `start`."""
+        first = self._index_at(start)
+        *earlier, current = [size.members for size in self.sizes[first:]]
+        # The suspect has just left the count of the current table.
+        counts = [*earlier, current + 1]
+        # The table may have shrunk in the step that opened the suspicion, after its timer was set.
+        before = self.sizes[first - 1].members if first and self.sizes[first].since == start else 0
+        unsuspected = min(size.unsuspected for size in self.sizes[first:])
+        return min(counts), max(*counts, before), unsuspected
+
+    def suspecting_since(self, time: int) -> int:
+        """Return the start of the period up to `time` in which some member was always suspected."""
+        for size in reversed(self.sizes[: self._index_at(time) + 1]):
+            if size.unsuspected == size.members:
+                break
+            time = min(time, size.since)
+        return time
+
+    def _index_at(self, time: int) -> int:
+        return max((i for i, size in enumerate(self.sizes) if size.since <= time), default=0)
 
 
 class SuspicionsChecker:
@@ -58,25 +79,20 @@ class SuspicionsChecker:
 
     def __init__(self, report: Report) -> None:
         self._report = report
-        self._step_histories: dict[int, StepHistory] = {}
-        self._failure_declarations: dict[tuple[str, int, int], dict[str, None]] = {}
+        self._histories: dict[ProcessId, StepHistory] = {}
+        self._declarers: dict[tuple[str, int, int], set[str]] = {}
         """The members that have declared a member failed, by its name, epoch and incarnation."""
-
-        self._last_states: dict[tuple[int, int, str], tuple[str, int]] = {}
-        """The last reported state of each member and the local time at which it joined, by the
-        observer's host and boot and the member's name.
-        """
         self._false_accusations: set[tuple[str, str]] = set()
         """The accuser and the subject of each lie that has a valid signature."""
         self._known_exits: set[tuple[int, str]] = set()
-        """The exits that each host has been told of, as the host and the replica."""
+        """The host index and the replica of each exit that the operating system has reported."""
         self.is_timer_step = False
         """Whether the current step was triggered by a timer, as opposed to a datagram."""
 
     def on_failure_declared(self, accuser: str, about: Claim) -> None:
         """Record a failure declaration by `accuser` about the subject of `about`."""
         key = about.name, about.epoch, about.incarnation
-        self._failure_declarations.setdefault(key, {})[accuser] = None
+        self._declarers.setdefault(key, set()).add(accuser)
 
     def on_false_accusation(self, accuser: str, about: Claim) -> None:
         """Record a lie about the subject of `about` that has a valid signature of `accuser`."""
@@ -90,40 +106,40 @@ class SuspicionsChecker:
 
     def on_step(self, host: Host, peer: Peer, clock: int) -> None:
         """Record the time of a step, and any change in the size of the member table."""
-        steps = self._step_histories.get(host.index)
-        if steps is None or steps.boot != host.boots:
-            steps = self._step_histories[host.index] = StepHistory(host.boots, clock, clock)
-        if clock != steps.now:
-            steps.previous, steps.now = steps.now, clock
-        membership = peer._membership
-        if steps.version != membership.version:
-            steps.version, size = membership.version, len(membership)
-            unsuspected = size - len(membership.suspicions)
-            if not steps.sizes or steps.sizes[-1][1:] != (size, unsuspected):
-                steps.sizes.append((clock, size, unsuspected))
+        process, membership = process_id(host), peer._membership
+        history = self._histories.get(process)
+        if history is None:
+            history = self._histories[process] = StepHistory(clock, clock)
+        if clock != history.latest_step:
+            history.previous_step, history.latest_step = history.latest_step, clock
+        if history.table_version != membership.version:
+            history.table_version = membership.version
+            size = TableSize(clock, len(membership), len(membership) - len(membership.suspicions))
+            if not history.sizes or history.sizes[-1]._replace(since=clock) != size:
+                history.sizes.append(size)
 
     def on_member_event(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
         """Check the justification for a reported suspicion, failure or forced leave."""
-        name, claim = event.member.name, peer._membership.get(event.member.name)
-        if claim is None or isinstance(event, MemberUpdated):
+        name = event.member.name
+        claim = peer._membership.get(name)
+        if claim is None or isinstance(event, gossip.MemberUpdated):
             return
-        key, clock = (host.index, host.boots, name), self._step_histories[host.index].now
-        previous_state, joined = self._last_states.get(key, ("", 0))
-        self._last_states[key] = (
-            event.member.state,
-            clock if isinstance(event, MemberJoined) else joined,
-        )
+        history = self._histories[process_id(host)]
+        previous_state = history.reported_states.get(name)
+        history.reported_states[name] = event.member.state
+        if isinstance(event, gossip.MemberJoined):
+            history.joined_at[name] = history.latest_step
         # A rename frees a name, and another process can take the name in the same step. The table
         # then holds a claim that did not cause the event.
         was_forced_out = (
-            isinstance(event, MemberLeft)
+            isinstance(event, gossip.MemberLeft)
             and claim.state is State.LEFT
             and bool(claim.accuser)
             and member_id(claim.key).hex() == event.member.id
         )
         if was_forced_out:
-            self._report.checked("dismissed")
-        if isinstance(event, MemberFailed):
+            self._report.checked(Rule.NO_WRONG_FORCED_LEAVE)
+        if isinstance(event, gossip.MemberFailed):
             self._check_failure(host, peer, claim, now)
             self.on_failure_declared(host.member, claim)
         elif was_forced_out and previous_state == "alive":
@@ -132,31 +148,31 @@ class SuspicionsChecker:
                 # An expelled member may be removed while it is alive.
                 return
             detail = f"{claim.accuser} forced {name} to leave while it was alive"
-            self._report("dismissed", host.name, now, detail)
-        elif isinstance(event, MemberSuspected) and claim.accuser == host.member:
-            self._check_suspicion(host, peer, claim, joined, now)
+            self._report(Rule.NO_WRONG_FORCED_LEAVE, host.name, now, detail)
+        elif isinstance(event, gossip.MemberSuspected) and claim.accuser == host.member:
+            self._check_suspicion(host, peer, claim, now)
 
-    def _check_suspicion(self, host: Host, peer: Peer, claim: Claim, joined: int, now: int) -> None:
+    def _check_suspicion(self, host: Host, peer: Peer, claim: Claim, now: int) -> None:
         """Report a suspicion raised before a probe could time out, or right after a local pause."""
-        timing, steps = peer._timing, self._step_histories[host.index]
+        timing, history = peer._timing, self._histories[process_id(host)]
         if claim.refused:
-            # An ICMP port unreachable error justifies a suspicion immediately.
+            # An ICMP port unreachable error justifies a suspicion immediately (MEMBER-2).
             return
         if not self.is_timer_step and (host.member, claim.name) in self._false_accusations:
-            # Another member has returned the accuser's own lie.
+            # Another member has returned the accuser's own lie (MEMBER-17).
             return
-        self._report.checked("past", "awake")
-        known_for = steps.now - joined
+        self._report.checked(Rule.NO_EARLY_SUSPICION, Rule.NO_BLAME_AFTER_PAUSE)
+        known_for = history.latest_step - history.joined_at.get(claim.name, 0)
         # After a restart, the accuser may receive an accusation that its previous process made, so
         # only the first boot is checked.
         if host.boots == 1 and known_for < 4 * timing.probe_timeout_min // 5:
             detail = f"{claim.name} is suspected {known_for / SECOND:.3f} s after it joined"
-            self._report("past", host.name, now, detail)
-        paused_for = steps.now - steps.previous
+            self._report(Rule.NO_EARLY_SUSPICION, host.name, now, detail)
+        paused_for = history.latest_step - history.previous_step
         longest = 2 * timing.probe_interval * peer._membership.health.factor
         if self.is_timer_step and timing.late and paused_for > longest:
             detail = f"{claim.name} is suspected after a local pause of {paused_for / SECOND:.1f} s"
-            self._report("awake", host.name, now, detail)
+            self._report(Rule.NO_BLAME_AFTER_PAUSE, host.name, now, detail)
 
     def _check_failure(self, host: Host, peer: Peer, claim: Claim, now: int) -> None:
         """Report a failure declared with too few accusers before the suspicion timeout.
@@ -171,67 +187,40 @@ class SuspicionsChecker:
             # A process that is known to have exited cannot refute, so there is no need to wait.
             return
         case = cases[0]
-        self._report.checked("patient")
+        self._report.checked(Rule.NO_EARLY_FAILURE)
         assert case.ended is not None
-        accusers, duration = dict(case.accusers), case.ended - case.began
-        min_size, max_size, unsuspected, suspects_since = self._table_sizes_since(
-            host.index, case.began
-        )
-        if timing.refusals and sum(accusers.values()) >= max(2, min(timing.refusals, min_size - 1)):
+        # Each accuser maps to whether it has received an ICMP port unreachable error.
+        accusers = dict(case.accusers)
+        icmp_errors = sum(accusers.values())
+        duration = case.ended - case.began
+        history = self._histories[process_id(host)]
+        min_size, max_size, unsuspected = history.sizes_since(case.began)
+        if timing.refusals and icmp_errors >= max(2, min(timing.refusals, min_size - 1)):
             return
-        declarers = self._failure_declarations.get((claim.name, claim.epoch, claim.incarnation), {})
-        if any(
-            len({**accusers, each: True}) >= min(timing.verdicts, max(2, min_size - 1))
-            for each in declarers
-        ):
+        needed = min(timing.verdicts, max(2, min_size - 1))
+        declarers = self._declarers.get((claim.name, claim.epoch, claim.incarnation), ())
+        if any(len({*accusers, declarer}) >= needed for declarer in declarers):
             return
-        summary = (
-            f"{claim.name} failed after {duration / SECOND:.3f} s, accused by {', '.join(accusers)}"
-        )
-        if unsuspected == 1 and timing.refusals and any(accusers.values()):
+        waited = duration + ROUNDING_TOLERANCE_NS
+        if unsuspected == 1 and timing.refusals and icmp_errors:
+            # A member that suspects all others counts the timeout from its first suspicion.
             shortest = suspicion_timeout(timing, min_size, min_size, unsuspected)
-            own = min(shortest, timing.probe_interval)
-            if (
-                duration + ROUNDING_TOLERANCE_NS >= own
-                and case.ended - suspects_since + ROUNDING_TOLERANCE_NS >= shortest
-            ):
+            waited_for_all = waited + case.began - history.suspecting_since(case.began)
+            if waited >= min(shortest, timing.probe_interval) and waited_for_all >= shortest:
                 return
+        summary = f"{claim.name} failed after {duration / SECOND:.3f} s"
+        summary += f", accused by {', '.join(accusers)}"
         if case.verdict != host.member:
-            self._report("patient", host.name, now, f"{summary}, declared by {case.verdict}")
-        elif duration + ROUNDING_TOLERANCE_NS < suspicion_timeout(
-            timing, min_size, len(accusers), unsuspected
-        ):
-            self._report("patient", host.name, now, f"{summary}, too soon for {min_size} members")
+            detail = f"{summary}, declared by {case.verdict}"
+            self._report(Rule.NO_EARLY_FAILURE, host.name, now, detail)
+        elif waited < suspicion_timeout(timing, min_size, len(accusers), unsuspected):
+            detail = f"{summary}, too soon for {min_size} members"
+            self._report(Rule.NO_EARLY_FAILURE, host.name, now, detail)
         elif timing.late and not host.service_time_ns:
             longest = suspicion_timeout(timing, max_size, 1, max_size)
             if duration > longest + max(timing.late, longest // 4) + ROUNDING_TOLERANCE_NS:
-                self._report("awake", host.name, now, f"{summary}, long after the timeout")
-
-    def _table_sizes_since(self, index: int, began: int) -> tuple[int, int, int, int]:
-        """Summarize the member table of host `index` since the time `began`.
-
-        Returns:
-            The minimum and maximum table size, including the suspect; the minimum number of
-            unsuspected members; and the time since which at least one member has been suspected
-            without interruption.
-        """
-        sizes = self._step_histories[index].sizes
-        first = max((at for at, (since, *_) in enumerate(sizes) if since <= began), default=0)
-        *counts, last = [size for _, size, _ in sizes[first:]]
-        unsuspected = min([count for *_, count in sizes[first:]])
-        # The table may have shrunk in the step that opened the suspicion, after its timer was set.
-        before = sizes[first - 1][1] if first and sizes[first][0] == began else 0
-        suspects_since = began
-        for since, size, others in reversed(sizes[: first + 1]):
-            if size == others:
-                break
-            suspects_since = min(suspects_since, since)
-        return (
-            min([*counts, last + 1]),
-            max([*counts, last + 1, before]),
-            unsuspected,
-            suspects_since,
-        )
+                detail = f"{summary}, long after the timeout"
+                self._report(Rule.NO_BLAME_AFTER_PAUSE, host.name, now, detail)
 
 
 def suspicion_timeout(timing: Timing, members: int, accusers: int, unsuspected: int) -> int:
@@ -265,14 +254,13 @@ MAX_LEAVE_OVERRUN_NS = 2 * SECOND
 """Maximum time by which a leave may overrun its timeout, to allow for a slow process."""
 
 
-class PendingLeave(NamedTuple):
-    """A graceful leave in progress."""
+@dataclass(slots=True)
+class PendingLeave:
+    """A graceful leave in progress. All times are on the process's own clock."""
 
-    boot: int
+    process: ProcessId
     deadline: int
-    """The deadline of the leave, on the process's own clock."""
     last_step: int
-    """The time of the process's last step, on the same clock."""
     grace: int
     """The extension of the deadline if a fault occurs during the leave."""
 
@@ -284,8 +272,8 @@ class UndetectedCrash(NamedTuple):
     epoch: int
     at: int
     deadline: int
-    witnesses: tuple[tuple[Host, int], ...]
-    """The host and boot of each process that must learn of the crash by the deadline."""
+    witnesses: list[ProcessId]
+    """The processes that must learn of the crash by the deadline."""
 
 
 class DeparturesChecker:
@@ -307,15 +295,16 @@ class DeparturesChecker:
         # Without faults, the other members quickly receive all data and acknowledge the leave.
         limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
         with_faults = wait + MAX_LEAVE_OVERRUN_NS
-        others = [each.process for each in self._hosts if each.running and each is not host]
+        others = [other.process for other in self._hosts if other.running and other is not host]
         if peer.store.context and not has_handover:
             with_faults += MAX_HANDOFF_NS
         if not calm or not all(other.has_caught_up for other in others):
             limit = with_faults
-        limit += peer._timing.pull_delay * 2 * (not peer.running())
-        deadline = clock + limit + MIN_SHARD_HANDOFF_NS * peer.shards.is_used
+        if not peer.running():
+            limit += 2 * peer._timing.pull_delay
+        deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if peer.shards.is_used else 0)
         grace = max(0, with_faults - limit)
-        self._leaving[host.index] = PendingLeave(host.boots, deadline, clock, grace)
+        self._leaving[host.index] = PendingLeave(process_id(host), deadline, clock, grace)
 
     def on_crash(self, host: Host, now: int, delay: int) -> None:
         """Set the deadline for detecting the imminent crash of `host`.
@@ -324,74 +313,68 @@ class DeparturesChecker:
         deadline applies only if all members are healthy and agree on the membership.
         """
         peer = host.peer
-        running = [each for each in self._hosts if each.running and each.peer is not None]
-        if peer is None or not all(_is_stable(each.peer, running) for each in running):
+        running = [other for other in self._hosts if other.running]
+        if peer is None or not all(_is_stable(other.process, running) for other in running):
             return
-        others, timing = [each for each in running if each is not host], peer._timing
-        if not timing.coordinated or not timing.witnesses or len(others) < 2:
+        witnesses = [process_id(other) for other in running if other is not host]
+        timing, me = peer._timing, peer._membership.me
+        if not timing.coordinated or not timing.witnesses or len(witnesses) < 2:
             return
-        me = peer._membership.me
-        deadline = (
-            now
-            + _max_detection_time(timing, len(others))
-            + MAX_DETECTION_HOPS * delay
-            + MAX_GOSSIP_DELAY_NS
-        )
-        witnesses = tuple((each, each.boots) for each in others)
+        spread = MAX_DETECTION_HOPS * delay + MAX_GOSSIP_DELAY_NS
+        deadline = now + _max_detection_time(timing, len(witnesses)) + spread
         self._crash = UndetectedCrash(me.name, me.epoch, now, deadline, witnesses)
 
     def on_fault(self) -> None:
         """Cancel the deadline for detecting a crash, and give leaves their full timeout."""
         self._crash = None
-        for index, leave in self._leaving.items():
-            self._leaving[index] = leave._replace(deadline=leave.deadline + leave.grace, grace=0)
+        for leave in self._leaving.values():
+            leave.deadline += leave.grace
+            leave.grace = 0
 
     def on_step(self, host: Host, peer: Peer, now: int, clock: int) -> None:
         """Check the deadlines for leaving and for detecting a crash."""
-        leaving = self._leaving.get(host.index)
-        if leaving is not None and (leaving.boot != host.boots or peer.phase == "left"):
+        leave = self._leaving.get(host.index)
+        if leave is not None and (leave.process != process_id(host) or peer.phase == "left"):
             del self._leaving[host.index]
-        elif leaving is not None:
+        elif leave is not None:
             # After a pause, a process handles its queued datagrams before its timers, so extend the
             # deadline by the length of the pause.
-            paused_for = (
-                clock - leaving.last_step if clock - leaving.last_step > MAX_LEAVE_OVERRUN_NS else 0
-            )
-            leaving = leaving._replace(deadline=leaving.deadline + paused_for, last_step=clock)
-            excess = leaving.deadline - clock - MAX_LEAVE_ANNOUNCEMENT_NS
-            if leaving.grace and excess > 0 and peer._membership.me.state is State.LEFT:
+            if (pause := clock - leave.last_step) > MAX_LEAVE_OVERRUN_NS:
+                leave.deadline += pause
+            leave.last_step = clock
+            excess = leave.deadline - clock - MAX_LEAVE_ANNOUNCEMENT_NS
+            if leave.grace and excess > 0 and peer._membership.me.state is State.LEFT:
                 # Without faults, the announcement may not use the time that the handoff has saved.
-                deadline, grace = leaving.deadline - excess, leaving.grace + excess
-                leaving = leaving._replace(deadline=deadline, grace=grace)
-            self._leaving[host.index] = leaving
-            self._report.checked("departs")
-            if clock > leaving.deadline:
-                late = (clock - leaving.deadline) / SECOND
-                self._report("departs", host.name, now, f"the leave is {late:.1f} s overdue")
+                leave.deadline -= excess
+                leave.grace += excess
+            self._report.checked(Rule.TIMELY_LEAVE)
+            if clock > leave.deadline:
+                detail = f"the leave is {(clock - leave.deadline) / SECOND:.1f} s overdue"
+                self._report(Rule.TIMELY_LEAVE, host.name, now, detail)
         if self._crash is not None and now > self._crash.deadline:
             self._check_crash_detected(self._crash, now)
             self._crash = None
 
     def _check_crash_detected(self, crash: UndetectedCrash, now: int) -> None:
-        for host, boot in crash.witnesses:
-            if host.boots != boot or host.peer is None:
+        for host in self._hosts:
+            if process_id(host) not in crash.witnesses or host.peer is None:
                 continue
-            self._report.checked("soon")
+            self._report.checked(Rule.FAST_DETECTION)
             claim = host.peer._membership.get(crash.name)
             if claim is not None and claim.epoch == crash.epoch and claim.state.running:
                 after = (now - crash.at) / SECOND
                 state = claim.state.name.lower()
                 detail = f"{crash.name} is still {state} {after:.1f} s after its crash"
-                self._report("soon", host.name, now, detail)
+                self._report(Rule.FAST_DETECTION, host.name, now, detail)
 
 
-def _is_stable(peer: Peer | None, running: Sequence[Host]) -> bool:
+def _is_stable(peer: Peer, running: Sequence[Host]) -> bool:
     """Return whether `peer` is healthy and lists exactly the `running` members, all as alive."""
-    if peer is None or peer.phase != "running" or peer._membership.health.score:
+    if peer.phase != "running" or peer._membership.health.score:
         return False
     claims = [claim for claim in peer._membership.claims() if claim.state.running]
-    alive = all(claim.state is State.ALIVE for claim in claims)
-    return alive and {claim.name for claim in claims} == {host.member for host in running}
+    are_alive = all(claim.state is State.ALIVE for claim in claims)
+    return are_alive and {claim.name for claim in claims} == {host.member for host in running}
 
 
 def _max_detection_time(timing: Timing, others: int) -> int:
@@ -403,9 +386,8 @@ def _max_detection_time(timing: Timing, others: int) -> int:
     """
     relays = min(timing.indirect_probes, others - 1)
     needed = max(2, min(timing.refusals, others))
-    first = 2 * timing.probe_interval
+    until_probed = 2 * timing.probe_interval
     if timing.refusals and relays + 1 >= needed:
-        return first
-    return (
-        first + 2 * timing.probe_timeout + suspicion_timeout(timing, others + 1, relays + 1, others)
-    )
+        return until_probed
+    suspicion = suspicion_timeout(timing, others + 1, relays + 1, others)
+    return until_probed + 2 * timing.probe_timeout + suspicion

@@ -11,7 +11,8 @@ from coterie.gossip import Peer
 from coterie.gossip.encryption.keyring import Keyring
 from coterie.gossip.identity import member_id
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.catalog import Exemption, Report, Rule
+from coterie.sim.invariants.peer_state import running_hosts
 
 
 class KeysChecker:
@@ -29,18 +30,17 @@ class KeysChecker:
         expelled = expelled_ids(ring)
         if not expelled:
             return
-        self._report.checked("expelled")
+        self._report.checked(Rule.EXPULSION_ENFORCED)
         for claim in peer._membership.claims():
-            if (
-                claim.state.running
-                and member_id(claim.key) in expelled
-                and claim.name != host.member
-            ):
-                has_restarted = (member_id(claim.key), claim.epoch) not in ring.expulsions
-                if has_restarted and claim.accuser and (claim.key, claim.epoch) in self.lied_about:
-                    self._report.exempt("a member lied about an expelled member that had restarted")
-                else:
-                    self._report("expelled", host.name, now, f"{claim.name} is listed as running")
+            claimed_id = member_id(claim.key) if claim.state.running else None
+            if claimed_id not in expelled or claim.name == host.member:
+                continue
+            has_restarted = (claimed_id, claim.epoch) not in ring.expulsions
+            if has_restarted and claim.accuser and (claim.key, claim.epoch) in self.lied_about:
+                self._report.exempt(Exemption.LIE_ABOUT_EXPELLED)
+            else:
+                detail = f"{claim.name} is listed as running"
+                self._report(Rule.EXPULSION_ENFORCED, host.name, now, detail)
         if ring.closed:
             # A closed keyring admits only listed members, so a leaked secret is harmless.
             return
@@ -50,18 +50,17 @@ class KeysChecker:
                 continue
             if {*other_peer.keys.ring.secrets, other_peer.keys.secret} & {*ring.secrets}:
                 detail = f"{other.name} is expelled, but still holds a valid secret"
-                self._report("expelled", other.name, now, detail)
+                self._report(Rule.EXPULSION_ENFORCED, other.name, now, detail)
 
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
         """Describe the members of `core` whose keyrings have not converged yet."""
-        first: tuple[str, Keyring] | None = None
-        for host in self._hosts:
-            if host.name in core and host.running and host.peer is not None:
-                name, ring = first = first or (host.name, host.peer.keys.ring)
-                if _expel_each_other(ring, host.peer.keys.ring):
-                    self._report.exempt("two members expelled each other")
-                elif host.peer.keys.ring != ring:
-                    yield f"{host.name} has a different keyring from {name}"
+        hosts = running_hosts(self._hosts, core)
+        for host in hosts:
+            ring, first_ring = host.process.keys.ring, hosts[0].process.keys.ring
+            if _expel_each_other(first_ring, ring):
+                self._report.exempt(Exemption.MUTUAL_EXPULSION)
+            elif ring != first_ring:
+                yield f"{host.name} has a different keyring from {hosts[0].name}"
 
 
 def _expel_each_other(a: Keyring, b: Keyring) -> bool:

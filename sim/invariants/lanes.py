@@ -14,7 +14,7 @@ from coterie.crdt.lanes import lane_of
 from coterie.crdt.store import counter_part
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.catalog import Report, Rule
 from coterie.sim.invariants.exemptions import Exemptions, Origin
 
 
@@ -26,61 +26,58 @@ class LanesChecker:
         self._report = report
         self.is_purging = False
         """Whether `erase` is removing stable tombstones, which it does in every lane."""
-        self._latest: dict[str, Origin] = {}
-        """The latest increment in each lane."""
+        self._latest_increments: dict[str, Origin] = {}
         self._totals: dict[bytes, tuple[int, int]] = {}
-        """The totals of each part after its latest increment."""
+        """The sums of the increments and of the decrements of each part, as last written."""
 
     def on_write(self, store: Store, key: bytes, write: Write | None, origin: Origin) -> None:
         """Check a write or a removal if `key` belongs to a part of a counter."""
-        if store.schema.leaf_type(key) is not PNCounter or (
-            write and not PNCounter.visible((write,))
-        ):
+        if store.schema.leaf_type(key) is not PNCounter:
+            return
+        if write is not None and not PNCounter.visible((write,)):
             # Any member may reset a part, whether or not it owns the lane.
             return
         lane = lane_of(counter_part(key))
-        self._report.checked("one-writer")
-        detail = "" if self.is_purging else self._other_owner(lane, store)
+        self._report.checked(Rule.ONE_LANE_OWNER)
+        detail = "" if self.is_purging else self._describe_other_owner(lane, store)
         # The owner may not have seen an erased tombstone, and then continues the part.
         if write is None and not self.is_purging:
             self._totals[key] = MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL
         elif write is not None:
-            detail = self._unseen_increment(lane, store) or detail
-            self._latest[lane] = origin
-            if self._is_reused(key, *write[3][:4]):
+            detail = self._describe_unseen_increment(lane, store) or detail
+            self._latest_increments[lane] = origin
+            _, _, _, (up, down, up_reset, down_reset, *_) = write
+            if self._is_reused(key, up, down, up_reset, down_reset):
                 detail = "the writer reused the key of a completely reset part"
+            self._totals[key] = up, down
         if detail and not self._exemptions.lanes_were_shared(origin.at):
-            self._report("one-writer", origin.boot.host.name, origin.at, detail)
+            self._report(Rule.ONE_LANE_OWNER, origin.process.host.name, origin.at, detail)
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check that a process has seen all increments in the lanes that it owns."""
         for lane in peer._lanes._owned:
-            detail = self._unseen_increment(lane, peer.store)
+            detail = self._describe_unseen_increment(lane, peer.store)
             if detail and not self._exemptions.lanes_were_shared(now):
-                self._report("one-writer", host.name, now, detail)
+                self._report(Rule.ONE_LANE_OWNER, host.name, now, detail)
 
-    def _unseen_increment(self, lane: str, store: Store) -> str:
+    def _describe_unseen_increment(self, lane: str, store: Store) -> str:
         """Describe an increment in `lane` that `store` has not seen, or return an empty string."""
-        latest = self._latest.get(lane)
+        latest = self._latest_increments.get(lane)
         if latest is None or latest.dot in store.context:
             return ""
-        return f"the owner has not seen an increment by {latest.boot.host.name} in its lane"
+        return f"the owner has not seen an increment by {latest.process.host.name} in its lane"
 
-    def _other_owner(self, lane: str, writer: Store) -> str:
+    def _describe_other_owner(self, lane: str, writer: Store) -> str:
         """Describe another running process that writes to `lane`, or return an empty string."""
-        for boot in self._exemptions.boots.values():
-            store = boot.peer.store
-            if (
-                boot.exited is None
-                and store is not writer
-                and store.lanes
-                and store.lanes.lane == lane
-            ):
-                return f"the writer changed a part in a lane owned by {boot.host.name}"
+        for process in self._exemptions.boots.values():
+            store = process.peer.store
+            is_owner = store.lanes and store.lanes.lane == lane
+            if is_owner and store is not writer and process.exited is None:
+                return f"the writer changed a part in a lane owned by {process.host.name}"
         return ""
 
     def _is_reused(self, key: bytes, up: int, down: int, up_reset: int, down_reset: int) -> bool:
-        before, self._totals[key] = self._totals.get(key), (up, down)
-        if before is None:
+        if key not in self._totals:
             return False
-        return before == (up_reset, down_reset) or up < before[0] or down < before[1]
+        last_up, last_down = self._totals[key]
+        return (last_up, last_down) == (up_reset, down_reset) or up < last_up or down < last_down

@@ -12,14 +12,18 @@ from dataclasses import dataclass
 
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.catalog import Report, Rule
+from coterie.sim.invariants.peer_state import current_peers
 from coterie.sim.invariants.sharding import shard_key_of
 
 MAX_INCREMENTS = 31
 """The number of increments that fit in one 64-bit counter. Further increments use a new key."""
 
 MAX_UNDISTURBED_NS = SECOND
-"""An increment that takes longer may have been sent to a second executor."""
+"""An increment that takes longer may have been sent to a second executor (SHARD-2)."""
+
+MAX_LATE_EFFECT_NS = 10 * SECOND
+"""How long after it has finished a slow increment can still take effect: one timeout."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +41,7 @@ class Increment:
     @property
     def amount(self) -> int:
         """The number that the increment adds."""
-        return 1 << 2 * self.digit
+        return 1 << (2 * self.digit)
 
 
 class ShardedCounterChecker:
@@ -46,59 +50,60 @@ class ShardedCounterChecker:
     def __init__(self, hosts: Sequence[Host], report: Report) -> None:
         self._hosts = hosts
         self._report = report
-        self._started: Counter[str] = Counter()
+        self._started_counts: Counter[str] = Counter()
         self._acked: dict[str, list[Increment]] = {}
-        self._slow_at: dict[str, int] = {}
+        self._slow_finished_at: dict[str, int] = {}
         self._pending: dict[str, set[int]] = {}
         """The start times of the unacknowledged increments of each key."""
 
     def on_started(self, name: str, now: int) -> Increment:
         """Record the start of an increment of the counter `name`, and return its record."""
-        generation, digit = divmod(self._started[name], MAX_INCREMENTS)
-        self._started[name] += 1
+        generation, digit = divmod(self._started_counts[name], MAX_INCREMENTS)
+        self._started_counts[name] += 1
         key = f"{name}/{generation}"
         self._pending.setdefault(key, set()).add(now)
-        return Increment(key, digit, now, self._membership(key), (*self._acked.get(key, ()),))
+        predecessors = tuple(self._acked.get(key, ()))
+        return Increment(key, digit, now, self._membership_state(key), predecessors)
 
     def on_finished(self, increment: Increment, now: int) -> None:
         """Record that an increment has returned, even if it found no counter."""
         pending = self._pending[increment.key]
         if now - min(pending, default=now) > MAX_UNDISTURBED_NS:
-            self._slow_at[increment.key] = now
+            self._slow_finished_at[increment.key] = now
         pending.discard(increment.started_at)
 
     def on_result(self, host: Host, increment: Increment, total: int, now: int) -> None:
         """Check the `total` that an increment has returned."""
-        self._report.checked("atomic")
-        key, digits = increment.key, [total >> 2 * digit & 3 for digit in range(MAX_INCREMENTS)]
+        self._report.checked(Rule.ATOMIC_INCREMENT)
+        key = increment.key
+        digits = [total // 4**digit % 4 for digit in range(MAX_INCREMENTS)]
         if max(digits) > 1:
             detail = f"increment {digits.index(max(digits))} of {key!r} was applied more than once"
-            self._report("atomic", host.name, now, detail)
+            self._report(Rule.ATOMIC_INCREMENT, host.name, now, detail)
         self.on_finished(increment, now)
-        membership = self._membership(key)
+        membership = self._membership_state(key)
         for earlier in (*increment.predecessors, increment):
-            # A slow increment can take effect up to one timeout after it has finished.
-            is_disturbed = self._slow_at.get(key, -100 * SECOND) > earlier.started_at - 10 * SECOND
+            slow_at = self._slow_finished_at.get(key)
+            is_disturbed = slow_at is not None and earlier.started_at < slow_at + MAX_LATE_EFFECT_NS
             is_stable = membership is not None and earlier.membership == membership
             if is_stable and not is_disturbed and not digits[earlier.digit]:
                 detail = f"increment {earlier.digit} of {key!r} was lost under stable membership"
-                self._report("atomic", host.name, now, detail)
+                self._report(Rule.ATOMIC_INCREMENT, host.name, now, detail)
         self._acked.setdefault(key, []).append(increment)
 
-    def _membership(self, key: str) -> object:
+    def _membership_state(self, key: str) -> object:
         """Return a value that changes with any change in membership, or None during a change."""
-        peers = [host.peer for host in self._hosts if host.peer is not None]
+        peers = current_peers(self._hosts)
         if len(peers) < len(self._hosts):
             return None
-        shard, views = shard_key_of(key)[0], set()
+        shard, _ = shard_key_of(key)
+        views = set()
         for peer in peers:
             placement = peer.shards.placement
             placement.refresh()
             if sum(map(placement.is_alive, placement.running)) < len(peers):
                 return None
             views.add((placement.table, *placement.order(shard)))
-        return (
-            [peer.shards.placement.changes for peer in peers] + [*views]
-            if len(views) == 1
-            else None
-        )
+        if len(views) != 1:
+            return None
+        return views, [peer.shards.placement.changes for peer in peers]

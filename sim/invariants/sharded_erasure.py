@@ -8,7 +8,7 @@ from typing import NamedTuple
 from coterie.crdt.context import Span
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
-from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.catalog import Exemption, Report, Rule
 from coterie.sim.invariants.exemptions import Exemptions
 
 
@@ -35,23 +35,25 @@ class ErasureChecker:
         """The erasures that each member has not learned of yet."""
 
     def on_erased(self, erasure: Erasure, members: Iterable[str]) -> None:
-        """Record an erasure that `members` have to carry out."""
+        """Record an erasure that `members` must apply."""
         for name in members:
             self._pending.setdefault(name, []).append(erasure)
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Report an entry that `peer` still stores although it has learned of its erasure."""
         pending = self._pending.get(peer.name, [])
-        for erasure in [each for each in pending if peer.store.context.holds(*each.updates)]:
+        for erasure in [e for e in pending if peer.store.context.holds(*e.updates)]:
             pending.remove(erasure)
             error = self._exemptions.slack + self._exemptions.clock_spread(erasure.at)
             if now - erasure.at + error >= peer._timing.horizon:
-                self._report.exempt("beyond the horizon")
+                self._report.exempt(Exemption.BEYOND_HORIZON)
                 continue
-            self._report.checked("erased")
+            self._report.checked(Rule.SHARD_ERASURE)
             for replica in peer.shards.replicas.copies.values():
                 for key in replica.shard.all_keys():
-                    is_selected = key.startswith(erasure.prefix) and erasure.key in (None, key)
-                    if is_selected and replica.shard.writes(key)[-1][0] <= erasure.until:
+                    if not key.startswith(erasure.prefix) or erasure.key not in (None, key):
+                        continue
+                    oldest_timestamp, *_ = replica.shard.writes(key)[-1]
+                    if oldest_timestamp <= erasure.until:
                         detail = f"{key.removeprefix(erasure.prefix)!r} is still stored"
-                        self._report("erased", host.name, now, detail)
+                        self._report(Rule.SHARD_ERASURE, host.name, now, detail)

@@ -13,11 +13,12 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import reduce
-from itertools import chain
+from itertools import chain, product
 from operator import or_
 from typing import NamedTuple
 
 from coterie.crdt import CrdtError, HybridClock
+from coterie.crdt.context import Dot
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.keys import encode_key
 from coterie.crdt.shard import Shard, encoded_value, expiry_of
@@ -35,17 +36,19 @@ from coterie.sim.environment.event_queue import SECOND, nanoseconds
 from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.host import Host
 from coterie.sim.environment.network import Network
-from coterie.sim.invariants.catalog import Report
+from coterie.sim.invariants.catalog import Exemption, Report, Rule
 from coterie.sim.invariants.exemptions import Exemptions
-from coterie.sim.invariants.membership import Process
+from coterie.sim.invariants.histories import Bounds
+from coterie.sim.invariants.peer_state import ProcessId, current_peers, process_id, running_hosts
 
 MAX_PROPAGATION_NS = 5 * SECOND
-"""How long all members must be connected before every read must reflect an acknowledged write."""
+"""How long all members must be connected before every read must reflect a write (SHARD-1)."""
 
 FAILURE_DETECTION_NS = 2 * SECOND
 """The minimum time after a failure before `Placement.under_replicated` is taken into account."""
 
-MAX_LOSS, MAX_DELAY_NS = 0.1, SECOND // 50
+MAX_LOSS = 0.1
+MAX_DELAY_NS = SECOND // 50
 """Maximum packet loss and latency at which members still count as connected."""
 
 
@@ -58,26 +61,25 @@ class Write:
     """A put or a delete."""
 
     number: int
-    process: Process
+    process: ProcessId
     started_at: int
-    deletes: bool
+    is_delete: bool
     ttl: int
     """The TTL in nanoseconds, or 0."""
+    timestamp: Bounds
+    """Bounds on the write's timestamp, which are final once the write is acknowledged."""
+    copies: int
+    """The required number of replicas before the acknowledgement, and the actual number after."""
+    connected_since: int | None
+    """The time since which all members had been connected when the write started."""
     follows: frozenset[Write] = frozenset()
     """The earlier writes that this write must replace whatever the clocks show."""
     known_hosts: frozenset[int] = frozenset()
     """The hosts whose members the writer knew as participants when the write was acknowledged."""
-    connected_since: int | None = None
-    """The time since which all members had been connected when the write started."""
-    timestamps: tuple[int, int] = (0, 0)
-    """Bounds on the write's timestamp, which are final once the write is acknowledged."""
     acked_at: int | None = None
-    """The time at which the write was acknowledged."""
-    dot: tuple[str, int] = "", 0
+    dot: Dot = "", 0
     holders: Sequence[tuple[Host, Peer]] = ()
     """The processes that had the write when it was acknowledged."""
-    copies: int = 0
-    """The required number of replicas before the acknowledgement, and the actual number after."""
     is_propagated: bool = False
     """Whether every read must reflect the write."""
     propagated_at: int | None = None
@@ -88,7 +90,9 @@ class Write:
     """Whether faults have destroyed the last replica of the write."""
 
     def __str__(self) -> str:
-        return f"{'delete' if self.deletes else 'put'} {self.number} by n{self.process[0]}"
+        return (
+            f"{'delete' if self.is_delete else 'put'} {self.number} by n{self.process.host_index}"
+        )
 
 
 class Read(NamedTuple):
@@ -108,6 +112,21 @@ def shard_key_of(key: str) -> ShardKey:
     return shard_of(encoded_key), encoded_key
 
 
+def _shard_number(key: str) -> int:
+    return shard_of(encode_key(key))
+
+
+def _replica(peer: Peer | None, key: str) -> Shard | None:
+    """Return the replica that `peer` has of the shard of `key`, if any."""
+    replica = None if peer is None else peer.shards.replicas.copies.get(_shard_number(key))
+    return None if replica is None else replica.shard
+
+
+def _has_write(peer: Peer | None, key: str, write: Write) -> bool:
+    replica = _replica(peer, key)
+    return replica is not None and write.dot in replica.seen
+
+
 class ShardingChecker:
     """Checks the entries of sharded maps, and their replicas."""
 
@@ -117,8 +136,8 @@ class ShardingChecker:
         self._report = report
         self._writes: dict[str, list[Write]] = {}
         """All writes, by key."""
-        self._count = 0
-        self._failed: set[Process] = set()
+        self._write_count = 0
+        self._failed_processes: set[ProcessId] = set()
         """The processes that have failed since all shards were last fully replicated. All processes
         with the same data directory count as one.
         """
@@ -127,7 +146,7 @@ class ShardingChecker:
         """The time since which all members have been connected."""
         self._converged_core: Collection[str] = ()
         """The members of the core, once it has converged."""
-        self._written_keys: dict[tuple[Process, int], set[bytes]] = {}
+        self._written_keys: dict[tuple[ProcessId, int], set[bytes]] = {}
         """The keys to which each process has written, by shard."""
         self._too_many_tombstones_at = -1
         """The latest time at which a member stored `horizon_events` tombstones."""
@@ -139,11 +158,11 @@ class ShardingChecker:
 
     def on_start(self, peer: Peer) -> None:
         """Record a process start. Its disk may have a complete replica that lacks newer writes."""
-        self._connected_since, replicas = None, peer.shards.replicas
+        self._connected_since = None
         for key, writes in self._writes.items():
-            shard = shard_key_of(key)[0]
-            for write in writes if replicas.once_complete >> shard & 1 else ():
-                write.is_propagated &= write.dot in replicas.copies[shard].shard.seen
+            if peer.shards.replicas.once_complete & (1 << _shard_number(key)):
+                for write in writes:
+                    write.is_propagated &= _has_write(peer, key, write)
 
     def on_forced_leave(self) -> None:
         """Record a forced leave, after which the writes that only this member has are absent."""
@@ -153,7 +172,7 @@ class ShardingChecker:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
         if self._writes and host.peer is not None and host.peer.shards.replicas.copies:
             self._forget_repaired_failures(now)
-            self._failed.add((host.index, host.boots if host.diskless else 0))
+            self._failed_processes.add(ProcessId(host.index, host.boots if host.diskless else 0))
             self._failed_at = now
         if self._writes:
             self._limit_copies(self._count_recipients(host, network, now))
@@ -161,16 +180,12 @@ class ShardingChecker:
     def _count_recipients(self, host: Host, network: Network, now: int) -> int:
         """Return the number of members that can take over the replicas of `host`."""
         # A member that is leaving takes no replicas.
-        others = [
-            each
-            for each in self._hosts
-            if each is not host and each.peer is not None and each.peer.phase == "running"
-        ]
+        others = [h for h in self._hosts if h is not host and h.peer and h.peer.phase == "running"]
         if host.peer is None or host.peer.phase == "running":
             return len(others)
-        reachable = sum(_can_hand_off(host, each, network, now) for each in others)
-        if reachable < min(len(others), host.peer.shards.placement.copies):
-            self._report.exempt("a member handed off its replicas in a partition")
+        reachable = sum(_can_hand_off(host, other, network, now) for other in others)
+        wanted = min(len(others), host.peer.shards.placement.copies)
+        self._report.exempt(Exemption.HANDOFF_IN_PARTITION, when=reachable < wanted)
         return reachable
 
     def update(self, network: Network, now: int) -> None:
@@ -179,30 +194,33 @@ class ShardingChecker:
         self._count_tombstones(now)
         if not self._is_fully_connected(network):
             self._connected_since = None
-        elif self._connected_since is None:
+            return
+        if self._connected_since is None:
             self._connected_since = now
-        for key, writes in self._writes.items() if self._connected_since is not None else ():
+        for key, writes in self._writes.items():
             for write in writes:
-                if write.acked_at is not None and not write.is_propagated and not write.is_lost:
-                    since = max(write.acked_at, self._connected_since or 0)
-                    write.is_propagated = now - since >= MAX_PROPAGATION_NS and bool(
-                        self._count_replicas(key, write, or_later=False, on_disks=False)
-                    )
-                    write.propagated_at = now if write.is_propagated else None
+                if write.acked_at is None or write.is_propagated or write.is_lost:
+                    continue
+                is_due = now - max(write.acked_at, self._connected_since) >= MAX_PROPAGATION_NS
+                write.is_propagated = is_due and any(
+                    _has_write(host.peer, key, write) for host in self._unexpelled_hosts()
+                )
+                write.propagated_at = now if write.is_propagated else None
 
     def on_key_written(self, host: Host, location: ShardKey) -> None:
         """Record the start of any kind of write, which competes for the memory of own writes."""
-        process, (shard, encoded_key) = (host.index, host.boots), location
-        self._written_keys.setdefault((process, shard), set()).add(encoded_key)
+        shard, encoded_key = location
+        self._written_keys.setdefault((process_id(host), shard), set()).add(encoded_key)
 
     def on_write_started(self, host: Host, key: str, ttl: int, now: int, *, deletes: bool) -> Write:
         """Record the start of a put or a delete, and return its record."""
-        self._count += 1
+        self._write_count += 1
         self.on_key_written(host, shard_key_of(key))
-        write = Write(self._count, (host.index, host.boots), now, deletes, ttl)
-        write.copies, write.timestamps = _required_replicas(host.process, key), self._timestamps()
+        copies = _required_replicas(host.process, key)
+        number, since = self._write_count, self._connected_since
+        timestamp = self._timestamp_bounds()
+        write = Write(number, process_id(host), now, deletes, ttl, timestamp, copies, since)
         writes = self._writes.setdefault(key, [])
-        since = write.connected_since = self._connected_since
         if since is not None and now - since >= MAX_PROPAGATION_NS and not self._failures:
             write.follows = frozenset(w for w in writes if w.is_propagated and not w.is_lost)
         writes.append(write)
@@ -212,59 +230,56 @@ class ShardingChecker:
         self, host: Host, key: str, write: Write, network: Network, now: int
     ) -> None:
         """Check that an acknowledged write has enough replicas."""
-        write.acked_at, peer = now, host.process
-        write.known_hosts = frozenset(h.index for h in self._hosts if self._knows(peer, h))
+        peer = host.process
+        write.acked_at = now
+        write.known_hosts = frozenset(h.index for h in self._hosts if self._has_met(peer, h))
         is_connected = self._connected_since == write.connected_since and not self._failures
         if not is_connected or not self._is_fully_connected(network):
             write.follows = frozenset()
         # A write that finds a later timestamp on its key is retried with a timestamp above that.
-        latest = max(self._timestamps()[1], *(each.timestamps[1] for each in self._writes[key]))
+        latest = max(self._timestamp_bounds().high, *(w.timestamp.high for w in self._writes[key]))
         # A clock may have gone back while the write waited for its executor.
-        earliest = min(write.timestamps[0], self._exemptions.lowest_wall(write.started_at))
-        write.timestamps = earliest, latest
-        self._report.checked("confirmed")
+        earliest = min(write.timestamp.low, self._exemptions.lowest_wall(write.started_at))
+        write.timestamp = Bounds(earliest, latest)
+        self._report.checked(Rule.SHARD_DURABILITY)
         write.dot = _own_dot(peer, key) or self._find_dot(key, write)
-        write.holders = [
-            (other, other.process) for other in self._hosts if _has_write(other, key, write)
-        ]
-        if write.deletes:
+        write.holders = [(h, h.process) for h in self._hosts if _has_write(h.peer, key, write)]
+        if write.is_delete:
             self._count_tombstones(now)
             write.unseen = frozenset(
-                each
-                for each in self._writes[key]
-                if not all(_has_write(holder, key, each) for holder, _ in write.holders)
+                earlier
+                for earlier in self._writes[key]
+                if not all(_has_write(holder, key, earlier) for _, holder in write.holders)
             )
         required = min(write.copies, _required_replicas(peer, key))
         required = min([required, *self._limits_of_leavers(host, network, now)])
         write.copies = self._count_replicas(key, write)
         if write.copies + self._failures < required:
-            self._report_unconfirmed(
-                write, key, now, f"was acknowledged with {write.copies} of {required} replicas"
-            )
+            problem = f"was acknowledged with {write.copies} of {required} replicas"
+            self._report_unconfirmed(write, key, now, problem)
         # A member that stores a concurrent write is no additional replica of this write.
-        write.copies = max(
-            min(write.copies, required), self._count_replicas(key, write, or_later=False)
-        )
+        exact_copies = self._count_replicas(key, write, or_later=False)
+        write.copies = max(min(write.copies, required), exact_copies)
         # Replicas beyond the replication factor are handed off.
         write.copies = min(write.copies, peer.shards.placement.copies)
 
     def _count_tombstones(self, now: int) -> None:
-        for peer in (host.peer for host in self._hosts if host.peer is not None):
-            count = sum(len(each.shard.tombstones) for each in peer.shards.replicas.copies.values())
+        for peer in current_peers(self._hosts):
+            count = sum(len(r.shard.tombstones) for r in peer.shards.replicas.copies.values())
             if count >= peer._timing.horizon_events:
                 self._too_many_tombstones_at = now
 
-    def _find_dot(self, key: str, write: Write) -> tuple[str, int]:
+    def _find_dot(self, key: str, write: Write) -> Dot:
         """Search the replicas for the dot of a put whose writer does not remember the dot."""
-        shard, encoded_key = shard_key_of(key)
-        for peer in (host.peer for host in self._hosts if host.peer is not None):
-            replica = peer.shards.replicas.copies.get(shard)
-            for _, name, counter, payload in replica.shard.writes(encoded_key) if replica else ():
+        for peer in current_peers(self._hosts):
+            replica = _replica(peer, key)
+            writes = () if replica is None else replica.writes(encode_key(key))
+            for _, name, counter, payload in writes:
                 if payload is not DELETED and unpack(encoded_value(payload)) == write.number:
                     return name, counter
         return write.dot
 
-    def _knows(self, peer: Peer, host: Host) -> bool:
+    def _has_met(self, peer: Peer, host: Host) -> bool:
         """Return whether `peer` knows the member of `host` as a participant.
 
         The name alone proves nothing, because members that have never met may have the same name.
@@ -272,7 +287,7 @@ class ShardingChecker:
         announcements = peer.shards.placement.announcements
         if host.member not in announcements.participants():
             return False
-        authors = [self._exemptions.processes[r] for r in announcements.authors_of(host.member)]
+        authors = [self._exemptions.by_replica[r] for r in announcements.authors_of(host.member)]
         return not authors or any(
             author.host is host or author.directory is host.disk.identity for author in authors
         )
@@ -290,44 +305,44 @@ class ShardingChecker:
 
     def on_read_started(self, host: Host, key: str, network: Network, now: int) -> Read:
         """Record the start of a read, and return the writes that it must not be older than."""
-        writes, process = self._writes.get(key, []), (host.index, host.boots)
+        writes, process = self._writes.get(key, []), process_id(host)
         own_writes = [w for w in writes if w.process == process and w.acked_at is not None]
-        written = self._written_keys.get((process, shard_key_of(key)[0]), ())
+        written = self._written_keys.get((process, _shard_number(key)), ())
         if len(written) > reads.MAX_TRACKED_OWN_WRITES:
             # The member may have forgotten the write.
             own_writes = [w for w in own_writes if w.dot == _own_dot(host.process, key)]
-        own = sorted(own_writes, key=lambda write: write.acked_at or 0)[-1:]
-        expected = [w for w in writes if w.is_propagated and not w.is_lost] + own
-        sources = {h for w in own for h in _reachable_holders(host, key, w, network, now)}
+        latest_own = sorted(own_writes, key=lambda write: write.acked_at or 0)[-1:]
+        expected = [w for w in writes if w.is_propagated and not w.is_lost] + latest_own
+        sources = {h for w in latest_own for h in _reachable_holders(host, key, w, network, now)}
         return Read(key, now, expected, sources)
 
     def check_read(
         self, host: Host, read: Read, found: ShardReadResult | None, network: Network, now: int
     ) -> None:
         """Check the result of `read`."""
-        key, started_at, expected, sources = read
+        key = read.key
         if found is None or (found.kind < AUTHORITATIVE and found.value is None):
             # No authoritative replica was reachable, so there is no result to check.
             return
         number = None if found.value is None else unpack(found.value)
-        if host.name in self.expelled:
-            self._report.exempt("the reader was expelled")
+        if self._report.exempt(Exemption.READER_EXPELLED, when=host.name in self.expelled):
             return
         for write in self._writes.get(key, ()):
-            if write.number == number and self._must_have_expired(write, started_at):
-                self._report("found", host.name, now, f"read {write} of {key!r} after its expiry")
+            if write.number == number and self._must_have_expired(write, read.started_at):
+                detail = f"read {write} of {key!r} after its expiry"
+                self._report(Rule.FRESH_SHARD_READ, host.name, now, detail)
         # A write may have been lost while the read was pending.
-        for write in [each for each in expected if not each.is_lost]:
-            self._report.checked("found")
+        for write in [w for w in read.expected if not w.is_lost]:
+            self._report.checked(Rule.FRESH_SHARD_READ)
             is_due = write.is_propagated
-            if write.process == (host.index, host.boots):
-                is_due |= found.kind == HAS_OWN_WRITES
-                is_due |= not sources.isdisjoint(_reachable_holders(host, key, write, network, now))
+            if write.process == process_id(host):
+                holders = _reachable_holders(host, key, write, network, now)
+                is_due |= found.kind == HAS_OWN_WRITES or not read.sources.isdisjoint(holders)
             if not is_due or not self._is_older(key, number, write):
                 continue
             if not self._is_out_of_reach(host.process, key, write):
                 detail = f"read {number} for {key!r}, expected {write}"
-                self._report("found", host.name, now, detail)
+                self._report(Rule.FRESH_SHARD_READ, host.name, now, detail)
 
     def _is_out_of_reach(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` may report the state before `write`, which absent members have."""
@@ -339,66 +354,55 @@ class ShardingChecker:
 
     def _was_displaced(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` lists a different member under the name of a holder of `write`."""
-        shard = shard_key_of(key)[0]
-        for holder in (host.peer for host in self._hosts if host.peer is not None):
-            replica, listed = (
-                holder.shards.replicas.copies.get(shard),
-                peer._membership.get(holder.name),
-            )
-            if replica is None or write.dot not in replica.shard.seen or listed is None:
+        for holder in current_peers(self._hosts):
+            listed = peer._membership.get(holder.name)
+            if listed is None or not listed.state.running or not _has_write(holder, key, write):
                 continue
-            if listed.state.running and listed.key != holder._membership.me.key:
-                self._report.exempt("another member took the name of an absent shard holder")
-                return True
+            if listed.key != holder._membership.me.key:
+                return self._report.exempt(Exemption.HOLDER_DISPLACED)
         return False
 
     def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` started a new cluster, and never met a member that has `write`."""
-        shard, announcements = shard_key_of(key)[0], peer.shards.placement.announcements
+        inventories = peer.shards.placement.announcements.inventories
         for host in self._hosts:
-            replica = None if host.peer is None else host.peer.shards.replicas.copies.get(shard)
-            may_have = host.peer is None or (
-                replica is not None and write.dot in replica.shard.seen
-            )
-            is_known = peer._membership.get(host.member) or host.member in announcements.inventories
-            if may_have and is_known:
+            may_have_write = host.peer is None or _has_write(host.peer, key, write)
+            if may_have_write and (peer._membership.get(host.member) or host.member in inventories):
                 return False
-        self._report.exempt("the reader never met the cluster")
-        return True
+        return self._report.exempt(Exemption.READ_IN_SEPARATE_CLUSTER)
 
     def _was_given_up(self, key: str, write: Write) -> bool:
-        """Return whether a replica lacks `write` because the wait for its holders had to end."""
-        shard = shard_key_of(key)[0]
-        for peer in (host.peer for host in self._hosts if host.peer is not None):
-            replica = peer.shards.replicas.copies.get(shard)
-            if replica is None or write.dot in replica.shard.seen:
+        """Return whether a replica misses `write` because the wait for its holders had to end."""
+        for peer in current_peers(self._hosts):
+            replica = _replica(peer, key)
+            if replica is None or write.dot in replica.seen:
                 continue
+            # A replica records each holder that it gave up on as a dot of "lost <name>".
             reasons = [
                 self._why_not_awaited(peer, name.removeprefix("lost "), epoch)
-                for name, _, epoch in replica.shard.seen.spans()
+                for name, _, epoch in replica.seen.spans()
                 if name.startswith("lost ")
             ]
-            if reasons and all(reasons):
-                self._report.exempt(reasons[0])
-                return True
+            if reasons and reasons[0] and all(reasons):
+                return self._report.exempt(reasons[0])
         return False
 
-    def _why_not_awaited(self, peer: Peer, name: str, epoch: int) -> str:
-        """Return why `peer` need not wait for the shards of a process, or "" if it must wait."""
+    def _why_not_awaited(self, peer: Peer, name: str, epoch: int) -> Exemption | None:
+        """Return why `peer` need not wait for the shards of a process, or None if it must wait."""
         if self._exemptions.was_forced_out(name, epoch):
-            return "a shard holder was forced to leave"
+            return Exemption.HOLDER_FORCED_OUT
         claim, timing = peer._membership.last_claim(name), peer._timing
-        for boot in self._exemptions.processes.values():
-            if name not in boot.names or epoch not in boot.epochs:
+        for process in self._exemptions.by_replica.values():
+            if name not in process.names or epoch not in process.epochs:
                 continue
-            is_unreachable = boot.exited is not None or (claim is not None and claim.refused)
-            if is_unreachable and boot.directory is None:
-                return "the port of a shard holder without a disk was unreachable"
+            is_unreachable = process.exited is not None or (claim is not None and claim.refused)
+            if is_unreachable and process.directory is None:
+                return Exemption.DISKLESS_HOLDER_EXITED
             # A member that joined later learns of the absence from records that last a horizon.
             limit = min(timing.reap_after, timing.horizon)
-            if claim is None and self._exemptions.longest_absence(boot) >= limit:
-                return "a shard holder was absent for too long"
-        return ""
+            if claim is None and self._exemptions.longest_absence(process) >= limit:
+                return Exemption.HOLDER_ABSENT_TOO_LONG
+        return None
 
     # Expiry.
 
@@ -412,9 +416,7 @@ class ShardingChecker:
     def _is_within_clock_error(self, write: Write, error: int) -> bool:
         """Return whether wrong clocks may have moved the expiry of `write` by `error`."""
         is_within = error <= self._exemptions.clock_spread(write.started_at)
-        if is_within:
-            self._report.exempt("the time of an executor or a replica was wrong")
-        return is_within
+        return self._report.exempt(Exemption.SHARD_CLOCK_WRONG, when=is_within)
 
     def _may_have_expired(self, write: Write, *, is_final: bool) -> bool:
         """Return whether `write` may be invisible by now.
@@ -434,15 +436,13 @@ class ShardingChecker:
             return True
         if exemptions.half_of_the_clocks_were_wrong(write.started_at):
             return True
+        executor, _ = write.dot
         has_executor = any(
-            replica.shard.replica == write.dot[0] and not host.clocks.error
-            for host in self._hosts
-            if host.peer is not None
-            for replica in host.peer.shards.replicas.copies.values()
+            replica.shard.replica == executor
+            for peer in current_peers(host for host in self._hosts if not host.clocks.error)
+            for replica in peer.shards.replicas.copies.values()
         )
-        if not has_executor:
-            self._report.exempt("the executor could not correct an expiry time")
-        return not has_executor
+        return self._report.exempt(Exemption.EXPIRY_NOT_CORRECTED, when=not has_executor)
 
     # On-demand checks.
 
@@ -450,38 +450,30 @@ class ShardingChecker:
         """Describe the shards that are still misplaced, under-replicated or divergent in `core`."""
         if not self._writes:
             return
-        hosts = [host for host in self._hosts if host.name in core and host.running]
-        peers = [host.peer for host in hosts if host.peer is not None]
+        peers = current_peers(running_hosts(self._hosts, core))
         if not any(peer.shards.is_used or peer.shards.placement.is_used for peer in peers):
-            return  # every disk that knew of the sharded map was lost
+            return  # Every disk that knew of the sharded map was lost.
         complete_masks = [peer.shards.replicas.complete for peer in peers]
         # A member outside the core may have the only complete replica of a shard. The core keeps
         # waiting for that member, so such shards are skipped.
-        known = (
-            shard_numbers.all_shards()
-            if len(core) == len(self._hosts)
-            else reduce(or_, complete_masks, 0)
-        )
+        checked = reduce(or_, complete_masks, 0)
+        if len(core) == len(self._hosts):
+            checked = shard_numbers.all_shards()
         for peer, complete in zip(peers, complete_masks, strict=True):
-            held = peer.shards.placement.held_by(peer.name) & known
-            present = sum(1 << number for number in peer.shards.replicas.copies) & known
-            if present != held or complete != held:
-                surplus, missing = (present & ~held).bit_count(), (held & ~complete).bit_count()
+            assigned = peer.shards.placement.held_by(peer.name) & checked
+            stored = sum(1 << number for number in peer.shards.replicas.copies) & checked
+            if stored != assigned or complete != assigned:
+                surplus = (stored & ~assigned).bit_count()
+                missing = (assigned & ~complete).bit_count()
                 yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
-        for number in bit_positions(known) if peers else ():
-            replicas = [
-                p.shards.replicas.copies[number]
-                for p in peers
-                if number in p.shards.replicas.copies
-            ]
-            required = min(peers[0].shards.placement.copies, len(peers))
-            if (
-                len(replicas) != required
-                or len({replica.shard.summary() for replica in replicas}) != 1
-            ):
+        required = min(peers[0].shards.placement.copies, len(peers))
+        tables = [peer.shards.replicas.copies for peer in peers]
+        for number in bit_positions(checked):
+            summaries = [table[number].shard.summary() for table in tables if number in table]
+            if len(summaries) != required or len({*summaries}) != 1:
                 yield (
                     f"{peers[0].name} and its peers have not converged on shard {number} "
-                    f"({len(replicas)} of {required} replicas)"
+                    f"({len(summaries)} of {required} replicas)"
                 )
                 return
         self._converged_core = core
@@ -489,40 +481,38 @@ class ShardingChecker:
     def check_converged_replicas(self, now: int) -> None:
         """Check that the replicas of a converged core reflect the latest write of each key."""
         self._check_losses(now)
-        hosts = [host for host in self._hosts if host.name in self._converged_core and host.running]
-        peers = [host.peer for host in hosts if host.peer is not None]
+        peers = current_peers(running_hosts(self._hosts, self._converged_core))
         is_whole_cluster = len(self._converged_core) == len(self._hosts)
         for key in self._writes:
-            shard, encoded_key = shard_key_of(key)
             last = self._latest_acked(key)
+            if last is None or not (is_whole_cluster or last.is_propagated):
+                continue
             for peer in peers:
-                replica = peer.shards.replicas.copies.get(shard)
-                if (
-                    replica is None
-                    or not peer.shards.replicas.is_complete(shard)
-                    or last is None
-                    or not (is_whole_cluster or last.is_propagated)
-                ):
+                replica = _replica(peer, key)
+                if replica is None or not peer.shards.replicas.is_complete(_shard_number(key)):
                     continue
-                number = self._visible_number(replica.shard, encoded_key)
+                number = self._visible_number(replica, key)
                 is_older = self._is_older(key, number, last, is_final=True)
                 if is_older and (is_whole_cluster or not self._is_out_of_reach(peer, key, last)):
-                    self._report(
-                        "confirmed", peer.name, now, f"{key!r} is {number}, expected {last}"
-                    )
+                    detail = f"{key!r} is {number}, expected {last}"
+                    self._report(Rule.SHARD_DURABILITY, peer.name, now, detail)
+
+    def _unexpelled_hosts(self) -> list[Host]:
+        return [host for host in self._hosts if host.name not in self.expelled]
 
     @property
     def _failures(self) -> int:
         """The number of members that were lost since every shard had its replicas.
 
-        A writer that has not learned of an expulsion still uses the expelled member as a replica.
+        A writer that has not learned of an expulsion still uses the expelled member as a replica
+        (MEMBER-14).
         """
-        failed_hosts = {index for index, _ in self._failed}
-        expelled = [host for host in self._hosts if host.name in self.expelled]
-        return len(self._failed) + sum(host.index not in failed_hosts for host in expelled)
+        failed_hosts = {f"n{process.host_index}" for process in self._failed_processes}
+        return len(self._failed_processes) + len(self.expelled - failed_hosts)
 
     def _report_unconfirmed(self, write: Write, key: str, now: int, problem: str) -> None:
-        self._report("confirmed", f"n{write.process[0]}", now, f"{write} on {key!r} {problem}")
+        writer = self._hosts[write.process.host_index]
+        self._report(Rule.SHARD_DURABILITY, writer.name, now, f"{write} on {key!r} {problem}")
 
     def _latest_acked(self, key: str) -> Write | None:
         """Return the latest acknowledged write of `key` that has not been lost."""
@@ -537,37 +527,25 @@ class ShardingChecker:
         With `or_later`, a member also counts if it has a write that may have won against `write`.
         The disks of stopped members are searched only if no running member counts.
         """
-        (shard, encoded_key), count = shard_key_of(key), 0
-        hosts = [host for host in self._hosts if host.name not in self.expelled]
-        for host in hosts:
-            replica = host.peer.shards.replicas.copies.get(shard) if host.peer is not None else None
-            if replica is None:
-                continue
-            if write.dot in replica.shard.seen:
+        hosts = self._unexpelled_hosts()
+        count = 0
+        for peer in current_peers(hosts):
+            replica = _replica(peer, key)
+            if replica is not None and (
+                write.dot in replica.seen
+                or (or_later and not self._is_older(key, self._visible_number(replica, key), write))
+            ):
                 count += 1
-            elif or_later:
-                number = self._visible_number(replica.shard, encoded_key)
-                count += not self._is_older(key, number, write)
         if count or not on_disks:
             return count
-        head = shard.to_bytes(2, "big")
-        for host in hosts:
-            if host.peer is None and not (host.diskless or host.disk.is_damaged):
-                records = Persistence(host.disk.read(0)).take_shards()
-                replicas = ShardReplicas("checker", HybridClock(lambda: 0), None)
-                # The records on the disk may be corrupt.
-                with suppress(CrdtError):
-                    replicas.load({at: each for at, each in records.items() if at.startswith(head)})
-                    count += write.dot in replicas.copy(shard).shard.seen
-        return count
+        return sum(_is_on_disk(host, key, write) for host in hosts if host.peer is None)
 
-    def _visible_number(self, shard: Shard, encoded_key: bytes) -> int | None:
-        """Return the number of the write that `shard` shows at the true time, or None."""
-        payload, clocks = shard.latest(encoded_key)[1], self._hosts[0].clocks
-        if (
-            payload is DELETED
-            or 0 < expiry_of(payload) * EXPIRY_UNIT_NS <= clocks.wall() - clocks.error
-        ):
+    def _visible_number(self, replica: Shard, key: str) -> int | None:
+        """Return the number of the write that `replica` shows at the true time, or None."""
+        _, payload = replica.latest(encode_key(key))
+        clocks = self._hosts[0].clocks
+        true_wall = clocks.wall() - clocks.error
+        if payload is DELETED or 0 < expiry_of(payload) * EXPIRY_UNIT_NS <= true_wall:
             return None
         number = unpack(encoded_value(payload))
         return number if isinstance(number, int) else None
@@ -580,42 +558,42 @@ class ShardingChecker:
         Concurrent writes are not older, because any of them may win.
         """
         writes = self._writes[key]
-        found = [w for w in writes if w.number == number]
+        # The candidates are the writes that could have produced the value.
+        candidates = [w for w in writes if w.number == number]
         if number is None:
-            found = [w for w in writes if w.deletes or self._may_have_expired(w, is_final=is_final)]
-        if not all(
-            w is not last and w.acked_at is not None and w.acked_at < last.started_at for w in found
-        ):
-            return False
-        if self._may_have_expired(last, is_final=is_final) and not last.follows.issuperset(found):
-            self._report.exempt("a concurrent write outlived an entry with a TTL")
-            return False
-        if last.deletes and any(w.known_hosts.isdisjoint(last.known_hosts) for w in found):
-            self._report.exempt("the delete was made in a separate cluster")
-            return False
-        if any(self._outlived_tombstone(w, last) for w in found if w in last.unseen):
-            self._report.exempt("a sharded put arrived beyond the horizon")
-            return False
+            candidates = [
+                w for w in writes if w.is_delete or self._may_have_expired(w, is_final=is_final)
+            ]
         if any(
-            w.timestamps[1] > last.timestamps[0] + MAX_SKEW_NS and w not in last.follows
-            for w in found
+            w is last or w.acked_at is None or w.acked_at >= last.started_at for w in candidates
         ):
-            self._report.exempt("wrong clocks decided between two writes")
             return False
-        return True
+        unordered = [w for w in candidates if w not in last.follows]
+        if self._may_have_expired(last, is_final=is_final) and unordered:
+            self._report.exempt(Exemption.OUTLIVED_EXPIRED_ENTRY)
+        elif last.is_delete and any(w.known_hosts.isdisjoint(last.known_hosts) for w in candidates):
+            self._report.exempt(Exemption.DELETE_IN_SEPARATE_CLUSTER)
+        elif any(self._outlived_tombstone(w, last) for w in candidates if w in last.unseen):
+            self._report.exempt(Exemption.SHARD_PUT_BEYOND_HORIZON)
+        elif any(w.timestamp.high > last.timestamp.low + MAX_SKEW_NS for w in unordered):
+            self._report.exempt(Exemption.ORDERED_BY_WRONG_CLOCKS)
+        else:
+            return True
+        return False
 
     def _outlived_tombstone(self, put: Write, delete: Write) -> bool:
         """Return whether `put` arrived after members could purge the tombstone of `delete`."""
         retention = expiry.TOMBSTONE_RETENTION_NS
         if self._too_many_tombstones_at < delete.started_at:
-            retention = max(retention, delete.holders[0][1]._timing.horizon)
+            _, holder = delete.holders[0]
+            retention = max(retention, holder._timing.horizon)
         arrived_at = put.propagated_at or self._hosts[0].clocks.elapsed
         return arrived_at - delete.started_at + self._exemptions.slack >= retention
 
-    def _timestamps(self) -> tuple[int, int]:
+    def _timestamp_bounds(self) -> Bounds:
         """Return the bounds of a timestamp that any member assigns now."""
         ranges = [self._exemptions.timestamp_range(host) for host in self._hosts if host.boots]
-        return min(low for low, _ in ranges), max(high for _, high in ranges)
+        return Bounds(min(low for low, _ in ranges), max(high for _, high in ranges))
 
     def _check_losses(self, now: int) -> None:
         """Mark each write that has no replica left, and report it if too few members failed."""
@@ -634,9 +612,9 @@ class ShardingChecker:
     def _forget_repaired_failures(self, now: int) -> None:
         """Forget earlier failures if all shards are fully replicated again."""
         self._check_losses(now)
-        if not self._failed or now - self._failed_at < FAILURE_DETECTION_NS:
+        if not self._failed_processes or now - self._failed_at < FAILURE_DETECTION_NS:
             return
-        peers = [host.peer for host in self._hosts if host.running and host.peer is not None]
+        peers = [host.process for host in self._hosts if host.running]
         # A member that does not take part yet reports that nothing is missing.
         is_known = all(p.shards.is_used and p.shards.placement.was_complete for p in peers)
         if (
@@ -646,7 +624,7 @@ class ShardingChecker:
             and not any(peer.shards.placement.under_replicated() for peer in peers)
             and not any(map(self._is_only_on_disks, self._writes))
         ):
-            self._failed.clear()
+            self._failed_processes.clear()
             self._limit_copies(len(peers))
 
     def _has_undetected_failure(self, peers: Sequence[Peer]) -> bool:
@@ -678,20 +656,28 @@ class ShardingChecker:
         if disruptions != self._disruptions:
             self._disruptions = disruptions
             return False
-        hosts = [h for h in self._hosts if h.peer is not None and h.name not in self.expelled]
+        hosts = [host for host in self._unexpelled_hosts() if host.peer is not None]
         if any(host.paused or host.service_time_ns for host in hosts):
             return False
-        for host in hosts:
-            assert host.peer is not None
-            for other in hosts:
-                claim = host.peer._membership.get(other.member)
-                if other.running and (
-                    claim is None
-                    or not claim.state.running
-                    or claim.address != other.source_address
-                ):
-                    return False
+        for host, other in product(hosts, [host for host in hosts if host.running]):
+            claim = host.process._membership.get(other.member)
+            if claim is None or not claim.state.running or claim.address != other.source_address:
+                return False
         return True
+
+
+def _is_on_disk(host: Host, key: str, write: Write) -> bool:
+    """Return whether a process that starts from the disk of `host` would have `write`."""
+    if host.diskless or host.disk.is_damaged:
+        return False
+    shard = _shard_number(key)
+    records = Persistence(host.disk.read(0)).take_shards().items()
+    replicas = ShardReplicas("checker", HybridClock(lambda: 0), None)
+    # The records on the disk may be corrupt.
+    with suppress(CrdtError):
+        replicas.load({k: v for k, v in records if k.startswith(shard.to_bytes(2, "big"))})
+        return write.dot in replicas.copy(shard).shard.seen
+    return False
 
 
 def _can_hand_off(leaver: Host, other: Host, network: Network, now: int) -> bool:
@@ -701,19 +687,12 @@ def _can_hand_off(leaver: Host, other: Host, network: Network, now: int) -> bool
     return not is_cut and other.member not in leaver.process.failed()
 
 
-def _has_write(host: Host, key: str, write: Write) -> bool:
-    """Return whether a process runs on `host` and has a replica that has seen `write`."""
-    copies = {} if host.peer is None else host.peer.shards.replicas.copies
-    replica = copies.get(shard_key_of(key)[0])
-    return replica is not None and write.dot in replica.shard.seen
-
-
 def _reachable_holders(
     reader: Host, key: str, write: Write, network: Network, now: int
 ) -> Iterator[int]:
     """Yield the hosts that acknowledged `write`, still have it, and respond to `reader`."""
     for host, peer in write.holders:
-        is_holder = host.peer is peer and _has_write(host, key, write)
+        is_holder = host.peer is peer and _has_write(peer, key, write)
         if is_holder and (host is reader or _is_reachable(reader, host, network, now)):
             yield host.index
 
@@ -736,16 +715,15 @@ def _is_reachable(reader: Host, other: Host, network: Network, now: int) -> bool
     return True
 
 
-def _own_dot(peer: Peer, key: str) -> tuple[str, int] | None:
+def _own_dot(peer: Peer, key: str) -> Dot | None:
     """Return the dot of the latest acknowledged write that `peer` remembers for `key`."""
-    shard, encoded_key = shard_key_of(key)
-    return peer.sharded.reader.own_writes.get(shard, {}).get(encoded_key)
+    return peer.sharded.reader.own_writes.get(_shard_number(key), {}).get(encode_key(key))
 
 
 def _required_replicas(peer: Peer, key: str) -> int:
     """Return the number of replicas that `key` needs, according to `peer`."""
     placement = peer.shards.placement
-    return min(placement.copies, len(placement.order(shard_key_of(key)[0])))
+    return min(placement.copies, len(placement.order(_shard_number(key))))
 
 
 def _is_healthy_link(faults: Faults) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import asdict
+from itertools import permutations
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
@@ -24,8 +25,9 @@ from coterie.sim.environment.host import Host
 from coterie.sim.environment.link import DEFAULT_QUEUE_BYTES, DEFAULT_SLOW_DELAY_NS
 from coterie.sim.environment.network import Faults
 from coterie.sim.environment.random_streams import stream
-from coterie.sim.invariants.catalog import invariant_of
+from coterie.sim.invariants.catalog import Exemption, Rule, invariant_of
 from coterie.sim.invariants.encryption import MAX_IDLE_DATAGRAMS_PER_INTERVAL
+from coterie.sim.invariants.peer_state import current_peers, has_lost_data_holder, running_hosts
 from coterie.sim.simulation import Simulation
 
 POLL_SECONDS = 0.5
@@ -57,14 +59,13 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
         problem = wait_for_convergence(sim, core, seconds)
     if problem is not None and remove_lost_shard_holders(sim, core):
         problem = wait_for_convergence(sim, core, seconds)
-    sim._driver.checkers.report.checked("live")
+    sim._driver.checkers.report.checked(Rule.CONVERGENCE)
     if problem is not None:
-        sim.broke(
-            invariant_of("live"), problem.partition(" ")[0], describe_problems(sim, core, seconds)
-        )
+        node, _, _ = problem.partition(" ")
+        sim.broke(invariant_of(Rule.CONVERGENCE), node, describe_problems(sim, core, seconds))
     wait_for_clock_readings(sim, core, seconds)
     check_quiescence(sim, core)
-    hosts = [host for host in sim._driver.hosts if host.name in core and host.running]
+    hosts = running_hosts(sim._driver.hosts, core)
     sim._driver.checkers.oracle.check_converged(hosts, sim._driver.queue.now)
     check_rights(sim, hosts)
     return core
@@ -75,17 +76,20 @@ def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
 
     An operator may have removed the secret just after the node started, or the secret was lost with
     the disks of all members that had it, or it belongs to a keyring that lost against a concurrent
-    change. Return whether any node was restarted.
+    change (MEMBER-8). Return whether any node was restarted.
     """
-    valid = sim._driver._configured_secret()
+    valid_secret = sim._driver._configured_secret()
     peers = _peers(sim, core)
-    winner = max((peer.keys.ring for _, peer in peers), key=lambda ring: ring.order, default=None)
+    rings = [peer.keys.ring for peer in peers.values()]
+    winner = max(rings, key=lambda ring: ring.order, default=None)
     names = []
-    for name, peer in peers:
+    for name, peer in peers.items():
         ring = peer.keys.ring
         is_listed = winner is not None and bytes.fromhex(peer.id) in winner.members
-        has_lost = valid not in ring.secrets and ring != winner and not is_listed
-        if has_lost if ring.version else peer.keys.secret != valid:
+        has_lost = valid_secret not in ring.secrets and ring != winner and not is_listed
+        # A member that has never had a keyring uses only its configured secret.
+        is_locked_out = has_lost if ring.version else peer.keys.secret != valid_secret
+        if is_locked_out:
             names.append(name)
     for name in names:
         sim[name].crash()
@@ -99,19 +103,19 @@ def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
     This concerns a member without a configured name that has restarted and taken another name.
     Return whether there was such a member.
     """
+    if len(core) < len(sim.nodes):
+        return False
     peers = _peers(sim, core)
-    running = {peer.store.replica for _, peer in peers}
+    names = {peer.name for peer in peers.values()}
+    replicas = {peer.store.replica for peer in peers.values()}
     lost = [
         (node, name)
-        for node, peer in (peers if len(core) == len(sim.nodes) else ())
+        for node, peer in peers.items()
         for name in peer.shards.placement.awaited()
-        if all(name != other.name for _, other in peers)
-        and not peer.shards.placement.announcements.authors_of(name) <= running
+        if name not in names and peer.shards.placement.announcements.authors_of(name) - replicas
     ]
     for node, name in lost:
-        sim._driver.checkers.report.exempt(
-            "shards waited for the former name of a restarted member"
-        )
+        sim._driver.checkers.report.exempt(Exemption.FORMER_NAME_AWAITED)
         sim[node].force_leave(name)
     return bool(lost)
 
@@ -119,9 +123,7 @@ def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
 def wait_for_convergence(sim: Simulation, core: Collection[str], seconds: float) -> str | None:
     """Run until the core converges or `seconds` have passed, and return a remaining problem."""
     deadline = sim.now + seconds
-    while (
-        problem := next(convergence_problems(sim, core), None)
-    ) is not None and sim.now < deadline:
+    while (problem := next(convergence_problems(sim, core), None)) and sim.now < deadline:
         sim.run(min(POLL_SECONDS, deadline - sim.now))
         if sim.found():
             raise sim.found()[0]
@@ -135,25 +137,24 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
     """
     deadline = sim.now + seconds
     members = {sim._driver.member_of(name) for name in core}
-    for name, peer in _peers(sim, core):
-        clock, others = peer._clock, members - {peer.name}
+    for name, peer in _peers(sim, core).items():
+        clock = peer._clock
+        others = members - {peer.name}
         is_affected = clock.step_count or sim._hosts[name].clocks.error
         while is_affected and not clock.is_confirmed and not others <= clock._others.keys():
             if sim.now >= deadline:
-                sim.broke(invariant_of("live"), name, f"{name} has not compared its clock")
+                sim.broke(
+                    invariant_of(Rule.CONVERGENCE), name, f"{name} has not compared its clock"
+                )
             sim.run(POLL_SECONDS)
 
 
 def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
-    """Return whether only the timeout for an unreachable holder can make the core ready."""
-    peers = [peer for _, peer in _peers(sim, core)]
+    """Return whether only the timeout for an unreachable holder can make `core` ready (DATA-10)."""
+    peers = _peers(sim, core).values()
     if any(peer._shared.readiness.ready for peer in peers):
         return False
-    return any(
-        announcement.lost_at is not None
-        for peer in peers
-        for announcement in peer._readiness_check._announced._incomplete()
-    )
+    return any(map(has_lost_data_holder, peers))
 
 
 def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
@@ -179,13 +180,12 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
 
 def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     """Check that a converged, idle core sends no more than background traffic."""
-    peers = [peer for _, peer in _peers(sim, core)]
+    peers = [*_peers(sim, core).values()]
     timing = peers[0]._timing
     period = QUIET_PROBE_INTERVALS * max(timing.probe_interval, timing.gossip_interval) / SECOND
     keys = [peer._channel.sessions.public for peer in peers]
     sim.run(period + max_in_flight_seconds(sim._driver.network.faults))
     sent = count_datagrams(sim, peers, period)
-    interval = min(timing.probe_interval, timing.reconnect_interval) / SECOND
     # Members keep polling for shard replicas that are waiting for an unreachable member.
     is_idle = not any(peer.shards.placement.under_replicated() for peer in peers)
     # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
@@ -193,9 +193,28 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     # A plan can also shorten the interval at which members renew their service records.
     if period * SECOND >= services.RENEW_INTERVAL_NS:
         is_idle &= not any(peer.services._local_records for peer in peers)
-    sim._driver.checkers.report.checks["quiet"] += is_idle
-    limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + period / interval)
-    rounds = 1 + period * SECOND / timing.reconnect_interval
+    sim._driver.checkers.report.checks[Rule.LOW_IDLE_TRAFFIC] += 1 if is_idle else 0
+    if not is_idle:
+        return
+    limit = max_idle_datagrams(sim, core, peers, period) * len(peers)
+    for _ in range(3):
+        # Two kinds of bursts may last for some periods: join addresses that differ from the
+        # advertised ones are verified with backoff, and shards move when a member is reaped.
+        if sent > limit:
+            sent = count_datagrams(sim, peers, period)
+    if sent > limit:
+        detail = f"{sent} datagrams of {len(peers)} members in {period:g} s"
+        sim.broke(invariant_of(Rule.LOW_IDLE_TRAFFIC), core[0], detail)
+
+
+def max_idle_datagrams(
+    sim: Simulation, core: Sequence[str], peers: Sequence[Peer], seconds: float
+) -> float:
+    """Return how many datagrams an idle member of `core` may send on average in `seconds`."""
+    timing = peers[0]._timing
+    interval = min(timing.probe_interval, timing.reconnect_interval) / SECOND
+    limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + seconds / interval)
+    rounds = 1 + seconds * SECOND / timing.reconnect_interval
     # In each reconnect round, an absent node may get a join request at its address and a beacon.
     limit += 2 * (len(sim.nodes) - len(peers)) * rounds
     # The join request to a failed member is answered if another member has taken its address.
@@ -205,20 +224,12 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     # Members poll the join address of an absent node, so that they find a restarted seed at once.
     absent = {host.address for host in sim._driver.hosts if host.name not in core}
     polled = sum(len(absent.intersection(peer._reconnect.vacant_addresses())) for peer in peers)
-    limit += polled / len(peers) * (1 + period * SECOND / POLL_INTERVAL_NS)
+    limit += polled / len(peers) * (1 + seconds * SECOND / POLL_INTERVAL_NS)
     if timing.probe_interval > BEACON_INTERVAL_NS:
         # One member sends beacons to each seed that has no data directory.
         diskless = sum(host.diskless for host in sim._driver.hosts if host.name in core)
-        limit += diskless / len(peers) * (1 + period * SECOND / BEACON_INTERVAL_NS)
-    for _ in range(3):
-        if not is_idle or sent <= limit * len(peers):
-            break
-        # Two kinds of bursts may last for some periods: join addresses that differ from the
-        # advertised ones are verified with backoff, and shards move when a member is reaped.
-        sent = count_datagrams(sim, peers, period)
-    if is_idle and sent > limit * len(peers):
-        detail = f"{sent} datagrams of {len(peers)} members in {period:g} s"
-        sim.broke(invariant_of("quiet"), core[0], detail)
+        limit += diskless / len(peers) * (1 + seconds * SECOND / BEACON_INTERVAL_NS)
+    return limit
 
 
 def count_datagrams(sim: Simulation, peers: Sequence[Peer], seconds: float) -> int:
@@ -240,13 +251,9 @@ def max_in_flight_seconds(faults: Faults) -> float:
 def describe_problems(sim: Simulation, core: Collection[str], seconds: float) -> str:
     """Return a message that lists why the core has not converged."""
     problems = list(convergence_problems(sim, core))
-    more = (
-        [f"and {len(problems) - MAX_REPORTED_PROBLEMS} more"]
-        if len(problems) > MAX_REPORTED_PROBLEMS
-        else []
-    )
-    heading = f"{seconds:g} s after {', '.join(core)} were healed"
-    return "; ".join([heading, *problems[:MAX_REPORTED_PROBLEMS], *more])
+    if len(problems) > MAX_REPORTED_PROBLEMS:
+        problems[MAX_REPORTED_PROBLEMS:] = [f"and {len(problems) - MAX_REPORTED_PROBLEMS} more"]
+    return "; ".join([f"{seconds:g} s after {', '.join(core)} were healed", *problems])
 
 
 def heal_core(sim: Simulation) -> list[str]:
@@ -256,9 +263,8 @@ def heal_core(sim: Simulation) -> list[str]:
     size = random.choice([len(names), random.randint(len(names) // 2 + 1, len(names))])
     core = set(random.sample(names, size)) - sim._driver.expelled
     sim.heal()
-    for host in sim._driver.hosts:
-        if host.peer is not None:
-            stop_garbling(host.peer)
+    for peer in current_peers(sim._driver.hosts):
+        stop_garbling(peer)
     for name in sorted(core):
         repair_node(sim, name)
     if not is_connected(sim, core) and "n0" not in {*core, *sim._driver.expelled}:
@@ -266,10 +272,8 @@ def heal_core(sim: Simulation) -> list[str]:
         core.add("n0")
         repair_node(sim, "n0")
     core -= conflicting_nodes(sim, core)
-    no_faults = asdict(Faults())
-    for a in sorted(core):
-        for b in sorted(core - {a}):
-            sim.link(a, b, **no_faults)
+    for source, destination in permutations(sorted(core), 2):
+        sim.link(source, destination, **asdict(Faults()))
     if len(core) < len(names):
         sim.partition(core)
     return [name for name in names if name in core]
@@ -312,19 +316,12 @@ def is_connected(sim: Simulation, core: Collection[str]) -> bool:
     Nodes with no such path cannot find each other, even on a healed network.
     """
     by_address = {host.address: host.name for host in sim._driver.hosts}
-    peers = dict(_peers(sim, core))
+    peers = _peers(sim, core)
     # Nodes without a configured name may have the same name until they meet.
-    nodes = {
-        (m.name, m.id): name
-        for name, peer in peers.items()
-        for m in peer.members()
-        if m.name == peer.name
-    }
+    nodes = {(peer.name, peer.id): name for name, peer in peers.items()}
     neighbors: dict[str, set[str]] = {name: set() for name in peers}
     for name, peer in peers.items():
-        join_targets = [
-            by_address[at] for at in peer._reconnect._join_addresses if at in by_address
-        ]
+        join_targets = [by_address.get(address, "") for address in peer._reconnect._join_addresses]
         listed = [nodes.get((m.name, m.id), "") for m in peer.members() if m.state != "left"]
         for other in (*join_targets, *listed):
             if other in peers:
@@ -346,8 +343,9 @@ def convergence_problems(sim: Simulation, core: Collection[str]) -> Iterator[str
     for name in core:
         if not sim[name].running:
             yield f"{name} is not running: {sim[name].trouble or 'it exited'}"
-    all_updates, members = CausalContext(), [sim._driver.member_of(name) for name in core]
-    for name, peer in peers:
+    members = [sim._driver.member_of(name) for name in core]
+    all_updates = CausalContext()
+    for name, peer in peers.items():
         all_updates.merge(peer.context())
         states = {member.name: member.state for member in peer.members()}
         for other in members:
@@ -361,14 +359,12 @@ def convergence_problems(sim: Simulation, core: Collection[str]) -> Iterator[str
         correct_state = _expected_quorum_state(peer, sim._hosts[name].expected)
         if len(core) > 1 and peer.quorum.state != correct_state:
             yield f"{name} has the quorum state {peer.quorum.state}, expected {correct_state}"
-    digest = ""
-    for name, peer in peers:
-        missing = [*all_updates.beyond(peer.context())]
-        if missing:
-            yield f"{name} is missing {sim._driver.checkers.data.describe_spans(missing)}"
-        digest = digest or peer.digest()
-        if not missing and peer.digest() != digest:
-            yield f"{name} has the digest {peer.digest()}, but {peers[0][0]} has {digest}"
+    for name, peer in peers.items():
+        first_name, first = next(iter(peers.items()))
+        if missing := sim._driver.checkers.data.describe_spans(all_updates.beyond(peer.context())):
+            yield f"{name} is missing {missing}"
+        elif peer.digest() != first.digest():
+            yield f"{name} has the digest {peer.digest()}, but {first_name} has {first.digest()}"
     yield from sim._driver.checkers.describe_divergence(core)
 
 
@@ -379,9 +375,5 @@ def _expected_quorum_state(peer: Peer, names: Collection[str] | None) -> str:
     return "majority" if 2 * count > peer.quorum.expected else "minority"
 
 
-def _peers(sim: Simulation, core: Collection[str]) -> list[tuple[str, Peer]]:
-    return [
-        (host.name, host.peer)
-        for host in sim._driver.hosts
-        if host.name in core and host.running and host.peer is not None
-    ]
+def _peers(sim: Simulation, core: Collection[str]) -> dict[str, Peer]:
+    return {host.name: host.process for host in running_hosts(sim._driver.hosts, core)}

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coterie.crdt import BoundedCounter, CrdtError, MVRegister
+from coterie.sim.invariants.catalog import Rule
 from coterie.sim.plans.actions import write_target
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
@@ -22,7 +23,7 @@ EXPECTED_AFTER: Mapping[str, Callable[[Any, StepArguments], Any]] = {
     "decrement": lambda before, arguments: before - arguments["amount"],
     "reset": lambda *_: 0,
     "transfer": lambda before, arguments: (
-        before - (arguments["to"] != arguments["node"]) * arguments["amount"]
+        before if arguments["to"] == arguments["node"] else before - arguments["amount"]
     ),
     "enable": lambda *_: True,
     "disable": lambda *_: False,
@@ -47,27 +48,27 @@ class OwnWriteCheck:
         """Read the value. Call this immediately before performing the step."""
         self._step = step
         self._target = write_target(step.do, step.arguments)
-        self._checkers, self._now = sim._driver.checkers, sim._driver.queue.now
-        self._host = sim._hosts[step.arguments["node"]]
-        self._node = sim[self._host.name]
+        self._oracle = sim._driver.checkers.oracle
+        self._report = sim._driver.checkers.report
+        self._now = sim._driver.queue.now
+        self._node = sim[step.arguments["node"]]
         self._before = self._read() if self._node.running else None
 
     def after_step(self) -> None:
         """Check that the step's write is visible."""
-        do, arguments = self._step.do, self._step.arguments
-        self._checkers.report.checked("own-write")
-        expected, found = EXPECTED_AFTER[do](self._before, arguments), self._read()
+        action, arguments = self._step.do, self._step.arguments
+        self._report.checked(Rule.READ_YOUR_WRITES)
+        expected = EXPECTED_AFTER[action](self._before, arguments)
+        found = self._read()
         has_no_rights = self._target.kind == BoundedCounter.NAME and self._before == 0
         # An increment first repays what the process has spent beyond its rights.
-        if (
-            has_no_rights
-            and found < expected
-            and self._checkers.oracle.may_have_debts(self._target)
-        ):
+        if has_no_rights and found < expected and self._oracle.may_have_debts(self._target):
             return
         if not values_equal(found, expected):
-            detail = f"after {do} of {dict(arguments)}: got {found!r:.200}, not {expected!r:.200}"
-            self._checkers.report_stale_read(self._host.name, self._now, detail)
+            detail = (
+                f"after {action} of {dict(arguments)}: got {found!r:.200}, not {expected!r:.200}"
+            )
+            self._report(Rule.READ_YOUR_WRITES, self._node.name, self._now, detail)
 
     def _read(self) -> Any:
         """Return the value at the node, or the node's rights for a bounded counter.
