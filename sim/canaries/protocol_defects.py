@@ -110,14 +110,12 @@ def false_receipt(patch: Any) -> None:
     """Assume that the sender of a pull or a delta has every local change."""
     original = Replication._record_context
 
-    def record_context(
-        self: Replication, name: str, epoch: int, context: CausalContext, now: int
-    ) -> None:
+    def record(self: Replication, name: str, epoch: int, context: CausalContext, now: int) -> None:
         original(self, name, epoch, context, now)
         if name in self._member_contexts:
             self._member_contexts[name] = self._store.context.copy()
 
-    patch.setattr(Replication, "_record_context", record_context)
+    patch.setattr(Replication, "_record_context", record)
 
 
 def dot_twice(patch: Any) -> None:

@@ -149,7 +149,7 @@ class Exemption(StrEnum):
     WRITER_FORGOTTEN = "no member remembered the writer", "DATA-25"
     PUT_NOT_ON_DISK = "the put was not on the writer's disk", "DATA-26"
     # Wrong clocks.
-    READER_OR_WRITER_CLOCK_WRONG = "the time of the reader or a writer was wrong", "DATA-29"
+    WRONG_LOCAL_TIME = "the time of the reader or a writer was wrong", "DATA-29"
     SHARD_CLOCK_WRONG = "the time of an executor or a replica was wrong", "DATA-29"
     UNNOTICED_SLEEP = "the member did not notice a short sleep", "DATA-30"
     WRITER_CLOCK_BEHIND = "the writer's clock was behind", "DATA-31"

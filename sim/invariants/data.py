@@ -257,10 +257,8 @@ class DataChecker:
                 problem = f"is {write!r:.60} here, expected {update.write!r:.60}"
                 self._report_dot(Rule.UNIQUE_DOTS, host, now, dot, problem)
             elif (replacement := self._replaced_by(update, context)) is not None:
+                problem = f"is still live, but was replaced by {self._describe_dot(replacement)}"
                 if not self._is_exempt(key, now):
-                    problem = (
-                        f"is still live, but was replaced by {self._describe_dot(replacement)}"
-                    )
                     self._report_dot(Rule.NO_RESURRECTION, host, now, dot, problem)
             elif dot in replica.context and dot not in dots_of(replica.live.get(key, ())):
                 may_return = update.expires_at is not None and (

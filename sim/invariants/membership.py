@@ -243,12 +243,10 @@ def _was_reaped(peer: Peer, old: Claim, new: Claim) -> bool:
     if new.key != old.key and not old.state.running:
         return True
     tombstone = peer._membership._tombstones.last_claim(new._replace(key=old.key))
-    if tombstone is None or (tombstone.epoch, tombstone.incarnation) != (
-        old.epoch,
-        old.incarnation,
-    ):
+    version = old.epoch, old.incarnation
+    if tombstone is None or (tombstone.epoch, tombstone.incarnation) != version:
         return False
-    return new.key != old.key or (new.epoch, new.incarnation) == (old.epoch, old.incarnation)
+    return new.key != old.key or (new.epoch, new.incarnation) == version
 
 
 def _precedence(claim: Claim) -> Precedence:

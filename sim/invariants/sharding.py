@@ -37,8 +37,7 @@ from coterie.sim.environment.faults import Faults
 from coterie.sim.environment.host import Host
 from coterie.sim.environment.network import Network
 from coterie.sim.invariants.catalog import Exemption, Report, Rule
-from coterie.sim.invariants.exemptions import Exemptions
-from coterie.sim.invariants.histories import Bounds
+from coterie.sim.invariants.exemptions import Bounds, Exemptions
 from coterie.sim.invariants.peer_state import ProcessId, current_peers, process_id, running_hosts
 
 MAX_PROPAGATION_NS = 5 * SECOND
@@ -90,9 +89,8 @@ class Write:
     """Whether faults have destroyed the last replica of the write."""
 
     def __str__(self) -> str:
-        return (
-            f"{'delete' if self.is_delete else 'put'} {self.number} by n{self.process.host_index}"
-        )
+        kind = "delete" if self.is_delete else "put"
+        return f"{kind} {self.number} by n{self.process.host_index}"
 
 
 class Read(NamedTuple):
@@ -202,9 +200,8 @@ class ShardingChecker:
                 if write.acked_at is None or write.is_propagated or write.is_lost:
                     continue
                 is_due = now - max(write.acked_at, self._connected_since) >= MAX_PROPAGATION_NS
-                write.is_propagated = is_due and any(
-                    _has_write(host.peer, key, write) for host in self._unexpelled_hosts()
-                )
+                copies = (_has_write(host.peer, key, write) for host in self._unexpelled_hosts())
+                write.is_propagated = is_due and any(copies)
                 write.propagated_at = now if write.is_propagated else None
 
     def on_key_written(self, host: Host, location: ShardKey) -> None:
@@ -418,7 +415,7 @@ class ShardingChecker:
         is_within = error <= self._exemptions.clock_spread(write.started_at)
         return self._report.exempt(Exemption.SHARD_CLOCK_WRONG, when=is_within)
 
-    def _may_have_expired(self, write: Write, *, is_final: bool) -> bool:
+    def _may_have_expired(self, write: Write, is_final: bool) -> bool:
         """Return whether `write` may be invisible by now.
 
         A wrong clock may hide an entry temporarily. In the end the entry must be back, unless the
@@ -561,15 +558,13 @@ class ShardingChecker:
         # The candidates are the writes that could have produced the value.
         candidates = [w for w in writes if w.number == number]
         if number is None:
-            candidates = [
-                w for w in writes if w.is_delete or self._may_have_expired(w, is_final=is_final)
-            ]
+            candidates = [w for w in writes if w.is_delete or self._may_have_expired(w, is_final)]
         if any(
             w is last or w.acked_at is None or w.acked_at >= last.started_at for w in candidates
         ):
             return False
         unordered = [w for w in candidates if w not in last.follows]
-        if self._may_have_expired(last, is_final=is_final) and unordered:
+        if self._may_have_expired(last, is_final) and unordered:
             self._report.exempt(Exemption.OUTLIVED_EXPIRED_ENTRY)
         elif last.is_delete and any(w.known_hosts.isdisjoint(last.known_hosts) for w in candidates):
             self._report.exempt(Exemption.DELETE_IN_SEPARATE_CLUSTER)
@@ -592,8 +587,8 @@ class ShardingChecker:
 
     def _timestamp_bounds(self) -> Bounds:
         """Return the bounds of a timestamp that any member assigns now."""
-        ranges = [self._exemptions.timestamp_range(host) for host in self._hosts if host.boots]
-        return Bounds(min(low for low, _ in ranges), max(high for _, high in ranges))
+        bounds = [self._exemptions.timestamp_bounds(host) for host in self._hosts if host.boots]
+        return Bounds(min(bound.low for bound in bounds), max(bound.high for bound in bounds))
 
     def _check_losses(self, now: int) -> None:
         """Mark each write that has no replica left, and report it if too few members failed."""

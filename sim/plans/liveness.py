@@ -143,9 +143,8 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
         is_affected = clock.step_count or sim._hosts[name].clocks.error
         while is_affected and not clock.is_confirmed and not others <= clock._others.keys():
             if sim.now >= deadline:
-                sim.broke(
-                    invariant_of(Rule.CONVERGENCE), name, f"{name} has not compared its clock"
-                )
+                detail = f"{name} has not compared its clock"
+                sim.broke(invariant_of(Rule.CONVERGENCE), name, detail)
             sim.run(POLL_SECONDS)
 
 

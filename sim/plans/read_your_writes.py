@@ -65,9 +65,8 @@ class OwnWriteCheck:
         if has_no_rights and found < expected and self._oracle.may_have_debts(self._target):
             return
         if not values_equal(found, expected):
-            detail = (
-                f"after {action} of {dict(arguments)}: got {found!r:.200}, not {expected!r:.200}"
-            )
+            detail = f"after {action} of {dict(arguments)}: got {found!r:.200}"
+            detail += f", not {expected!r:.200}"
             self._report(Rule.READ_YOUR_WRITES, self._node.name, self._now, detail)
 
     def _read(self) -> Any:
