@@ -32,9 +32,7 @@ class Rule(StrEnum):
     CLAIM_PRECEDENCE = "precedence", "a claim about a member is replaced only by a newer claim"
     NO_FORGED_RECORD = "own-record", "only a member itself changes its address or tags, or leaves"
     SIGNED_ACCUSATION = "attributed", "every accusation is signed by its named accuser"
-    NO_EARLY_FAILURE = "patient", (
-        "a suspect is declared failed only after its timeout, or when enough members accuse it"
-    )
+    NO_EARLY_FAILURE = "patient", "a suspect fails only after its timeout, or with enough accusers"
     NO_BLAME_AFTER_PAUSE = "awake", "a process blames no member for acks missed in its own pause"
     NO_EARLY_SUSPICION = "past", "a member is suspected only after a probe of its epoch times out"
     NO_WRONG_FORCED_LEAVE = "dismissed", "a member that is alive cannot be forced to leave"
@@ -81,9 +79,7 @@ class Rule(StrEnum):
         "a service instance matches its registration, and is removed with its member"
     )
     OWNER_IS_RUNNING = "owned", "the owner of a key is a member that is considered running"
-    TERM_CONFIRMED = "agreed", (
-        "a member leads only after every member it considers running has seen its term"
-    )
+    TERM_CONFIRMED = "agreed", "a member leads only once its running peers have seen its term"
     UNIQUE_TERMS = "one-term", "every term is unique, and later than all terms known to its leader"
     # Rate limits.
     EXACT_LIMIT = "limited", "an exact rate limit admits no more than its rate in any window"
@@ -93,16 +89,14 @@ class Rule(StrEnum):
     )
     # Sharded maps.
     SHARD_DURABILITY = "confirmed", (
-        "an acknowledged write to a sharded map survives as long as fewer members fail than it has "
-        "replicas"
+        "an acknowledged sharded write survives as long as fewer members fail than it has replicas"
     )
     FRESH_SHARD_READ = "found", (
         "a successful read of a sharded map reflects the reader's own writes, and all writes that "
         "are older than 5 s, and returns no expired entry"
     )
     ATOMIC_INCREMENT = "atomic", (
-        "an increment of a sharded entry is applied at most once, and is not lost while membership "
-        "is stable"
+        "a sharded increment is applied at most once, and is not lost while membership is stable"
     )
     SHARD_ERASURE = "erased", "a member that learns of an erasure keeps no older sharded entry"
     # Encryption.
@@ -111,9 +105,7 @@ class Rule(StrEnum):
     UNIQUE_NONCES = "nonce", "no two datagrams are encrypted with the same nonce"
     FORGERY_REJECTED = "sealed", "a datagram that was modified in transit is rejected"
     REPLAY_IGNORED = "replay", "a replayed datagram has no effect"
-    EXPULSION_ENFORCED = "expelled", (
-        "an expelled member has no valid secret, and is not listed as running"
-    )
+    EXPULSION_ENFORCED = "expelled", "an expelled member holds no valid secret, and stays out"
     # fmt: on
 
 

@@ -165,12 +165,10 @@ class ServicesChecker:
     def __init__(self, hosts: Sequence[Host], report: Report) -> None:
         self._hosts = hosts
         self._report = report
+        # The keys are registration numbers.
         self._host_of: dict[int, Host] = {}
-        """The host that made each registration, by registration number."""
-        self._removed_in_boot: dict[int, int] = {}
-        """The boot in which each registration was replaced or deregistered."""
         self._directory_of: dict[int, object] = {}
-        """The data directory in which each registration was made."""
+        self._removed_in_boot: dict[int, int] = {}
         self._moved: set[object] = set()
         """The data directories that were copied, or moved to another node."""
 
@@ -264,16 +262,16 @@ class LimitsChecker:
 
     def __init__(self, report: Report) -> None:
         self._report = report
-        self._exact: Counter[tuple[Limit, int]] = Counter()
-        """The number of hits admitted by exact limits, by limit and window."""
-        self._approximate: dict[tuple[Limit, int], list[AdmittedHits]] = {}
-        """The hits admitted by approximate limits, by limit and window."""
+        # The keys are a limit and the number of a window.
+        self._exact_hits: Counter[tuple[Limit, int]] = Counter()
+        self._approximate_hits: dict[tuple[Limit, int], list[AdmittedHits]] = {}
 
     def on_exact_hits(self, host: Host, peer: Peer, limit: Limit, hits: int, now: int) -> None:
         """Check the `hits` admitted by an exact limit."""
         name, length = limit
         window = peer.store.clock.wall() // length
-        total = self._exact[limit, window] = self._exact[limit, window] + hits
+        self._exact_hits[limit, window] += hits
+        total = self._exact_hits[limit, window]
         self._report.checked(Rule.EXACT_LIMIT)
         if total > HITS_PER_WINDOW:
             detail = f"{total} hits on {name!r} in window {window}, limit {HITS_PER_WINDOW}"
@@ -289,7 +287,7 @@ class LimitsChecker:
         """
         name, length = limit
         process = process_id(host)
-        earlier = self._approximate.setdefault((limit, peer.store.clock.wall() // length), [])
+        earlier = self._approximate_hits.setdefault((limit, peer.store.clock.wall() // length), [])
         due = [past for past in earlier if past.process == process or past.at < now - SECOND]
         known = sum(past.hits for past in due if past.process == process or past.is_published)
         self._report.exempt(Exemption.COUNTS_UNPUBLISHED, when=known < sum(p.hits for p in due))

@@ -229,7 +229,6 @@ class DataChecker:
     def _check_changed_keys(
         self, host: Host, replica: Replica, context: CausalContext, now: int
     ) -> None:
-        """Check every changed key, and report a shrinking causal context."""
         self._report.checked(Rule.CONTEXT_GROWS)
         if not context.covers(replica.context):
             lost = self.describe_spans(replica.context.beyond(context))

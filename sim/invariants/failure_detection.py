@@ -6,7 +6,7 @@ The checker recomputes the timeout from the accusers of each suspicion, using th
 process that was paused and then accuses other members because of the acks that it missed.
 
 A graceful leave must complete in bounded time. In a cluster with no other faults, all members must
-learn of a crash within the time stated in `docs/guarantees.md`.
+learn of a crash within the time stated in `docs/reference/guarantees/membership.md`.
 """
 
 from __future__ import annotations

@@ -61,14 +61,12 @@ class LanesChecker:
                 self._report(Rule.ONE_LANE_OWNER, host.name, now, detail)
 
     def _describe_unseen_increment(self, lane: str, store: Store) -> str:
-        """Describe an increment in `lane` that `store` has not seen, or return an empty string."""
         latest = self._latest_increments.get(lane)
         if latest is None or latest.dot in store.context:
             return ""
         return f"the owner has not seen an increment by {latest.process.host.name} in its lane"
 
     def _describe_other_owner(self, lane: str, writer: Store) -> str:
-        """Describe another running process that writes to `lane`, or return an empty string."""
         for process in self._exemptions.boots.values():
             store = process.peer.store
             is_owner = store.lanes and store.lanes.lane == lane

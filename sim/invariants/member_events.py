@@ -146,7 +146,6 @@ class MemberEventsChecker:
 
 
 def _is_valid_transition(event: MemberEvent, last: LastEvent | None, claim: Claim) -> bool:
-    """Return whether `event` is a valid transition from `last`."""
     if event.member.state not in ALLOWED_STATES[type(event)]:
         return False
     if last is None:

@@ -167,7 +167,6 @@ class MembersChecker:
             belief.stale_since = None
 
     def _check_own_claim(self, host: Host, observer: Observer, me: Claim, now: int) -> None:
-        """Check and record a member's new claim about itself."""
         previous = observer.own_claim
         observer.own_claim = me
         self._down_since.pop(me.name, None)
@@ -189,7 +188,6 @@ class MembersChecker:
     def _check_claim(
         self, host: Host, peer: Peer, observer: Observer, claim: Claim, now: int
     ) -> None:
-        """Check a process's current claim about a member."""
         belief = observer.beliefs.get(claim.name)
         if belief is None or _precedence(belief.claim) != _precedence(claim):
             self._report.checked(Rule.CLAIM_PRECEDENCE, Rule.NO_REVIVAL, Rule.NO_FORGED_INCARNATION)

@@ -50,7 +50,6 @@ MAX_LOSS = 0.1
 MAX_DELAY_NS = SECOND // 50
 """Maximum packet loss and latency at which members still count as connected."""
 
-
 MAX_SKEW_NS = SECOND // 20
 """Maximum tolerated clock skew. Beyond it, a later write may get an earlier timestamp."""
 
@@ -133,7 +132,7 @@ class ShardingChecker:
         self._exemptions = exemptions
         self._report = report
         self._writes: dict[str, list[Write]] = {}
-        """All writes, by key."""
+        """The writes of each key, in the order in which they started."""
         self._write_count = 0
         self._failed_processes: set[ProcessId] = set()
         """The processes that have failed since all shards were last fully replicated. All processes
@@ -141,7 +140,7 @@ class ShardingChecker:
         """
         self._failed_at = 0
         self._connected_since: int | None = None
-        """The time since which all members have been connected."""
+        """The time since which all members have been connected, or None while they are not."""
         self._converged_core: Collection[str] = ()
         """The members of the core, once it has converged."""
         self._written_keys: dict[tuple[ProcessId, int], set[bytes]] = {}
