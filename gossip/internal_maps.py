@@ -7,6 +7,7 @@ changes, whether the write was local or remote.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from coterie.crdt import LWWMap, Store
 from coterie.crdt.context import Dot
@@ -24,6 +25,10 @@ Writes = frozenset[tuple[str, int]]
 NONE = Writes()
 
 
+def _value_of(payload: Any) -> Value:
+    return payload.value if isinstance(payload, Expiring) else detached(payload)
+
+
 class InternalMap(LWWMap):
     """A last-writer-wins map with a reserved name."""
 
@@ -39,18 +44,15 @@ class InternalMap(LWWMap):
     def kept(self, key: str) -> Value:
         """Return the value of `key`, even if the entry has expired but is not deleted yet."""
         entry = self._entry(encode_key(key))
-        payload = entry[0][3] if entry else None
-        if isinstance(payload, Expiring):
-            return payload.value
-        return None if payload is DELETED else detached(payload)
+        if not entry:
+            return None
+        _stamp, _replica, _number, payload = entry[0]
+        return None if payload is DELETED else _value_of(payload)
 
     def versions(self, key: str) -> list[tuple[Dot, Value]]:
         """Return all concurrent values of an entry with their dots, including expired ones."""
         return [
-            (
-                (replica, number),
-                payload.value if isinstance(payload, Expiring) else detached(payload),
-            )
+            ((replica, number), _value_of(payload))
             for _, replica, number, payload in self._entry(encode_key(key))
             if payload is not DELETED
         ]
@@ -72,7 +74,9 @@ class InternalMap(LWWMap):
         if entry is None:
             return NONE
         return frozenset(
-            (write[1], write[2]) for write in entry if type(write[3]) in EXPIRING_TYPES
+            (replica, number)
+            for _, replica, number, payload in entry
+            if type(payload) in EXPIRING_TYPES
         )
 
 
@@ -95,10 +99,10 @@ class InternalMaps:
         """Whether the store accepts writes. This remains true during the handoff of a leave."""
         return not (self._store.frozen or self._store.in_batch)
 
-    def open(self, name: str, changed: KeyCallback) -> InternalMap:
-        """Return the map `name`, and register `changed` to be called by `run_callbacks`."""
+    def open(self, name: str, on_changed: KeyCallback) -> InternalMap:
+        """Return the map `name`, and register `on_changed` to be called by `run_callbacks`."""
         prefix = section(b"", INTERNAL + name, LWWMap)
-        self._changed[prefix] = changed
+        self._changed[prefix] = on_changed
         return InternalMap.over(self._store, prefix, (LWWMap.KIND, len(prefix)))
 
     def run_callbacks(self) -> None:

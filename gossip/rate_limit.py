@@ -29,13 +29,13 @@ class RateLimiter:
 
     def allow(self, sender: str, now: int) -> bool:
         """Consume a token for `sender`, and return whether a token was available."""
-        tokens, since = self._tokens.pop(sender, (float(REQUEST_BURST), now))
-        tokens = min(REQUEST_BURST, tokens + (now - since) * REQUESTS_PER_SECOND / SECOND)
-        allowed = tokens >= 1
-        self._tokens[sender] = (tokens - allowed, now)
+        tokens, refilled_at = self._tokens.pop(sender, (float(REQUEST_BURST), now))
+        tokens = min(REQUEST_BURST, tokens + (now - refilled_at) * REQUESTS_PER_SECOND / SECOND)
+        is_allowed = tokens >= 1
+        self._tokens[sender] = (tokens - 1 if is_allowed else tokens, now)
         if len(self._tokens) > MAX_RATE_LIMITED_SENDERS:
             self._tokens.popitem(last=False)
-        return allowed
+        return is_allowed
 
 
 class RefutationLimit:
@@ -46,10 +46,7 @@ class RefutationLimit:
         self._next_at: int | None = None
 
     def due(self, now: int) -> int:
-        """Return the earliest time for the next refutation.
-
-        If it is `now`, count the refutation.
-        """
+        """Return the earliest time for the next refutation. If that is `now`, count it."""
         earliest = now - (REFUTATION_BURST - 1) * self._interval
         at = earliest if self._next_at is None else max(self._next_at, earliest)
         if at > now:

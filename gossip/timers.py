@@ -29,10 +29,10 @@ class TimerScope:
         """Schedule `action` for time `at` (ns), replacing any timer with the same `key`."""
         timers, key = self._timers, (self._owner, key)
         timers._sequence += 1
-        moved = key in timers._live
+        is_moved = key in timers._live
         timers._live[key] = timer = (at, timers._sequence, key, action)
         heappush(timers._heap, timer)
-        if moved:
+        if is_moved:
             timers._drop_stale()
         else:
             timers.next = timers._heap[0][0]
@@ -60,6 +60,7 @@ class Timers(TimerScope):
         super().__init__(self, Timers)
         self._heap: list[Timer] = []
         self._live: dict[Hashable, Timer] = {}
+        """The timers that are set. Each is in `_heap`, whose top entry is never stale."""
         self._sequence = 0
         self.next: int | None = None
         """The deadline of the earliest timer."""
@@ -84,9 +85,9 @@ class Timers(TimerScope):
             heap[:] = live.values()
             heapify(heap)
         while heap:
-            first = heap[0]
-            if live.get(first[2]) is first:
-                self.next = first[0]
+            deadline, _, key, _ = first = heap[0]
+            if live.get(key) is first:
+                self.next = deadline
                 return
             heappop(heap)
         self.next = None

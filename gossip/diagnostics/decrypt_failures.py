@@ -11,9 +11,7 @@ from typing import NamedTuple
 from coterie.gossip.member import Address
 
 MAX_FAILURE_SOURCES = 64
-"""Maximum number of tracked hosts. Source addresses can be spoofed, so the table evicts the least
-recently seen host.
-"""
+"""Maximum number of tracked hosts, which can be spoofed. The least recently seen is evicted."""
 
 
 class Source(NamedTuple):
@@ -34,9 +32,9 @@ class DecryptFailures:
 
     def count(self, source: Address, now: int) -> None:
         """Record a datagram from `source` that failed to decrypt."""
-        known = self._sources.pop(source.host, None)
-        before = 0 if known is None else known.datagrams
-        self._sources[source.host] = Source(source, before + 1, now)
+        previous = self._sources.pop(source.host, None)
+        count = 0 if previous is None else previous.datagrams
+        self._sources[source.host] = Source(source, count + 1, now)
         if len(self._sources) > MAX_FAILURE_SOURCES:
             self._sources.popitem(last=False)
 

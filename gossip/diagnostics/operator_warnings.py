@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from coterie.gossip.effects import Trouble
+from coterie.gossip.effects import Trouble, WarningKind
 from coterie.gossip.member import Address
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.timing import SECOND
@@ -25,7 +25,7 @@ class OperatorWarnings:
 
     def warn(
         self,
-        kind: str,
+        kind: WarningKind,
         now: int,
         address: Address | None = None,
         member: str = "",
@@ -35,7 +35,7 @@ class OperatorWarnings:
         """Emit a warning, unless the same warning was emitted recently."""
         # Ignore the port, which can change with every restart of the remote process.
         key = kind, address.host if address else "", member
-        if now - self._last_warned_at.get(key, now - REPEAT_INTERVAL_NS) < REPEAT_INTERVAL_NS:
+        if key in self._last_warned_at and now - self._last_warned_at[key] < REPEAT_INTERVAL_NS:
             return
         self._last_warned_at[key] = now
         self._last_warned_at.move_to_end(key)

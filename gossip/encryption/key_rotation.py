@@ -24,11 +24,11 @@ class KeyRotation:
         self._timers = shared.timers.scope(KeyRotation)
         self._random = shared.random.stream("keys")
         self._channel = channel
-        self._keep_key_until = 0
+        self._next_rotation_allowed_at = 0
 
     def start(self, now: int) -> None:
         """Schedule the first rotation."""
-        self._timers.set("renew key", now + self._key_lifetime(), self.rotate)
+        self._timers.set("rotate", now + self._key_lifetime(), self.rotate)
 
     def rotated_extensions(self, now: int) -> bytes:
         """Rotate the key, unless it was rotated recently, and return the new `Claim.extensions`.
@@ -37,11 +37,11 @@ class KeyRotation:
         have been resumed from a VM snapshot and would then reuse sequence numbers.
         """
         extensions = self._membership.me.extensions
-        if now < self._keep_key_until:
+        if now < self._next_rotation_allowed_at:
             # Only two keys are kept, so rapid rotation would break sessions that are in use.
             return extensions
-        self._keep_key_until = now + MIN_ROTATION_INTERVAL_NS
-        self._timers.set("renew key", now + self._key_lifetime(), self.rotate)
+        self._next_rotation_allowed_at = now + MIN_ROTATION_INTERVAL_NS
+        self._timers.set("rotate", now + self._key_lifetime(), self.rotate)
         field_size = len(encode_session_key(self._channel.sessions.public))
         return extensions[:-field_size] + encode_session_key(self._channel.sessions.renew())
 

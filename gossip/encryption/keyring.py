@@ -70,16 +70,16 @@ class Keyring(NamedTuple):
     @property
     def is_genuine(self) -> bool:
         """Whether the signature is valid and the keyring does not expel its own author."""
-        signed = is_signed(self.author, self._signed_bytes(), self.signature)
-        return signed and not is_expelled(self.author, self.expulsions)
+        is_valid = is_signed(self.author, self._signed_bytes(), self.signature)
+        return is_valid and not is_expelled(self.author, self.expulsions)
 
     def _signed_bytes(self) -> bytes:
         data: bytes = msgpack.packb(("keyring", *self._fields_to_encode()))
         return data
 
     def _fields_to_encode(self) -> tuple[object, ...]:
-        stay, out = sorted(self.members), sorted(self.expulsions)
-        return self.secrets, self.version, self.author, stay, out, self.closed
+        members, expulsions = sorted(self.members), sorted(self.expulsions)
+        return self.secrets, self.version, self.author, members, expulsions, self.closed
 
     def encode(self) -> bytes:
         """Serialize the keyring for the wire and the disk."""
@@ -97,15 +97,15 @@ class Keyring(NamedTuple):
 def decode(data: bytes) -> Keyring:
     """Parse the output of `Keyring.encode`. Raise `ValueError` if `data` is malformed."""
     try:
-        secrets, version, author, stay, out, closed, signature = msgpack.unpackb(
+        secrets, version, author, members, expulsions, closed, signature = msgpack.unpackb(
             data, use_list=False
         )
         ring = Keyring(
             tuple(map(_secret, secrets)),
             version,
             author,
-            frozenset(map(_bytes, stay)),
-            frozenset(Expulsion(_bytes(member), _number(epoch)) for member, epoch in out),
+            frozenset(map(_bytes, members)),
+            frozenset(Expulsion(_bytes(member), _number(epoch)) for member, epoch in expulsions),
             closed is True,
             signature,
         )
@@ -136,29 +136,30 @@ def _secret(value: Any) -> bytes:
     return _bytes(value)
 
 
-def is_expelled(key: bytes, out: frozenset[Expulsion]) -> bool:
-    """Return whether `out` contains the member with the public key `key`."""
-    return any(expulsion.member == member_id(key) for expulsion in out)
+def is_expelled(key: bytes, expulsions: frozenset[Expulsion]) -> bool:
+    """Return whether `expulsions` contains the member with the public key `key`."""
+    return any(expulsion.member == member_id(key) for expulsion in expulsions)
 
 
-def merge_keyrings(own: Keyring, other: Keyring, me: Identity) -> Keyring:
+def merge_keyrings(own: Keyring, other: Keyring, identity: Identity) -> Keyring:
     """Return the keyring that a member with `own` must use after receiving `other`.
 
-    If each has an expulsion the other does not, `me` signs a new, closed keyring.
+    If each has an expulsion the other does not, `identity` signs a new, closed keyring.
     """
     if own.expulsions == other.expulsions:
         return max(own, other, key=lambda ring: ring.order)
-    only_other, only_own = other.expulsions - own.expulsions, own.expulsions - other.expulsions
+    only_other = other.expulsions - own.expulsions
+    only_own = own.expulsions - other.expulsions
     # A keyring cannot win if the opposing keyring expelled its author.
     if not only_other or is_expelled(other.author, only_own):
         return own
     if not only_own or is_expelled(own.author, only_other):
         return other
-    greater = max(own, other, key=lambda ring: ring.order)
-    merged = greater._replace(
-        version=greater.version + 1,
+    newer = max(own, other, key=lambda ring: ring.order)
+    merged = newer._replace(
+        version=newer.version + 1,
         members=own.members & other.members,
         expulsions=own.expulsions | other.expulsions,
         closed=True,
-    )  # fmt: skip
-    return merged.signed(me)
+    )
+    return merged.signed(identity)

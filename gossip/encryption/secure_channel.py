@@ -41,24 +41,23 @@ MAX_REMOVED_SECRETS = 16
 class SavedKeyring(NamedTuple):
     """A keyring as stored on disk, with its removed secrets."""
 
-    at: int
+    retired_at: int
     """The wall-clock time at which the keyring went out of use, or 0 if it is current."""
     ring: Keyring
     removed: tuple[tuple[bytes, int], ...]
 
-    def knows(self, secret: bytes) -> bool:
+    def has_secret(self, secret: bytes) -> bool:
         """Return whether `secret` is a current or removed secret of this keyring."""
         return secret in self.ring.secrets or secret in dict(self.removed)
 
 
-def _decode_saved(saved: bytes) -> list[SavedKeyring]:
+def _decode_saved(record: bytes) -> list[SavedKeyring]:
     try:
-        return [
-            SavedKeyring(
-                int(at), decode(ring), tuple((bytes(each), int(when)) for each, when in removed)
-            )
-            for at, ring, removed in msgpack.unpackb(saved, use_list=False)
-        ]
+        keyrings = []
+        for retired_at, ring, removals in msgpack.unpackb(record, use_list=False):
+            removed = tuple((bytes(secret), int(removed_at)) for secret, removed_at in removals)
+            keyrings.append(SavedKeyring(int(retired_at), decode(ring), removed))
+        return keyrings
     except (TypeError, ValueError, msgpack.UnpackException) as error:
         raise CrdtError(f"malformed keyring record: {error}") from None
 
@@ -73,14 +72,12 @@ class SecureChannel:
         wall: Callable[[], int],
         saved: bytes | None = None,
     ) -> None:
-        """Select the keyring for `secret` from `saved`, the record persisted by the previous
-        run.
-        """
+        """Select the keyring for `secret` from `saved`, the record of the previous run."""
         self.sessions = SessionTable(entropy)
         self._entropy = entropy
         self._wall = wall
         self._cipher = Cipher()
-        self._join_key_counter = 0
+        self._join_key_turn = 0
         self._former: list[SavedKeyring] = []
         """Saved keyrings that do not match the configured secret."""
         self.secret = secret
@@ -88,29 +85,29 @@ class SecureChannel:
         self.removed: dict[bytes, int] = {}
         """The removed secrets, each with the wall-clock time of its removal."""
         self._use(Keyring((secret,)))
-        states = [] if saved is None else _decode_saved(saved)
-        fresh = [state for state in states if not state.at or wall() - state.at < DAY]
-        known = next((state for state in fresh if state.knows(secret)), None)
-        if known is not None:
-            self.removed = dict(known.removed)
-            self._use(known.ring)
-        self._former = [state._replace(at=state.at or wall()) for state in fresh if state != known]
+        keyrings = [] if saved is None else _decode_saved(saved)
+        recent = [old for old in keyrings if not old.retired_at or wall() - old.retired_at < DAY]
+        matching = next((old for old in recent if old.has_secret(secret)), None)
+        if matching is not None:
+            self.removed = dict(matching.removed)
+            self._use(matching.ring)
+        self._former = [
+            old._replace(retired_at=old.retired_at or wall()) for old in recent if old != matching
+        ]
 
     def saved(self) -> bytes:
         """Return the record to persist for the next run."""
-        current = (
-            [SavedKeyring(0, self.ring, tuple(self.removed.items()))] if self.ring.version else []
-        )
-        states = [
-            (at, ring.encode(), removed) for at, ring, removed in (*current, *self._former[:1])
-        ]
-        data: bytes = msgpack.packb(states)
+        keyrings = self._former[:1]
+        if self.ring.version:
+            keyrings.insert(0, SavedKeyring(0, self.ring, tuple(self.removed.items())))
+        fields = [(retired_at, ring.encode(), removed) for retired_at, ring, removed in keyrings]
+        data: bytes = msgpack.packb(fields)
         return data
 
     def inherit(self, saved: bytes) -> bool:
         """Switch to the current keyring in `saved` if it is newer, and return whether it was."""
-        for at, ring, removed in _decode_saved(saved):
-            if not at and ring.version > self.ring.version:
+        for retired_at, ring, removed in _decode_saved(saved):
+            if not retired_at and ring.version > self.ring.version:
                 self.removed = dict(removed)
                 self._use(ring)
                 # The keyring does not list a new member, so a removed secret would not admit it.
@@ -121,7 +118,8 @@ class SecureChannel:
 
     def change_secret(self, secret: bytes) -> None:
         """Replace the keyring with a new one that contains only `secret`."""
-        self.secret, self.removed = secret, {}
+        self.secret = secret
+        self.removed = {}
         self._use(Keyring((secret,)))
 
     def _use(self, ring: Keyring) -> None:
@@ -133,7 +131,7 @@ class SecureChannel:
     def change(self, ring: Keyring) -> None:
         """Switch to `ring`, and remember the secrets it removes."""
         removed = self.removed | dict.fromkeys(self.ring.secrets, self._wall())
-        retained = [(each, at) for each, at in removed.items() if each not in ring.secrets]
+        retained = [(secret, at) for secret, at in removed.items() if secret not in ring.secrets]
         self.removed = dict(retained[-MAX_REMOVED_SECRETS:])
         self._use(ring)
 
@@ -144,30 +142,31 @@ class SecureChannel:
 
     def admits(self, key: bytes, member: bytes) -> bool:
         """Return whether to admit the public key `member`, which presented the join key `key`."""
-        named = member_id(member) in self.ring.members
-        return named or (key in self._keys and not self.ring.closed)
+        is_listed = member_id(member) in self.ring.members
+        return is_listed or (key in self._keys and not self.ring.closed)
 
     def has_shown_secret(self, public: bytes) -> bool:
         """Return whether the session with `public` began with a secret that admits new members."""
-        shown = bool(public) and self.sessions.session_for(public).join_key in self._keys
-        return shown and not self.ring.closed
+        has_valid_key = bool(public) and self.sessions.session_for(public).join_key in self._keys
+        return has_valid_key and not self.ring.closed
 
     def join_keys(self) -> list[bytes]:
         """Return the join keys to try for decryption, including those removed in the last day."""
         if not self.removed:
             return [*self._keys]
         now = self._wall()
-        removed = [derive_join_key(each) for each, at in self.removed.items() if now - at < DAY]
+        removed = [derive_join_key(secret) for secret, at in self.removed.items() if now - at < DAY]
         return [*self._keys, *removed]
 
     def next_join_key(self) -> bytes:
         """Return the next join key in turn, because the recipient may know only some secrets."""
-        keys, own = [*self._keys], self.removed.get(self.secret)
-        if own is not None and self._wall() - own < DAY:
+        keys = [*self._keys]
+        removed_at = self.removed.get(self.secret)
+        if removed_at is not None and self._wall() - removed_at < DAY:
             # After concurrent changes, the removed secret may be the only one that both sides know.
             keys.append(derive_join_key(self.secret))
-        self._join_key_counter += 1
-        return keys[self._join_key_counter % len(keys)]
+        self._join_key_turn += 1
+        return keys[self._join_key_turn % len(keys)]
 
     def encrypt_join(self, plain: bytes) -> bytes:
         """Return a datagram that contains `plain`, encrypted with a join key."""

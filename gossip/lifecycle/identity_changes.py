@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coterie.gossip.coordination.services import ServiceCatalog
+from coterie.gossip.effects import WarningKind
 from coterie.gossip.identity import Identity
 from coterie.gossip.inbox import Inbox
 from coterie.gossip.member import Address, Claim, State
@@ -63,12 +64,9 @@ class IdentityChanges:
         self._services = services
 
     def after_rename(
-        self, kind: str, rival: Address, now: int, *, has_new_name: bool = True
+        self, kind: WarningKind, rival: Address, now: int, *, has_new_name: bool = True
     ) -> None:
-        """Notify the components of a new name or key, after a conflict with the process at `rival`.
-
-        `kind` is the kind of warning to emit: "renamed" or "copied".
-        """
+        """Notify the components of a new name or key after a conflict with `rival`, and warn."""
         self._inbox.on_renamed()
         self._persistence.rename(self._membership.me.name)
         self._quorum.on_renamed()
@@ -76,7 +74,7 @@ class IdentityChanges:
         # the events are sent again, as after any change of the epoch.
         if has_new_name and (self._shared.readiness.ready or kind == "copied"):
             self._broadcasts.on_renamed(now)
-        self._readiness_check.renamed(now)
+        self._readiness_check.on_renamed(now)
 
         def warn(now: int) -> None:
             self._warnings.warn(kind, now, rival, self._membership.me.name)
@@ -87,7 +85,7 @@ class IdentityChanges:
         """Turn this process, a clone of the running member `original`, into a new member."""
         membership = self._membership
         previous = membership.me
-        left = membership.identity.signed(previous._replace(state=State.LEFT))
+        leave_claim = membership.identity.signed(previous._replace(state=State.LEFT))
         if self._shared.readiness.ready:
             self._rights.give_back(original)
         identity = Identity(self._persistence.reset_identity(self._entropy))
@@ -100,5 +98,5 @@ class IdentityChanges:
         if previous.name == original.name:
             # The cluster has adopted the clone's higher epoch for this name. Send the original a
             # claim that this epoch has left, so it refutes with a still higher epoch.
-            self._outbox.send_claim(original, left)
+            self._outbox.send_claim(original, leave_claim)
         self._reconnect.send_join(original)

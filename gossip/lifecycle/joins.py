@@ -80,7 +80,7 @@ class JoinHandler:
         # Send only one datagram to an address that is not in the claim, so that a `Join` cannot
         # direct a large response at a third party.
         is_advertised = join.claim.is_at(origin.reply_to.address)
-        self._anti_entropy.send_table(origin.reply_to, join.request_id, full=is_advertised)
+        self._anti_entropy.send_table(origin.reply_to, join.request_id, is_advertised=is_advertised)
 
     def on_table(self, table: Table, origin: Origin, now: int) -> None:
         """Apply the claims in `table`. If it responds to a join request, continue the join."""
@@ -105,7 +105,7 @@ class JoinHandler:
         """Respond to a table sync with the claims in the buckets that differ."""
         claim = self._membership.get(origin.name)
         is_advertised = claim is not None and claim.is_at(origin.reply_to.address)
-        self._anti_entropy.send_difference(buckets, origin.reply_to, full=is_advertised)
+        self._anti_entropy.send_difference(buckets, origin.reply_to, is_advertised=is_advertised)
 
     def on_observed_address(self, message: ObservedAddress, origin: Origin, now: int) -> None:
         """Record the address from which the sender has received this member's datagrams."""

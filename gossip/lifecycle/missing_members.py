@@ -107,12 +107,16 @@ class MissingMembers:
         entries = [(c.name, c.epoch, self._quorum.expects(c.name)) for c in self._claims()]
         return blake2b(msgpack.packb(entries), digest_size=HASH_BYTES).digest() if entries else b""
 
-    def _on_request(self, _: Claim, __: bytes, ___: int, respond: Responder, now: int) -> None:
+    def _on_request(
+        self, _from: Claim, _body: bytes, _due: int, respond: Responder, now: int
+    ) -> None:
         entries = []
         for claim in self._claims():
-            until = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
+            expires_at = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
             is_expected = self._quorum.expects(claim.name)
-            entries.append((encode_claim(claim), int(is_expected), max(0, (until or now) - now)))
+            entries.append(
+                (encode_claim(claim), int(is_expected), max(0, (expires_at or now) - now))
+            )
         respond(msgpack.packb(entries), now)
 
     # Fetching lists.
@@ -134,8 +138,8 @@ class MissingMembers:
             source = self._membership.get(sources[0])
             if source is not None and source.state.running:
                 on_response = partial(self._on_response, list_hash)
-                deadline, latest = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
-                self._rpc.call(source, RPC_KIND, b"", deadline, now, on_response, latest)
+                deadline, max_deadline = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
+                self._rpc.call(source, RPC_KIND, b"", deadline, now, on_response, max_deadline)
                 return
             del sources[0]
         del self._sources[list_hash]
@@ -167,12 +171,11 @@ class MissingMembers:
         if not self._membership.restore(claim):
             return
         remaining = min(member.remaining, self._shared.timing.reap_after)
-        self._timers.set(
-            claim.name, now + remaining, partial(self._expire, claim.name, is_learned=True)
-        )
+        expire = partial(self._expire, claim.name, is_learned=True)
+        self._timers.set(claim.name, now + remaining, expire)
         if claim.state is LEFT:
             self._quorum.forget(claim.name)
-            self._persistence.depart(claim)
+            self._persistence.save_departure(claim)
         elif member.is_expected or self._quorum.expects(claim.name):
             self._quorum.remember(claim.name, now)
             self._persistence.remember(claim)
@@ -183,9 +186,8 @@ def _parse(body: bytes) -> list[MissingMember]:
     entries = msgpack.unpackb(body)
     if type(entries) is not list or len(entries) > 2 * MAX_MEMBERS:
         raise ValueError("expected an array of members")
-    if not all(
-        type(entry) is list and len(entry) >= len(MissingMember._fields) for entry in entries
-    ):
+    field_count = len(MissingMember._fields)
+    if not all(type(entry) is list and len(entry) >= field_count for entry in entries):
         raise ValueError("expected an array for each member")
     return [
         MissingMember(decode_claim(blob(claim)), bool(integer(1)(is_expected)), u64(remaining))

@@ -40,14 +40,14 @@ class Dissemination:
         """Schedule a gossip round if rumors are queued. Urgent updates skip the gossip interval."""
         if not self._membership.rumors:
             return
-        urgent, self._membership.has_urgent_updates = self._membership.has_urgent_updates, False
+        is_urgent = self._membership.has_urgent_updates
+        self._membership.has_urgent_updates = False
         if not self._membership.others():
             return
-        if urgent:
+        if is_urgent:
             self._urgent_rounds = URGENT_ROUNDS
-            self._timers.set(
-                "gossip", max(now, self._last_round_at + URGENT_INTERVAL_NS), self._gossip
-            )
+            due = max(now, self._last_round_at + URGENT_INTERVAL_NS)
+            self._timers.set("gossip", due, self._gossip)
         elif "gossip" not in self._timers:
             self._timers.set("gossip", now + self._timing.gossip_interval, self._gossip)
 

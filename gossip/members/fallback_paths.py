@@ -66,9 +66,7 @@ class FallbackPaths:
         self.trials = self._trials.running
         """The trials in progress, by member name."""
         self.sources: dict[str, tuple[Claim, Address]] = {}
-        """The claim and the latest source address of each member that sends from an address other
-        than its advertised address.
-        """
+        """The claim and the source address of each member that sends from another address."""
         self._candidates: dict[str, Address] = {}
         """The source address that each trial in progress verifies."""
         self.unresponsive: dict[str, None] = {}
@@ -98,7 +96,9 @@ class FallbackPaths:
         trial = self.trials.get(datagram.sender)
         if trial is None:
             return
-        request_ids = [each.request_id for each in datagram.messages if type(each) is Table]
+        request_ids = [
+            message.request_id for message in datagram.messages if type(message) is Table
+        ]
         if trial.request_id in request_ids:
             self._trials.finish(trial, Outcome.WORKING, now)
         elif trial.request_id + 1 in request_ids:
@@ -106,7 +106,8 @@ class FallbackPaths:
 
     def start_trials(self, now: int) -> None:
         """Start the trials that `on_unresponsive` has requested."""
-        names, self.unresponsive = self.unresponsive, {}
+        names = self.unresponsive
+        self.unresponsive = {}
         for name in names:
             if ("verified", name) not in self._timers:
                 self._start_trial(name, now)
@@ -124,17 +125,18 @@ class FallbackPaths:
                 self._remove(name)
 
     def _is_current(self, member: Claim) -> bool:
-        known = self._membership.get(member.name)
+        listed = self._membership.get(member.name)
         return (
-            known is not None
-            and known.state.running
-            and (known.epoch, known.address) == (member.epoch, member.address)
+            listed is not None
+            and listed.state.running
+            and (listed.epoch, listed.address) == (member.epoch, member.address)
         )
 
     def _start_trial(self, name: str, now: int) -> None:
         self.remove_outdated()
         if name in self.sources and name not in self.trials and len(self.trials) < MAX_TRIALS:
-            member, self._candidates[name] = self.sources[name]
+            member, source = self.sources[name]
+            self._candidates[name] = source
             self._trials.start(member, self._membership.rtt.probe_timeout(name), now)
 
     def _send_attempt(self, trial: Trial) -> None:
@@ -159,7 +161,8 @@ class FallbackPaths:
             self._timers.set(("verified", name), now + MIN_RECHECK_INTERVAL_NS, lambda _: None)
         elif not trial.control_responses:
             self._remove(name)
-            if name in self.sources and self.sources[name][1] == source:
+            _, latest_source = self.sources.get(name, (None, None))
+            if latest_source == source:
                 del self.sources[name]
 
     def _add(self, member: Claim, source: Address, now: int) -> None:
@@ -173,11 +176,11 @@ class FallbackPaths:
         self.paths[member.address] = source
         self._schedule_recheck(member.name, now)
         # A nack without a sequence number states that the address in the claim failed a trial.
-        known = self._membership.get(member.name) or member
+        listed = self._membership.get(member.name) or member
         self._outbox.send_message(
-            known,
+            listed,
             Nack(NO_PROBE_SEQUENCE, 0, b""),
-            encode_claims([encode_claim(known)]),
+            encode_claims([encode_claim(listed)]),
             encode_observed_address(source),
         )
 

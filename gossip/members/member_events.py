@@ -14,32 +14,34 @@ from coterie.gossip.effects import (
 from coterie.gossip.member import Claim, State
 
 
-def event_type_for(known: Claim | None, claim: Claim) -> type[MemberEvent] | None:
-    """Return the type of event to emit when `claim` replaces `known`, or None for no event."""
-    previous_state = known.state if known is not None and known.epoch == claim.epoch else None
+def event_type_for(previous: Claim | None, claim: Claim) -> type[MemberEvent] | None:
+    """Return the type of event to emit when `claim` replaces `previous`, or None for no event."""
+    previous_state = (
+        previous.state if previous is not None and previous.epoch == claim.epoch else None
+    )
     if claim.state.running and previous_state in (None, State.LEFT):
         # A new member joins even if the first claim about it is a suspicion.
         return MemberJoined
-    if known is None:
+    if previous is None:
         # The member failed or left before it was first seen.
         return None
     if claim.state is State.ALIVE:
         if previous_state is not State.ALIVE:
             return MemberRecovered
-        changed = known.address != claim.address or _has_new_inline_tags(known, claim)
-        return MemberUpdated if changed else None
+        has_changed = previous.address != claim.address or _has_new_inline_tags(previous, claim)
+        return MemberUpdated if has_changed else None
     if previous_state is claim.state:
         # Only the incarnation changed.
         return None
     if claim.state is State.SUSPECT:
         # This includes a failed member that refuted and is suspected again.
         return MemberSuspected
-    if known.state is State.LEFT:
+    if previous.state is State.LEFT:
         return None
     return MemberFailed if claim.state is State.FAILED else MemberLeft
 
 
-def _has_new_inline_tags(known: Claim, claim: Claim) -> bool:
+def _has_new_inline_tags(previous: Claim, claim: Claim) -> bool:
     """Return whether `claim` changes the inline tags. Large tags emit an event once fetched."""
-    before, after = (known.tags, known.tags_hash), (claim.tags, claim.tags_hash)
+    before, after = (previous.tags, previous.tags_hash), (claim.tags, claim.tags_hash)
     return before != after and not claim.tags_hash

@@ -37,8 +37,7 @@ class NameConflicts:
         if now - self._last_seen_at >= REPORT_INTERVAL_NS:
             self._first_seen_at = now
         self._last_seen_at = now
-        if now >= self._next_report_at and now - self._first_seen_at >= max(
-            grace_ns, self._grace_ns
-        ):
+        has_persisted = now - self._first_seen_at >= max(grace_ns, self._grace_ns)
+        if has_persisted and now >= self._next_report_at:
             self._next_report_at = now + REPORT_INTERVAL_NS
             self._on_conflict(address)

@@ -26,9 +26,7 @@ class Rumors:
     def __init__(self, work: PendingWork) -> None:
         self._work = work
         self.waiting: SortedDict[tuple[int, int], tuple[str, str, bytes]] = SortedDict()
-        """The subject, accuser and encoded claim of each rumor, sorted by transmit count and then
-        by insertion order.
-        """
+        """The subject, accuser and encoded claim of each rumor, by transmit count and sequence."""
         self._queue_keys: dict[str, dict[str, tuple[int, int]]] = {}
         """The key of each rumor in the queue, by subject and accuser."""
         self._sequence = 0
@@ -48,9 +46,7 @@ class Rumors:
             del self.waiting[key]
 
     def add(self, name: str, accuser: str, claim: bytes) -> None:
-        """Queue an accusation of `name`, replacing only a previous rumor from the same
-        `accuser`.
-        """
+        """Queue an accusation of `name`, replacing only a rumor from the same `accuser`."""
         key = self._queue_keys.get(name, {}).pop(accuser, None)
         if key is not None:
             del self.waiting[key]
@@ -63,13 +59,13 @@ class Rumors:
         A claim is removed from the queue after `limit` transmissions.
         """
         taken: list[tuple[int, str, str, bytes]] = []
-        for key in islice(self.waiting, MAX_SCANNED_RUMORS):
-            name, accuser, claim = self.waiting[key]
+        for transmits, sequence in islice(self.waiting, MAX_SCANNED_RUMORS):
+            name, accuser, claim = self.waiting[transmits, sequence]
             if len(claim) > capacity:
                 # A large claim must not block the smaller claims behind it.
                 continue
             capacity -= len(claim)
-            taken.append((key[0] + 1, name, accuser, claim))
+            taken.append((transmits + 1, name, accuser, claim))
         for transmits, name, accuser, claim in taken:
             keys = self._queue_keys[name]
             del self.waiting[keys.pop(accuser)]

@@ -80,14 +80,16 @@ class SeedWatch:
 
     def _start_watching(self, now: int) -> None:
         # A member that is alone already contacts its join addresses every second.
-        for address in self._reconnect.vacant_addresses() if self._membership.others() else ():
-            self._vacated_at.setdefault(address, now - RECENT_VACANCY_NS)
+        if self._membership.others():
+            for address in self._reconnect.vacant_addresses():
+                self._vacated_at.setdefault(address, now - RECENT_VACANCY_NS)
         if self._probe_interval > BEACON_INTERVAL_NS:
             self._timers.set("beacon", now + BEACON_INTERVAL_NS, self._send_beacon)
 
     def _send_beacon(self, now: int) -> None:
         # A seed finds its cluster by itself if it has a data directory or knows other seeds.
-        seeds, delay = self._reconnect.running_seeds(), self._probe_interval
+        seeds = self._reconnect.running_seeds()
+        delay = self._probe_interval
         if len(seeds) == 1 and not has_disk(seeds[0].extensions):
             delay = BEACON_INTERVAL_NS
             if self._is_permanent_poller(except_for=seeds[0].name):
@@ -99,20 +101,18 @@ class SeedWatch:
         self._vacated_at = {at: self._vacated_at[at] for at in vacant if at in self._vacated_at}
         if not self._vacated_at:
             return
-        addresses, delay = [*self._vacated_at], POLL_INTERVAL_NS
+        addresses = [*self._vacated_at]
+        delay = POLL_INTERVAL_NS
         if not self._is_permanent_poller():
             is_chosen = self._random.random() * len(self._membership) < MAX_RECENT_POLLERS
             recent = [at for at in addresses if now - self._vacated_at[at] < RECENT_VACANCY_NS]
             addresses = recent if is_chosen else []
             delay = POLL_INTERVAL_NS if recent else STANDBY_INTERVAL_NS
         for address in self._random.sample(addresses, min(len(addresses), MAX_JOIN_FANOUT)):
-            self._reconnect.send_join(Recipient(address, ""))
+            self._reconnect.send_join(Recipient(address))
         self._timers.set("poll", now + delay, self._poll)
 
     def _is_permanent_poller(self, except_for: str = "") -> bool:
         me = self._membership.me.name
-        names = (
-            me,
-            *(claim.name for claim in self._membership.others() if claim.name != except_for),
-        )
-        return me in nsmallest(PERMANENT_POLLERS, names)
+        others = [claim.name for claim in self._membership.others() if claim.name != except_for]
+        return me in nsmallest(PERMANENT_POLLERS, [me, *others])

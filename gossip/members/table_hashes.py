@@ -24,9 +24,9 @@ class TableHashes:
         self._buckets = [0] * BUCKETS
         self._digest = 0
 
-    def replace(self, known: Claim | None, claim: Claim) -> bytes:
-        """Update the hashes when `claim` replaces `known`, and return the new digest."""
-        change = _hash(claim) ^ (_hash(known) if known is not None else 0)
+    def replace(self, previous: Claim | None, claim: Claim) -> bytes:
+        """Update the hashes when `claim` replaces `previous`, and return the new digest."""
+        change = _hash(claim) ^ (_hash(previous) if previous is not None else 0)
         self._buckets[bucket_of(claim.name)] ^= change
         self._digest ^= change
         return self._digest.to_bytes(HASH_BYTES, "big")

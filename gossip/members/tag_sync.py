@@ -25,14 +25,10 @@ to about 4 MB/s.
 """
 
 MAX_BATCH_REQUESTS = 16
-"""Maximum number of requests sent together. The responses fit in a default socket receive
-buffer.
-"""
+"""Maximum number of requests sent together. The responses fit in a default receive buffer."""
 
 ATTEMPTS_PER_BACKOFF_STEP = 4
-"""Number of attempts after which the retry interval doubles. The tags may not exist on any
-member.
-"""
+"""Number of attempts after which the retry interval doubles, since no member may have the tags."""
 
 MAX_BACKOFF_STEPS = 6
 """Maximum number of doublings, which keeps the retry interval below a minute with LAN timing."""
@@ -54,48 +50,39 @@ class TagSync:
     @property
     def current(self) -> dict[str, str]:
         """The most recently set local tags, including changes that are not announced yet."""
-        membership = self._membership
-        return dict(
-            membership.tags.tags_of(membership.me)
-            if self._pending_tags is None
-            else self._pending_tags
-        )
+        if self._pending_tags is not None:
+            return dict(self._pending_tags)
+        return dict(self._membership.tags.tags_of(self._membership.me))
 
     def set(self, tags: Mapping[str, str], now: int) -> None:
-        """Replace the local tags.
-
-        Raise `ValueError` if `tags` cannot be encoded (see `encode_tags`).
-        """
+        """Replace the local tags. Raise `ValueError` if `encode_tags` rejects them."""
         self._pending_tags = encode_tags(tags)
-        self._timers.set("tags", now, self._announce)
+        self._timers.set("announce", now, self._announce)
 
     def _announce(self, _: int) -> None:
-        me, pending, self._pending_tags = self._membership.me, self._pending_tags, None
-        changed = pending is not None and pending != self._membership.tags.tags_of(me)
-        if pending is not None and changed and me.state is State.ALIVE:
+        me, pending = self._membership.me, self._pending_tags
+        self._pending_tags = None
+        announced = self._membership.tags.tags_of(me)
+        if pending is not None and pending != announced and me.state is State.ALIVE:
             self._membership.retag(pending)
 
     # Remote tags.
 
     def fetch(self, now: int) -> None:
         """Schedule requests for any missing tags."""
-        if self._membership.tags.missing and "fetch tags" not in self._timers:
+        if self._membership.tags.missing and "fetch" not in self._timers:
             max_jitter = len(self._membership) * JITTER_PER_MEMBER_NS
-            self._timers.set(
-                "fetch tags", now + self._random.randrange(max_jitter), self._send_requests
-            )
+            self._timers.set("fetch", now + self._random.randrange(max_jitter), self._send_requests)
 
     def _send_requests(self, now: int) -> None:
         missing = self._membership.tags.missing
         due = [name for name, entry in missing.items() if entry.due <= now]
         # Start with the most overdue requests, so that unobtainable tags cannot starve the rest.
         for name in sorted(due, key=lambda name: missing[name].due)[:MAX_BATCH_REQUESTS]:
-            entry, member = missing[name], self._membership.get(name)
-            target = (
-                member
-                if entry.attempts % 2 == 0
-                else self._random.choice(self._membership.others())
-            )
+            entry = missing[name]
+            target = self._membership.get(name)
+            if entry.attempts % 2:
+                target = self._random.choice(self._membership.others())
             if target is not None:
                 self._outbox.send_message(target, TagsRequest(name, entry.hash))
             timeout = max(self._timing.pull_timeout, self._membership.rtt.timeout(name))
@@ -105,7 +92,7 @@ class TagSync:
         if missing:
             soonest = min(entry.due for entry in missing.values())
             self._timers.set(
-                "fetch tags", max(soonest, now + self._timing.pull_delay), self._send_requests
+                "fetch", max(soonest, now + self._timing.pull_delay), self._send_requests
             )
 
     def on_tags_request(self, request: TagsRequest, sender: str) -> None:

@@ -20,14 +20,14 @@ class Tombstones:
         """Return the last claim about the member in `claim`, if it has been reaped."""
         return self._last.get((claim.name, claim.key))
 
-    def add(self, gone: Claim) -> None:
-        """Add a tombstone for a reaped member. `gone` is the member's last claim."""
-        self._last.pop((gone.name, gone.key), None)
-        self._last[gone.name, gone.key] = gone
+    def add(self, claim: Claim) -> None:
+        """Add a tombstone with the last `claim` of a reaped member."""
+        self._last.pop((claim.name, claim.key), None)
+        self._last[claim.name, claim.key] = claim
         if len(self._last) > MAX_TOMBSTONES:
             self._last.popitem(last=False)
 
     def discard_key(self, key: bytes) -> None:
         """Remove the tombstones of all names that the public key `key` has had."""
-        for name_and_key in [each for each in self._last if each[1] == key]:
-            del self._last[name_and_key]
+        for name in [claim.name for claim in self._last.values() if claim.key == key]:
+            del self._last[name, key]

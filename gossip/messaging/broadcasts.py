@@ -28,7 +28,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.gossip.member import REPLICA_BYTES, Claim
 from coterie.gossip.peer_context import PeerContext
@@ -99,6 +99,14 @@ class TooManyEvents(Exception):  # noqa: N818  (signals backpressure, not an err
     """
 
 
+class EventInFlight(NamedTuple):
+    """A local event, or a part of one, that counts toward `MAX_EVENTS_IN_FLIGHT`."""
+
+    published_at: int
+    sequence: int
+    size: int
+
+
 def _process_of(member: Claim) -> bytes | int:
     """Return a value that identifies the process of `member`: its replica ID, if it has one."""
     return member.extensions[:REPLICA_BYTES] or member.epoch
@@ -132,42 +140,44 @@ class Broadcasts:
         self._reassembler = Reassembler(
             on_lost=lambda origin: self._report_lost(origin, 1), counts=self.counts
         )
-        self._in_flight: deque[tuple[int, int, int]] = deque()
-        """The creation time, sequence number and size of each local event in flight."""
+        self._in_flight: deque[EventInFlight] = deque()
         self._in_flight_bytes = 0
         self._stream_starts: dict[str, tuple[bytes | int, int]] = {}
-        """For each member, its process and the last local sequence number when the process was
-        first seen.
-        """
+        """For each member, its process and the last local sequence number before it was seen."""
         self._streams: OrderedDict[str, EventStream] = OrderedDict()
+        """The stream of each remote origin, least recently active first."""
         self._retained_bytes = 0
-        self._repair = GapRepair(shared, self._streams, self._give_up)
+        """The sum of `retained_bytes` over `_streams`. At most `MAX_RETAINED_EVENT_BYTES`."""
+        self._repair = GapRepair(shared, self._streams, self._on_repair_timeout)
         self._unknown_origin_events: OrderedDict[
             tuple[str, int, int], tuple[SequencedMessage, str]
         ] = OrderedDict()
         self._burst_acks_due: dict[str, int] = {}
         """The number of acks still to be sent to each origin of a burst."""
-        self._rounds = TICK_ROUNDS
+        self._ticks_since_event = TICK_ROUNDS
         self._next_tick_at = 0
 
     # Local events.
 
     def time_until_capacity(self, now: int) -> int:
-        """Return the nanoseconds until the next event can be published, or 0 if there is
-        capacity.
-        """
+        """Return the nanoseconds until the next event can be published, which is usually 0."""
         in_flight, interval = self._in_flight, self._timing.gossip_interval
         acked = self._bursts.acked_through(now)
-        while in_flight and in_flight[0][0] <= now - interval and in_flight[0][1] <= acked:
-            self._in_flight_bytes -= in_flight.popleft()[2]
+        while in_flight:
+            oldest = in_flight[0]
+            if oldest.published_at > now - interval or oldest.sequence > acked:
+                break
+            self._in_flight_bytes -= in_flight.popleft().size
         if len(in_flight) < MAX_EVENTS_IN_FLIGHT and self._in_flight_bytes < MAX_BYTES_IN_FLIGHT:
             return 0
-        return max(in_flight[0][0] + interval - now, STEP_INTERVAL_NS)
+        return max(in_flight[0].published_at + interval - now, STEP_INTERVAL_NS)
 
     @property
     def all_sent(self) -> bool:
         """Whether every local event has been transmitted."""
-        return self._bursts.idle and not (self._own.highest and self._transport.has_unsent_frames())
+        return self._bursts.is_idle and not (
+            self._own.highest and self._transport.has_unsent_frames()
+        )
 
     def publish(
         self, event: Event, now: int, on_numbered: Callable[[Any, int], None] = lambda *_: None
@@ -188,11 +198,11 @@ class Broadcasts:
         self._renumber(me.epoch, now)
         own = self._own
         first = own.highest + 1
-        event, frames = encode_event(event._replace(origin=me.name, boot=me.epoch, sequence=first))
+        event, frames = encode_event(event._replace(origin=me.name, epoch=me.epoch, sequence=first))
         on_numbered(event, now)
         for number, frame in enumerate(frames, first):
             own.retain(number, frame)
-            self._in_flight.append((now, number, len(frame)))
+            self._in_flight.append(EventInFlight(now, number, len(frame)))
             self._in_flight_bytes += len(frame)
         own.highest = event.sequence
         own.next = event.sequence + 1
@@ -214,9 +224,6 @@ class Broadcasts:
         that know the previous process have ignored all events sent under the old epoch.
         """
         if self._own.epoch != epoch:
-            self._stream_starts = {
-                name: (process, 0) for name, (process, _) in self._stream_starts.items()
-            }
             self._resend_from(1, now)
 
     def on_renamed(self, now: int) -> None:
@@ -225,24 +232,24 @@ class Broadcasts:
         Peers have already accepted the events sent under the previous name, so the stream under the
         new name starts with the first unsent event.
         """
-        own, first = self._own, self._bursts.sent + 1
+        own = self._own
+        first = self._bursts.sent + 1
         if first in own.retained:
             unsent = decode_numbered(own.retained[first])
-            first -= unsent.part_index if isinstance(unsent, EventPart) else 0
-        self._stream_starts = {
-            name: (process, first - 1) for name, (process, _) in self._stream_starts.items()
-        }
+            if isinstance(unsent, EventPart):
+                first -= unsent.part_index
         self._resend_from(first, now)
 
     def _resend_from(self, first: int, now: int) -> None:
-        """Resend the retained events from sequence number `first` under the current name and
-        epoch.
-        """
+        """Restart the local stream at `first`, under the current name and epoch."""
+        self._stream_starts = {
+            name: (process, first - 1) for name, (process, _) in self._stream_starts.items()
+        }
         old, me = self._own, self._membership.me
         self._own = own = EventStream(me.epoch, old.next, old.highest)
         for sequence in old.retained.irange(first):
             event = decode_numbered(old.retained[sequence])
-            own.retain(sequence, encode_user(event._replace(origin=me.name, boot=me.epoch)))
+            own.retain(sequence, encode_user(event._replace(origin=me.name, epoch=me.epoch)))
         self._bursts.sent = next(iter(own.retained), own.highest + 1) - 1
         if own.retained:
             self._bursts.send(now)
@@ -262,10 +269,10 @@ class Broadcasts:
 
     def _restart_ticks(self, now: int) -> None:
         """Reset the tick backoff after a new event."""
-        self._rounds = 0
-        soon = now + self._tick_interval()
-        if "events" not in self._timers or soon < self._next_tick_at:
-            self._schedule_tick(soon)
+        self._ticks_since_event = 0
+        due = now + self._tick_interval()
+        if "tick" not in self._timers or due < self._next_tick_at:
+            self._schedule_tick(due)
 
     def _tick_interval(self) -> int:
         """Return the delay until the next tick.
@@ -274,17 +281,15 @@ class Broadcasts:
         are queued, the delay is capped at the gossip interval.
         """
         interval = self._timing.gossip_interval
-        delay = interval << self._rounds >> 3
+        delay = (interval << self._ticks_since_event) // 8
         return min(delay, interval) if self._outbox.transmit_queue.frames else delay
 
     def _schedule_tick(self, due: int) -> None:
         self._next_tick_at = due
-        self._timers.set("events", due, self._tick)
+        self._timers.set("tick", due, self._tick)
 
     def _tick(self, now: int) -> None:
-        """Gossip queued events, send `HighWaterMarks` to a random member, and acknowledge
-        bursts.
-        """
+        """Gossip queued events, send `HighWaterMarks` to a member, and acknowledge bursts."""
         self._renumber(self._membership.me.epoch, now)
         others, transmit_queue = self._membership.others(), self._outbox.transmit_queue
         chosen = self._random.sample(others, min(self._timing.gossip_fanout, len(others)))
@@ -300,26 +305,23 @@ class Broadcasts:
             self._burst_acks_due[name] = remaining - 1
             if remaining == 1:
                 del self._burst_acks_due[name]
-        self._rounds += 1
-        if self._rounds < TICK_ROUNDS or (transmit_queue.frames and others):
+        self._ticks_since_event += 1
+        if self._ticks_since_event < TICK_ROUNDS or (transmit_queue.frames and others):
             self._schedule_tick(now + self._tick_interval())
 
     def _send_burst_ack(self, name: str) -> None:
         """Send origin `name` a cumulative ack for the events delivered so far."""
         origin, stream = self._membership.get(name), self._streams.get(name)
-        if origin is not None and stream is not None and (stream.next or 1) > 1:
-            assert stream.next is not None
+        if origin is not None and stream is not None and stream.next and stream.next > 1:
             self._outbox.send(origin, encode_user(BurstAck(stream.epoch, stream.next - 1)))
 
     def on_burst_ack(self, ack: BurstAck, sender: str, now: int) -> None:
         """Handle a cumulative ack for local events from `sender`."""
-        if ack.boot == self._own.epoch:
+        if ack.epoch == self._own.epoch:
             self._bursts.on_burst_ack(sender, min(ack.sequence, self._bursts.sent), now)
 
     def _encode_high_water_marks(self) -> bytes:
-        """Encode `HighWaterMarks` for the local stream, the most recent origins and a sample of the
-        rest.
-        """
+        """Encode the marks of the local stream, the most recent origins and a sample of others."""
         marks: list[tuple[str, int, int]] = []
         if self._bursts.sent:
             marks.append((self._membership.me.name, self._own.epoch, self._bursts.sent))
@@ -330,9 +332,9 @@ class Broadcasts:
         for name in names:
             stream = self._streams[name]
             # Advertise only events that were received, not events that are merely known to exist.
-            highest_held = max([(stream.next or 1) - 1, *stream.waiting])
-            if highest_held:
-                marks.append((name, stream.epoch, highest_held))
+            highest_received = max([(stream.next or 1) - 1, *stream.waiting])
+            if highest_received:
+                marks.append((name, stream.epoch, highest_received))
         return encode_user(HighWaterMarks(tuple(marks)))
 
     def piggyback(self) -> bytes | None:
@@ -347,39 +349,37 @@ class Broadcasts:
         """Handle a received event: forward it if it is new, and deliver the events now in order."""
         if event.origin == self._membership.me.name:
             return
-        if isinstance(event, EventPart) and not event.is_possible:
+        if isinstance(event, EventPart) and not event.is_consistent:
             self.counts["malformed"] += 1
             return
-        known = self._membership.get(event.origin)
-        if known is None or known.epoch < event.boot:
-            self._unknown_origin_events[event[:3]] = (event, sender)
+        listed = self._membership.get(event.origin)
+        if listed is None or listed.epoch < event.epoch:
+            self._unknown_origin_events[event.origin, event.epoch, event.sequence] = event, sender
             if len(self._unknown_origin_events) > MAX_UNKNOWN_ORIGIN_EVENTS:
                 self._unknown_origin_events.popitem(last=False)
                 self.counts["of strangers"] += 1
             return
-        stream = self._stream(known, event.boot)
+        stream = self._stream_for(listed, event.epoch)
         if stream is None or not stream.is_new(event.sequence):
             self.counts["known"] += 1
             return
         if stream.next is None and event.sequence == 1:
             stream.begin(1)
-        over_capacity = event.sequence != stream.next and not self._repair.has_capacity(
-            event.origin
-        )
+        can_buffer = event.sequence == stream.next or self._repair.has_capacity(event.origin)
         frame = encode_user(event)
         if len(frame) > MAX_EVENT_BYTES:
             self.counts["oversized"] += 1
             return
-        before = stream.retained_bytes
-        if over_capacity or not stream.add(event, frame):
+        bytes_before = stream.retained_bytes
+        if not can_buffer or not stream.add(event, frame):
             # The buffer is full. Gap repair requests the event again later.
             self.counts["out of turn"] += 1
             stream.observe(event.sequence)
             self._repair.request_missing(event.origin, stream, sender, now)
             return
-        self._account_retained(event.origin, stream.retained_bytes - before)
-        repaired = self._repair.was_requested(event.origin, event.sequence)
-        if repaired:
+        self._account_retained(event.origin, stream.retained_bytes - bytes_before)
+        is_repaired = self._repair.was_requested(event.origin, event.sequence)
+        if is_repaired:
             # A repaired event is old and has already spread, so it is not forwarded.
             self.counts["repaired"] += 1
             self._burst_acks_due[event.origin] = BURST_ACK_TICKS
@@ -390,17 +390,16 @@ class Broadcasts:
         else:
             self._gossip(frame, (event.origin, sender), now)
         self._advance(event.origin, stream, sender, now)
-        if repaired and (not stream.has_gaps or event.sequence % MAX_EVENTS_PER_NACK == 0):
+        if is_repaired and (not stream.has_gaps or event.sequence % MAX_EVENTS_PER_NACK == 0):
             # The origin may be blocked on this ack.
             self._send_burst_ack(event.origin)
 
-    def _stream(self, origin: Claim, epoch: int) -> EventStream | None:
-        """Return or create the stream for `epoch` of `origin`, or None if the epoch is not
-        current.
-        """
+    def _stream_for(self, origin: Claim, epoch: int) -> EventStream | None:
+        """Return or create the stream for `epoch` of `origin`, or None if `epoch` is outdated."""
         if origin.epoch != epoch:
             return None
-        previous, replica = self._streams.get(origin.name), origin.extensions[:REPLICA_BYTES]
+        previous = self._streams.get(origin.name)
+        replica = origin.extensions[:REPLICA_BYTES]
         if previous is not None and previous.epoch == epoch:
             return previous
         # After a name conflict, the name can pass to a different process with a lower epoch.
@@ -413,10 +412,11 @@ class Broadcasts:
             self._retained_bytes -= previous.retained_bytes
             stream.replaced = previous.replica, previous.next
             # A process keeps its sequence numbers if it raises its epoch, or gets its name back.
-            for known, position in (previous.replaced, stream.replaced):
-                if position and replica and known == replica:
-                    stream.next, stream.highest = position, position - 1
-        self._prune()
+            for old_replica, old_next in (previous.replaced, stream.replaced):
+                if old_next and replica and old_replica == replica:
+                    stream.next = old_next
+                    stream.highest = old_next - 1
+        self._prune_streams()
         return stream
 
     def _account_retained(self, origin: str, added_bytes: int) -> None:
@@ -443,20 +443,20 @@ class Broadcasts:
 
     # Repair.
 
-    def on_high_water_marks(self, marks: HighWaterMarks, sender: str, now: int) -> None:
+    def on_high_water_marks(self, message: HighWaterMarks, sender: str, now: int) -> None:
         """Compare a peer's highest sequence numbers with the local streams, and repair any gaps."""
-        for origin, epoch, sequence in marks.heads:
-            known = self._membership.get(origin)
-            if known is None or origin == self._membership.me.name:
+        for origin, epoch, sequence in message.marks:
+            listed = self._membership.get(origin)
+            if listed is None or origin == self._membership.me.name:
                 continue
-            stream = self._stream(known, epoch)
+            stream = self._stream_for(listed, epoch)
             if stream is None:
                 continue
             if sequence > stream.highest or (stream.has_gaps and origin not in self._repair):
                 stream.observe(sequence)
                 self._repair.request_missing(origin, stream, sender, now)
 
-    def _give_up(self, origin: str, stream: EventStream, source: str, now: int) -> None:
+    def _on_repair_timeout(self, origin: str, stream: EventStream, source: str, now: int) -> None:
         """Skip the missing events after a repair timeout, and deliver the buffered events."""
         self._skip(origin, stream, None)
         self._advance(origin, stream, source, now)
@@ -478,56 +478,53 @@ class Broadcasts:
             stream: EventStream | None = self._own
         else:
             stream = self._streams.get(nack.origin)
-        if stream is None or stream.epoch != nack.boot:
+        if stream is None or stream.epoch != nack.epoch:
             return
         frames: list[bytes] = []
         if stream is self._own:
-            process, base = self._stream_starts.get(requester.name, (None, 0))
-            first_owed = (base if process == _process_of(requester) else stream.highest) + 1
+            process, preceding = self._stream_starts.get(requester.name, (None, 0))
+            first_owed = (preceding if process == _process_of(requester) else stream.highest) + 1
             first_retained = next(iter(stream.retained), stream.highest + 1)
             if not nack.numbers or nack.numbers[0] < first_retained:
-                frames.append(
-                    encode_user(StreamStart(nack.origin, nack.boot, first_owed, first_retained))
-                )
+                start = StreamStart(nack.origin, nack.epoch, first_owed, first_retained)
+                frames.append(encode_user(start))
         retained = [stream.retained[number] for number in nack.numbers if number in stream.retained]
         self._transport.send(requester, *frames, *retained[:MAX_EVENTS_PER_NACK])
 
     def on_stream_start(self, start: StreamStart, sender: str, now: int) -> None:
         """Apply the origin's starting point for this member, and skip events no longer retained."""
         stream = self._streams.get(start.origin)
-        if sender != start.origin or stream is None or stream.epoch != start.boot:
+        if sender != start.origin or stream is None or stream.epoch != start.epoch:
             return
         if stream.next is None:
-            stream.begin(start.owed)
-        stream.observe(max(start.owed, start.kept) - 1)
-        while stream.next is not None and stream.next < start.kept:
+            stream.begin(start.first_owed)
+        stream.observe(max(start.first_owed, start.first_retained) - 1)
+        while stream.next is not None and stream.next < start.first_retained:
             if stream.next not in stream.waiting:
-                self._skip(start.origin, stream, start.kept)
+                self._skip(start.origin, stream, start.first_retained)
             self._advance(start.origin, stream, sender, now)
         self._advance(start.origin, stream, sender, now)
 
     # Membership changes.
 
     def on_joined(self, member: Claim) -> None:
-        """Record where the local stream starts for a new member, which must get all later
-        events.
-        """
+        """Record where the local stream starts for a new member, which gets all later events."""
         # A process that rejoins keeps its starting point, even if it has raised its epoch.
         process = _process_of(member)
-        if self._stream_starts.get(member.name, (None, 0))[0] != process:
+        previous_process, _ = self._stream_starts.get(member.name, (None, 0))
+        if previous_process != process:
             self._stream_starts[member.name] = (process, self._own.highest)
         if len(self._stream_starts) > 2 * len(self._membership) + 16:
-            known = self._membership.get
-            self._stream_starts = {
-                other: base for other, base in self._stream_starts.items() if known(other)
-            }
+            starts = self._stream_starts.items()
+            self._stream_starts = {name: at for name, at in starts if self._membership.get(name)}
         if self._unknown_origin_events:
             # A deadline of 0 makes the timer fire on the next wake-up.
-            self._timers.set("strangers", 0, self._retry_unknown_origins)
+            self._timers.set("unknown origins", 0, self._retry_unknown_origins)
 
     def _retry_unknown_origins(self, now: int) -> None:
         """Process the buffered events whose origins were unknown on arrival."""
-        waiting, self._unknown_origin_events = self._unknown_origin_events, OrderedDict()
+        waiting = self._unknown_origin_events
+        self._unknown_origin_events = OrderedDict()
         for event, sender in waiting.values():
             self.on_event(event, sender, now)
 
@@ -536,11 +533,11 @@ class Broadcasts:
         member = self._membership.get(name)
         if member is None or not (self._own.highest or self._streams):
             return
-        chosen = self._random.randrange(len(self._membership)) < RECOVERY_SENDERS
-        if chosen or self._own.highest:
+        is_chosen = self._random.randrange(len(self._membership)) < RECOVERY_SENDERS
+        if is_chosen or self._own.highest:
             self._outbox.send(member, self._encode_high_water_marks())
 
-    def _prune(self) -> None:
+    def _prune_streams(self) -> None:
         """Drop the streams of reaped origins once enough of them have accumulated."""
         if len(self._streams) > 2 * len(self._membership) + 16:
             for name in [name for name in self._streams if self._membership.get(name) is None]:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 from coterie.gossip.member import Claim
 from coterie.gossip.outbox import FRAME_BYTES
@@ -50,6 +51,13 @@ failed member. After the timeout, the receiver may lose events.
 """
 
 
+class ReceiverAck(NamedTuple):
+    """The highest sequence number that a receiver has acknowledged."""
+
+    sequence: int
+    advanced_at: int
+
+
 class Bursts:
     """Sends the unsent events of the local stream, which is returned by `own`."""
 
@@ -60,47 +68,38 @@ class Bursts:
         self._outbox = shared.outbox
         self._own = own
         self._receivers: dict[str, None] = {}
-        self._receiver_acks: dict[str, tuple[int, int]] = {}
-        """The highest sequence number acknowledged by each receiver, and when it last advanced."""
+        self._receiver_acks: dict[str, ReceiverAck] = {}
         self._due = 0
         """Scheduled time of the next step."""
         self._unacked_datagrams: deque[int] = deque()
         """The last sequence number in each datagram that some receiver has not acknowledged."""
         self.sent = 0
-        """The highest sequence number sent so far."""
+        """The highest sequence number sent so far. The local stream retains all later events."""
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether all events have been sent."""
         return self.sent >= self._own().highest
 
     def acked_through(self, now: int) -> int:
-        """Return the highest sequence number acknowledged by all receivers that have not timed
-        out.
-        """
+        """Return the highest sequence number that all responsive receivers have acknowledged."""
         cutoff = now - BURST_ACK_TIMEOUT_NS
-        return min(
-            (
-                sequence
-                for sequence, updated_at in self._receiver_acks.values()
-                if updated_at > cutoff
-            ),
-            default=self.sent,
-        )
+        acks = self._receiver_acks.values()
+        return min((ack.sequence for ack in acks if ack.advanced_at > cutoff), default=self.sent)
 
     def on_burst_ack(self, name: str, sequence: int, now: int) -> None:
         """Record that receiver `name` has all events up to and including `sequence`."""
-        if name in self._receiver_acks and sequence > self._receiver_acks[name][0]:
-            self._receiver_acks[name] = (sequence, now)
+        if name in self._receiver_acks and sequence > self._receiver_acks[name].sequence:
+            self._receiver_acks[name] = ReceiverAck(sequence, now)
 
     def on_sent_individually(self, sequence: int) -> None:
         """Record that event `sequence` was gossiped instead of being sent in a burst.
 
         Such events are never acknowledged, so up-to-date receivers are assumed to have the event.
         """
-        for name, (acked, updated_at) in self._receiver_acks.items():
-            if acked == sequence - 1:
-                self._receiver_acks[name] = (sequence, updated_at)
+        for name, ack in self._receiver_acks.items():
+            if ack.sequence == sequence - 1:
+                self._receiver_acks[name] = ack._replace(sequence=sequence)
         self.sent = sequence
 
     def send(self, now: int) -> None:
@@ -111,17 +110,12 @@ class Bursts:
             self._step(now)
 
     def _step(self, now: int) -> None:
-        if self.idle:
+        if self.is_idle:
             return
         receivers = self._choose_receivers()
-        lagging = {
-            name: progress
-            for name, progress in self._receiver_acks.items()
-            if progress[0] < self.sent
-        }
-        self._receiver_acks = {
-            member.name: lagging.get(member.name, (self.sent, now)) for member in receivers
-        }
+        lagging = {n: ack for n, ack in self._receiver_acks.items() if ack.sequence < self.sent}
+        up_to_date = ReceiverAck(self.sent, now)
+        self._receiver_acks = {c.name: lagging.get(c.name, up_to_date) for c in receivers}
         if not receivers:
             self.sent = self._own().highest
             return
@@ -161,7 +155,7 @@ class Bursts:
         """Return as many unsent frames as fit in a datagram, and mark them as sent."""
         own, capacity = self._own(), self._outbox.room + FRAME_BYTES
         batch: list[bytes] = []
-        while not self.idle:
+        while not self.is_idle:
             frame = own.retained[self.sent + 1]
             capacity -= len(frame)
             if capacity < 0 and batch:
@@ -171,4 +165,4 @@ class Bursts:
         return batch
 
     def check(self) -> None:
-        assert self.idle or "burst" in self._timers, "unfinished burst has no timer"
+        assert self.is_idle or "burst" in self._timers, "unfinished burst has no timer"

@@ -14,10 +14,7 @@ recent progress is evicted first, and reported as lost.
 
 
 class Reassembler:
-    """Holds at most one partially received event per origin.
-
-    `on_lost` is called with the origin of each evicted event.
-    """
+    """Holds one partial event per origin. `on_lost` gets the origin of an evicted event."""
 
     def __init__(self, *, on_lost: Callable[[str], None], counts: Counter[str]) -> None:
         self._on_lost = on_lost
@@ -41,7 +38,8 @@ class Reassembler:
             return complete
         self.partial_events[event.origin] = parts
         if len(self.partial_events) > MAX_PARTIAL_EVENTS:
-            self._on_lost(self.partial_events.popitem(last=False)[0])
+            origin, _ = self.partial_events.popitem(last=False)
+            self._on_lost(origin)
         return None
 
     def drop(self, origin: str) -> None:

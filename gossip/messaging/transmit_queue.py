@@ -12,7 +12,6 @@ from sortedcontainers import SortedDict
 MAX_QUEUED_EVENTS = 512
 """Maximum number of queued events: roughly what eight origins may send simultaneously."""
 
-
 MIN_EVENT_BYTES = 16
 """Minimum size of an encoded event. The search for a fitting event stops below this capacity."""
 

@@ -83,29 +83,25 @@ class CoordinateClient:
         other = self._membership.get(name)
         if self._next_allowed_ack > self._acks or other is None or not other.state.running:
             return None
-        self._next_allowed_ack = (
-            max(
-                self._next_allowed_ack,
-                self._acks - (MAX_COORDINATE_BURST - 1) * ACKS_PER_COORDINATE,
-            )
-            + ACKS_PER_COORDINATE
-        )
+        earliest = self._acks - (MAX_COORDINATE_BURST - 1) * ACKS_PER_COORDINATE
+        self._next_allowed_ack = max(self._next_allowed_ack, earliest) + ACKS_PER_COORDINATE
         self._sent_revisions[name] = self._revision
         self._resend_at += RESEND_ACKS_PER_MEMBER
         return self._frame
 
     def on_position(self, message: Position, name: str) -> None:
         """Store the coordinate received from member `name`."""
-        known = self._membership.get(name)
-        if known is not None and known.state.running:
+        listed = self._membership.get(name)
+        if listed is not None and listed.state.running:
             self._known[name] = message.coordinate
 
     def on_rtt_sample(self, name: str, rtt: float) -> None:
         """Update the local coordinate from a round trip of `rtt` seconds to member `name`."""
         other = self._known.get(name)
         self._measurements += 1
-        converged = self._vivaldi.coordinate.error < CONVERGED_ERROR
-        if other is not None and not (converged and self._measurements % CONVERGED_SAMPLE_PERIOD):
+        is_converged = self._vivaldi.coordinate.error < CONVERGED_ERROR
+        is_sampled = not is_converged or self._measurements % CONVERGED_SAMPLE_PERIOD == 0
+        if other is not None and is_sampled:
             self._vivaldi.update(other, rtt, name)
             if _moved_significantly(self._published, self._vivaldi.coordinate):
                 self._publish()

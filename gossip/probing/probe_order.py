@@ -14,6 +14,7 @@ next.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from functools import lru_cache
 from hashlib import blake2b
 from random import Random
@@ -40,9 +41,7 @@ class ProbeOrder:
         self._waiting: list[str] = []
 
     def observe_round(self, number: int) -> None:
-        """Advance to the round `number` received from a peer, if it is later than the local
-        round.
-        """
+        """Advance to the round `number` received from a peer, if that round is later."""
         if number != self.round and _is_later(number, self.round):
             self.round = number
 
@@ -59,7 +58,9 @@ class ProbeOrder:
         # Use the last local round plus 1, or the latest received round if it is later. Incrementing
         # a received round would let the members drive the number up without bound.
         own = (self._last_own_round + 1) % ROUND_MODULUS
-        self._last_own_round = self.round = self.round if _is_later(self.round, own) else own
+        if not _is_later(self.round, own):
+            self.round = own
+        self._last_own_round = self.round
         if self._coordinated:
             return self._membership.get(self._ring[self.round % len(self._ring)])
         if not self._waiting:
@@ -75,9 +76,7 @@ class ProbeOrder:
         if self._coordinated:
             own = _position(self._membership.me.name)
             names.sort(key=_position)
-            start = next(
-                (index for index, name in enumerate(names) if _position(name) > own), len(names)
-            )
+            start = bisect_right(names, own, key=_position)
             self._ring = names[start:] + names[:start]
             return
         before, after = dict.fromkeys(self._ring), dict.fromkeys(names)

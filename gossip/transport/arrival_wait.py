@@ -11,18 +11,20 @@ class ArrivalWait:
     def __init__(self, transport: Transport, max_frames: int) -> None:
         self._transport = transport
         self._max_frames = max_frames
-        self._frames = 0
-        self._frame: int | None = None
+        self._frame_count = 0
+        self._current_frame: int | None = None
 
     def reset(self) -> None:
         """Start counting again, because the awaited data has made progress."""
-        self._frames, self._frame = 0, None
+        self._frame_count = 0
+        self._current_frame = None
 
     def should_wait(self, name: str, now: int) -> bool:
         """Return whether the data that is arriving from the member `name` is worth waiting for."""
         if not self._transport.is_arriving(name, now):
             return False
         frame = self._transport.arriving_frame(name)
-        self._frames += frame is None or frame != self._frame
-        self._frame = frame
-        return self._frames <= self._max_frames
+        if frame is None or frame != self._current_frame:
+            self._frame_count += 1
+        self._current_frame = frame
+        return self._frame_count <= self._max_frames

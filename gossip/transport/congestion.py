@@ -49,6 +49,7 @@ class CongestionController:
 
     def __init__(self) -> None:
         self.window = INITIAL_WINDOW_BYTES
+        """The congestion window, always between `MIN_WINDOW_BYTES` and `MAX_WINDOW_BYTES`."""
         self.next_send_at = 0
         """The earliest time at which the pacer allows the next datagram."""
         self._slow_start_threshold = MAX_WINDOW_BYTES
@@ -83,14 +84,16 @@ class CongestionController:
         """Reduce the window if a datagram sent at `sent_at` shows that a queue has built up."""
         self._recent_rtts.append(rtt)
         self._base_rtt = rtt if self._base_rtt is None else min(self._base_rtt, rtt)
-        current, limit = min(self._recent_rtts), self._base_rtt + TARGET_DELAY_NS
+        current = min(self._recent_rtts)
+        limit = self._base_rtt + TARGET_DELAY_NS
         self._is_delayed = current > limit
         if not self._is_delayed or self.window > MIN_WINDOW_BYTES:
             self._at_minimum_since = None
         elif self._at_minimum_since is None:
             self._at_minimum_since = now
         elif now - self._at_minimum_since >= BASE_RTT_RESET_NS:
-            self._base_rtt, self._slow_start_threshold = current, MAX_WINDOW_BYTES
+            self._base_rtt = current
+            self._slow_start_threshold = MAX_WINDOW_BYTES
             return
         if self._is_delayed and sent_at > self._reduced_at:
             self._before_loss = None

@@ -92,6 +92,7 @@ class Sender:
         self.acked_at = 0
         """The time of the latest ack."""
         self.bytes_in_flight = 0
+        """The total size of the datagrams in `_in_flight`."""
         self._capacity = capacity
         self._rtt = rtt
         self._transmit = transmit
@@ -104,7 +105,9 @@ class Sender:
         """The unacknowledged segments of the reliable stream, by position."""
         self._to_retransmit: list[int] = []
         """A heap of the stream positions whose latest transmission was lost."""
-        self._highest_acked = self._limited_through = first
+        self._highest_acked = first
+        self._limited_through = first
+        """The latest datagram after which the window or the pacer held data back."""
         self._latest_rtt = self._reorder_window = 0
         self._timer_base = 0
         """The time from which the retransmission timeout runs."""
@@ -127,10 +130,10 @@ class Sender:
         return bool(self.queue.frames) or self._has_stream_data()
 
     def _has_stream_data(self) -> bool:
-        waiting, segments = self._to_retransmit, self._segments
-        while waiting and waiting[0] not in segments:
-            heappop(waiting)
-        if waiting:
+        lost, segments = self._to_retransmit, self._segments
+        while lost and lost[0] not in segments:
+            heappop(lost)
+        if lost:
             return True
         is_span_full = bool(segments) and self._position - next(iter(segments)) >= MAX_STREAM_SPAN
         return not is_span_full and self.queue.has_transfers
@@ -155,7 +158,8 @@ class Sender:
         if segment.transmissions == MAX_TRANSMISSIONS:
             self.abandon()
             return
-        self._counts["retransmitted"] += segment.transmissions > 0
+        if segment.transmissions:
+            self._counts["retransmitted"] += 1
         segment.transmissions += 1
         self._send(segment.frames, now, position)
 
@@ -198,7 +202,8 @@ class Sender:
             self._lost.popitem(last=False)
         if not acked and not late:
             return
-        self.timeouts, self._timer_base, self.acked_at = 0, now, now
+        self.timeouts = 0
+        self._timer_base = self.acked_at = now
         newest = acked.get(ack.highest) or late.get(ack.highest)
         if newest is not None:
             self._latest_rtt = now - newest.sent_at

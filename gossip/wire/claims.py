@@ -36,18 +36,15 @@ _inline_tags = tuple_of(pair, MAX_INLINE_TAGS)
 
 
 def claim(value: Any) -> Claim:
-    """Validate a claim field.
-
-    Raise `ValueError` if it is malformed, or `Dropped` if it is forged.
-    """
+    """Validate a claim. Raise `ValueError` if it is malformed, or `Dropped` if it is forged."""
     if type(value) is not tuple:
         raise ValueError
     # Ignore fields a later version appends.
-    known = value[: len(_TYPES)]
-    if tuple(map(type, known)) != _TYPES:
+    fields = value[: len(_TYPES)]
+    if tuple(map(type, fields)) != _TYPES:
         # Check the types before the cache lookup, which treats True and 1 as the same key.
         raise ValueError
-    return _decoded(known)
+    return _decoded(fields)
 
 
 @lru_cache(MEMBER_CACHE_SIZE)
@@ -66,7 +63,8 @@ def _decoded(value: Any) -> Claim:
     if (refused and not accuser) or len(extensions) > MAX_EXTENSIONS_BYTES:
         raise ValueError
     # A suspect or failed member needs an accuser, and an alive member must not have one.
-    if State(state) is not State.LEFT and bool(accuser) != (State(state) is not State.ALIVE):
+    is_accusation = state in (State.SUSPECT, State.FAILED)
+    if state != State.LEFT and bool(accuser) != is_accusation:
         raise ValueError
     decoded = Claim(
         State(state), name(member_name), key, Address(_host(host), port(port_number)), u64(epoch),
@@ -88,15 +86,11 @@ def _tags(value: Any, tags_hash: bytes) -> TagPairs:
     return tags
 
 
+@lru_cache(MEMBER_CACHE_SIZE)
 def _host(value: bytes) -> str:
     if len(value) not in (4, 16):
         raise ValueError
-    return _format_ip(value)
-
-
-@lru_cache(MEMBER_CACHE_SIZE)
-def _format_ip(host: bytes) -> str:
-    return canonical_ip(host)
+    return canonical_ip(value)
 
 
 def decode_claim(data: bytes) -> Claim:

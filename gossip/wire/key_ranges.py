@@ -32,10 +32,7 @@ def pack_bounds(bounds: Sequence[bytes]) -> bytes:
 
 
 def unpack_bounds(data: bytes, max_count: int) -> list[bytes]:
-    """Decode up to `max_count` untrusted bounds.
-
-    Raise `Dropped` if they are invalid or unsorted.
-    """
+    """Decode up to `max_count` bounds. Raise `Dropped` if they are invalid or unsorted."""
     bounds: list[bytes] = []
     previous = b""
     try:
@@ -43,12 +40,12 @@ def unpack_bounds(data: bytes, max_count: int) -> list[bytes]:
         if type(parts) is not list:
             raise ValueError
         for shared, rest in zip(parts[::2], parts[1::2], strict=True):
-            if type(shared) is not int or not 0 <= shared <= min(
-                MAX_SHARED_PREFIX_BYTES, len(previous)
-            ):
+            max_shared = min(MAX_SHARED_PREFIX_BYTES, len(previous))
+            if type(shared) is not int or not 0 <= shared <= max_shared:
                 raise ValueError
             bound = previous[:shared] + rest
-            if bound < previous and (bound or 2 * len(bounds) + 2 < len(parts)):
+            is_open_end = not bound and len(bounds) + 1 == len(parts) // 2
+            if bound < previous and not is_open_end:
                 raise ValueError
             bounds.append(bound)
             previous = bound

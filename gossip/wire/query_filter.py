@@ -97,10 +97,10 @@ def glob_match(pattern: str, text: str) -> bool:
     """
     first, *between = pattern.split("*")
     if not between:
-        return len(first) == len(text) and _find(first, text, 0) == 0
+        return _matches(first, text)
     last = between.pop()
     end = len(text) - len(last)
-    if end < len(first) or _find(first, text[: len(first)], 0) or _find(last, text[end:], 0):
+    if end < len(first) or not (_matches(first, text[: len(first)]) and _matches(last, text[end:])):
         return False
     at, inner = len(first), text[:end]
     for part in between:
@@ -109,6 +109,10 @@ def glob_match(pattern: str, text: str) -> bool:
             return False
         at = found + len(part)
     return True
+
+
+def _matches(part: str, text: str) -> bool:
+    return len(part) == len(text) and _find(part, text, 0) == 0
 
 
 def _find(part: str, text: str, at: int) -> int:
