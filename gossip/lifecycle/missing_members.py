@@ -114,9 +114,8 @@ class MissingMembers:
         for claim in self._claims():
             expires_at = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
             is_expected = self._quorum.expects(claim.name)
-            entries.append(
-                (encode_claim(claim), int(is_expected), max(0, (expires_at or now) - now))
-            )
+            remaining = max(0, (expires_at or now) - now)
+            entries.append((encode_claim(claim), int(is_expected), remaining))
         respond(msgpack.packb(entries), now)
 
     # Fetching lists.

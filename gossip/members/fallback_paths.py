@@ -96,9 +96,7 @@ class FallbackPaths:
         trial = self.trials.get(datagram.sender)
         if trial is None:
             return
-        request_ids = [
-            message.request_id for message in datagram.messages if type(message) is Table
-        ]
+        request_ids = [msg.request_id for msg in datagram.messages if type(msg) is Table]
         if trial.request_id in request_ids:
             self._trials.finish(trial, Outcome.WORKING, now)
         elif trial.request_id + 1 in request_ids:

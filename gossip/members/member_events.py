@@ -16,9 +16,7 @@ from coterie.gossip.member import Claim, State
 
 def event_type_for(previous: Claim | None, claim: Claim) -> type[MemberEvent] | None:
     """Return the type of event to emit when `claim` replaces `previous`, or None for no event."""
-    previous_state = (
-        previous.state if previous is not None and previous.epoch == claim.epoch else None
-    )
+    previous_state = previous.state if previous and previous.epoch == claim.epoch else None
     if claim.state.running and previous_state in (None, State.LEFT):
         # A new member joins even if the first claim about it is a suspicion.
         return MemberJoined

@@ -175,9 +175,8 @@ class Broadcasts:
     @property
     def all_sent(self) -> bool:
         """Whether every local event has been transmitted."""
-        return self._bursts.is_idle and not (
-            self._own.highest and self._transport.has_unsent_frames()
-        )
+        is_queued = self._own.highest and self._transport.has_unsent_frames()
+        return self._bursts.is_idle and not is_queued
 
     def publish(
         self, event: Event, now: int, on_numbered: Callable[[Any, int], None] = lambda *_: None
@@ -249,7 +248,8 @@ class Broadcasts:
         self._own = own = EventStream(me.epoch, old.next, old.highest)
         for sequence in old.retained.irange(first):
             event = decode_numbered(old.retained[sequence])
-            own.retain(sequence, encode_user(event._replace(origin=me.name, epoch=me.epoch)))
+            event = event._replace(origin=me.name, epoch=me.epoch)
+            own.retain(sequence, encode_user(event))
         self._bursts.sent = next(iter(own.retained), own.highest + 1) - 1
         if own.retained:
             self._bursts.send(now)
