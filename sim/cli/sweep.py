@@ -21,7 +21,7 @@ from time import perf_counter
 from typing import Any, TextIO
 
 from coterie.sim.cli.run import REFRESH_SECONDS, write_status
-from coterie.sim.errors import SimError
+from coterie.sim.errors import format_violation, SimError
 from coterie.sim.invariants.catalog import INVARIANT_DESCRIPTIONS
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.search.coverage import missing_marks
@@ -251,8 +251,8 @@ def is_truncated(line: bytes) -> bool:
 def format_failure(row: Row) -> str:
     """Format a failed seed and its replay command on one line."""
     where = f" on {row['node']} at {row['time']:.3f} s" if "node" in row else ""
-    summary = f"invariant violated{where}: {row['words']} [{row['invariant']}]"
-    return f"{summary}; seen: {row['detail']}; replay: {REPLAY_COMMAND} {row['seed']}"
+    replay = f"{REPLAY_COMMAND} {row['seed']}"
+    return format_violation(row["invariant"], row["words"], row["detail"], where, replay)
 
 
 def show_text(sweep: Sweep) -> None:

@@ -1,7 +1,7 @@
 """Forged claims and malformed frames from a Byzantine member.
 
 The Byzantine member holds the cluster secret and its own signing key, but no other member's key.
-Each lie is a modified copy of the liar's record of the victim. `docs/guarantees.md` describes the
+Each lie is a modified copy of the liar's record of the victim. `docs/reference/guarantees/membership.md` describes the
 harm that such a member can and cannot do.
 """
 

@@ -25,7 +25,7 @@ from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.members.rumors import Rumors
 from coterie.gossip.members.suspicion import Suspicion
 from coterie.gossip.members.table_hashes import TableHashes
-from coterie.gossip.peer import _HookDispatcher
+from coterie.gossip.components import Components
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.probing.probe_order import ProbeOrder
 from coterie.gossip.probing.prober import Prober
@@ -167,45 +167,45 @@ def stale_claim_revives_failed_member(patch: Any) -> None:
 
 def reports_join_twice(patch: Any) -> None:
     """Report `MemberJoined` twice."""
-    original = _HookDispatcher.on_member_event
+    original = Components.on_member_event
 
-    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
+    def patched(self: Components, event: MemberEvent) -> None:
         for _ in range(1 + isinstance(event, MemberJoined)):
             original(self, event)
 
-    patch.setattr(_HookDispatcher, "on_member_event", patched)
+    patch.setattr(Components, "on_member_event", patched)
 
 
 def does_not_report_recovery(patch: Any) -> None:
     """Do not report `MemberRecovered`."""
-    original = _HookDispatcher.on_member_event
+    original = Components.on_member_event
 
-    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
+    def patched(self: Components, event: MemberEvent) -> None:
         if not isinstance(event, MemberRecovered):
             original(self, event)
 
-    patch.setattr(_HookDispatcher, "on_member_event", patched)
+    patch.setattr(Components, "on_member_event", patched)
 
 
 def reports_leave_as_failure(patch: Any) -> None:
     """Report `MemberFailed` instead of `MemberLeft`."""
-    original = _HookDispatcher.on_member_event
+    original = Components.on_member_event
 
-    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
+    def patched(self: Components, event: MemberEvent) -> None:
         original(self, MemberFailed(event.member) if isinstance(event, MemberLeft) else event)
 
-    patch.setattr(_HookDispatcher, "on_member_event", patched)
+    patch.setattr(Components, "on_member_event", patched)
 
 
 def does_not_report_new_tags(patch: Any) -> None:
     """Do not report `MemberUpdated`."""
-    original = _HookDispatcher.on_member_event
+    original = Components.on_member_event
 
-    def patched(self: _HookDispatcher, event: MemberEvent) -> None:
+    def patched(self: Components, event: MemberEvent) -> None:
         if not isinstance(event, MemberUpdated):
             original(self, event)
 
-    patch.setattr(_HookDispatcher, "on_member_event", patched)
+    patch.setattr(Components, "on_member_event", patched)
 
 
 def reaps_members_too_early(patch: Any) -> None:
@@ -329,7 +329,11 @@ def hashes_expiring_entries(patch: Any) -> None:
 def withholds_locally_expired_writes(patch: Any) -> None:
     """Forward an update without its write if the write has expired by the local clock."""
     original = Store.drop_ended
-    patch.setattr(Store, "drop_ended", lambda self, key, at_once: original(self, key, at_once=True))
+
+    def drop_early(self: Store, key: bytes, **options: Any) -> Any:
+        return original(self, key, **options | {"include_unstable": True})
+
+    patch.setattr(Store, "drop_ended", drop_early)
 
 
 def range_match_never_goes_stale(patch: Any) -> None:
