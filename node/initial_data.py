@@ -44,7 +44,8 @@ class InitialDataMissing(NodeError):  # noqa: N818  (names a state)
 def may_block() -> bool:
     """Return whether the calling thread is outside of event loops and batches."""
     # A module that has not been imported cannot be in use.
-    if getattr(sys.modules.get("coterie.node.concurrency.node_lock"), "is_any_lock_held", bool)():
+    node_lock = sys.modules.get("coterie.node.concurrency.node_lock")
+    if getattr(node_lock, "is_any_lock_held", lambda: False)():
         return False
     get_asyncio_loop = getattr(sys.modules.get("asyncio"), "get_running_loop", None)
     get_trio_token = getattr(sys.modules.get("trio.lowlevel"), "current_trio_token", None)

@@ -22,10 +22,7 @@ def duration_seconds(text: str) -> float:
 
 
 def check_timeout(timeout: float) -> None:
-    """Raise `TypeError` or `ValueError` unless `timeout` is a finite number.
-
-    Call this before changing any state.
-    """
+    """Raise `TypeError` or `ValueError` unless `timeout` is finite. Call this before any change."""
     try:
         is_finite = math.isfinite(timeout)
     except TypeError:

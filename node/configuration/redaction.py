@@ -26,9 +26,7 @@ INLINE_SECRET = re.compile(
          ) [^\s&;,"']+""",
     re.IGNORECASE | re.VERBOSE,
 )
-"""Matches a secret after its name in a query string, a header, a variable or a command-line
-option.
-"""
+"""Matches a secret after its name in a query string, header, variable or command-line option."""
 
 MIN_SECRET_LENGTH = 4
 """Shorter secrets are not redacted, because they would also match unrelated text."""
@@ -51,11 +49,9 @@ def redact_passwords(value: Any, name: str = "") -> Any:
         return _redact_arguments(value, name)
     if not isinstance(value, str):
         return value
-    return (
-        HIDDEN
-        if SECRET_NAME.search(name)
-        else INLINE_SECRET.sub(rf"\1{HIDDEN}", redact_url_credentials(value))
-    )
+    if SECRET_NAME.search(name):
+        return HIDDEN
+    return INLINE_SECRET.sub(rf"\1{HIDDEN}", redact_url_credentials(value))
 
 
 def _redact_arguments(arguments: Sequence[Any], name: str) -> list[Any]:
@@ -63,10 +59,9 @@ def _redact_arguments(arguments: Sequence[Any], name: str) -> list[Any]:
     redacted = []
     for previous, argument in zip(["", *arguments], arguments, strict=False):
         if isinstance(previous, str) and isinstance(argument, str) and previous.startswith("-"):
-            both = redact_passwords(f"{previous} {argument}", name)
-            redacted.append(
-                both.partition(" ")[2] if both != f"{previous} {argument}" else argument
-            )
+            option = f"{previous} {argument}"
+            result = redact_passwords(option, name)
+            redacted.append(argument if result == option else result.partition(" ")[2])
         else:
             redacted.append(redact_passwords(argument, name))
     return redacted

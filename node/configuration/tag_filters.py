@@ -12,17 +12,15 @@ Condition = tuple[str, str, str]
 def parse(text: str) -> Condition:
     """Parse a single filter. Raises `ValueError` if it is invalid."""
     for sign, kind in (("=", "tags"), ("~", "patterns")):
-        key, found, value = text.partition(sign)
-        if found and key and not set(key) & {"=", "~"}:
+        key, separator, value = text.partition(sign)
+        if separator and key and not set(key) & {"=", "~"}:
             return kind, key, value
     raise ValueError(f"{text!r} is not of the form TAG=TEXT or TAG~PATTERN")
 
 
 def to_where_arguments(conditions: Iterable[Condition]) -> dict[str, Any]:
-    """Combine filters into the arguments of `coterie.gossip.where`, which the HTTP API also
-    takes.
-    """
-    found: dict[str, Any] = {}
+    """Combine filters into the arguments of `coterie.gossip.where` and of the HTTP API."""
+    arguments: dict[str, Any] = {}
     for kind, key, value in conditions:
-        found.setdefault(kind, {})[key] = value
-    return found
+        arguments.setdefault(kind, {})[key] = value
+    return arguments

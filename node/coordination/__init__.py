@@ -1,3 +1,1 @@
-"""Coordination primitives: presence, key ownership, leader election, rate limits, caches and
-sharding.
-"""
+"""Coordination: presence, key ownership, leader election, rate limits, caches and sharding."""

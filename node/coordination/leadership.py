@@ -82,22 +82,23 @@ class Candidate:
         self.majority = majority
         self.has_resigned = False
         """Whether `resign` has been called."""
-        self._on_lost, self._on_changed = lost, changed
+        self._on_lost = lost
+        self._on_changed = changed
         self._updated = trio.Event()
         self._term: Term | None = None
         stand = runtime.active_peer().elections.stand
         self._candidacy: Candidacy = runtime.apply(
-            stand, name, clock(), majority=majority, notify=self._notify
+            stand, name, clock(), majority=majority, notify=self._on_update
         )
 
     async def elected(self) -> Term:
         """Wait to be elected, and return the term. Raises `NodeClosed` if the node leaves first."""
         while True:
-            candidacy, updated = self._candidacy, self._updated
-            if candidacy.end_reason:
+            updated = self._updated
+            if self._candidacy.end_reason:
                 raise NodeClosed("the node is leaving", remedy="use another node")
-            if candidacy.term is not None:
-                self._term = Term(*candidacy.term)
+            if self._candidacy.term is not None:
+                self._term = Term(*self._candidacy.term)
                 return self._term
             await updated.wait()
 
@@ -119,7 +120,7 @@ class Candidate:
         """The reason why the candidacy ended, or an empty string until it has."""
         return self._candidacy.end_reason
 
-    def _notify(self) -> None:
+    def _on_update(self) -> None:
         # This can run in any thread that changes the member table, so defer the callbacks to the
         # node's thread.
         call_soon = self._runtime.lock.call_soon
@@ -148,8 +149,8 @@ async def leadership(
         try:
             yield (term := await candidate.elected())
         finally:
-            lost = term is not None and term.lost
+            is_lost = term is not None and term.lost
             candidate.resign()
     # Raise even if the block finished before the cancellation arrived.
-    if lost:
+    if is_lost:
         raise lost_error(name, candidate.why)

@@ -1,6 +1,4 @@
-"""Usage statistics of a node's rate limiters, which the agent's dashboard collects from all
-members.
-"""
+"""Usage statistics of a node's rate limiters, which the dashboard collects from all members."""
 
 from __future__ import annotations
 
@@ -24,22 +22,23 @@ class LimiterStats:
     """Counts the allowed and rejected hits of each of a node's limiters."""
 
     def __init__(self) -> None:
-        self._counts: dict[tuple[str, int, float], list[int]] = {}
+        self._counts: dict[tuple[str, int, float], dict[bool, int]] = {}
+        """Each limiter's hits, by whether they were admitted. The most recent limiter is last."""
 
     def record(self, limiter: tuple[str, int, float], n: int, *, admitted: bool) -> None:
         """Count `n` hits of `limiter`, which is identified by its name, rate and window."""
-        counts = self._counts.pop(limiter, None) or [0, 0]
-        counts[not admitted] += n
+        counts = self._counts.pop(limiter, None) or {True: 0, False: 0}
+        counts[admitted] += n
         self._counts[limiter] = counts
         if len(self._counts) > MAX_TRACKED_LIMITERS:
             self._counts.pop(next(iter(self._counts)), None)
 
     def payload(self) -> list[Any]:
-        """Return the response to a `LIMITER_STATS_TOPIC` query: as many limiters as fit, most
-        recently used first.
-        """
-        rows, remaining_bytes = list[Any](), MAX_RESPONSE_BYTES
-        for (name, rate, per), (admitted, rejected) in reversed([*self._counts.items()]):
+        """Return the response to a `LIMITER_STATS_TOPIC` query: the latest limiters that fit."""
+        rows: list[Any] = []
+        remaining_bytes = MAX_RESPONSE_BYTES
+        for (name, rate, per), counts in reversed([*self._counts.items()]):
+            admitted, rejected = counts[True], counts[False]
             row = [name[:MAX_NAME_LENGTH], rate, per, admitted, rejected]
             remaining_bytes -= len(pack(row))
             if remaining_bytes < 0:

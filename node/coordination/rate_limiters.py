@@ -20,9 +20,7 @@ MIN_WINDOW_SECONDS = 0.1
 """The shortest window. Counts take a few tens of milliseconds to reach the other members."""
 
 MAX_WINDOW_SECONDS = 5 * 366 * 24 * 3600
-"""The longest window, in seconds. A count is retained for two windows, and for at most ten
-years.
-"""
+"""The longest window. A count is retained for two windows, and for at most ten years."""
 
 MAX_LIMITER_KEY_BYTES = 64 * 1024
 """Maximum size of a key in bytes. Only its hash is stored, so a long key costs only the hashing."""
@@ -74,9 +72,9 @@ class LimiterBase(Handle):
         hashed = self._hash.copy()
         try:
             hashed.update(element_to_key(key, MAX_LIMITER_KEY_BYTES))
-        # Keys come from clients and may contain lone surrogates.
         except UnicodeEncodeError:
-            # MessagePack never uses the byte 0xC1, so this cannot collide with a valid key.
+            # Keys come from clients and may contain lone surrogates. MessagePack never uses the
+            # byte 0xC1, so this encoding cannot collide with a valid key.
             hashed.update(b"\xc1" + ascii(key).encode())
         return hashed.digest()
 
@@ -123,7 +121,8 @@ class Limiter(LimiterBase):
         return admitted
 
     def _predict_count(self, key: Any = "", n: int = 1) -> int:
-        return self._peer().counts.counted(self._hash_key(key), self._window_ns)[0] + n
+        current, _previous = self._peer().counts.counted(self._hash_key(key), self._window_ns)
+        return current + n
 
     @mutator(if_reentrant=_predict_count)
     def count(self, key: Any = "", n: int = 1) -> int:
@@ -141,7 +140,8 @@ class Limiter(LimiterBase):
 
     def remaining(self, key: Any = "") -> int:
         """Return how many more hits `key` is allowed in the current window."""
-        return max(0, self._rate - self.counted(key)[0])
+        current, _previous = self.counted(key)
+        return max(0, self._rate - current)
 
     @mutator(if_reentrant=None)
     def reset(self, key: Any = "") -> None:
@@ -175,7 +175,8 @@ class ExactLimiterBase(LimiterBase):
 
     async def _borrow(self, key: Any, n: int, timeout: float) -> bool:
         """Try to borrow quota from other members. This must run in the node's thread."""
-        runtime, decided = self._runtime(), trio.Event()
+        runtime = self._runtime()
+        decided = trio.Event()
         shares = self._peer().shares
         key = self._hash_key(key)
         hit = runtime.apply(shares.hit, key, self._window_ns, self._rate, n, clock(), decided.set)

@@ -41,7 +41,8 @@ class _Process:
 
 
 def _after_fork() -> None:
-    _Process.lock, _Process.name = RLock(), token_bytes(8)
+    _Process.lock = RLock()
+    _Process.name = token_bytes(8)
 
 
 register_at_fork(after_in_child=_after_fork)
@@ -79,7 +80,8 @@ class ReplicatedCache:
         """Return the value of `key`, or None. Other writers may have stored any plain data."""
         stored: Any = self._values.get(key)
         if _is_number(stored):
-            return stored[0] + sum(amount for _, amount in self._increments.prefix(stored[1]))
+            base, token = stored
+            return base + sum(amount for _, amount in self._increments.prefix(token))
         return stored
 
     def has(self, key: str) -> bool:
@@ -89,10 +91,7 @@ class ReplicatedCache:
     # Writing.
 
     def put(self, key: str, value: bytes | int, ttl: float | None) -> None:
-        """Set `key` for `ttl` seconds, or with no expiry if `ttl` is None.
-
-        A TTL of 0 or less deletes it.
-        """
+        """Set `key` for `ttl` seconds, or forever if None. A `ttl` of 0 or less deletes `key`."""
         with _Process.lock:
             if ttl is not None and ttl <= 0:
                 self.delete(key)
@@ -113,10 +112,7 @@ class ReplicatedCache:
             return True
 
     def replace(self, key: str, expected: Any, value: bytes | int) -> bool:
-        """Set `key` only if its value is `expected`, preserving its expiry.
-
-        Returns whether it was set.
-        """
+        """Set `key` if its value is `expected`, and return whether it was. The expiry is kept."""
         with _Process.lock:
             if self.get(key) != expected:
                 return False
@@ -129,13 +125,14 @@ class ReplicatedCache:
     def touch(self, key: str, ttl: float | None) -> bool:
         """Make `key` expire `ttl` seconds from now. Returns False if it does not exist."""
         with _Process.lock:
-            stored = self._values.get(key, MISSING)
+            stored: Any = self._values.get(key, MISSING)
             if stored is MISSING:
                 return False
             if ttl is not None and ttl <= 0:
                 return self.delete(key)
             if _is_number(stored):
-                for increment_key, amount in self._increments.prefix(stored[1]):
+                _base, token = stored
+                for increment_key, amount in self._increments.prefix(token):
                     self._increments.put(increment_key, amount, ttl=_clamp_ttl(ttl))
             self._values.put(key, stored, ttl=_clamp_ttl(ttl))
             return True
@@ -163,7 +160,9 @@ class ReplicatedCache:
             stored: Any = self._values.get(key)
             if not _is_number(stored):
                 return None
-            increments, increment_key = self._increments, stored[1] + _Process.name
+            _base, token = stored
+            increments = self._increments
+            increment_key = token + _Process.name
             increments.put(increment_key, increments.get(increment_key, 0) + by, ttl=self._ttl(key))
             total: int = self.get(key)
             return total
@@ -180,9 +179,9 @@ class ReplicatedCache:
     def clear(self) -> None:
         """Delete all entries that this member has seen."""
         with _Process.lock:
-            for values in (self._name, f"{self._name} (added)"):
+            for name in (self._name, f"{self._name} (added)"):
                 with suppress(KeyError):
-                    self._node().drop(values)
+                    self._node().drop(name)
 
     def _evict(self, values: LWWMap) -> None:
         if self._cull == 0:
@@ -194,18 +193,17 @@ class ReplicatedCache:
     def _delete_increments(self, stored: Any) -> None:
         """Delete the increments of an integer that has been replaced or deleted."""
         if _is_number(stored):
-            for increment_key, _ in list(self._increments.prefix(stored[1])):
+            _base, token = stored
+            for increment_key, _ in list(self._increments.prefix(token)):
                 del self._increments[increment_key]
 
     def _ttl(self, key: str) -> float | None:
         """Return the remaining lifetime of `key` in seconds, or None if it does not expire."""
         values = self._values
         expires_at = values.ends_at(key)
-        return (
-            None
-            if expires_at is None
-            else max(MIN_TTL_SECONDS, expires_at - values.clock.time() / NS)
-        )
+        if expires_at is None:
+            return None
+        return max(MIN_TTL_SECONDS, expires_at - values.clock.time() / NS)
 
 
 def _encode(value: bytes | int) -> Any:

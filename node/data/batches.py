@@ -22,9 +22,7 @@ from coterie.node.concurrency.node_lock import NodeLock, SharedNodeLock, uninter
 
 @uninterrupted
 class Batch(AbstractContextManager[None]):
-    """Wraps a batch of the store, so that it begins and ends in critical sections of the node's
-    lock.
-    """
+    """Wraps a batch of the store, so that it begins and ends in a critical section."""
 
     def __init__(self, lock: NodeLock, batch: AbstractContextManager[None]) -> None:
         self._lock = lock
@@ -61,12 +59,12 @@ def current_asyncio_task() -> object:
 @interrupt_safe_contextmanager
 def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iterator[None]:
     """Run a batch on a threaded node. The node's thread is blocked until the block ends."""
-    aborted = False
+    is_aborted = False
 
     def abort() -> None:
         """Abort the batch. The event loop calls this only if the body awaits something."""
-        nonlocal aborted
-        aborted = True
+        nonlocal is_aborted
+        is_aborted = True
         store.work()
         lock.mutex.release()
 
@@ -79,7 +77,7 @@ def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iter
             with Batch(lock, batch):
                 yield
         finally:
-            if aborted:
+            if is_aborted:
                 lock.mutex.acquire()
             elif abort_handle is not None:
                 abort_handle.cancel()

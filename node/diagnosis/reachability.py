@@ -15,77 +15,81 @@ REACHABILITY_TOPIC = "coterie.reach"
 MAX_NAMES_BYTES = 700
 """The space for member names in a response, which must fit into one datagram."""
 
+ROW_OVERHEAD_BYTES = 4
 
-def suspicion_to_json(case: Case, now: int) -> dict[str, Any]:
+
+def suspicion_to_json(suspicion: Case, now: int) -> dict[str, Any]:
     """Convert a suspicion record to JSON. Times are in seconds before `now`."""
-    began, ended = (now - case.began) / NS, None if case.ended is None else (now - case.ended) / NS
     return {
-        "incarnation": case.incarnation,
-        "began_ago": began,
-        "ended_ago": ended,
-        "outcome": case.outcome,
-        "accusers": [{"name": name, "refused": refused} for name, refused in case.accusers],
-        "verdict": case.verdict or None,
-        "rtt": case.rtt,
-        "health": case.health,
-        "words": describe_suspicion(case, now),
+        "incarnation": suspicion.incarnation,
+        "began_ago": (now - suspicion.began) / NS,
+        "ended_ago": None if suspicion.ended is None else (now - suspicion.ended) / NS,
+        "outcome": suspicion.outcome,
+        "accusers": [{"name": name, "refused": refused} for name, refused in suspicion.accusers],
+        "verdict": suspicion.verdict or None,
+        "rtt": suspicion.rtt,
+        "health": suspicion.health,
+        # The same record as a sentence, for people.
+        "words": _describe_suspicion(suspicion, now),
     }
 
 
-def describe_suspicion(case: Case, now: int) -> str:
-    """Describe a suspicion record in a single sentence."""
-    began = (now - case.began) / NS
+def _describe_suspicion(suspicion: Case, now: int) -> str:
+    age = (now - suspicion.began) / NS
+    subject = f"{suspicion.name} (incarnation {suspicion.incarnation})"
     accusers = ", ".join(
-        f"{name} (refused by its host)" if refused else name for name, refused in case.accusers
+        f"{name} (refused by its host)" if refused else name for name, refused in suspicion.accusers
     )
-    summary = f"{began:.1f} s ago {case.name} (incarnation {case.incarnation}) was suspected"
-    rtt_text = "RTT unknown" if case.rtt is None else f"RTT {case.rtt * 1000:.1f} ms"
-    health_text = f"this agent's local health was {case.health or 'good'}"
-    if case.ended is None:
-        outcome_text = "it is still suspected"
+    if suspicion.ended is None:
+        outcome = "it is still suspected"
     else:
-        duration = (case.ended - case.began) / NS
-        by = f" according to {case.verdict}" if case.verdict else ""
-        outcome_text = f"{duration:.2f} s later it was {case.outcome}{by}"
-    return f"{summary}, accused by {accusers}; {outcome_text}; {rtt_text}, {health_text}"
+        duration = (suspicion.ended - suspicion.began) / NS
+        source = f" according to {suspicion.verdict}" if suspicion.verdict else ""
+        outcome = f"{duration:.2f} s later it was {suspicion.outcome}{source}"
+    rtt = "RTT unknown" if suspicion.rtt is None else f"RTT {suspicion.rtt * 1000:.1f} ms"
+    return (
+        f"{age:.1f} s ago {subject} was suspected, accused by {accusers}; {outcome}; {rtt}, this"
+        f" agent's local health was {suspicion.health or 'good'}"
+    )
 
 
 def unreached_payload(unreached: Mapping[str, bool]) -> list[Any]:
-    """Build the response to a `REACHABILITY_TOPIC` query: as many unreachable members as fit,
-    followed by the number of members omitted.
+    """Return the response to a `REACHABILITY_TOPIC` query.
+
+    `unreached` maps each member that direct probes do not reach to whether indirect probes do. The
+    response has as many of these pairs as fit, followed by the number of pairs omitted.
     """
     rows: list[Any] = []
-    remaining = MAX_NAMES_BYTES
-    for name, others in unreached.items():
-        remaining -= len(name.encode()) + 4
-        if remaining < 0:
+    remaining_bytes = MAX_NAMES_BYTES
+    for name, is_reached_indirectly in unreached.items():
+        remaining_bytes -= len(name.encode()) + ROW_OVERHEAD_BYTES
+        if remaining_bytes < 0:
             break
-        rows.append([name, others])
+        rows.append([name, is_reached_indirectly])
     return [*rows, len(unreached) - len(rows)]
 
 
 async def gather_reachability(
-    name: str, unreached: Mapping[str, bool], answers: Answers
+    local_name: str, unreached: Mapping[str, bool], answers: Answers
 ) -> dict[str, Any]:
-    """Combine this member's own `unreached` table with the `answers` to a `REACHABILITY_TOPIC`
-    query.
-
-    See `Node.reachability` for the format of the result.
-    """
-    rows = [(name, target, others) for target, others in unreached.items()]
+    """Combine this member's `unreached` with the others' `answers`. See `Node.reachability`."""
+    links = [(local_name, *row) for row in unreached.items()]
     omitted: dict[str, int] = {}
     async for answer in answers:
-        if answer.responder == name or not isinstance(answer.payload, list):
+        if answer.responder == local_name or not isinstance(answer.payload, list):
             continue
-        rows += [
-            (answer.responder, pair[0], bool(pair[1]))
-            for pair in answer.payload
-            if isinstance(pair, list) and len(pair) == 2 and isinstance(pair[0], str)
-        ]
-        if answer.payload and type(answer.payload[-1]) is int and answer.payload[-1] > 0:
-            omitted[answer.responder] = answer.payload[-1]
+        for row in answer.payload:
+            match row:
+                case [str(target), is_reached_indirectly]:
+                    links.append((answer.responder, target, bool(is_reached_indirectly)))
+        match answer.payload:
+            case [*_, count] if type(count) is int and count > 0:
+                omitted[answer.responder] = count
     return {
-        "unreached": [{"from": a, "to": b, "others": others} for a, b, others in sorted(rows)],
+        "unreached": [
+            {"from": source, "to": target, "others": is_reached_indirectly}
+            for source, target, is_reached_indirectly in sorted(links)
+        ],
         "more": omitted,
         "silent": sorted(answers.silent),
     }

@@ -21,9 +21,7 @@ HOSTS_FILE = Path("/etc/hosts")
 """The hosts file, which system resolvers also consult first."""
 
 MAX_CONCURRENT_LOOKUPS = 256
-"""The limit is high because a lookup at an unresponsive server occupies its thread for a long
-time.
-"""
+"""The limit is high because a lookup at an unresponsive server occupies its thread for long."""
 
 REFRESH_TIMEOUT_SECONDS = 1.0
 """How long to wait for a new lookup before falling back to the previous addresses."""
@@ -51,41 +49,38 @@ class HostNames:
             host = host.lower().removesuffix(".")
         if local := resolve_locally(host):
             return local
-        at, known = self._known.get(host, (0.0, []))
-        if known and trio.current_time() < at + CACHE_SECONDS:
-            return known
-        with trio.move_on_after(REFRESH_TIMEOUT_SECONDS if known else float("inf")):
+        resolved_at, previous = self._known.get(host, (0.0, []))
+        if previous and trio.current_time() < resolved_at + CACHE_SECONDS:
+            return previous
+        with trio.move_on_after(REFRESH_TIMEOUT_SECONDS if previous else float("inf")):
             try:
-                found = [each.host for each in await self._resolver.resolve(host, 0)]
+                hosts = [address.host for address in await self._resolver.resolve(host, 0)]
             except socket.gaierror as error:
-                if not known or error.errno in NO_SUCH_NAME_ERRORS:
+                if not previous or error.errno in NO_SUCH_NAME_ERRORS:
                     self._known.pop(host, None)
                     raise
             else:
-                self._known[host] = trio.current_time(), found
-                return found
-        return known
+                self._known[host] = trio.current_time(), hosts
+                return hosts
+        return previous
 
 
 def resolve_locally(host: str) -> list[str]:
     """Return the addresses of `host` that are known without DNS, if any."""
     try:
         stat = os.stat(HOSTS_FILE)
-        found = _read_hosts_file(HOSTS_FILE, stat.st_mtime_ns, stat.st_ino).get(host, [])
+        hosts = _read_hosts_file(HOSTS_FILE, stat.st_mtime_ns, stat.st_ino).get(host, [])
     except OSError:
-        found = []
-    if not found and (host == "localhost" or host.endswith(".localhost")):  # RFC 6761
+        hosts = []
+    if not hosts and (host == "localhost" or host.endswith(".localhost")):  # RFC 6761
         return ["127.0.0.1", "::1"]
-    return found
+    return hosts
 
 
 @lru_cache(1)
 def _read_hosts_file(path: Path, *_: int) -> dict[str, list[str]]:
-    """Parse a hosts file into addresses by name.
-
-    The extra arguments invalidate the cache on a change.
-    """
-    found: dict[str, list[str]] = {}
+    """Parse a hosts file into addresses by name. The extra arguments are keys for the cache."""
+    addresses: dict[str, list[str]] = {}
     for line in path.read_text(errors="replace").splitlines():
         address, *names = line.partition("#")[0].split() or [""]
         try:
@@ -93,8 +88,8 @@ def _read_hosts_file(path: Path, *_: int) -> dict[str, list[str]]:
         except ValueError:
             continue
         for name in names:
-            found.setdefault(name.lower(), []).append(address)
-    return found
+            addresses.setdefault(name.lower(), []).append(address)
+    return addresses
 
 
 _resolver_of_run = trio.lowlevel.RunVar[HostNames]("coterie.host_names")
@@ -105,5 +100,5 @@ def host_names() -> HostNames:
     try:
         return _resolver_of_run.get()
     except LookupError:
-        _resolver_of_run.set(found := HostNames())
-        return found
+        _resolver_of_run.set(resolver := HostNames())
+        return resolver

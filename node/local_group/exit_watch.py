@@ -18,12 +18,10 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from selectors import EVENT_READ, DefaultSelector
-from weakref import WeakSet
 
 import trio
 
-from coterie.node.concurrency.node_lock import uninterrupted
-from coterie.node.unix import register_at_fork
+from coterie.node.concurrency.node_lock import reset_in_forked_child, uninterrupted
 
 PIPE_PREFIX = "runs-"
 """A pipe's name is this prefix followed by the replica ID of its process."""
@@ -69,8 +67,7 @@ class ExitWatcher:
                 self._must_poll = not _selector_reports_eof(path)
                 os.mkfifo(path, 0o600)
                 self._held[os.open(path, os.O_RDWR | os.O_NONBLOCK)] = directory / self._name
-                # Rename the pipe only once it is open, so that it is never visible without a
-                # writer.
+                # Rename the pipe only once it is open, so that it never appears without a writer.
                 path.rename(directory / self._name)
 
     async def run(self, on_exit: Callable[[str], object]) -> None:
@@ -147,7 +144,8 @@ class ExitWatcher:
         """Close all descriptors but leave the pipes in place, as a forked child must."""
         for fd in (*self._held, *self._watched.values()):
             os.close(fd)
-        self._held, self._watched = {}, {}
+        self._held = {}
+        self._watched = {}
         self._selector.close()
 
 
@@ -197,12 +195,4 @@ def _selector_reports_eof(path: Path) -> bool:
         return bool(selector.select(0))
 
 
-_watchers: WeakSet[ExitWatcher] = WeakSet()
-
-
-def _after_fork() -> None:
-    for watcher in list(_watchers):
-        watcher.close_descriptors()
-
-
-register_at_fork(after_in_child=_after_fork)
+_watchers = reset_in_forked_child(ExitWatcher.close_descriptors)

@@ -30,7 +30,7 @@ class SharedKeyring:
 
     def publish(self, keyring: bytes, secrets: Iterable[bytes]) -> None:
         """Make `keyring` available to processes that have one of `secrets`."""
-        content = msgpack.packb([bytes(_box(each).encrypt(keyring)) for each in secrets])
+        content = msgpack.packb([bytes(_box(secret).encrypt(keyring)) for secret in secrets])
         for directory in self._directories():
             temporary = directory / f"{self._name}.new"
             with suppress(OSError):
@@ -46,7 +46,8 @@ class SharedKeyring:
 
     def read(self, others: Iterable[Address], secret: bytes) -> Iterator[bytes]:
         """Yield the keyrings that the processes at `others` have published for `secret`."""
-        for path in [each / _file_name(at) for at in others for each in self._directories()]:
+        names = map(_file_name, others)
+        for path in [directory / name for name in names for directory in self._directories()]:
             with suppress(OSError, ValueError, TypeError, msgpack.UnpackException):
                 for encrypted in msgpack.unpackb(path.read_bytes()):
                     with suppress(CryptoError):

@@ -1,6 +1,4 @@
-"""Prefixes a node's log messages with "coterie:" if the application's log format omits logger
-names.
-"""
+"""Prefixes a node's log messages with "coterie:" if the log format omits logger names."""
 
 from __future__ import annotations
 
@@ -10,9 +8,7 @@ import os
 log = logging.getLogger("coterie")
 
 PACKAGE_DIRECTORY = os.path.dirname(os.path.dirname(__file__))
-"""Only records from this directory are prefixed, not what the application logs to the same
-logger.
-"""
+"""Only records from this directory are prefixed, not those that the application logs."""
 
 
 class PrefixFilter(logging.Filter):
@@ -31,8 +27,9 @@ class PrefixFilter(logging.Filter):
 
 def format_omits_logger_name() -> bool:
     """Return whether any root handler omits the logger name. Python's fallback handler does too."""
-    formats = [getattr(each.formatter, "_fmt", None) or "" for each in logging.root.handlers]
-    return not (formats and all("(name)" in each or "{name" in each for each in formats))
+    formatters = [handler.formatter for handler in logging.root.handlers]
+    formats = [getattr(formatter, "_fmt", None) or "" for formatter in formatters]
+    return not (formats and all("(name)" in text or "{name" in text for text in formats))
 
 
 PREFIX_FILTER = PrefixFilter()

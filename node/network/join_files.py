@@ -84,15 +84,10 @@ class JoinFile:
             read_seed_file, self._name, abandon_on_cancel=True, limiter=self._limiter
         )
         resolved, errors = await resolve_all(endpoints, self._resolve, RESOLVE_TIMEOUT_SECONDS)
-        for endpoint in errors.keys() - self._errors:
-            text = "cannot resolve %s in %s: %s"
-            log.warning(
-                text,
-                endpoint[0],
-                self._name,
-                errors[endpoint],
-                extra=log_event("join.unresolved", "host", "file", "reason"),
-            )
+        for host, port in errors.keys() - self._errors:
+            event = log_event("join.unresolved", "host", "file", "reason")
+            error = errors[host, port]
+            log.warning("cannot resolve %s in %s: %s", host, self._name, error, extra=event)
         self._addresses = {
             endpoint: resolved.get(endpoint, self._addresses.get(endpoint, []))
             for endpoint in endpoints
@@ -121,12 +116,12 @@ def read_seed_file(file: str) -> list[Endpoint]:
     for number, line in enumerate(re.split("\r\n?|\n", text.removeprefix("\ufeff")), 1):
         if address := line.partition("#")[0].strip():
             try:
-                endpoint = split_join(address)
+                host, port = split_join(address)
             except ConfigError:
                 raise OSError(f"line {number} is not a valid address") from None
-            if endpoint[1] == 0 and not endpoint[0].startswith(SRV_PREFIX):
+            if port == 0 and not host.startswith(SRV_PREFIX):
                 raise OSError(f"line {number} has port 0 or names another file")
-            endpoints.append(endpoint)
+            endpoints.append((host, port))
     if not endpoints:
         raise OSError("it has no addresses")
     if len(endpoints) > MAX_JOIN_ADDRESSES:

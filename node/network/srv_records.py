@@ -30,6 +30,6 @@ def query_srv(name: str) -> list[tuple[str, int]]:
         ordered = sorted(records, key=lambda record: (record.priority, -record.weight))
         targets = [(record.target.to_text(omit_final_dot=True), record.port) for record in ordered]
         # A target of "." means that the service is not available.
-        if targets := [*filter(all, targets)]:
+        if targets := [(host, port) for host, port in targets if host and port]:
             return targets
     raise OSError(failure)

@@ -108,10 +108,9 @@ class BackupEncoder:
 
 def _mac_chunk(prefix_hash: bytes, key: bytes) -> bytes:
     """Return the length-prefixed MAC chunk for the bytes that hash to `prefix_hash`."""
-    name = blake2b(
-        prefix_hash, digest_size=HASH_BYTES, key=key, person=b"coterie backup"
-    ).hexdigest()
-    chunk = encode(STORE, Fragment({}, CausalContext([(name, 1, 1)])))
+    hasher = blake2b(prefix_hash, digest_size=HASH_BYTES, key=key, person=b"coterie backup")
+    # The MAC poses as a replica name, so that older releases read an empty fragment.
+    chunk = encode(STORE, Fragment({}, CausalContext([(hasher.hexdigest(), 1, 1)])))
     return LENGTH.pack(len(chunk)) + chunk
 
 
@@ -130,8 +129,8 @@ def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
             readable = f"formats {FORMAT_VERSION} and {SHARDED_FORMAT_VERSION}"
             why = f"it has format {int(version)}, and this release reads {readable}"
             raise BackupError("cannot read the backup", why=why, remedy="upgrade coterie")
-        what, why = "invalid backup file", "it has no backup header"
-        raise BackupError(what, why=why, remedy="use a file written by `coterie backup`")
+        remedy = "use a file written by `coterie backup`"
+        raise BackupError("invalid backup file", why="it has no backup header", remedy=remedy)
     digest = blake2b(line, digest_size=HASH_BYTES)
     # Keep the hash state before and after the last chunk, which may be the MAC.
     after_last = digest.copy()
@@ -213,7 +212,8 @@ async def stream_backup(
     """
     reader = None if shards is None else SnapshotReader(shards)
     header = SHARDED_HEADER if reader is not None and await reader.survey() else HEADER
-    encoder, block = BackupEncoder(header), bytearray(header)
+    encoder = BackupEncoder(header)
+    block = bytearray(header)
     sources = [_store_chunks(peer, observers), *([] if reader is None else [reader.chunks()])]
     for chunks in sources:
         async with aclosing(chunks):
@@ -259,7 +259,7 @@ async def restore_backup(
     *,
     undelete: bool,
     keys: Collection[bytes] | None,
-    is_gone: bool,
+    is_cluster_gone: bool,
 ) -> Restored:
     """Merge the backup in `file` into the store and the shards, incrementally.
 
@@ -270,8 +270,7 @@ async def restore_backup(
         undelete: Whether to rewrite the entries that were deleted after the backup.
         keys: Unless the file has a valid MAC for one of these keys, values that would be unpickled
             are skipped. None trusts the file.
-        is_gone: Whether the backup's cluster is gone for good, so that none of its members will
-            return.
+        is_cluster_gone: Whether none of the members of the backup's cluster will ever return.
 
     Raises:
         BackupError: The file is not a valid backup, or skipping values would leave too many gaps.
@@ -281,19 +280,23 @@ async def restore_backup(
     peer = calls.active_peer()
     in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
     is_trusted = await in_thread(verify, file, keys or ()) or keys is None
-    left_out, dots, names = 0, CausalContext(), list[str]()
-    context, has_sharding_state = EMPTY_CONTEXT, False
+    skipped = 0
+    skipped_dots = CausalContext()
+    names: list[str] = []
+    context = EMPTY_CONTEXT
+    has_sharding_state = False
     try:
         for _, fragment in ranges(read_chunks(file)):
             # All ranges of a backup share one context.
             context = fragment.known
-            has_sharding_state |= any(k.startswith(SHARDING_STATE_PREFIX) for k in fragment.entries)
-            names += [name for name in map(registered_name, fragment.entries) if name is not None]
-            for leaf, entry in () if is_trusted else fragment.entries.items():
+            leaves = fragment.entries
+            has_sharding_state |= any(leaf.startswith(SHARDING_STATE_PREFIX) for leaf in leaves)
+            names += [name for name in map(registered_name, leaves) if name is not None]
+            for leaf, entry in () if is_trusted else leaves.items():
                 if _is_unpickled(leaf, entry):
-                    left_out += 1
-                    for write in entry:
-                        dots.add(write[1:3])
+                    skipped += 1
+                    for _timestamp, replica, counter, _payload in entry:
+                        skipped_dots.add((replica, counter))
             await trio.lowlevel.checkpoint()
         snapshots = partial(read_chunks, file, snapshots=True)
         shards = ShardRestore(calls, snapshots, names, is_trusted=is_trusted)
@@ -302,12 +305,12 @@ async def restore_backup(
         raise _damaged(str(error)) from None
     # The dots of skipped values stay out of the causal context, so other members can still deliver
     # the values. If the original cluster is gone, the gaps could never be filled.
-    if is_gone:
-        dots = EMPTY_CONTEXT
-    elif sum(1 for _ in dots.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
+    if is_cluster_gone:
+        skipped_dots = EMPTY_CONTEXT
+    elif sum(1 for _ in skipped_dots.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
         raise BackupError(
             "cannot restore this untrusted backup",
-            why=f"it has {left_out} values that would be unpickled, and no MAC from this cluster",
+            why=f"it has {skipped} values that would be unpickled, and no MAC from this cluster",
             remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTED_RESTORE_HINT}",
         )
 
@@ -318,18 +321,18 @@ async def restore_backup(
     sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
 
     def is_excluded(leaf: bytes, entry: Entry) -> bool:
-        return leaf.startswith(sections) or (left_out > 0 and _is_unpickled(leaf, entry))
+        return leaf.startswith(sections) or (skipped > 0 and _is_unpickled(leaf, entry))
 
     def fragments() -> Iterator[tuple[Range, Fragment]]:
         all_ranges = ranges(read_chunks(file))
-        if not left_out and not has_sharding_state:
+        if not skipped and not has_sharding_state:
             return all_ranges
-        return exclude_leaves(all_ranges, is_excluded, dots, peer.store)
+        return exclude_leaves(all_ranges, is_excluded, skipped_dots, peer.store)
 
     await _merge_store(calls, fragments(), on_progress)
     written = await _undelete(peer, fragments(), on_progress) if undelete else 0
     await shards.merge(undelete=undelete)
-    return Restored(written + shards.undeleted, left_out + shards.left_out)
+    return Restored(written + shards.undeleted, skipped + shards.skipped)
 
 
 async def _merge_store(

@@ -43,20 +43,23 @@ class Erasure:
 
 
 async def wait_until_erased(
-    store: Store, disk: Disk | None, save: Callable[[], None], seen: Any, purge: Callable[[], None]
+    store: Store,
+    disk: Disk | None,
+    save: Callable[[], None],
+    barrier: Any,
+    purge: Callable[[], None],
 ) -> bool:
-    """Wait until this member has no trace of the data that was removed up to the `mark` in `seen`.
+    """Wait until this member has no trace of the data that was removed up to the dot `barrier`.
 
     Returns False if the database cannot be rewritten. `save` queues unsaved changes for the disk,
     and `purge` removes the invisible leaves of the erased value.
     """
-    replica, last = seen
+    replica, last = barrier
     removed = CausalContext([(str(replica), 1, int(last))] if last else [])
     # The store has no event to wait on.
     while not store.stable.covers(removed):  # noqa: ASYNC110
         await trio.sleep(POLL_INTERVAL_SECONDS)
-    # All removals have arrived, but the delta log keeps their keys until every member has seen
-    # them.
+    # All removals have arrived, but the delta log keeps their keys until all members have them.
     await _until_log_is_truncated(store)
     purge()
     await _until_log_is_truncated(store)

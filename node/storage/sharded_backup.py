@@ -73,23 +73,23 @@ class SnapshotReader:
                     del self._sources[shard_id]
             if not missing or self._is_partial or self._has_no_storage():
                 return
-            unreachable = self._calls.placement().unreachable()
-            self._check_progress(missing, is_lost=any(unreachable >> n & 1 for n in missing))
+            unreachable_mask = self._calls.placement().unreachable()
+            is_lost = any(unreachable_mask >> shard_id & 1 for shard_id in missing)
+            self._check_progress(missing, is_lost=is_lost)
             await trio.sleep(RETRY_INTERVAL_SECONDS)
 
     def _has_no_storage(self) -> bool:
         """Return whether `shard_weight` is 0 everywhere, and no member has any replicas."""
         placement = self._calls.placement()
-        return (
-            placement.was_complete
-            and not placement.sites
-            and not placement.absent()
-            and not any(placement.announcements.inventory_of(n).has_data for n in placement.running)
-        )
+        if not placement.was_complete or placement.sites or placement.absent():
+            return False
+        inventories = map(placement.announcements.inventory_of, placement.running)
+        return not any(inventory.has_data for inventory in inventories)
 
     async def _find_replicas(self, shard_ids: list[int]) -> dict[int, list[Source]]:
         """Return the complete replicas that respond, by shard. A local replica comes first."""
-        peer, placement = self._calls.active_peer(), self._calls.placement()
+        peer = self._calls.active_peer()
+        placement = self._calls.placement()
         summaries: dict[str, dict[int, bytes]] = {peer.name: {}}
         if self._is_partial:
             summaries[peer.name] = dict.fromkeys(peer.shards.replicas.copies, UNSEEN_SUMMARY)
@@ -98,21 +98,23 @@ class SnapshotReader:
                 summaries.setdefault(name, {})[shard_id] = UNSEEN_SUMMARY
         compare = peer.shard_snapshots.compare
         responses = await self._calls.gather(
-            [partial(compare, *each) for each in summaries.items()]
+            [partial(compare, *request) for request in summaries.items()]
         )
-        found: dict[int, list[Source]] = {}
+        replicas: dict[int, list[Source]] = {}
         for name, states in zip(summaries, responses, strict=True):
             for shard_id, state in (states or {}).items():
                 is_usable = state.is_complete or (self._is_partial and name == peer.name)
                 if is_usable and state.seen is not None:
-                    found.setdefault(shard_id, []).append(Source(name, state.seen))
-        return found
+                    replicas.setdefault(shard_id, []).append(Source(name, state.seen))
+        return replicas
 
     def _is_finished(self, shard_id: int) -> bool:
         """Drop the sources that the snapshot of a shard covers, and return whether none is left."""
-        sources, snapshot = self._sources[shard_id], self._started.get(shard_id)
+        sources = self._sources[shard_id]
+        snapshot = self._started.get(shard_id)
         seen = CausalContext() if snapshot is None else snapshot.seen
-        remaining = self._sources[shard_id] = [s for s in sources if not seen.covers(s.seen)]
+        remaining = [source for source in sources if not seen.covers(source.seen)]
+        self._sources[shard_id] = remaining
         if len(remaining) < len(sources):
             self._has_base.add(shard_id)
         return not remaining
@@ -140,7 +142,8 @@ class SnapshotReader:
                 await self._fetch(shard_id)
             elif shard_id not in self._has_base and not self._is_partial:
                 # The members that had the shard have failed or handed it off.
-                lost = [n for n, s in self._sources.items() if not s and n not in self._has_base]
+                sourceless = (number for number, sources in self._sources.items() if not sources)
+                lost = [number for number in sourceless if number not in self._has_base]
                 self._check_progress(lost)
                 await self._locate(lost)
             else:
@@ -152,7 +155,11 @@ class SnapshotReader:
     async def _fetch(self, first: int) -> None:
         """Fetch the shard `first`, and the further shards of its source that fit in a response."""
         name = self._sources[first][0].name
-        others = (n for n, sources in self._sources.items() if sources and sources[0].name == name)
+        others = (
+            number
+            for number, sources in self._sources.items()
+            if sources and sources[0].name == name
+        )
         snapshots = {
             number: self._started[number] if number in self._started else empty_snapshot()
             for number in dict.fromkeys((first, *islice(others, MAX_TRANSFER_SHARDS)))
@@ -160,7 +167,9 @@ class SnapshotReader:
         fetch = self._calls.active_peer().shard_snapshots.fetch
         (advanced,) = await self._calls.gather([partial(fetch, name, snapshots)])
         for number in advanced or ():
-            self._started[number], self._progressed_at = snapshots[number], trio.current_time()
+            self._started[number] = snapshots[number]
+            self._progressed_at = trio.current_time()
         # Give up on an unresponsive member, or on a replica that it no longer has.
         for number in self._sources if advanced is None else {first}.difference(advanced):
-            self._sources[number] = [each for each in self._sources[number] if each.name != name]
+            sources = self._sources[number]
+            self._sources[number] = [source for source in sources if source.name != name]

@@ -59,10 +59,11 @@ class ShardRestore:
     ) -> None:
         self._calls = calls
         self._chunks = chunks
-        self._names = calls.active_peer().shard_names.by_prefix | {map_prefix(n): n for n in names}
+        names_in_backup = {map_prefix(name): name for name in names}
+        self._names = calls.active_peer().shard_names.by_prefix | names_in_backup
         self._is_trusted = is_trusted
         self._shard_ids: set[int] = set()
-        self.left_out = 0
+        self.skipped = 0
         """The number of entries that are skipped because they might be unpickled."""
         self.undeleted = 0
 
@@ -73,14 +74,14 @@ class ShardRestore:
             if shard_id in self._shard_ids:
                 raise CrdtError(f"malformed backup: shard {shard_id} occurs twice")
             self._shard_ids.add(shard_id)
-            self.left_out += len(self._untrusted_keys(state))
+            self.skipped += len(self._untrusted_keys(state))
             await trio.lowlevel.checkpoint()
 
     def _untrusted_keys(self, state: Fragment) -> list[bytes]:
         return [
             key
             for key, entry in (() if self._is_trusted else state.entries.items())
-            if any(self._may_be_unpickled(key, write[3]) for write in entry)
+            if any(self._may_be_unpickled(key, payload) for *_, payload in entry)
         ]
 
     def _may_be_unpickled(self, key: bytes, payload: Payload) -> bool:
@@ -106,8 +107,8 @@ class ShardRestore:
             if trio.current_time() > deadline:
                 raise self._unreachable_error()
             await trio.sleep(RETRY_INTERVAL_SECONDS)
-        unreachable = self._calls.placement().unreachable()
-        if any(unreachable >> shard_id & 1 for shard_id in self._shard_ids):
+        unreachable_mask = self._calls.placement().unreachable()
+        if any(unreachable_mask >> shard_id & 1 for shard_id in self._shard_ids):
             raise self._unreachable_error()
         if not self._calls.placement().sites:
             raise CopiesUnreachable(
@@ -117,15 +118,16 @@ class ShardRestore:
             )
 
     def _unreachable_error(self) -> CopiesUnreachable:
-        placement, what = self._calls.placement(), "cannot restore the sharded maps"
+        placement = self._calls.placement()
+        problem = "cannot restore the sharded maps"
         if placement.unreachable() and (awaited := placement.awaited()):
             return CopiesUnreachable(
-                what,
+                problem,
                 why=f"some shards are waiting for {', '.join(awaited)}",
                 remedy=f"restart these members, or run `coterie force-leave {' '.join(awaited)}`",
             )
         return CopiesUnreachable(
-            what,
+            problem,
             why="too few replicas confirmed the data",
             remedy="run `coterie doctor`, and repeat the restore",
         )
@@ -151,15 +153,18 @@ class ShardRestore:
                 await trio.sleep(RETRY_INTERVAL_SECONDS)
 
     def _batches(self) -> Iterator[Snapshots]:
-        batch, size = Snapshots(), 0
+        batch: Snapshots = {}
+        size = 0
         for chunk in self._chunks():
             shard_id, state = decode_snapshot(chunk)
             snapshot = build_snapshot(state, self._untrusted_keys(state))
             if snapshot.seen:
-                batch[shard_id], size = snapshot, size + len(chunk)
+                batch[shard_id] = snapshot
+                size += len(chunk)
             if size > MAX_TRANSFER_BYTES or len(batch) == MAX_TRANSFER_SHARDS:
                 yield batch
-                batch, size = {}, 0
+                batch = {}
+                size = 0
         yield batch
 
     async def _replicate(self, snapshots: Snapshots) -> None:
@@ -184,9 +189,8 @@ class ShardRestore:
         names = [*filter(placement.is_alive, placement.complete_replica_members(shard_id))]
         # Only a complete replica knows which entries have been deleted, so wait for one.
         if 0 < len(names) < placement.copies:
-            names += [
-                n for n in filter(placement.is_alive, placement.holders(shard_id)) if n not in names
-            ]
+            holders = filter(placement.is_alive, placement.holders(shard_id))
+            names += [holder for holder in holders if holder not in names]
         return names
 
     def _is_replicated(self, shard_id: int, confirmed: dict[str, bool]) -> bool:
@@ -205,33 +209,35 @@ class ShardRestore:
         self, by_name: dict[str, Snapshots], confirmed: dict[int, dict[str, bool]]
     ) -> bool:
         """Send each member the next part of its snapshots. Return whether that made progress."""
-        requests, gather = self._calls.active_peer().shard_snapshots, self._calls.gather
+        requests = self._calls.active_peer().shard_snapshots
+        gather = self._calls.gather
         before = await self._compare(by_name)
+        # A replica reports what it has seen only if it lacks a part of the snapshot.
         missing = {
             name: [
-                (n, by_name[name][n], each.seen)
-                for n, each in states.items()
-                if each.seen is not None
+                (shard_id, by_name[name][shard_id], state.seen)
+                for shard_id, state in states.items()
+                if state.seen is not None
             ]
             for name, states in before.items()
         }
-        behind = [name for name in missing if missing[name]]
-        for name in behind:
+        lagging = [name for name in missing if missing[name]]
+        for name in lagging:
             for shard_id, snapshot, seen in missing[name]:
                 if before[name][shard_id].is_complete:
                     self._register_names(snapshot, seen)
-        await gather([partial(requests.push, name, missing[name]) for name in behind])
-        after = before | await self._compare({name: by_name[name] for name in behind})
+        await gather([partial(requests.push, name, missing[name]) for name in lagging])
+        after = before | await self._compare({name: by_name[name] for name in lagging})
         has_progressed = any(
             (now_seen := after[name][shard_id].seen) is not None
             and not seen.covers(now_seen.common(snapshot.seen))
-            for name in behind
+            for name in lagging
             for shard_id, snapshot, seen in missing[name]
         )
         stored = {
             name: shard_ids
             for name, states in after.items()
-            if (shard_ids := [n for n, each in states.items() if each.seen is None])
+            if (shard_ids := [shard_id for shard_id, state in states.items() if state.seen is None])
         }
         saved = await gather([partial(requests.flush, name, stored[name][0]) for name in stored])
         for name, is_saved in zip(stored, saved, strict=True):
@@ -252,7 +258,8 @@ class ShardRestore:
                 self._register_name_of(key)
 
     def _register_name_of(self, key: bytes) -> None:
-        names, prefix = self._calls.active_peer().shard_names, key[:MAP_PREFIX_BYTES]
+        names = self._calls.active_peer().shard_names
+        prefix = key[:MAP_PREFIX_BYTES]
         if prefix in self._names and prefix not in names.by_prefix:
             self._calls.run(lambda _: names.add(self._names[prefix]))
 
@@ -261,11 +268,15 @@ class ShardRestore:
         compare = self._calls.active_peer().shard_snapshots.compare
         responses = await self._calls.gather(
             [
-                partial(compare, name, {n: each.summary() for n, each in snapshots.items()})
+                partial(
+                    compare,
+                    name,
+                    {number: snapshot.summary() for number, snapshot in snapshots.items()},
+                )
                 for name, snapshots in by_name.items()
             ]
         )
-        return {name: each for name, each in zip(by_name, responses, strict=True) if each}
+        return {name: states for name, states in zip(by_name, responses, strict=True) if states}
 
     async def _undelete(self, shard_id: int, snapshot: Shard) -> None:
         """Write the entries of `snapshot` again, unless their keys exist."""
@@ -278,8 +289,8 @@ class ShardRestore:
                     raise StoreFull(str(outcome))
                 if isinstance(outcome, Exception):
                     raise self._unreachable_error()
-                self.undeleted += bool(outcome)
                 if outcome:
+                    self.undeleted += 1
                     self._register_name_of(key)
 
     def _add(
@@ -287,10 +298,12 @@ class ShardRestore:
         shard_id: int,
         key: bytes,
         payload: Payload,
-        done: Callable[[Any, int], None],
+        on_done: Callable[[Any, int], None],
         now: int,
     ) -> None:
-        peer, end = self._calls.active_peer(), expiry_of(payload) * EXPIRY_UNIT_NS
-        ttl = max(1, end - peer.store.clock.present()) if end else 0
-        value, until = unpack(encoded_value(payload)), now + round(MAX_STALL_SECONDS * NS)
-        peer.sharded.put(shard_id, key, value, ttl, until, now, done, operation=Operation.ADD)
+        peer = self._calls.active_peer()
+        expires_at = expiry_of(payload) * EXPIRY_UNIT_NS
+        ttl = max(1, expires_at - peer.store.clock.present()) if expires_at else 0
+        value = unpack(encoded_value(payload))
+        deadline = now + round(MAX_STALL_SECONDS * NS)
+        peer.sharded.put(shard_id, key, value, ttl, deadline, now, on_done, operation=Operation.ADD)

@@ -27,7 +27,7 @@ START_AND_SAVE = [
     *("Node.__aenter__", "Runtime.start", "Runtime._create_components", "Runtime._open_disk"),
     *("Runtime._start_tasks", "Runtime._wait_for_siblings"),
     *("Disk.__init__", "Disk.load", "Disk.save", "Disk.run"),
-    *("Disk.commit", "Disk._save_waiting", "Disk._commit", "Disk._check_files"),
+    *("Disk.commit", "Disk._commit_pending", "Disk._commit", "Disk._check_files"),
 ]
 
 

@@ -142,9 +142,9 @@ async def test_sync_waits_for_the_disk_and_later_writes_are_still_saved(tmp_path
             node.counter("visits").increment()
             given = disk.save_count
             await node.sync(acks=1, timeout=5.0)
-            assert disk._saved > given, f"write {number} was not saved"
+            assert disk._durable_count > given, f"write {number} was not saved"
         node.counter("visits").increment()
-        await until(lambda: disk._saved == disk.save_count > 5)
+        await until(lambda: disk._durable_count == disk.save_count > 5)
 
 
 async def test_node_does_not_start_in_a_cancelled_scope() -> None:

@@ -67,7 +67,7 @@ async def test_all_addresses_of_all_names_are_returned(resolver: Resolver) -> No
     resolver.names = {"a.test": ["10.0.0.1", "fd00::1", "10.0.0.2"], "b.test": ["10.0.0.2"]}
     seed_list = Seeds(["a.test", "10.0.0.9:1", "b.test", "b.test:2"], accept_all)
     found = await seed_list.look_up()
-    assert found.gone == []
+    assert found.removed == []
     assert found.addresses == [
         *addresses_of("10.0.0.1", "fd00::1", "10.0.0.2"),
         *addresses_of("10.0.0.9", port=1),
@@ -84,7 +84,7 @@ async def test_address_is_gone_only_when_no_seed_resolves_to_it(resolver: Resolv
     resolver.names["a.test"] = ["10.0.0.4"]
     found = await seed_list.look_up()
     assert found.addresses == addresses_of("10.0.0.4", "10.0.0.2", "10.0.0.3")
-    assert found.gone == addresses_of("10.0.0.1")
+    assert found.removed == addresses_of("10.0.0.1")
 
 
 @pytest.mark.parametrize(
@@ -347,7 +347,7 @@ async def test_seed_file_is_parsed_and_reread(
     file.write_text("10.0.0.3")
     later = await found.look_up()
     assert later.addresses == [*addresses_of("10.0.0.3"), *addresses_of("10.0.0.1", port=9001)]
-    assert later.gone == original[:2]
+    assert later.removed == original[:2]
     file.write_text("10.0.0.3\n10.0.0.4/24\n")
     assert (await found.look_up()).addresses == later.addresses
     assert "will retry: line 2 is not a valid address" in caplog.text

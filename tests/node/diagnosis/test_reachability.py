@@ -19,7 +19,7 @@ def gather(answers: dict[str, Any], silent: tuple[str, ...] = ()) -> dict[str, A
     """Combine `answers` on a member that cannot reach bob."""
     query = Answers()
     for name, payload in answers.items():
-        query.answered(QueryAnswered(1, name, payload))
+        query._add_response(QueryAnswered(1, name, payload))
     query.close(silent)
     return trio.run(gather_reachability, "me", {"bob": True}, query)
 

@@ -28,8 +28,9 @@ def test_consul_options_are_accepted_in_any_spelling():
         "usual",
     )
     assert (parsed.id, parsed.name, parsed.kind) == ("api", "the api", "http")
-    assert (parsed.interval, parsed.timeout, parsed.deregister) == (90, 2, 5400)
-    assert (parsed.successes, parsed.warnings, parsed.failures) == (3, 1, 2)
+    assert (parsed.interval, parsed.timeout, parsed.deregister_after) == (90, 2, 5400)
+    assert parsed.successes_before_passing == 3
+    assert (parsed.failures_before_warning, parsed.failures_before_critical) == (1, 2)
     assert parsed.headers == (("Content-Type", "application/json"), ("X-One", "1"))
     assert (parsed.method, parsed.verify) == ("POST", False)
 
