@@ -22,6 +22,7 @@ from coterie.node import Config, Node
 from coterie.node.configuration.key_derivation import cluster_key
 from coterie.node.network import error_queue
 from coterie.node.network.udp import bind
+from tests.ports import reserve_port
 
 pytestmark = pytest.mark.skipif(not error_queue.AVAILABLE, reason="only Linux has error queues")
 
@@ -51,9 +52,8 @@ def address_of(sock: socket.socket) -> Address:
 
 
 def closed_address(host: str) -> Address:
-    """Return an address whose port has just been closed."""
-    with bind(Address(host, 0)) as sock:
-        return address_of(sock)
+    """Return an address at which no socket listens."""
+    return Address(host, reserve_port())
 
 
 async def read(sock: socket.socket) -> error_queue.IcmpErrors:
@@ -163,7 +163,7 @@ def record_socket(node: Node) -> RecordingSocket:
 
 async def join_and_crash(node: Node, host: str) -> None:
     """Join a member to `node`, then close its socket as if its process had crashed."""
-    with bind(Address(host, 0)) as sock:
+    with bind(Address(host, reserve_port())) as sock:
         peer = Peer(
             name="ghost", address=address_of(sock), wall=lambda: 10**18,
             secret=cluster_key(b"between us", None),

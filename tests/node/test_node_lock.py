@@ -19,6 +19,7 @@ import trio.lowlevel
 import coterie
 from coterie.node import BlockingNode, CounterChanged, Node, NodeError, Snapshot
 from tests.node.test_node import config
+from tests.ports import reserve_port
 
 REPOSITORY_ROOT = str(Path(coterie.__file__).resolve().parents[1])
 
@@ -84,7 +85,7 @@ import os, sys, trio
 from coterie import Config, Node
 
 async def main():
-    async with Node(Config(name="a", bind="127.0.0.1:0", data_dir=sys.argv[1])) as node:
+    async with Node(Config(name="a", bind=sys.argv[2], data_dir=sys.argv[1])) as node:
         if not os.fork():
             try:
                 node.counter("visits").increment()
@@ -107,7 +108,8 @@ def test_forked_child_is_rejected_and_releases_the_directory_and_port(tmp_path):
             assert node.counter("visits").value == 1
 
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, "-c", FORK, str(tmp_path)], **pipes) as parent:
+    command = [sys.executable, "-c", FORK, str(tmp_path), f"127.0.0.1:{reserve_port()}"]
+    with subprocess.Popen(command, **pipes) as parent:
         lines = sorted([parent.stdout.readline(), parent.stdout.readline()])
         assert lines[1].startswith("ForkedError the node belongs to the process")
         assert parent.wait(20) == -9

@@ -6,7 +6,7 @@ import pickle
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import replace
 from uuid import uuid4
 
@@ -21,6 +21,7 @@ from coterie.node.system import System
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.test_node import config
 from tests.node.workers import clean_up
+from tests.ports import reserve_ports
 
 
 @pytest.fixture
@@ -171,31 +172,17 @@ def test_forked_worker_inherits_the_keyring():
     assert done.stdout == "dark\n", done.stderr
 
 
-def free_ports(count):
-    """Return a range of free UDP ports below the ephemeral range."""
-    for first in range(30_000 + os.getpid() % 200 * 10, 32_700, count):
-        with ExitStack() as stack:
-            try:
-                for port in range(first, first + count):
-                    sock = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-                    sock.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        return range(first, first + count)
-    raise AssertionError("no free ports")
-
-
 def test_processes_bind_within_the_range_until_it_is_exhausted(application):
-    ports = free_ports(3)
+    ports = reserve_ports(3)
     settings = Config.local(application, ports=f"{ports[0]}-{ports[-1]}")
     with BlockingNode(settings) as first, BlockingNode(settings) as second:
-        assert [first.address.port, second.address.port] == [*ports[1:]]
+        assert [first.address.port, second.address.port] == ports[1:]
         with pytest.raises(StartError, match=f"no UDP port is free in the range {settings.ports}"):
             BlockingNode(settings).start()
 
 
 async def test_join_requests_go_from_the_range_to_its_first_port(application, monkeypatch):
-    ports, temporary = free_ports(2), []
+    ports, temporary = reserve_ports(2), []
     monkeypatch.setattr(System, "temporary_socket", lambda _, sock: temporary.append(sock))
     settings = Config.local(application, ports=f"{ports[0]}-{ports[1]}", join=["127.0.0.1"])
     with closing(trio.socket.socket(type=socket.SOCK_DGRAM)) as seed, trio.fail_after(30):

@@ -23,6 +23,7 @@ from coterie.node.network.addresses import MAX_JOIN_ADDRESSES
 from coterie.node.network.join_files import resolve_all
 from coterie.node.network.seeds import Seeds
 from coterie.node.network.udp import bind, is_ip_address, is_local
+from tests.ports import reserve_port
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -298,7 +299,7 @@ def join_addresses(node: Node) -> list[Address]:
 async def test_node_does_not_join_its_own_address(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    port = 47847
+    port = reserve_port()
     hosts = ["127.0.0.1", "127.0.0.5", "192.0.2.77", "fd00::77"]
     resolver.names["all.test"] = hosts
     everywhere = config("everywhere", bind=f"0.0.0.0:{port}", join=[f"all.test:{port}"])

@@ -20,6 +20,7 @@ from coterie.node.local_group.well_known_port import WellKnownPort, well_known_p
 from tests.node import test_node
 from tests.node.test_udp import UNSHARE, networks
 from tests.node.workers import clean_up
+from tests.ports import reserve_port
 
 TWO_HOSTS = """
 import os, subprocess, sys
@@ -123,9 +124,7 @@ NOWHERE = Address("127.0.0.1", 9)
 @pytest.fixture
 def port():
     """Return a free address that stands in for the default port."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
-        free.bind(("127.0.0.1", 0))
-        return Address(*free.getsockname())
+    return Address("127.0.0.1", reserve_port())
 
 
 def make_peer(name="caller", address=NOWHERE):

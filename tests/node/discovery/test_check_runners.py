@@ -15,6 +15,7 @@ from coterie.node.configuration.service_definitions import check
 from coterie.node.discovery import host_names
 from coterie.node.discovery.check_runners import MAX_RESPONSE_BYTES, run_check
 from tests.agent.certificates import make_ca, make_cert
+from tests.ports import reserve_port
 
 
 class EchoHandler(BaseHTTPRequestHandler):
@@ -174,8 +175,8 @@ async def test_grpc_check_queries_the_named_service():
 
 
 async def test_check_of_an_unresponsive_target_times_out():
-    with socket.create_server(("127.0.0.1", 0), backlog=5) as silent:
-        port = silent.getsockname()[1]
+    port = reserve_port()
+    with socket.create_server(("127.0.0.1", port), backlog=5):
         with trio.fail_after(20):
             for options in (
                 {"http": f"http://127.0.0.1:{port}"},

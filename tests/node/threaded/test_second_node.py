@@ -9,6 +9,7 @@ from coterie import AsyncioNode, BlockingNode, Config
 from coterie.node import StartError
 from tests.node import test_node
 from tests.node.workers import clean_up
+from tests.ports import reserve_port
 
 
 @pytest.fixture
@@ -59,7 +60,7 @@ def test_duplicate_port_or_data_directory_is_rejected(application, tmp_path, mon
         with BlockingNode(Config.local(application, data_dir=tmp_path / "var")) as other:
             assert other.name != node.name, "each node has its own subdirectory"
         assert_rejected(config(cluster="another", data_dir="var"))
-        port = node.address.port
+    port = reserve_port()
     with BlockingNode(config(bind=f"127.0.0.1:{port}")):
         assert_rejected(Config(bind=f"127.0.0.1:{port}"))
 
