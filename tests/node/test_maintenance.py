@@ -117,6 +117,7 @@ def test_erased_data_is_on_no_disk(two, tmp_path):
     assert a.names() == {}
 
 
+@pytest.mark.slow
 def test_erase_waits_for_an_external_database_reader(two, tmp_path, caplog):
     a, b = two
     a.map("people")["ann"] = "address of ann"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from coterie.node import NameConflict, Node
 from tests.node.test_node import config, until
 
 
+@pytest.mark.slow
 async def test_nodes_with_the_same_name_report_the_conflict_and_keep_running() -> None:
     async with Node(config("other")) as other, Node(config("a", join=[str(other.address)])) as a:
         await until(lambda: len(other.members()) == 2)

@@ -197,6 +197,7 @@ async def test_invalid_acks_are_rejected(three: tuple[Node, Node, Node]) -> None
             await three[0].sync(acks=acks, timeout=1.0)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 async def test_partition_is_detected_and_heals(three: tuple[Node, Node, Node]) -> None:
     one, two, last = three
     one.block([two.address, last.address])
@@ -459,6 +460,7 @@ async def test_watch_raises_when_the_node_leaves() -> None:
             await anext(watch)
 
 
+@pytest.mark.slow
 async def test_unreachable_member_is_reported_as_failed_not_left(
     three: tuple[Node, Node, Node],
 ) -> None:

@@ -35,6 +35,7 @@ async def test_quorum_reader_delivers_only_changed_states(autojump_clock: trio.a
         await anext(reader)
 
 
+@pytest.mark.slow
 async def test_single_node_is_a_majority_unless_more_members_are_expected() -> None:
     async with Node(config("a")) as a, Node(config("b", expected=["b", "c", "d"])) as b:
         assert a.quorum.state == b.quorum.state == "unknown"
@@ -55,6 +56,7 @@ async def test_single_node_is_a_majority_unless_more_members_are_expected() -> N
     assert a.quorum.state == "unknown"
 
 
+@pytest.mark.slow
 async def test_force_leave_of_a_remembered_member_applies_to_all_members(
     tmp_path: Path,
 ) -> None:

@@ -101,6 +101,7 @@ def test_limiter_requires_a_running_node(kind):
 NAMES = ["a", "b"]
 
 
+@pytest.mark.slow
 async def test_exact_limiter_admits_exactly_its_rate():
     async with (
         Node(config("a", expected=NAMES)) as a,
@@ -128,6 +129,7 @@ async def test_exact_limiter_admits_exactly_its_rate():
         assert scope.cancelled_caught
 
 
+@pytest.mark.slow
 def test_blocking_and_asyncio_nodes_share_an_exact_limiter():
     async def main(a):
         async with AsyncioNode(config("b", expected=NAMES, join=[str(a.address)])) as b:

@@ -77,6 +77,7 @@ def test_cancelled_call_is_abandoned_and_the_node_keeps_running():
     run(main)
 
 
+@pytest.mark.slow
 def test_blocked_event_loop_is_not_suspected():
     async def main():
         with BlockingNode(config("other")) as other:
