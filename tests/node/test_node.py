@@ -142,9 +142,9 @@ async def test_sync_waits_for_the_disk_and_later_writes_are_still_saved(tmp_path
             node.counter("visits").increment()
             given = disk.save_count
             await node.sync(acks=1, timeout=5.0)
-            assert disk._saved > given, f"write {number} was not saved"
+            assert disk._durable_count > given, f"write {number} was not saved"
         node.counter("visits").increment()
-        await until(lambda: disk._saved == disk.save_count > 5)
+        await until(lambda: disk._durable_count == disk.save_count > 5)
 
 
 async def test_node_does_not_start_in_a_cancelled_scope() -> None:
@@ -197,6 +197,7 @@ async def test_invalid_acks_are_rejected(three: tuple[Node, Node, Node]) -> None
             await three[0].sync(acks=acks, timeout=1.0)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 async def test_partition_is_detected_and_heals(three: tuple[Node, Node, Node]) -> None:
     one, two, last = three
     one.block([two.address, last.address])
@@ -459,6 +460,7 @@ async def test_watch_raises_when_the_node_leaves() -> None:
             await anext(watch)
 
 
+@pytest.mark.slow
 async def test_unreachable_member_is_reported_as_failed_not_left(
     three: tuple[Node, Node, Node],
 ) -> None:

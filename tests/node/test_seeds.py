@@ -23,6 +23,7 @@ from coterie.node.network.addresses import MAX_JOIN_ADDRESSES
 from coterie.node.network.join_files import resolve_all
 from coterie.node.network.seeds import Seeds
 from coterie.node.network.udp import bind, is_ip_address, is_local
+from tests.ports import reserve_port
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -67,7 +68,7 @@ async def test_all_addresses_of_all_names_are_returned(resolver: Resolver) -> No
     resolver.names = {"a.test": ["10.0.0.1", "fd00::1", "10.0.0.2"], "b.test": ["10.0.0.2"]}
     seed_list = Seeds(["a.test", "10.0.0.9:1", "b.test", "b.test:2"], accept_all)
     found = await seed_list.look_up()
-    assert found.gone == []
+    assert found.removed == []
     assert found.addresses == [
         *addresses_of("10.0.0.1", "fd00::1", "10.0.0.2"),
         *addresses_of("10.0.0.9", port=1),
@@ -84,7 +85,7 @@ async def test_address_is_gone_only_when_no_seed_resolves_to_it(resolver: Resolv
     resolver.names["a.test"] = ["10.0.0.4"]
     found = await seed_list.look_up()
     assert found.addresses == addresses_of("10.0.0.4", "10.0.0.2", "10.0.0.3")
-    assert found.gone == addresses_of("10.0.0.1")
+    assert found.removed == addresses_of("10.0.0.1")
 
 
 @pytest.mark.parametrize(
@@ -298,7 +299,7 @@ def join_addresses(node: Node) -> list[Address]:
 async def test_node_does_not_join_its_own_address(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    port = 47847
+    port = reserve_port()
     hosts = ["127.0.0.1", "127.0.0.5", "192.0.2.77", "fd00::77"]
     resolver.names["all.test"] = hosts
     everywhere = config("everywhere", bind=f"0.0.0.0:{port}", join=[f"all.test:{port}"])
@@ -347,7 +348,7 @@ async def test_seed_file_is_parsed_and_reread(
     file.write_text("10.0.0.3")
     later = await found.look_up()
     assert later.addresses == [*addresses_of("10.0.0.3"), *addresses_of("10.0.0.1", port=9001)]
-    assert later.gone == original[:2]
+    assert later.removed == original[:2]
     file.write_text("10.0.0.3\n10.0.0.4/24\n")
     assert (await found.look_up()).addresses == later.addresses
     assert "will retry: line 2 is not a valid address" in caplog.text
