@@ -85,7 +85,8 @@ def instance_record(number: int, status: str) -> ServiceRecord:
     )
     checks = service.checks
     return service.record._replace(
-        checks=merge_check_states(checks, None), rest={"checks": persisted_options(checks)}
+        checks=merge_check_states(checks, None),
+        private_fields={"checks": persisted_options(checks)},
     )
 
 

@@ -27,7 +27,7 @@ class ProbeGenerator:
         """Return the peer's pending datagrams, and remember the last probe among them."""
         sent = [effect for effect in self.peer.effects() if isinstance(effect, Transmit)]
         for transmit in sent:
-            self._wiretap.sent(self.peer, transmit.datagram)
+            self._wiretap.on_sent(self.peer, transmit.datagram)
             for message in self._wiretap.open(transmit.datagram).messages:
                 if isinstance(message, Probe):
                     self._probe = message

@@ -36,18 +36,18 @@ class Member:
         self.process.start()
         self.address: str = self._pipe.recv()
 
-    def begin(self, function: Callable[..., Any], *args: Any) -> None:
+    def submit(self, function: Callable[..., Any], *args: Any) -> None:
         """Start running `function(node, *args)` in the process, without waiting."""
         self._pipe.send((function, args))
 
-    def end(self) -> Any:
-        """Wait for the function started by `begin`, and return its result."""
+    def result(self) -> Any:
+        """Wait for the function started by `submit`, and return its result."""
         return self._pipe.recv()
 
     def call(self, function: Callable[..., Any], *args: Any) -> Any:
         """Run `function(node, *args)` in the process, and return its result."""
-        self.begin(function, *args)
-        return self.end()
+        self.submit(function, *args)
+        return self.result()
 
     @property
     def memory_mib(self) -> float:
@@ -97,9 +97,9 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
 
         progress(f"{count:,} entries")
         for index, member in enumerate(members):
-            member.begin(put_some, index, count, PROCESSES)
+            member.submit(put_some, index, count, PROCESSES)
         for member in members:
-            member.end()
+            member.result()
         timings = seed.call(time_calls, count)
         redis_timings = time_redis_calls(count) if has_redis() else {}
         for label, samples in timings.items():

@@ -14,12 +14,12 @@ from time import perf_counter
 from coterie.bench.measure import RUNS, Measurement, Progress, summarize
 from coterie.gossip import Peer
 from coterie.gossip.encryption.sessions import HINT_BYTES, Session, SessionTable
-from coterie.gossip.wire.envelope import HEAD_BYTES, NONCE_BYTES, SESSION_FORM, TAG_BYTES
+from coterie.gossip.wire.envelope import HEADER_BYTES, NONCE_BYTES, SESSION_FORM, TAG_BYTES
 from coterie.sim import Simulation
 from coterie.sim.invariants import Checkers
 from coterie.sim.invariants.encryption import EncryptionChecker
 from coterie.sim.plans.runner import run_plan
-from coterie.sim.search.swarm import draw
+from coterie.sim.search.swarm import generate_plan
 
 PLANS = 50
 """Number of random five-member plans per run of the swarm measurement."""
@@ -67,7 +67,7 @@ def swarm() -> Iterator[float]:
 
     Each plan runs until the cluster has converged.
     """
-    all_plans = (draw(seed) for seed in count())
+    all_plans = (generate_plan(seed) for seed in count())
     plans = list(islice((plan for plan in all_plans if plan.nodes == 5), PLANS))
     for _ in range(RUNS):
         outcomes = [run_plan(plan) for plan in plans]
@@ -79,7 +79,7 @@ def strip(simulation: Simulation) -> None:
     """Disable encryption and the checkers, leaving the members, the codec and the trace hash."""
     simulation._driver.checkers = NullCheckers()
     for host in simulation._driver.hosts:
-        host.process._channel.sessions.__class__ = PlaintextSessions
+        host.process._components.channel.sessions.__class__ = PlaintextSessions
 
 
 def disable_checkers_and_disks(simulation: Simulation) -> list[Peer]:
@@ -87,7 +87,7 @@ def disable_checkers_and_disks(simulation: Simulation) -> list[Peer]:
     simulation._driver.checkers = NullCheckers()
     peers = [host.process for host in simulation._driver.hosts]
     for peer in peers:
-        peer._persistence._durable = False
+        peer._components.persistence.is_durable = False
     return peers
 
 
@@ -105,7 +105,7 @@ class PlaintextSessions(SessionTable):
     ) -> tuple[bytes, Session, int]:
         if datagram[:1] != SESSION_FORM:
             return super().open(datagram, join_keys)
-        return datagram[HEAD_BYTES:-TAG_BYTES], self._hints[datagram[1 : 1 + HINT_BYTES]], 0
+        return datagram[HEADER_BYTES:-TAG_BYTES], self._hints[datagram[1 : 1 + HINT_BYTES]], 0
 
 
 class NullCheckers(Checkers):

@@ -19,6 +19,15 @@ if TYPE_CHECKING:
     Class = TypeVar("Class", bound=type)
 
 RENAMED_MEMBERS: dict[str, dict[str, str]] = {
+    "Answers": {"answered": "_add_response"},
+    "Baseline": {"events": "dot_count"},
+    "BroadcastReader": {"heard": "notice"},
+    "Cache": {"land": "_finish_flight", "take_off": "_begin_flight"},
+    "CausalContext": {"above": "without_baseline", "stand_on": "use_baseline"},
+    "Faults": {"bending": "can_corrupt", "chancy": "has_faults"},
+    "Guarded": {"move": "rebind", "twin": "_locked_view"},
+    "HybridClock": {"common": "cluster_time", "present": "current_time"},
+    "Node": {"also_tell": "subscribe_all"},
     "Peer": {
         "absent": "roster.absent()",
         "awaited": "roster.awaited()",
@@ -56,6 +65,51 @@ RENAMED_MEMBERS: dict[str, dict[str, str]] = {
         "why": "suspicions",
     },
     "Persist": {"tells": "needs_confirmation"},
+    "Replicated": {
+        "checked": "check_columns",
+        "find_visible_leaf": "_cache_visible_leaf",
+        "forget": "_clear_caches",
+        "over": "view_of",
+        "stands": "_has_cached_leaf",
+        "taken_back": "tombstone_for",
+        "visible": "is_visible",
+    },
+    "ShardedMap": {"here": "_get_local", "listed": "read_page"},
+    "Simulation": {"befell": "fault_counts", "broke": "raise_violation"},
+    "Store": {
+        "ahead": "extra_context_of",
+        "change": "write_many",
+        "changed_since": "keys_changed_since",
+        "comparer": "range_merger",
+        "cut": "truncate_log",
+        "door": "lock",
+        "drop_ended": "drop_expired",
+        "drop_some": "drop_slice",
+        "ended": "newly_expired",
+        "ends": "expiries",
+        "every": "values_of_type",
+        "extra": "extra_contexts",
+        "fragments": "encode_messages",
+        "guard": "check_reader",
+        "internal": "changed_internal_keys",
+        "is_behind": "needs_range_sync",
+        "joined": "join_count",
+        "known": "context_of",
+        "lacks_batches": "is_missing_batches",
+        "missing": "missing_updates",
+        "order": "key_index",
+        "outline": "range_sync_summary",
+        "read": "decode",
+        "refusal": "frozen_error",
+        "removal": "plan_removal",
+        "residue": "tombstone_keys",
+        "settle": "complete_pending_change",
+        "shown": "is_visible",
+        "stand_on": "use_baseline",
+        "unlogged": "unlogged_keys",
+        "will_end": "schedule_expiry",
+        "work": "abort_open_batch",
+    },
 }
 """For each class with `with_old_names`, the current name of each renamed member. A target with
 parentheses is a method without parameters that has moved to one of the object's attributes.
@@ -78,6 +132,17 @@ RENAMED_PARAMETERS: dict[str, dict[str, str | None]] = {
     },
     "Peer.use_shards": {"do": "action"},
     "Persist.__init__": {"tells": "needs_confirmation"},
+    "Store.change": {"whole": "as_batch"},
+    "Store.changed_since": {"most": "max_keys"},
+    "Store.drop_ended": {
+        "at_once": "include_unstable",
+        "certain": "confirmed_ns",
+        "doubted": "exempt",
+    },
+    "Store.fragments": {"compared": "for_range_sync"},
+    "Store.is_behind": {"theirs": "peer_context"},
+    "Store.missing": {"theirs": "peer_context"},
+    "Store.will_end": {"end": "expires_at"},
 }
 """For each method under its released name, the current name of each renamed parameter. None means
 that the argument is ignored.
@@ -135,13 +200,11 @@ def _alias(cls: type, target: str) -> object:
     if isdatadescriptor(member):
         # This is a property, a slot, or an attribute that only instances have.
         return property(lookup, lambda self, value: setattr(self, target, value))
-    if isinstance(member, classmethod | staticmethod):
-        return member
     return _ClassAttribute(target)
 
 
 class _ClassAttribute:
-    """Forwards to an attribute that has a default in the class, such as a constant."""
+    """Forwards to a class method or a constant, which a subclass may override."""
 
     def __init__(self, target: str) -> None:
         self._target = target

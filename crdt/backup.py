@@ -68,10 +68,10 @@ class Backup:
         """Copy the next slice of keys. Return False once the backup is complete."""
         store = self._store
         store.complete_pending_change()
-        if store.order.advance() or store.hashes.advance():
+        if store.key_index.advance() or store.hashes.advance():
             return True
         if self._cursor is not None:
-            keys = list(islice(store.order.range(self._cursor, None), SNAPSHOT_SLICE_KEYS))
+            keys = list(islice(store.key_index.range(self._cursor, None), SNAPSHOT_SLICE_KEYS))
             if keys:
                 self._copy(keys)
                 self._sorted_runs[0] += keys
@@ -101,8 +101,8 @@ class Backup:
         store = self._store
         for key in keys:
             self._entries[key] = store._writes_of(key)
-            if key in store.extra:
-                self._extra[key] = store.extra[key]
+            if key in store.extra_contexts:
+                self._extra[key] = store.extra_contexts[key]
             else:
                 self._extra.pop(key, None)
 
@@ -201,29 +201,33 @@ class Undelete:
         self.written = 0
         """The number of entries and counters restored."""
 
-    def take(self, fragment: Fragment) -> None:
+    def restore_leaves(self, fragment: Fragment) -> None:
         """Rewrite the leaves of `fragment` that are missing from the store."""
         store = self._store
         writes = []
         for key, saved in fragment.entries.items():
             entry = tuple(write for write in saved if write[PAYLOAD] is not REMOVED)
             kind = TYPES[store.schema.leaf_type(key).KIND]
-            if not entry or not kind.visible(entry) or is_expired(entry[0][PAYLOAD], store.clock):
+            if (
+                not entry
+                or not kind.is_visible(entry)
+                or is_expired(entry[0][PAYLOAD], store.clock)
+            ):
                 continue
             if key.startswith(INTERNAL_KEY_PREFIX):
                 # The members delete internal data, such as presence and expiry times, on purpose.
                 continue
             if issubclass(kind, PNCounter):
                 self._save_counter_part(key, entry)
-            elif not store.shown(key) and self._has_same_types(key):
+            elif not store.is_visible(key) and self._has_same_types(key):
                 current = store.entries.get(key)
                 stamp = store.clock.tick(current[0][STAMP] if current else 0) if kind.STAMPED else 0
                 writes.append((key, entry[0][PAYLOAD], stamp))
         if writes:
-            store.change(writes, ())
+            store.write_many(writes, ())
             self.written += len(writes)
 
-    def finish(self) -> bool:
+    def restore_counters(self) -> bool:
         """Restore the next slice of counters. Return False once all are done."""
         for _ in range(UNDELETE_SLICE_COUNTERS):
             if not self._is_deleted:
@@ -231,10 +235,10 @@ class Undelete:
             section, is_deleted = self._is_deleted.popitem()
             root = PNCounter.KIND, len(section)
             amount = (
-                PNCounter.over(self._deleted_counters, section, root).value if is_deleted else 0
+                PNCounter.view_of(self._deleted_counters, section, root).value if is_deleted else 0
             )
             if amount and self._has_same_types(section):
-                counter = PNCounter.over(self._store, section, root)
+                counter = PNCounter.view_of(self._store, section, root)
                 update = counter.increment if amount > 0 else counter.decrement
                 update(abs(amount))
                 self.written += 1
@@ -251,6 +255,6 @@ class Undelete:
     def _has_same_types(self, key: bytes) -> bool:
         """Return whether no name in the path `key` has since been reused with a different type."""
         with suppress(CrdtError):
-            require_type(self._store.order, key, TYPES)
+            require_type(self._store.key_index, key, TYPES)
             return True
         return False

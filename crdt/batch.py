@@ -69,7 +69,7 @@ class Missing(NamedTuple):
 
     keys: dict[bytes, tuple[Span, ...]]
     """Each key with its dots that the peer has not seen."""
-    more: bool
+    has_more: bool
     """Whether the result was cut short by a limit."""
 
 
@@ -159,7 +159,7 @@ class BatchIndex:
         """The batches learned through a range sync, which does not reveal their keys. Every message
         depends on these batches until they are stable, which means that all replicas have them.
         """
-        self._settled: dict[str, int] = {}
+        self._stable: dict[str, int] = {}
         """The stable batches, for the `MAX_STABLE_REPLICAS` most recent replicas."""
 
     def __contains__(self, key: bytes) -> bool:
@@ -194,19 +194,19 @@ class BatchIndex:
         if not by_replica:
             del self._by_key[key]
         if self._latest.get(replica, MAX_COUNTER) <= counter:
-            self._remember_settled(replica, self._latest.pop(replica))
+            self._remember_stable(replica, self._latest.pop(replica))
         return completed
 
     def mark_stable(self, stable: CausalContext, context: CausalContext) -> None:
         """Stop listing the batches in `stable`, which every replica has."""
         for replica, last in [*self._global_dependencies.items()]:
             if stable.covers(required_dots(_dependencies_up_to(replica, last, context))):
-                self._remember_settled(replica, self._global_dependencies.pop(replica))
+                self._remember_stable(replica, self._global_dependencies.pop(replica))
 
-    def _remember_settled(self, replica: str, last: int) -> None:
-        self._settled[replica] = max(last, self._settled.pop(replica, 0))
-        if len(self._settled) > MAX_STABLE_REPLICAS:
-            del self._settled[next(iter(self._settled))]
+    def _remember_stable(self, replica: str, last: int) -> None:
+        self._stable[replica] = max(last, self._stable.pop(replica, 0))
+        if len(self._stable) > MAX_STABLE_REPLICAS:
+            del self._stable[next(iter(self._stable))]
 
     # The batches that a message must list.
 
@@ -301,7 +301,7 @@ class BatchIndex:
         After a restart, every message lists them. The new process does not know which members this
         process had stopped waiting for, and such a member may return without the batches.
         """
-        return _dependencies(_max_by_replica(self._settled, self._global_dependencies))
+        return _dependencies(_max_by_replica(self._stable, self._global_dependencies))
 
     def learn(self, dependencies: Iterable[Dependency]) -> None:
         """Make every message depend on the result of `latest` or `truncated_batches`."""
@@ -314,8 +314,8 @@ class BatchIndex:
 
         Such replicas may come from a different cluster and be missing those batches.
         """
-        if self._settled:
-            self.learn((replica, last, last) for replica, last in self._settled.items())
+        if self._stable:
+            self.learn((replica, last, last) for replica, last in self._stable.items())
 
 
 def _max_by_replica(left: dict[str, int], right: dict[str, int]) -> dict[str, int]:

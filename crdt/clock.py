@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from time import time_ns
 
+from coterie.old_names import with_old_names
+
 from .errors import OutOfRange
 
 MAX_TIMESTAMP = 2**63 - 1
@@ -28,6 +30,7 @@ One minute is far more than the skew between healthy hosts.
 """
 
 
+@with_old_names
 class HybridClock:
     """A strictly monotonic source of timestamps, in integer nanoseconds, for one replica.
 
@@ -40,7 +43,7 @@ class HybridClock:
         drifted: The number of received timestamps that exceeded `max_drift_ns`.
     """
 
-    __slots__ = ("_last", "_now", "common", "drifted", "max_drift_ns")
+    __slots__ = ("_last", "_now", "cluster_time", "drifted", "max_drift_ns")
 
     def __init__(self, now: Callable[[], int] = time_ns, max_drift_ns: int = MAX_DRIFT_NS) -> None:
         if max_drift_ns < 0:
@@ -49,7 +52,7 @@ class HybridClock:
         self._last = 0
         self.max_drift_ns = max_drift_ns
         self.drifted = 0
-        self.common: Callable[[], int] | None = None
+        self.cluster_time: Callable[[], int] | None = None
         """A node sets this source of cluster time, so that TTLs do not depend on its own clock."""
 
     def tick(self, after: int = 0) -> int:
@@ -96,9 +99,9 @@ class HybridClock:
         """Return the raw wall clock reading, which may be wrong."""
         return self._now()
 
-    def present(self) -> int:
+    def current_time(self) -> int:
         """Return the time to check expiry against: the cluster time, or else the wall clock."""
-        return self._now() if self.common is None else self.common()
+        return self._now() if self.cluster_time is None else self.cluster_time()
 
     def time(self) -> int:
         """Return the time from which the TTL of a new write is measured.
@@ -107,8 +110,8 @@ class HybridClock:
         the latest timestamp seen, capped at `max_drift_ns` ahead of the wall clock. A slow clock
         therefore follows the other replicas.
         """
-        if self.common is not None:
-            return self.common()
+        if self.cluster_time is not None:
+            return self.cluster_time()
         wall = self._now()
         return max(wall, min(self._last, wall + self.max_drift_ns))
 

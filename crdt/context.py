@@ -23,6 +23,8 @@ from hashlib import blake2b
 from itertools import filterfalse
 from types import MappingProxyType
 
+from coterie.old_names import with_old_names
+
 from .errors import OutOfRange
 
 Dot = tuple[str, int]
@@ -38,17 +40,18 @@ Span = tuple[str, int, int]
 BASELINE_ID_BYTES = 8
 
 
+@with_old_names
 class Baseline:
     """An immutable version vector that many contexts share. Its `id` is derived from its dots."""
 
-    __slots__ = ("checksum", "events", "id", "vector")
+    __slots__ = ("checksum", "dot_count", "id", "vector")
 
     def __init__(self, vector: Mapping[str, int], checksum: int) -> None:
         self.vector = vector
         self.checksum = checksum
         """The XOR of the hashes of all spans."""
         self.id = checksum.to_bytes(16, "big")[:BASELINE_ID_BYTES]
-        self.events = sum(vector.values())
+        self.dot_count = sum(vector.values())
 
 
 NO_BASELINE = Baseline(MappingProxyType({}), 0)
@@ -61,6 +64,7 @@ def _span_hash(replica: str, low: int, high: int) -> int:
     return int.from_bytes(blake2b(text, digest_size=16).digest(), "big")
 
 
+@with_old_names
 class CausalContext:
     """A set of dots. Without gaps, a membership test costs one lookup and one comparison."""
 
@@ -312,7 +316,7 @@ class CausalContext:
         checksum = int.from_bytes(contiguous.fingerprint(), "big")
         return Baseline({**self._baseline.vector, **self._vector}, checksum)
 
-    def stand_on(self, baseline: Baseline) -> bool:
+    def use_baseline(self, baseline: Baseline) -> bool:
         """Store the same dots relative to `baseline`. Return False if the set does not cover it."""
         new, old = baseline.vector, self._baseline.vector
         if not all(self.seen(replica) >= seen for replica, seen in _differing(new, old)):

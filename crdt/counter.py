@@ -115,7 +115,7 @@ class Sums:
         kind, totals = self._kind, self.totals
         name = key[self._prefix_length :]
         before, after = self._parts.pop(key, ()), self._entries.get(key, ())
-        if after and kind.visible(after):
+        if after and kind.is_visible(after):
             self._parts[key] = after
         else:
             after = ()
@@ -163,7 +163,7 @@ class Counter(Replicated):
         if not self._prefix and len(kernel.entries) <= MAX_UNCACHED_PARTS:
             return [*kernel.entries]
         make = partial(Sums, type(self), kernel.entries, self._prefix)
-        return kernel.order.aggregate(self._prefix, make, MAX_UNCACHED_PARTS)
+        return kernel.key_index.aggregate(self._prefix, make, MAX_UNCACHED_PARTS)
 
     def _sum(self, sum_name: Hashable) -> int:
         parts = self._parts()
@@ -322,9 +322,9 @@ class PNCounter(Counter):
             while _is_marked(kernel.entries.get(key, ())):
                 key += b"+"
             return key
-        lanes.used = lanes.lane
+        lanes.last_used_lane = lanes.lane
         lane_prefix = self._prefix + lanes.prefix()
-        for key in kernel.order.list_range(lane_prefix, after_prefix(lane_prefix)):
+        for key in kernel.key_index.list_range(lane_prefix, after_prefix(lane_prefix)):
             if not _is_marked(kernel.entries[key]):
                 return key
         return self._prefix + lanes.new_part()
@@ -352,14 +352,14 @@ class PNCounter(Counter):
         return (*payload, takeovers) if takeovers else tuple(payload)
 
     @classmethod
-    def visible(cls, entry: Entry) -> bool:
+    def is_visible(cls, entry: Entry) -> bool:
         """Return whether the part has updates that no reset has seen, or has a takeover mark."""
         part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
         is_reset = part[UP] == part[UP_RESET] and part[DOWN] == part[DOWN_RESET]
         return not is_reset or len(part) > UNMARKED_LENGTH
 
     @classmethod
-    def taken_back(cls, entry: Entry) -> Payload:
+    def tombstone_for(cls, entry: Entry) -> Payload:
         """Return a payload that marks the entire part as reset, so only later updates count."""
         up, down, *_ = _merge_parts(entry)
         # Takeover marks can be dropped, because the same change resets the parts they refer to.
@@ -434,15 +434,15 @@ def _check_takeover_marks(takeovers: Any) -> tuple[TakeoverMark, ...]:
 class _Row(NamedTuple):
     """One replica's totals in a bounded counter."""
 
-    added: int = 0
-    taken: int = 0
-    handed: tuple[tuple[str, int], ...] = ()
+    increments: int = 0
+    decrements: int = 0
+    transfers: tuple[tuple[str, int], ...] = ()
     """The total transferred to each recipient, sorted by recipient."""
 
     def with_transfer(self, recipient: str, amount: int) -> _Row:
-        totals = dict(self.handed)
+        totals = dict(self.transfers)
         totals[recipient] = totals.get(recipient, 0) + amount
-        return self._replace(handed=tuple(sorted(totals.items())))
+        return self._replace(transfers=tuple(sorted(totals.items())))
 
 
 class BoundedCounter(Counter):
@@ -478,8 +478,8 @@ class BoundedCounter(Counter):
         """
         check_amount(n)
         row = self._own_row()
-        check_total(row.added + n, self.value + n)
-        return self._write_row(row._replace(added=row.added + n))
+        check_total(row.increments + n, self.value + n)
+        return self._write_row(row._replace(increments=row.increments + n))
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def decrement(self, n: int = 1) -> Delta:
@@ -493,8 +493,8 @@ class BoundedCounter(Counter):
         check_amount(n)
         row = self._own_row()
         self._require_rights(n)
-        check_total(row.taken + n)
-        return self._write_row(row._replace(taken=row.taken + n))
+        check_total(row.decrements + n)
+        return self._write_row(row._replace(decrements=row.decrements + n))
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def transfer(self, n: int, to: str) -> Delta:
@@ -516,7 +516,7 @@ class BoundedCounter(Counter):
             return self._change([])
         self._require_rights(n)
         row = self._own_row().with_transfer(to, n)
-        check_total(dict(row.handed)[to])
+        check_total(dict(row.transfers)[to])
         return self._write_row(row)
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
@@ -537,7 +537,7 @@ class BoundedCounter(Counter):
     def replicas(self) -> list[str]:
         """Return the sorted names of all replicas that have or had rights."""
         rows = self._rows()
-        return sorted({*rows, *(to for row in rows.values() for to, _ in row.handed)})
+        return sorted({*rows, *(to for row in rows.values() for to, _ in row.transfers)})
 
     @property
     def rights(self) -> int:

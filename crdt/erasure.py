@@ -44,11 +44,11 @@ def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[by
         leaves = (*store.keys(start), *_expired_keys(store, start))
         return [leaf for leaf in leaves if not leaf.startswith(PROTOCOL_STATE)]
     found: list[bytes] = []
-    for kind in kinds(store.order, start):
+    for kind in kinds(store.key_index, start):
         section_prefix = start + bytes([kind.KIND])
         if kind is ORSet or kind is LWWMap:
             leaf = section_prefix + (element_to_key(key) if kind is ORSet else encode_key(key))
-            if store.shown(leaf):
+            if store.is_visible(leaf):
                 found.append(leaf)
         elif kind is ORMap:
             found += store.keys(section_prefix + encode_component(encode_key(key)))
@@ -64,7 +64,7 @@ def _key_prefix(name: str, *, is_prefix: bool) -> bytes:
 
 def _expired_keys(store: Store, start: bytes) -> list[bytes]:
     """Return the keys that begin with `start`, and have expired writes that are not dropped yet."""
-    return [key for key in store.ends.hidden if key.startswith(start) and key in store.entries]
+    return [key for key in store.expiries.hidden if key.startswith(start) and key in store.entries]
 
 
 def delete_map_key(store: Store, name: str, key: Any) -> bool:
@@ -72,13 +72,13 @@ def delete_map_key(store: Store, name: str, key: Any) -> bool:
 
     Unlike a removal, the tombstone also wins over an older put that `store` has not seen.
     """
-    types = {*kinds(store.order, encode_component(encode_key(name)))}
+    types = {*kinds(store.key_index, encode_component(encode_key(name)))}
     if not isinstance(key, str | bytes) or types - {LWWMap}:
         return False
     leaf = section(b"", name, LWWMap) + encode_key(key)
     entry = store.entries.get(leaf)
     with store.unlimited():
-        store.change([(leaf, DELETED, store.clock.tick(entry[0][STAMP] if entry else 0))], ())
+        store.write_many([(leaf, DELETED, store.clock.tick(entry[0][STAMP] if entry else 0))], ())
     return True
 
 
@@ -96,7 +96,7 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
             # Only set elements have other types, and sets contain no counters.
             return
         start += bytes([ORMap.KIND]) + encode_component(encode_key(key))
-    store.remove([leaf for leaf in _expired_keys(store, start) if not store.shown(leaf)])
+    store.remove([leaf for leaf in _expired_keys(store, start) if not store.is_visible(leaf)])
     for tombstones in [*store.lanes.tombstones.values()] if store.lanes is not None else ():
         # The tombstone of a later reset stays until it is stable: its owner may not have seen it.
         erased = [
@@ -105,7 +105,7 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
             if tombstone.startswith(start)
             and all(dot_of(write) in store.stable for write in store.entries.get(tombstone, ()))
         ]
-        reset = [leaf for leaf in erased if leaf in store.entries and not store.shown(leaf)]
+        reset = [leaf for leaf in erased if leaf in store.entries and not store.is_visible(leaf)]
         _replace_with_records(store, reset)
         for tombstone in erased:
             del tombstones[tombstone]
@@ -119,14 +119,14 @@ def _replace_with_records(store: Store, tombstones: list[bytes]) -> None:
         # A part without a lane was written by release 0.3.0 or earlier, and no longer changes.
         if lane_of(part):
             key = section(b"", INTERNAL + ERASED_PARTS, LWWMap) + encode_key(part.decode())
-            up, down, *_ = PNCounter.taken_back(store.entries[tombstone])
+            up, down, *_ = PNCounter.tombstone_for(store.entries[tombstone])
             # A returning member can bring back the tombstone of an earlier, smaller reset.
             recorded = [parse_totals(write[PAYLOAD]) for write in store.entries.get(key, ())]
             totals = max([(up, down), *filter(None, recorded)])
             records.append((key, [*totals], store.clock.tick(0)))
     if tombstones:
         with store.unlimited():
-            store.change(records, tombstones, as_batch=2 * len(tombstones) <= MAX_BATCH_KEYS)
+            store.write_many(records, tombstones, as_batch=2 * len(tombstones) <= MAX_BATCH_KEYS)
 
 
 def parse_totals(value: Value) -> tuple[int, int] | None:
@@ -147,7 +147,7 @@ def restore_tombstone(store: Store, key: bytes, up: int, down: int) -> bool:
     if not is_missing_reset(store.entries[key], up, down):
         return False
     with store.unlimited():
-        store.change([(key, (up, down, up, down), 0)], (), concurrent=True)
+        store.write_many([(key, (up, down, up, down), 0)], (), concurrent=True)
     return True
 
 
@@ -157,5 +157,5 @@ def write_barrier(store: Store) -> list[Any]:
     Once this dot is stable at a replica, the replica has seen everything that `store` had seen,
     including removals made by other replicas.
     """
-    store.change([], [section(b"", INTERNAL + "erased", EWFlag)])
+    store.write_many([], [section(b"", INTERNAL + "erased", EWFlag)])
     return [store.replica, store.context.last(store.replica)]

@@ -15,6 +15,8 @@ from types import FunctionType
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+from coterie.old_names import with_old_names
+
 from .errors import CrdtError
 from .replicated import Replicated
 from .store import INTERNAL, Store
@@ -42,6 +44,7 @@ SINGLE_LOOKUP_METHODS = frozenset({"get", "__contains__", "__getitem__"})
 """Methods that read a single leaf, so that no mutation can interleave with them."""
 
 
+@with_old_names
 class Guarded:
     """Opens and caches a node's values. They share one lock and can move to a new store."""
 
@@ -87,14 +90,14 @@ class Guarded:
 
     def _locked_view(self, value: T) -> T:
         """Return a thread-safe view of `value`, whose methods take the node's lock."""
-        view = _locked_subclass(type(value)).over(value._kernel, value._prefix, value._root)
+        view = _locked_subclass(type(value)).view_of(value._kernel, value._prefix, value._root)
         view._guarded = self
         view._lock = self.lock
         self._view_count += 1
         self._views[self._view_count] = view
         return view  # type: ignore[no-any-return]
 
-    def move(self, store: Store) -> None:
+    def rebind(self, store: Store) -> None:
         """Rebind all thread-safe views handed out so far to the same names in `store`."""
         for view in list(self._views.values()):
             view._kernel = store
@@ -109,7 +112,7 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
         member = next(vars(base)[name] for base in kind.__mro__ if name in vars(base))
         is_private = name.startswith("_") and name not in SPECIAL_READ_METHODS
         # The `mutator` decorator sets this attribute, and takes the lock itself.
-        if is_private or name in CONSTANT_PROPERTIES or hasattr(member, "answer"):
+        if is_private or name in CONSTANT_PROPERTIES or hasattr(member, "if_reentrant"):
             continue
         if isinstance(member, property) and member.fget is not None:
             methods[name] = property(_locked(member.fget), doc=member.__doc__)
@@ -117,7 +120,7 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
             methods[name] = _locked(member)
 
     def fork(self: Any, replica: str, *, clock: Any = None) -> Any:
-        return kind.over(self._kernel, self._prefix, self._root).fork(replica, clock=clock)
+        return kind.view_of(self._kernel, self._prefix, self._root).fork(replica, clock=clock)
 
     def open_nested(self: Any, key: Any, inner: type[Replicated]) -> Any:
         return self._guarded._locked_view(kind._open(self, key, inner))  # type: ignore[attr-defined]

@@ -30,7 +30,7 @@ interrupted too, the next change completes the pending change first.
 **Terminology.** The literature calls this a causal δ-CRDT: a *dot store* with a *causal context*.
 
 * `entries` is the dot store, and `context` is the causal context that all keys share.
-* `extra` has the contexts of the keys that are ahead of `context`. A fragment carries
+* `extra_contexts` has the contexts of the keys that are ahead of `context`. A fragment carries
   such a context as `KeyContext.beyond`.
 * A leaf *covers* the dots that enter the receiver's context together with the leaf: the dots of its
   live writes, and the dead dots in `KeyContext.covered`.
@@ -110,7 +110,7 @@ class Change:
         self.last_counter = last_counter
         """The local replica's counter after the change, or None if `context` is up to date."""
         self.leaves: dict[bytes, Entry] = {}
-        self.extra: dict[bytes, CausalContext] = {}
+        self.extra_contexts: dict[bytes, CausalContext] = {}
         self.removed_keys: list[bytes] = []
         """The keys that have no live writes after the change."""
         self.removals: dict[bytes, Entry] = {}
@@ -129,10 +129,12 @@ class Kernel:
         self.context = CausalContext()
         self.entries: dict[bytes, Entry] = {}
         """No entry is empty. Each dot belongs to one key, and is in that key's `context_of`."""
-        self.extra: dict[bytes, CausalContext] = {}
+        self.extra_contexts: dict[bytes, CausalContext] = {}
         """The dots seen only for one key. Keys share these objects, so they are never mutated."""
-        self.ends = ExpiryIndex(self.entries, clock, self._on_expiry_change)
-        self.order = KeyIndex(self.shown, self.entries.keys, self._path_steps, self.ends.hide)
+        self.expiries = ExpiryIndex(self.entries, clock, self._on_expiry_change)
+        self.key_index = KeyIndex(
+            self.is_visible, self.entries.keys, self._path_steps, self.expiries.hide
+        )
         self.replica_of: Callable[[str], str] = lambda name: name
         """Resolves a name to a replica. In a cluster, applications refer to members by name."""
         self.confirm_absence: Callable[[str | bytes], None] = lambda _: None
@@ -156,7 +158,7 @@ class Kernel:
     def write(self, key: bytes, payload: Payload, stamp: int = 0) -> LocalUpdate:
         """Write `payload` under a new dot, replacing all live writes of `key`."""
         base = self._base_context
-        if base is None or self._pending_change is not None or key in self.extra:
+        if base is None or self._pending_change is not None or key in self.extra_contexts:
             return self._write_slowly(key, payload, stamp)
         counter = self._last_counter + 1
         entry = ((stamp, self.replica, counter, payload),)
@@ -165,10 +167,10 @@ class Kernel:
             # equivalent to a removal of nothing.
             self.context._vector[self.replica] = self._last_counter = counter
             self.entries[key] = entry
-            if (changed_keys := self.order.noted) is not None:
+            if (changed_keys := self.key_index.changed_keys) is not None:
                 changed_keys[key] = None
         except BaseException:
-            self.order.note(key)
+            self.key_index.mark_changed(key)
             raise
         return entry, counter, base, ()
 
@@ -179,13 +181,13 @@ class Kernel:
         replaced = self.entries.get(key, ())
         base = self._base_context or BaseContext(self.replica, self.context.without_baseline())
         change, _ = self._reserve_dots(1, base)
-        if extra := self.ahead(key):
+        if extra := self.extra_context_of(key):
             base = BaseContext(self.replica, union(base.context, extra))
         change.leaves[key] = entry = ((stamp, self.replica, change.first_counter, payload),)
         self._commit(change)
         return entry, change.first_counter, base, replaced
 
-    def change(
+    def write_many(
         self,
         writes: Sequence[NewWrite],
         removals: Sequence[bytes],
@@ -228,20 +230,22 @@ class Kernel:
         change.is_batch = as_batch
         self._commit(change)
         fragment = Fragment(written, known, removed)
-        if self.extra:
+        if self.extra_contexts:
             key_contexts = {
-                key: KeyContext(key_context.covered, self.ahead(key).ahead_of(self.context))
+                key: KeyContext(
+                    key_context.covered, self.extra_context_of(key).ahead_of(self.context)
+                )
                 for key, _, key_context in fragment.leaves()
             }
             fragment = join_fragments((fragment._replace(key_contexts=key_contexts),))
         return fragment
 
     def plan_removal(self, keys: Iterable[bytes]) -> tuple[list[NewWrite], list[bytes]]:
-        """Return the writes and removals that `change` needs in order to clear `keys`."""
+        """Return the writes and removals that `write_many` needs in order to clear `keys`."""
         writes: list[NewWrite] = []
         removals: list[bytes] = []
         for key in keys:
-            tombstone = self.schema.leaf_type(key).taken_back(self.entries[key])
+            tombstone = self.schema.leaf_type(key).tombstone_for(self.entries[key])
             if tombstone is None:
                 removals.append(key)
             else:
@@ -299,8 +303,8 @@ class Kernel:
     def _apply(self, change: Change) -> None:
         """Update the tables. Every step must be idempotent, because an exception repeats them."""
         vector = change.context._vector
-        self.order.change(self.entries, change.leaves, change.removed_keys)
-        self.extra.update(change.extra)
+        self.key_index.change(self.entries, change.leaves, change.removed_keys)
+        self.extra_contexts.update(change.extra_contexts)
         if change.last_counter:
             vector[self.replica] = change.last_counter
         elif change.last_counter == 0:
@@ -308,8 +312,8 @@ class Kernel:
             vector.pop(self.replica, None)
         self.context = change.context
         # Local writes with a TTL have been scheduled in advance.
-        if self.ends.at or not change.is_local:
-            self.ends.update(change.leaves, change.removed_keys)
+        if self.expiries.deadlines or not change.is_local:
+            self.expiries.update(change.leaves, change.removed_keys)
         if not change.is_local:
             self.join_count += 1
         self._last_counter = vector.get(self.replica, 0)
@@ -325,14 +329,14 @@ class Kernel:
         draft = self._draft()
         if not fragment.complete:
             changed = draft._join_leaves(fragment)
-        elif self.context or self.extra:
+        elif self.context or self.extra_contexts:
             changed = draft._join_complete(fragment)
         else:
             changed = draft._adopt(fragment)
         self._commit_draft(draft)
         self._joins_since_prune += 1
         # Amortize the scan of the extra contexts over many joins.
-        if self._joins_since_prune >= len(self.extra):
+        if self._joins_since_prune >= len(self.extra_contexts):
             self.prune()
         return changed
 
@@ -371,7 +375,7 @@ class Kernel:
         is_ahead = not self.context.covers(fragment.known)
         known = fragment.known if is_ahead else EMPTY_CONTEXT
         for key, _, (_, beyond) in fragment.leaves() if is_ahead or fragment.key_contexts else ():
-            if self._learn(key, union(known, beyond) if beyond else known):
+            if self._add_extra_context(key, union(known, beyond) if beyond else known):
                 self._record_dots(key, [])
                 changed = True
         return changed
@@ -388,7 +392,7 @@ class Kernel:
                 changed |= self._join_leaf(key, entry, key_context, fragment.known)
         changed |= self.context.merge(fragment.known)
         for key, key_context in key_contexts.items():
-            changed |= self._learn(key, key_context.beyond)
+            changed |= self._add_extra_context(key, key_context.beyond)
         return changed
 
     def _adopt(self, fragment: Fragment) -> bool:
@@ -397,8 +401,8 @@ class Kernel:
         self._plan.leaves = dict(fragment.entries)
         for key, (_, beyond) in fragment.key_contexts.items():
             if not self.context.covers(beyond):
-                self._plan.extra[key] = beyond
-        return bool(self.context or self._plan.extra)
+                self._plan.extra_contexts[key] = beyond
+        return bool(self.context or self._plan.extra_contexts)
 
     def _join_leaf(
         self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
@@ -407,7 +411,7 @@ class Kernel:
         local = self._writes_of(key)
         if key_context.beyond:
             known = union(known, key_context.beyond)
-        entry = join_entries(local, self.context, self.ahead(key), remote, known)
+        entry = join_entries(local, self.context, self.extra_context_of(key), remote, known)
         if entry is local or not (entry or local):
             return False
         self._set_writes(key, entry)
@@ -424,27 +428,27 @@ class Kernel:
         else:
             self._plan.removed_keys.append(key)
 
-    def _learn(self, key: bytes, known: CausalContext) -> bool:
+    def _add_extra_context(self, key: bytes, known: CausalContext) -> bool:
         """Store `known` as extra context for `key` if it has new dots, and return whether it did.
 
         The stored context may overlap the kernel's context. Subtracting the overlap would cost one
         range per gap for every key, whereas now many keys share a single object.
         """
-        extra = self.extra.get(key)
+        extra = self.extra_contexts.get(key)
         if self.context.covers(known if extra is None else CausalContext(known.beyond(extra))):
             return False
         merged = known if extra is None or known.covers(extra) else union(extra, known)
-        self._plan.extra[key] = merged
+        self._plan.extra_contexts[key] = merged
         return True
 
     def prune(self, keys: Iterable[bytes] | None = None) -> None:
         """Drop the extra contexts that the main context now covers, for `keys` or for all keys."""
         if keys is None:
             self._joins_since_prune = 0
-            keys = list(self.extra)
+            keys = list(self.extra_contexts)
         tested, is_covered = None, False
         for key in keys:
-            extra = self.extra.get(key)
+            extra = self.extra_contexts.get(key)
             if extra is None:
                 continue
             # Keys from the same message share a context object, so test each object only once.
@@ -452,35 +456,35 @@ class Kernel:
                 tested, is_covered = extra, self.context.covers(extra)
             if is_covered:
                 self._drop_extra(key)
-        if not self.extra:
+        if not self.extra_contexts:
             # A dict does not shrink when it is emptied, so replace it.
-            self.extra = {}
+            self.extra_contexts = {}
 
     def _drop_extra(self, key: bytes) -> None:
-        self.extra.pop(key, None)
+        self.extra_contexts.pop(key, None)
 
     # Reading.
 
     def keys(self, prefix: bytes = b"") -> Iterator[bytes]:
         """Return a sorted iterator over the visible keys that start with `prefix`."""
-        return self.order.range(prefix, after_prefix(prefix))
+        return self.key_index.range(prefix, after_prefix(prefix))
 
     def count(self, prefix: bytes = b"") -> int:
         """Count the visible keys that start with `prefix`, in logarithmic time."""
-        return self.order.count(prefix)
+        return self.key_index.count(prefix)
 
-    def shown(self, key: bytes) -> bool:
+    def is_visible(self, key: bytes) -> bool:
         """Return whether the leaf at `key` is visible to readers."""
         entry = self.entries.get(key)
-        return entry is not None and self.schema.leaf_type(key).visible(entry)
+        return entry is not None and self.schema.leaf_type(key).is_visible(entry)
 
-    def will_end(self, key: bytes, expires_at: int) -> None:
+    def schedule_expiry(self, key: bytes, expires_at: int) -> None:
         """Announce the expiry time of the next write to `key`. Harmless if no write follows."""
-        self.ends.schedule(key, expires_at)
+        self.expiries.schedule(key, expires_at)
 
     def _on_expiry_change(self, key: bytes) -> None:
         """Handle a change in the visibility of `key` that expiry has caused."""
-        self.order.note(key)
+        self.key_index.mark_changed(key)
 
     def _path_steps(self, key: bytes) -> Iterator[tuple[int, int, int]]:
         start = 0
@@ -488,13 +492,13 @@ class Kernel:
             yield start, step.end - 1, step.end
             start = step.end
 
-    def ahead(self, key: bytes) -> CausalContext:
+    def extra_context_of(self, key: bytes) -> CausalContext:
         """Return the dots seen for `key` in addition to the main context."""
-        return self.extra.get(key, EMPTY_CONTEXT)
+        return self.extra_contexts.get(key, EMPTY_CONTEXT)
 
     def context_of(self, key: bytes) -> CausalContext:
         """Return a copy of the full causal context of `key`."""
-        return union(self.context, self.ahead(key))
+        return union(self.context, self.extra_context_of(key))
 
     def state(self, prefix: bytes = b"") -> Fragment:
         """Return the full state of the keys under `prefix`, with the prefix removed.
@@ -510,7 +514,7 @@ class Kernel:
         if prefix:
             entries = {key[start:]: entries[key] for key in entries if key.startswith(prefix)}
         key_contexts = {}
-        for key, extra in self.extra.items():
+        for key, extra in self.extra_contexts.items():
             if key.startswith(prefix) and (beyond := extra.ahead_of(self.context)):
                 key_contexts[key[start:]] = KeyContext(beyond=beyond)
         state = Fragment(entries, self.context, key_contexts, complete=True)
@@ -524,13 +528,13 @@ class Kernel:
         Tombstones are deleted entries, counter parts that were reset or deleted, and keys that have
         only an extra context because their removal arrived before earlier updates.
         """
-        self.ends.hide()
+        self.expiries.hide()
         keys = [*self.entries] + [
             key
-            for key, extra in self.extra.items()
+            for key, extra in self.extra_contexts.items()
             if key not in self.entries and not self.context.covers(extra)
         ]
-        return [key for key in keys if key.startswith(prefix) and not self.shown(key)]
+        return [key for key in keys if key.startswith(prefix) and not self.is_visible(key)]
 
     def collect(self, stable: CausalContext) -> int:
         """Drop the tombstones whose dots are all in `stable`, and return how many were dropped."""
@@ -539,12 +543,12 @@ class Kernel:
         dropped = [
             key
             for key in self.tombstone_keys()
-            if stable.covers(union(dots(self.entries.get(key, ())), self.ahead(key)))
+            if stable.covers(union(dots(self.entries.get(key, ())), self.extra_context_of(key)))
         ]
         for key in dropped:
             self._drop_extra(key)
             self.entries.pop(key, None)
-            self.ends.hidden.pop(key, None)
+            self.expiries.hidden.pop(key, None)
         return len(dropped)
 
     def check(self) -> None:
@@ -556,12 +560,12 @@ class Kernel:
             assert list(entry) == sorted(entry, reverse=True), f"writes out of order at {key!r}"
             for _, replica, counter, _ in entry:
                 dot = replica, counter
-                assert dot in self.context or dot in self.ahead(key), (
+                assert dot in self.context or dot in self.extra_context_of(key), (
                     f"{dot} at {key!r} was never seen"
                 )
                 assert key_by_dot.setdefault(dot, key) == key, (
                     f"{dot} is live at both {key_by_dot[dot]!r} and {key!r}"
                 )
-        for extra in self.extra.values():
+        for extra in self.extra_contexts.values():
             extra.check()
             assert extra, "empty extra context"

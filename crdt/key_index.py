@@ -59,7 +59,15 @@ A = TypeVar("A", bound=Aggregate)
 class Index:
     """The sorted keys, with their pending changes and the data derived from them."""
 
-    __slots__ = ("aggregates", "backlog", "checkouts", "keys", "names", "noted", "prefix_lengths")
+    __slots__ = (
+        "aggregates",
+        "backlog",
+        "changed_keys",
+        "checkouts",
+        "keys",
+        "names",
+        "prefix_lengths",
+    )
 
     def __init__(self) -> None:
         self.keys: SortedList[bytes] = SortedList()
@@ -67,7 +75,7 @@ class Index:
         """The tree of names, built on first use."""
         self.backlog: list[bytes] | None = None
         """The keys that still need to be processed. None means all keys."""
-        self.noted: dict[bytes, None] = {}
+        self.changed_keys: dict[bytes, None] = {}
         """The keys that have changed since the index was last checked out."""
         self.checkouts = 0
         """How many times a reader has checked the index out to modify it."""
@@ -92,7 +100,7 @@ class KeyIndex:
         refresh: Called before each read to report the keys that have expired.
     """
 
-    __slots__ = ("_all_keys", "_index_slot", "_is_visible", "_refresh", "_steps", "noted")
+    __slots__ = ("_all_keys", "_index_slot", "_is_visible", "_refresh", "_steps", "changed_keys")
 
     def __init__(
         self,
@@ -107,29 +115,29 @@ class KeyIndex:
         self._refresh = refresh
         self._index_slot: list[Index] = []
         """Holds the index, and is empty while a reader has the index checked out."""
-        self.noted: dict[bytes, None] | None = None
+        self.changed_keys: dict[bytes, None] | None = None
         """Collects the changed keys. None until the first read."""
 
-    def note(self, *keys: bytes) -> None:
+    def mark_changed(self, *keys: bytes) -> None:
         """Record that `keys` may have become visible or invisible."""
-        if self.noted is not None:
-            self.noted.update(dict.fromkeys(keys))
+        if self.changed_keys is not None:
+            self.changed_keys.update(dict.fromkeys(keys))
 
     def change(
         self, table: dict[bytes, V], new: Mapping[bytes, V], removed_keys: Collection[bytes]
     ) -> None:
         """Write `new` to `table`, delete `removed_keys`, and mark all these keys as changed."""
-        changed = self.noted
+        changed = self.changed_keys
         marks = [] if changed is None else [(changed, dict.fromkeys((*new, *removed_keys)))]
         updates = starmap(dict.update, [*marks, (table, new)])
         # Do everything in a single C call, during which no signal handler can run. A handler that
         # reads then sees either the whole change or none of it.
         deque(chain(updates, map(table.pop, removed_keys, repeat(None))), maxlen=0)
-        if changed is not self.noted:
+        if changed is not self.changed_keys:
             # A reader started a new index in the meantime, possibly before the table was updated.
-            self.note(*new, *removed_keys)
+            self.mark_changed(*new, *removed_keys)
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Drop the index because any key may have changed. The next read rebuilds it."""
         self._index_slot = []
 
@@ -138,7 +146,7 @@ class KeyIndex:
         all_keys = self._all_keys()
         pending = len(all_keys)
         for index in self._index_slot:
-            pending = len(index.backlog or ()) + len(index.noted)
+            pending = len(index.backlog or ()) + len(index.changed_keys)
         if pending <= SORT_SLICE_KEYS:
             return False
         index = self._check_out()
@@ -251,7 +259,11 @@ class KeyIndex:
         all_keys = self._all_keys()
         self._refresh()
         for index in self._index_slot:
-            if index.noted is self.noted and not index.noted and not index.backlog:
+            if (
+                index.changed_keys is self.changed_keys
+                and not index.changed_keys
+                and not index.backlog
+            ):
                 return index
         index = self._check_out()
         if index.backlog is None or len(index.backlog) * REBUILD_RATIO > len(all_keys):
@@ -260,7 +272,7 @@ class KeyIndex:
         else:
             self._update_keys(index, index.backlog)
         index.backlog = []
-        if index.noted is self.noted:
+        if index.changed_keys is self.changed_keys:
             self._index_slot = [index]
         elif self._index_slot:
             # A signal handler wrote and read in the meantime, which created a newer index.
@@ -271,13 +283,13 @@ class KeyIndex:
         """Check out the index with its changed keys moved to `backlog`, or start a new index."""
         with suppress(IndexError):
             index = self._index_slot.pop()
-            if index.backlog is not None and index.noted is self.noted:
+            if index.backlog is not None and index.changed_keys is self.changed_keys:
                 index.checkouts += 1
-                while index.noted:
-                    index.backlog.append(index.noted.popitem()[0])
+                while index.changed_keys:
+                    index.backlog.append(index.changed_keys.popitem()[0])
                 return index
         index = Index()
-        self.noted = index.noted
+        self.changed_keys = index.changed_keys
         return index
 
     def _update_keys(self, index: Index, changed: Iterable[bytes]) -> None:

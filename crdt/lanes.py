@@ -22,7 +22,7 @@ class LaneWriter:
         self._replica = replica
         self.lane = replica
         """The current lane. The replica owns this lane and has seen all of its increments."""
-        self.used = ""
+        self.last_used_lane = ""
         """The lane of the replica's most recent increment."""
         self._part_count = 0
         self.tombstones: dict[str, dict[bytes, None]] = {}

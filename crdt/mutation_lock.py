@@ -84,7 +84,7 @@ class MutationLock:
             CrdtError: The method is marked `REJECT_IF_REENTRANT`. Nothing is changed.
         """
         method, value, args, kwargs = call
-        if_reentrant = getattr(method, "answer", None)
+        if_reentrant = getattr(method, "if_reentrant", None)
         if if_reentrant is RUN_INLINE:
             return method(value, *args, **kwargs)
         if if_reentrant is REJECT_IF_REENTRANT:
@@ -133,7 +133,7 @@ def mutator(*, if_reentrant: object = EMPTY_DELTA) -> Callable[[Callable[P, T]],
 
     def decorate(original: Callable[P, T]) -> Callable[P, T]:
         method: Callable[..., Any] = original
-        vars(method)["answer"] = if_reentrant
+        vars(method)["if_reentrant"] = if_reentrant
 
         @wraps(method)
         def change(value: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -97,14 +97,14 @@ class ORMap(Replicated):
         except (TypeError, ValueError):
             # An invalid key cannot be in the map.
             return False
-        return self._kernel.order.first(path, path) is not None
+        return self._kernel.key_index.first(path, path) is not None
 
     def __len__(self) -> int:
-        return self._kernel.order.names(self._prefix)
+        return self._kernel.key_index.names(self._prefix)
 
     def __iter__(self) -> Iterator[Key]:
         """Iterate over a snapshot of the keys, in order."""
-        names = [name for name, _ in sections(self._kernel.order, self._prefix)]
+        names = [name for name, _ in sections(self._kernel.key_index, self._prefix)]
         return map(decode_key, dict.fromkeys(names))
 
     @property
@@ -119,7 +119,7 @@ class ORMap(Replicated):
         maps = [(self._prefix, values)]
         while maps:
             prefix, parent = maps.pop()
-            for key, path in sections(self._kernel.order, prefix):
+            for key, path in sections(self._kernel.key_index, prefix):
                 name, kind = decode_key(key), TYPES[path[-1]]
                 if name in parent:
                     continue
@@ -127,7 +127,7 @@ class ORMap(Replicated):
                     parent[name] = inner = dict[Key, Any]()
                     maps.append((path, inner))
                 else:
-                    parent[name] = kind.over(self._kernel, path, self._root).value
+                    parent[name] = kind.view_of(self._kernel, path, self._root).value
         return values
 
     @classmethod
@@ -142,8 +142,8 @@ class ORMap(Replicated):
 
     def _open(self, key: Key, kind: type[T]) -> T:
         path = section(self._prefix, key, kind)
-        require_type(self._kernel.order, path, self._kernel.schema.INSIDE)
-        value = kind.over(self._kernel, path, self._root)
+        require_type(self._kernel.key_index, path, self._kernel.schema.INSIDE)
+        value = kind.view_of(self._kernel, path, self._root)
         value._lock = self._lock
         return value
 

@@ -113,7 +113,7 @@ class ORSet(Replicated):
         This suits slow consumers. Elements added or removed during iteration may or may not appear.
         """
         low = self._prefix
-        keys = self._kernel.order.walk(low, after_prefix(low))
+        keys = self._kernel.key_index.walk(low, after_prefix(low))
         return (key_to_element(key[len(low) :]) for key in keys)
 
     @property

@@ -13,6 +13,8 @@ from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any, Self, TypeGuard
 
+from coterie.old_names import with_old_names
+
 from .clock import HybridClock
 from .codec import decode, encode, encode_write
 from .context import CausalContext
@@ -32,6 +34,7 @@ has leaves. A join visits every leaf, so this amortizes the cost.
 """
 
 
+@with_old_names
 class Replicated(Schema, ABC):
     """Base class for values that replicas update independently and merge without conflicts.
 
@@ -78,7 +81,7 @@ class Replicated(Schema, ABC):
         self._clear_caches()
 
     @classmethod
-    def over(cls, kernel: Kernel, prefix: bytes, root: tuple[int, int]) -> Self:
+    def view_of(cls, kernel: Kernel, prefix: bytes, root: tuple[int, int]) -> Self:
         """Create a live view of the keys of `kernel` that start with `prefix`.
 
         The view has no lock, so the caller must be in a critical section of the kernel's owner.
@@ -110,14 +113,14 @@ class Replicated(Schema, ABC):
         """
         entry = self._kernel.entries.get(self._cached_key)
         if entry is None or entry is not self._cached_entry:
-            if not self._kernel.shown(self._cached_key):
+            if not self._kernel.is_visible(self._cached_key):
                 return False
             self._cached_entry = self._kernel.entries.get(self._cached_key, ())
         return True
 
     def _cache_visible_leaf(self) -> bool:
         """Cache the key of a visible leaf of this value, and return whether there is one."""
-        first = self._kernel.order.first(self._prefix, self._prefix)
+        first = self._kernel.key_index.first(self._prefix, self._prefix)
         if first is not None:
             self._cached_key = first
         return first is not None
@@ -275,8 +278,8 @@ class Replicated(Schema, ABC):
         Raises `TypeError` or `ValueError` if `ttl` is invalid.
         """
         expires_at = expiry_time(ttl, self.clock)
-        self._kernel.will_end(full_key, expires_at)
-        return Expiring.of(expires_at, data)
+        self._kernel.schedule_expiry(full_key, expires_at)
+        return Expiring.build(expires_at, data)
 
     def _write(self, full_key: bytes, payload: Payload, stamp: int = 0) -> Delta:
         """Write `payload` to `full_key`, which includes the prefix, and return the delta."""
@@ -294,9 +297,9 @@ class Replicated(Schema, ABC):
         """
         for candidate in (self._cached_key, key):
             entry = self._kernel.entries.get(candidate)
-            if entry is not None and self.visible(entry):
+            if entry is not None and self.is_visible(entry):
                 return
-        require_type(self._kernel.order, key, self._kernel.schema.INSIDE)
+        require_type(self._kernel.key_index, key, self._kernel.schema.INSIDE)
         self._cached_key = key
 
     def _change(self, writes: Sequence[NewWrite], removals: Sequence[bytes] = ()) -> Delta:
@@ -308,7 +311,7 @@ class Replicated(Schema, ABC):
             # All keys belong to this value, so checking the first key is enough.
             for key, _, _ in writes[:1]:
                 self._require_type(key)
-        fragment = self._kernel.change(writes, removals)
+        fragment = self._kernel.write_many(writes, removals)
         if prefix_length:
             entries = {key[prefix_length:]: entry for key, entry in fragment.entries.items()}
             key_contexts = {
@@ -325,7 +328,7 @@ class Replicated(Schema, ABC):
     def _keys(self) -> Iterator[bytes]:
         """Return an iterator over a sorted snapshot of the visible keys."""
         prefix_length = len(self._prefix)
-        keys = self._kernel.order.list_range(self._prefix, after_prefix(self._prefix))
+        keys = self._kernel.key_index.list_range(self._prefix, after_prefix(self._prefix))
         return iter([key[prefix_length:] for key in keys])
 
 

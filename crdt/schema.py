@@ -77,7 +77,7 @@ class Schema:
         return normalized
 
     @classmethod
-    def visible(cls, entry: Entry) -> bool:
+    def is_visible(cls, entry: Entry) -> bool:
         """Return whether readers see the leaf. An invisible leaf is a tombstone.
 
         By default, a leaf is visible if it has an unexpired write and the latest such write is not
@@ -85,11 +85,11 @@ class Schema:
         """
         payload = entry[0][PAYLOAD]
         if type(payload) is Expired:
-            return len(entry) > 1 and cls.visible(entry[1:])
+            return len(entry) > 1 and cls.is_visible(entry[1:])
         return payload is not DELETED
 
     @classmethod
-    def taken_back(cls, entry: Entry) -> Payload | None:  # noqa: ARG003
+    def tombstone_for(cls, entry: Entry) -> Payload | None:  # noqa: ARG003
         """Return the tombstone payload that replaces a removed leaf, or None if none is needed."""
         return None
 

@@ -84,7 +84,9 @@ class Shard(LWWMap):
         """
         stamp, payload = self.latest(key)
         if type(payload) in EXPIRING_TYPES:
-            return stamp, payload.value if is_visible(payload, self.clock.present()) else DELETED
+            return stamp, payload.value if is_visible(
+                payload, self.clock.current_time()
+            ) else DELETED
         return stamp, payload
 
     def leaves(self, now: int) -> Iterator[tuple[bytes, Payload]]:
@@ -97,7 +99,7 @@ class Shard(LWWMap):
         """Write `payload` to `key`, and return the writes that it replaces."""
         kernel = self._kernel
         if type(payload) in EXPIRING_TYPES:
-            kernel.will_end(key, payload.end)
+            kernel.schedule_expiry(key, payload.expires_at)
         replaced = kernel.entries.get(key, ())
         kernel.write(key, payload, stamp)
         self._track_tombstones([key])
@@ -195,11 +197,11 @@ class Shard(LWWMap):
 
     def expiring_keys(self) -> list[bytes]:
         """Return the keys that may have a write with a TTL, whether or not it has expired."""
-        return [*{**self._kernel.ends.at, **self._kernel.ends.hidden}]
+        return [*{**self._kernel.expiries.deadlines, **self._kernel.expiries.hidden}]
 
     def expired_keys(self) -> list[bytes]:
         """Return the keys whose latest write has expired."""
-        expiries = self._kernel.ends
+        expiries = self._kernel.expiries
         expiries.hide()
         for key in [*expiries.hidden]:
             _, payload = self.latest(key)
@@ -215,9 +217,14 @@ class Shard(LWWMap):
         is kept while it is known to have earlier writes that have not arrived.
         """
         kernel = self._kernel
-        if not kernel.context.covers(kernel.ahead(key)):
+        if not kernel.context.covers(kernel.extra_context_of(key)):
             return False
-        for table in (kernel.entries, kernel.extra, kernel.ends.at, kernel.ends.hidden):
+        for table in (
+            kernel.entries,
+            kernel.extra_contexts,
+            kernel.expiries.deadlines,
+            kernel.expiries.hidden,
+        ):
             table.pop(key, None)
         self.tombstones.pop(key, None)
         return True
@@ -225,7 +232,7 @@ class Shard(LWWMap):
     def mentioned_keys(self) -> list[bytes]:
         """Return the keys that have writes, or of which only a causal context is left."""
         kernel = self._kernel
-        return [*{**kernel.entries, **kernel.extra, **kernel.ends.hidden}]
+        return [*{**kernel.entries, **kernel.extra_contexts, **kernel.expiries.hidden}]
 
     def erase(self, keys: Iterable[bytes], until: int) -> dict[bytes, int]:
         """Remove the writes of `keys` with a timestamp up to `until`, leaving no trace of the keys.
@@ -245,9 +252,9 @@ class Shard(LWWMap):
             if kept:
                 kernel.entries[key] = kept
             else:
-                kernel.extra.pop(key, None)
+                kernel.extra_contexts.pop(key, None)
                 self.purge(key)
-        kernel.ends.compact()
+        kernel.expiries.compact()
         if erased:
             self.add_marker((kernel.replica, kernel.context.last(kernel.replica) + 1))
         return erased
@@ -290,7 +297,7 @@ class Shard(LWWMap):
 def is_visible(payload: Payload, now: int) -> bool:
     """Return whether `payload` is a value that has not expired at the time `now`."""
     if type(payload) in EXPIRING_TYPES:
-        return bool(payload.end * EXPIRY_UNIT_NS > now)
+        return bool(payload.expires_at * EXPIRY_UNIT_NS > now)
     return payload is not DELETED
 
 
@@ -301,7 +308,7 @@ def encoded_value(payload: Payload) -> bytes:
 
 def expiry_of(payload: Payload) -> int:
     """Return the expiry time of `payload` in tenths of a second, or 0 if it has no TTL."""
-    return int(payload.end) if type(payload) in EXPIRING_TYPES else 0
+    return int(payload.expires_at) if type(payload) in EXPIRING_TYPES else 0
 
 
 def _pack_fragments(*fragments: Fragment) -> bytes:

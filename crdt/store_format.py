@@ -259,7 +259,7 @@ class SavedState:
         """The dots of the context that are not in the log."""
         self.truncated_batches: Sequence[Span] = ()
         self.entries: dict[bytes, Entry] = {}
-        self.extra: dict[bytes, CausalContext] = {}
+        self.extra_contexts: dict[bytes, CausalContext] = {}
         self.log: dict[str, dict[int, bytes]] = {}
         self.batches: list[Span] = []
         self.repaired: dict[bytes, list[Span]] = {}
@@ -302,7 +302,7 @@ class SavedState:
         self._add_writes(keys, decoded[1::2])
         for key in keys if self._range_of else ():
             if known := self._range_of.get(dot_of(self.entries[key][0])):
-                self.extra[key] = known
+                self.extra_contexts[key] = known
 
     def _add_fragment_records(self, records: Mapping[bytes, bytes]) -> None:
         plain = {key: data for key, data in records.items() if data[:1] == bytes([FORMAT])}
@@ -312,11 +312,11 @@ class SavedState:
                 writes[key], shared = found
                 if shared not in self._contexts:
                     self._contexts[shared] = decode_fragment(plain[key]).key_contexts[key].beyond
-                self.extra[key] = self._contexts[shared]
+                self.extra_contexts[key] = self._contexts[shared]
         self._add_writes([*writes], [*writes.values()])
         for data in (data for key, data in records.items() if key not in writes):
             for key, entry, key_context in decode_fragment(data).leaves():
-                self.entries[key], self.extra[key] = entry, key_context.beyond
+                self.entries[key], self.extra_contexts[key] = entry, key_context.beyond
                 self.removed.append(key)
                 if not is_seen(entry, self.context):
                     self.unseen.append(key)
@@ -388,7 +388,9 @@ def read_records(
         keys = [*map(itemgetter(slice(prefix_length + len(LEAF_RECORD), None)), chunk)]
         saved.add_leaves(keys, [*map(records.__getitem__, chunk)])
     for key in saved.unseen:
-        if not is_seen(saved.entries[key], saved.context, saved.extra.get(key, EMPTY_CONTEXT)):
+        if not is_seen(
+            saved.entries[key], saved.context, saved.extra_contexts.get(key, EMPTY_CONTEXT)
+        ):
             problem = "malformed records: a write is missing from the context"
             raise CrdtError(f"{problem}. {CORRUPTION_REMEDY}")
     if not logged.covers(saved.context):
@@ -414,7 +416,7 @@ def _repair_log(saved: SavedState, logged: CausalContext) -> None:
     saved.context = context = saved.context.common(logged)
     saved.unseen = [key for key, entry in saved.entries.items() if not is_seen(entry, context)]
     for key in {key: None for log in saved.log.values() for key in log.values()}:
-        saved.extra[key] = union(saved.extra.get(key, EMPTY_CONTEXT), lost)
+        saved.extra_contexts[key] = union(saved.extra_contexts.get(key, EMPTY_CONTEXT), lost)
         saved.repaired.setdefault(key, [])
 
 

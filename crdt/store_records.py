@@ -46,14 +46,14 @@ class StoreState(Protocol):
     context: CausalContext
     entries: dict[bytes, Entry]
     removals: dict[bytes, Entry]
-    extra: dict[bytes, CausalContext]
+    extra_contexts: dict[bytes, CausalContext]
     log: dict[str, dict[int, bytes]]
     unsaved: dict[bytes, list[Span]]
-    internal: dict[bytes, None]
+    changed_internal_keys: dict[bytes, None]
     hashes: LeafHashes
-    comparer: RangeMerger
+    range_merger: RangeMerger
     batches: BatchIndex
-    _floor: CausalContext
+    _truncated: CausalContext
     _plan: Change
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
@@ -62,7 +62,7 @@ class StoreState(Protocol):
     def learn_baseline(self, baseline: Baseline) -> None:
         """Make a baseline available for decoding."""
 
-    def read(self, data: bytes) -> Fragment:
+    def decode(self, data: bytes) -> Fragment:
         """Decode a fragment."""
 
     def summary(self) -> bytes:
@@ -118,13 +118,13 @@ class StoreRecords:
             # The saved truncated dots may be encoded relative to the previous baseline.
             self.has_truncated = True
         if self.has_truncated:
-            truncated = Fragment({}, store._floor, batches=store.batches.truncated_batches())
+            truncated = Fragment({}, store._truncated, batches=store.batches.truncated_batches())
             data = encode(STORE, truncated, relative=truncated.known.baseline is baseline)
             records.append((TRUNCATED_RECORD, data))
         for key, spans in store.unsaved.items():
             if spans:
                 records += log_records(spans, key)
-        if self._ranges or store.comparer.taken:
+        if self._ranges or store.range_merger.unsaved_ranges:
             records += self._range_records()
         # Deletions follow insertions, because a dot can be logged and truncated between two saves.
         records += log_records(self._to_delete, None)
@@ -132,14 +132,14 @@ class StoreRecords:
         records = [(prefix + name, data) for name, data in records]
         leaf_prefix = prefix + LEAF_RECORD
         records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
-        store_state = store.unsaved, store.comparer.taken
+        store_state = store.unsaved, store.range_merger.unsaved_ranges
         own_state = self._to_delete, self.has_truncated, self._unsaved_batches
         try:
             self.discard()
             return records
         except BaseException:
             # The caller did not receive the records, so the next call must produce them again.
-            store.unsaved, store.comparer.taken = store_state
+            store.unsaved, store.range_merger.unsaved_ranges = store_state
             self._to_delete, self.has_truncated, self._unsaved_batches = own_state
             raise
 
@@ -149,7 +149,7 @@ class StoreRecords:
         A range needs a record only until the store's context covers the range's context. This
         method is safe to repeat until `discard` is called.
         """
-        context, range_merger = self._store.context, self._store.comparer
+        context, range_merger = self._store.context, self._store.range_merger
         last_name = next(reversed(self._ranges), RANGE_RECORD)
         last = int.from_bytes(last_name.removeprefix(RANGE_RECORD), "big")
         # Look for obsolete records only after a truncation, not after every write.
@@ -158,7 +158,7 @@ class StoreRecords:
                 if context.covers(known):
                     yield name, None
                     del self._ranges[name]
-        for number, adopted in enumerate(range_merger.taken, last + 1):
+        for number, adopted in enumerate(range_merger.unsaved_ranges, last + 1):
             if adopted.entries and not context.covers(adopted.known):
                 self._ranges[name := RANGE_RECORD + number.to_bytes(8, "big")] = adopted.known
                 yield name, range_record(adopted)
@@ -166,7 +166,7 @@ class StoreRecords:
     def discard(self) -> None:
         """Drop the pending records without building them."""
         self._store.unsaved = {}
-        self._store.comparer.taken = []
+        self._store.range_merger.unsaved_ranges = []
         self._to_delete = []
         self._unsaved_batches = {}
         self.has_truncated = False
@@ -180,20 +180,20 @@ class StoreRecords:
                 records[prefix + BASELINE_RECORD], records.get(prefix + BASELINE_HASH_RECORD, b"")
             )
             store.learn_baseline(self._saved_baseline)
-        saved = read_records(records, prefix, store.read)
+        saved = read_records(records, prefix, store.decode)
         draft = store._draft()
         plan = draft._plan
         draft.context.merge(saved.context)
-        store.internal.update(dict.fromkeys(filter(_is_internal_key, saved.entries)))
+        store.changed_internal_keys.update(dict.fromkeys(filter(_is_internal_key, saved.entries)))
         plan.leaves = saved.entries
         for key in dict.fromkeys(saved.removed):
             draft._set_writes(key, plan.leaves.pop(key))
-        plan.extra = {key: extra for key, extra in saved.extra.items() if extra}
+        plan.extra_contexts = {key: extra for key, extra in saved.extra_contexts.items() if extra}
         plan.truncated = saved.truncated
-        store.hashes.changed.update(dict.fromkeys(plan.extra))
+        store.hashes.changed.update(dict.fromkeys(plan.extra_contexts))
         self._ranges = saved.ranges
         if saved.unseen:
-            store.comparer.progress = RangeSyncProgress()
+            store.range_merger.progress = RangeSyncProgress()
         store.log.update(saved.log)
         store.unsaved.update(saved.repaired)
         store._commit_draft(draft)
@@ -209,7 +209,7 @@ def has_compact_record(store: StoreState, key: bytes) -> bool:
 
     Such a record is about ten times faster to process than an encoded fragment.
     """
-    entry, extra = store.entries.get(key, ()), store.extra.get(key)
+    entry, extra = store.entries.get(key, ()), store.extra_contexts.get(key)
     if len(entry) != 1 or key in store.removals:
         return False
     _, replica, counter, _ = entry[0]

@@ -11,7 +11,7 @@ After a step, the member follows its own wall clock, requests new readings, and 
 time with the first response. All clocks are stored as offsets from the local uptime.
 
 Cluster time only hides expired entries. Deleting an entry is irreversible, so it needs stronger
-evidence: `certain` discounts recent steps, and `confirmed` is the time that the
+evidence: `conservative_time` discounts recent steps, and `confirmed_time` is the time that the
 clocks of a majority of the expected members have reached. If most clocks are correct, that majority
 includes a correct clock.
 
@@ -127,7 +127,7 @@ class ClusterClock:
         """Whether a majority of the clocks agree with each other but not with the local clock."""
         self._confirmed_offset: int | None = None
         """The offset a majority of the clocks have reached."""
-        self.changes: tuple[ClockStep, ...] = ()
+        self.steps: tuple[ClockStep, ...] = ()
         """The latest steps. Old steps still matter, because a later step may undo them."""
         self.step_count = 0
         self._is_suspend_suspected = False
@@ -190,7 +190,7 @@ class ClusterClock:
             self.step_count += 1
             at, counter = self._last_read_at, self._next_counter()
             step = ClockStep(at, counter, previous_offset, slept, may_have_slept, self.step_count)
-            self.changes = (*self.changes[-MAX_CLOCK_STEPS:], step)
+            self.steps = (*self.steps[-MAX_CLOCK_STEPS:], step)
 
     # Queries for entry expiry.
 
@@ -216,25 +216,25 @@ class ClusterClock:
         """The uptime at the most recent reading."""
         return self._last_read_at
 
-    def certain(self) -> int:
+    def conservative_time(self) -> int:
         """Return cluster time minus any forward steps of the last ten minutes.
 
         Steps are not subtracted if another member's trusted clock agrees with the current time.
         """
         now, offset = self(), self._offset
-        if not self.changes or self._is_trusted_by(self._others.values()):
+        if not self.steps or self._is_trusted_by(self._others.values()):
             return now
-        recent = [step for step in self.changes if self._last_read_at - step.at < TRUSTED_AFTER_NS]
+        recent = [step for step in self.steps if self._last_read_at - step.at < TRUSTED_AFTER_NS]
         lowest = min((step.previous_offset for step in recent), default=offset)
         return now - max(0, offset - lowest)
 
-    def confirmed(self) -> int:
+    def confirmed_time(self) -> int:
         """Return a lower bound on the true time, provided that most members' clocks are correct.
 
         The result is 0 until the clocks of a majority are known. After that, the bound advances
         with the uptime, even during a partition.
         """
-        certain = self.certain()
+        certain = self.conservative_time()
         self._update_confirmed()
         if self._confirmed_offset is None:
             return 0
@@ -270,7 +270,7 @@ class ClusterClock:
 
     def steps_since(self, counter: int) -> list[ClockStep]:
         """Return the steps since the local dot with this `counter`."""
-        return [step for step in self.changes if counter < step.counter]
+        return [step for step in self.steps if counter < step.counter]
 
     def net_step(self, steps: Sequence[ClockStep]) -> int:
         """Return how far `steps`, which must be the most recent steps, have moved the time."""
@@ -336,8 +336,8 @@ class ClusterClock:
             if known is not None and stable_since < known.stable_since - MIN_CLOCK_STEP_NS:
                 # The host was paused, and both local clocks with it. Earlier writes therefore have
                 # the correct expiry time and need no correction.
-                self.changes = tuple(
-                    step._replace(previous_offset=self._offset) for step in self.changes
+                self.steps = tuple(
+                    step._replace(previous_offset=self._offset) for step in self.steps
                 )
 
     def forget(self, name: str) -> None:

@@ -22,7 +22,7 @@ KeyCallback = Callable[[str | bytes], None]
 Writes = frozenset[tuple[str, int]]
 """A set of writes, identified by their dots."""
 
-NONE = Writes()
+NO_WRITES = Writes()
 
 
 def _value_of(payload: Any) -> Value:
@@ -34,14 +34,14 @@ class InternalMap(LWWMap):
 
     __slots__ = ()
 
-    def keep(self, key: str, value: Value, ttl: float | None = None) -> None:
+    def put_essential(self, key: str, value: Value, ttl: float | None = None) -> None:
         """Write an essential entry, even if the store has reached its size limit."""
         store = self._kernel
         assert isinstance(store, Store)
         with store.unlimited():
             self.put(key, value, ttl)
 
-    def kept(self, key: str) -> Value:
+    def get_including_expired(self, key: str) -> Value:
         """Return the value of `key`, even if the entry has expired but is not deleted yet."""
         entry = self._entry(encode_key(key))
         if not entry:
@@ -59,20 +59,20 @@ class InternalMap(LWWMap):
 
     def is_caught_up(self, key: str) -> bool:
         """Return whether this member has everything the writers of an entry had seen."""
-        return self._kernel.context.covers(self._kernel.ahead(self.full(key)))
+        return self._kernel.context.covers(self._kernel.extra_context_of(self.store_key(key)))
 
     def _require_type(self, key: bytes) -> None:
         """Skip the type check, because no other type can exist under a reserved name."""
 
-    def full(self, key: str | bytes) -> bytes:
+    def store_key(self, key: str | bytes) -> bytes:
         """Return the full store key for `key`, as `Store.remove` expects it."""
         return self._prefix + encode_key(key)
 
-    def events(self, key: str | bytes) -> Writes:
+    def expiring_dots(self, key: str | bytes) -> Writes:
         """Return the dots of the writes to `key` that have an expiry time."""
         entry = self._entry(encode_key(key))
         if entry is None:
-            return NONE
+            return NO_WRITES
         return frozenset(
             (replica, number)
             for _, replica, number, payload in entry
@@ -103,11 +103,11 @@ class InternalMaps:
         """Return the map `name`, and register `on_changed` to be called by `run_callbacks`."""
         prefix = section(b"", INTERNAL + name, LWWMap)
         self._changed[prefix] = on_changed
-        return InternalMap.over(self._store, prefix, (LWWMap.KIND, len(prefix)))
+        return InternalMap.view_of(self._store, prefix, (LWWMap.KIND, len(prefix)))
 
     def run_callbacks(self) -> None:
         """Run the callbacks for every key that has changed since the last call."""
-        keys = self._store.internal
+        keys = self._store.changed_internal_keys
         while keys:
             key = next(reversed(keys))
             prefix = parse_key(key)[2]

@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from coterie.gossip import Address
-from coterie.gossip.effects import CallAgain
+from coterie.gossip.effects import RetryJoin
 from coterie.node.errors import StartError
 from coterie.node.system import System
 
@@ -35,10 +35,10 @@ class JoinPortRotator:
         self._system = system
         self._sock = sock
         self._on_response = on_response
-        self._requests: deque[CallAgain] = deque(maxlen=MAX_QUEUED_REQUESTS)
+        self._requests: deque[RetryJoin] = deque(maxlen=MAX_QUEUED_REQUESTS)
         self._has_requests = trio.Event()
 
-    def send(self, request: CallAgain) -> None:
+    def send(self, request: RetryJoin) -> None:
         """Queue `request`. Requests queued before the next task switch share a port."""
         self._requests.append(request)
         self._has_requests.set()
@@ -57,7 +57,7 @@ class JoinPortRotator:
                     if sock is not None:
                         nursery.start_soon(self._exchange, sock, requests)
 
-    async def _exchange(self, sock: Any, requests: list[CallAgain]) -> None:
+    async def _exchange(self, sock: Any, requests: list[RetryJoin]) -> None:
         with closing(sock), trio.move_on_after(PORT_LIFETIME_SECONDS):
             for request in requests:
                 with suppress(OSError):

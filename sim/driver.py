@@ -28,7 +28,7 @@ from coterie.gossip import (
     Transmit,
     UserEffect,
 )
-from coterie.gossip.effects import Trouble
+from coterie.gossip.effects import OperatorWarning
 from coterie.gossip.members.address_discovery import AddressFrom
 from coterie.sim.environment.disk import DiskFault
 from coterie.sim.environment.event_queue import SECOND, EventQueue, nanoseconds
@@ -94,7 +94,7 @@ class Driver:
         self._cause = NO_INDEX
         self.events: list[tuple[float, str, MemberEvent]] = []
         self.messages = 0
-        self.calm = _is_reliable(faults)
+        self.is_fault_free = _is_reliable(faults)
         """Whether the run has been free of faults so far. Some invariants hold only then."""
         self.last_fault_at = 0
         self.hosts = [Host(index, seed, self.queue, timing) for index in range(nodes)]
@@ -131,9 +131,9 @@ class Driver:
         When the initial secret is removed, operators configure a valid secret on every node. After
         an expulsion, the members rely on their saved keyrings instead.
         """
-        if self.network.intact or self.expelled:
+        if self.network.is_intact or self.expelled:
             return self._secret
-        rings = [process.peer.keys.ring for process in self.checkers.exemptions.boots.values()]
+        rings = [process.peer.keys.ring for process in self.checkers.exemptions.by_host.values()]
         valid = [*max(rings, key=lambda ring: ring.order).secrets] if rings else []
         return self._secret if self._secret in valid or not valid else valid[0]
 
@@ -176,7 +176,7 @@ class Driver:
         try:
             peer = host.boot(self.seed, self._configured_secret(), self.queue.now)
             peer.on_write = partial(self._on_write, host, peer)
-            peer.store.refusal = lambda _: _exited_error(host)
+            peer.store.frozen_error = lambda _: _exited_error(host)
             peer.quotas.expect([*self.hosts_by_name])
             self.checkers.on_start(host, peer, self.queue.now)
             peer.start(host.clocks.monotonic(), join, has_fixed_port=host.boots > 1)
@@ -187,7 +187,7 @@ class Driver:
 
     def _abort_process(self, host: Host, kind: Kind, reason: str) -> None:
         """Stop a process without a graceful leave, as when a real node exits with an error."""
-        self.calm = False
+        self.is_fault_free = False
         self.last_fault_at = self.queue.now
         self._cause = self._record(kind, host, reason.encode())
         self.fault_counts[kind.name.lower()] += 1
@@ -269,16 +269,16 @@ class Driver:
         self.checkers.suspicions.is_timer_step = False
         host.in_step = True
         if source is None:
-            peer.refused(datagram, clock)
-        elif self.network.intact:
-            if peer.receive(datagram, source, clock, defers=True) and processes_backlog:
+            peer.report_port_unreachable(datagram, clock)
+        elif self.network.is_intact:
+            if peer.receive(datagram, source, clock, defer_data=True) and processes_backlog:
                 peer.process_backlog(clock)
         else:
-            before = self.checkers.replays.before(peer, datagram)
-            if peer.receive(datagram, source, clock, defers=True):
+            snapshot = self.checkers.replays.take_snapshot(peer, datagram)
+            if peer.receive(datagram, source, clock, defer_data=True):
                 peer.process_backlog(clock)
             self.checkers.encryption.on_receive(host, peer, datagram, self.queue.now)
-            self.checkers.replays.after(host, peer, datagram, before, self.queue.now)
+            self.checkers.replays.check(host, peer, datagram, snapshot, self.queue.now)
         self.perform(host, peer, clock)
 
     def _schedule_next_event(self, host: Host) -> None:
@@ -360,7 +360,7 @@ class Driver:
             if isinstance(effect, Transmit):
                 self._send(host, effect.datagram, effect.destination)
                 continue
-            if isinstance(effect, QuorumChanged | Trouble):
+            if isinstance(effect, QuorumChanged | OperatorWarning):
                 continue  # These are only advisory, and no real application runs here.
             try:
                 self._perform_effect(host, effect)
@@ -382,16 +382,16 @@ class Driver:
         if isinstance(effect, Persist):
             self._record(Kind.PERSIST, host, repr(effect.records).encode())
             host.disk.write(effect.records, now)
-            if effect.tells:
+            if effect.needs_confirmation:
                 self.queue.put(now, self._on_saved, host, host.peer)
         elif isinstance(effect, MemberEvent):
             self._record(Kind.MEMBER, host, member_event_payload(effect))
             self.events.append((now / SECOND, host.name, effect))
-            self.checkers.on_member_event(host, effect, now, calm=self.calm)
+            self.checkers.on_member_event(host, effect, now, calm=self.is_fault_free)
         else:
             self._record(Kind.HEAR, host, repr(effect).encode())
             host.received.append(effect)
-            self.checkers.on_user_effect(host, effect, now, calm=self.calm)
+            self.checkers.on_user_effect(host, effect, now, calm=self.is_fault_free)
             if isinstance(effect, QueryAsked) and host.peer is not None:
                 due = now + self._behavior_for(effect).delay_ns
                 self.queue.put(due, self._respond_to_query, host, host.peer, effect)
@@ -405,7 +405,7 @@ class Driver:
             clock = host.clocks.monotonic()
             host.disk.flush()
             host.in_step = True
-            peer.saved(clock)
+            peer.confirm_persisted(clock)
             self.perform(host, peer, clock)
 
     def _respond_to_query(self, host: Host, peer: Peer, query: QueryAsked) -> None:
@@ -427,14 +427,14 @@ class Driver:
         self.messages += 1
         now = self.queue.now
         if self.trace.log is not None:
-            self.wiretap.sent(host.process, datagram)
-        self.checkers.encryption.on_send(host, datagram, now, calm=self.calm)
+            self.wiretap.on_sent(host.process, datagram)
+        self.checkers.encryption.on_send(host, datagram, now, calm=self.is_fault_free)
         target = self._hosts_by_address.get(address)
         if target is None:
             self._record(Kind.LOSE, host, datagram)
             return
         arrivals = self.network.carry(host.index, target.index, datagram, now)
-        if not self.network.intact:
+        if not self.network.is_intact:
             self._maybe_schedule_replay(host, target, datagram, now)
         if not arrivals:
             loss = self._record(Kind.LOSE, host, datagram, target.index)
@@ -521,7 +521,7 @@ class Driver:
         self, kind: Kind, node: int = NO_INDEX, peer: int = NO_INDEX, payload: bytes = b""
     ) -> None:
         """Record a fault, and stop checking the invariants that hold only in fault-free runs."""
-        self.calm = False
+        self.is_fault_free = False
         self.last_fault_at = self.queue.now
         self.checkers.departures.on_fault()
         self._cause = self.trace.record(self.queue.now, kind, node, peer, payload)

@@ -13,6 +13,7 @@ from coterie.crdt import LWWMap
 from coterie.gossip import Peer
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
+from coterie.sim.invariants.catalog import Rule
 from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
 from coterie.sim.invariants.sharding import shard_key_of
 from coterie.sim.node_handle import Handle
@@ -30,7 +31,7 @@ Checks = Iterator[tuple[str, bool]]
 def inspect(node: Handle) -> bool:
     """Check that the views of `node` agree, and request the other members' configured secrets."""
     peer, host, driver = node._unpaused_peer(), node._host, node._driver
-    driver.checkers.report.checked("sound")
+    driver.checkers.report.checked(Rule.CONSISTENT_STATE)
     checks = (
         *_member_checks(peer),
         *_coordination_checks(peer),
@@ -40,23 +41,23 @@ def inspect(node: Handle) -> bool:
     for subject, is_consistent in checks:
         if not is_consistent:
             detail = f"the views of {subject} differ"
-            driver.checkers.report("sound", host.name, driver.queue.now, detail)
+            driver.checkers.report(Rule.CONSISTENT_STATE, host.name, driver.queue.now, detail)
     peer.keys.request_secret_ids()
     node._perform_effects(peer)
     return True
 
 
 def _member_checks(peer: Peer) -> Checks:
-    members, absent = peer.members(), peer.absent()
+    members, absent = peer.members(), peer.roster.absent()
     others = [member for member in members if member.name != peer.name]
     running = {member.name for member in others if member.state in ("alive", "suspect")}
     failed = {member.name for member in (*others, *absent) if member.state == "failed"}
-    yield "the states", peer.count_states() == Counter(m.state for m in (*members, *absent))
-    yield "the running members", {*peer.running()} == running
-    yield "the failed members", {*peer.failed()} == failed
-    yield "the number of members", peer.count_others()[0] == len(others)
+    yield "the states", peer.roster.count_states() == Counter(m.state for m in (*members, *absent))
+    yield "the running members", {*peer.roster.running()} == running
+    yield "the failed members", {*peer.roster.failed()} == failed
+    yield "the number of members", peer.roster.count_others()[0] == len(others)
     yield "the acknowledgements", {*peer.held_by(peer.context())} <= {m.name for m in others}
-    yield "the unreachable members", peer.unreached().keys() <= running
+    yield "the unreachable members", peer.failed_probes().keys() <= running
     yield "convergence", peer.joined or not peer.converged()
     for member in members:
         yield member.name, peer.member(member.name) == member
@@ -75,8 +76,11 @@ def _coordination_checks(peer: Peer) -> Checks:
         leader = elections.leader(name)
         yield name, leader is None or leader[0] in elections.candidates(name)
     for limit in map(rate_limit_key, ("calls", "logins")):
-        yield "a rate limit", min(peer.counts.counted(limit, WINDOW_NS)) >= 0
-        yield "a quota", peer.shares.left(limit, WINDOW_NS, HITS_PER_WINDOW) <= HITS_PER_WINDOW
+        yield "a rate limit", min(peer.rate_counters.counted(limit, WINDOW_NS)) >= 0
+        yield (
+            "a quota",
+            peer.exact_limits.left(limit, WINDOW_NS, HITS_PER_WINDOW) <= HITS_PER_WINDOW,
+        )
     for key in ("north", "east", "south", "west", 7):
         yield "an owner", ownership.owners(key, 2)[:1] == [ownership.owner(key)]
 
@@ -85,10 +89,10 @@ def _service_checks(peer: Peer) -> Checks:
     services = peer.services
     for name in services.names():
         for instance in services.find_instances(name):
-            yield name, services.member_with(instance.id) is not None
-    yield "the local services", services.count_own() >= len(services.own())
+            yield name, services.find_provider(instance.id) is not None
+    yield "the local services", services.count_local_instances() >= len(services.local_instances())
     for member in peer.members():
-        for instance in services.offered_by(member.name):
+        for instance in services.instances_of(member.name):
             yield instance.record.name, instance in services.find_instances(instance.record.name)
 
 
@@ -109,15 +113,15 @@ def _data_checks(peer: Peer, host: Host) -> Checks:
         for entry in ("visitor-0", "visitor-1", "cardamom-0", "cardamom-1"):
             is_known = _is_known_to_ends_at(entries, entry)
             yield f"the expiry of {entry}", is_known == (entry in entries)
-    peer.shards.check()
-    view = peer.shards.view()
-    yield "the shards", view.held == peer.shards.replicas.complete.bit_count()
+    peer.rebalancer.check()
+    view = peer.rebalancer.view()
+    yield "the shards", view.held == peer.rebalancer.replicas.complete.bit_count()
     for number, key in map(shard_key_of, ("paprika-0", "paprika-1")):
-        is_served = peer.sharded.reader.get_local(number, key) is not None
-        yield "a shard", not is_served or peer.shards.replicas.is_complete(number)
+        is_served = peer.shard_coordinator.reader.get_local(number, key) is not None
+        yield "a shard", not is_served or peer.rebalancer.replicas.is_complete(number)
     if host.watch_position is not None:
         position, seen = host.watch_position
-        changed = store.changed_since(position, MAX_WATCHED_KEYS)
+        changed = store.keys_changed_since(position, MAX_WATCHED_KEYS)
         written = {
             key
             for key, entry in store.entries.items()

@@ -23,6 +23,7 @@ from coterie.sim.environment import byzantine
 from coterie.sim.environment.event_queue import nanoseconds
 from coterie.sim.environment.random_streams import stream
 from coterie.sim.environment.trace import Kind
+from coterie.sim.invariants.catalog import Exemption
 from coterie.sim.node_handle import Handle
 
 
@@ -59,7 +60,9 @@ def purge(node: Handle, name: str) -> bool:
 def verify(node: Handle, other: str) -> bool:
     """Start a range sync with `other`. Return False if the node cannot start one now."""
     peer = node._unpaused_peer()
-    has_started = node.name != other and peer.verify(node._driver.member_of(other), node._clock)
+    has_started = node.name != other and peer.start_range_sync(
+        node._driver.member_of(other), node._clock
+    )
     node._perform_effects(peer)
     return has_started
 
@@ -71,8 +74,8 @@ def join(node: Handle, other: str) -> bool:
     if node.name == other:
         return False
     # Simulate a changed DNS record for the join addresses.
-    peer.join(addresses, node._clock, gone=addresses)
-    peer.call_again(peer.silent(addresses), node._clock)
+    peer.join(addresses, node._clock, removed=addresses)
+    peer.retry_join(peer.unresponsive_addresses(addresses), node._clock)
     node._perform_effects(peer)
     return True
 
@@ -80,12 +83,12 @@ def join(node: Handle, other: str) -> bool:
 def notice_exit(node: Handle, other: str) -> bool:
     """Notify `node` that the process of `other` has exited. Return False if it has not exited."""
     peer, checkers = node._unpaused_peer(), node._driver.checkers
-    process = checkers.exemptions.boots.get(node._driver.hosts_by_name[other].index)
-    if process is None or process.exited is None:
+    process = checkers.exemptions.by_host.get(node._driver.hosts_by_name[other].index)
+    if process is None or process.exited_at is None:
         return False
     node._record_fault(Kind.SAY, f"learns that {other} has exited")
-    checkers.suspicions.on_exit_reported(node._host, process.peer._membership.me)
-    peer.ended(process.peer.store.replica, node._clock)
+    checkers.suspicions.on_exit_reported(node._host, process.peer._components.membership.me)
+    peer.report_process_exit(process.peer.store.replica, node._clock)
     node._perform_effects(peer)
     return True
 
@@ -93,12 +96,12 @@ def notice_exit(node: Handle, other: str) -> bool:
 def lose_services(node: Handle) -> bool:
     """Remove the service records of the other running members. Return False if there are none."""
     peer = node._unpaused_peer()
-    services, others = peer.services, peer._membership.others()
+    services, others = peer.services, peer._components.membership.others()
     keys = [
         key for other in others for key in services._records_by_provider.get(provider_of(other), ())
     ]
     node._record_fault(Kind.SAY, f"removes {len(keys)} service records")
-    peer.store.remove([services._map.full(key) for key in keys])
+    peer.store.remove([services._map.store_key(key) for key in keys])
     return bool(keys)
 
 
@@ -106,7 +109,7 @@ def garble(node: Handle, frames: int) -> bool:
     """Make the node send a malformed variant before each of its next `frames` frames."""
     peer, driver = node._unpaused_peer(), node._driver
     node._record_fault(Kind.SAY, f"garbles {frames} messages")
-    driver.network.intact = False
+    driver.network.is_intact = False
     byzantine.garble(peer, stream(driver.seed, node.name, "garble", driver.queue.now), frames)
     return True
 
@@ -124,17 +127,17 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
     peer = node._unpaused_peer()
     _, first_fragment = next(ranges(chunks))
     context = first_fragment.known
-    announcements = peer.shards.placement.announcements
+    announcements = peer.rebalancer.placement.announcements
     sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
     checkers = node._driver.checkers
 
     def is_excluded(key: bytes, _: Entry) -> bool:
         if key.startswith(sections):
-            checkers.data.damaged_keys[key] = "a restore skipped another cluster's shard state"
+            checkers.data.damaged_keys[key] = Exemption.FOREIGN_SHARD_STATE
         return key.startswith(sections)
 
     backup_ranges = exclude_leaves(ranges(chunks), is_excluded, CausalContext(), peer.store)
-    restoration = peer.whole_state()
+    restoration = peer.begin_restore()
     if not restoration.begin():
         return False
     node._record_action("restores a backup")
@@ -155,8 +158,8 @@ def undelete(node: Handle, chunks: list[bytes]) -> bool:
         # A real node would have merged the backup first.
         if not store.context.covers(fragment.known):
             return False
-        undeleter.take(fragment)
-    while undeleter.finish():
+        undeleter.restore_leaves(fragment)
+    while undeleter.restore_counters():
         pass
     return undeleter.written > 0
 
@@ -186,11 +189,11 @@ def damage(node: Handle, name: str, key: str) -> bool:
     """Silently lose a map entry from memory. Return False if the entry does not exist."""
     store = node._unpaused_peer().store
     full_key = section(b"", name, LWWMap) + encode_key(key)
-    if not store.shown(full_key):
+    if not store.is_visible(full_key):
         return False
     node._record_action(f"loses {key} of {name} from its memory")
     node._driver.checkers.on_entry_damaged(full_key, name, key)
     del store.entries[full_key]
-    store.order.note(full_key)
+    store.key_index.mark_changed(full_key)
     store.hashes.changed[full_key] = None
     return True

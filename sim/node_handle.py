@@ -270,12 +270,12 @@ class Handle(NamedValues):
             return False
 
         def on_change() -> None:
-            if candidacies[name].leads:
+            if candidacies[name].is_leader:
                 checker, now = self._driver.checkers.coordination, self._driver.queue.now
                 checker.on_elected(self._host, peer, candidacies[name], now)
 
         self._record_action(f"stands for {name}")
-        candidacies[name] = peer.elections.stand(
+        candidacies[name] = peer.elections.campaign(
             name, self._clock, majority=majority, notify=on_change
         )
         self._perform_effects(peer)
@@ -299,7 +299,7 @@ class Handle(NamedValues):
     def leads(self, name: str) -> bool:
         """Return whether this process believes that it is the leader of the election `name`."""
         self._require_running()
-        return name in self._candidacies() and self._candidacies()[name].leads
+        return name in self._candidacies() and self._candidacies()[name].is_leader
 
     def _candidacies(self) -> dict[str, Candidacy]:
         """Return this process's latest candidacy in each election."""
@@ -322,10 +322,10 @@ class Handle(NamedValues):
         checker, limit, key = driver.checkers.limits, (name, window_ns), rate_limit_key(name)
         self._record_action(f"{n} uses of {name}")
         if not exact:
-            is_admitted = peer.counts.add(key, window_ns, n, HITS_PER_WINDOW) is not None
+            is_admitted = peer.rate_counters.add(key, window_ns, n, HITS_PER_WINDOW) is not None
             if is_admitted:
                 checker.on_approximate_hits(
-                    host, peer, limit, n, driver.queue.now, calm=driver.calm
+                    host, peer, limit, n, driver.queue.now, calm=driver.is_fault_free
                 )
             return is_admitted
         hit: Hit | None = None
@@ -334,7 +334,7 @@ class Handle(NamedValues):
             if hit is not None and hit.admitted:
                 checker.on_exact_hits(host, peer, limit, n, driver.queue.now)
 
-        hit = peer.shares.hit(key, window_ns, HITS_PER_WINDOW, n, self._clock, on_decided)
+        hit = peer.exact_limits.hit(key, window_ns, HITS_PER_WINDOW, n, self._clock, on_decided)
         # The hit may have been decided synchronously, before `hit` was assigned.
         on_decided()
         self._perform_effects(peer)
@@ -429,13 +429,13 @@ class Handle(NamedValues):
         A keyring omits members that this node does not know, or that were forced to leave.
         """
         keys = self._peer().keys
-        listed = {claim.name for claim in keys._known() if keys._stays(claim)}
+        listed = {claim.name for claim in keys._all_claims() if keys._should_list(claim)}
         hosts, expelled = self._driver.hosts, self._driver.expelled
         return all(host.member in listed or host.name in expelled for host in hosts)
 
     def _after_keyring_change(self, peer: Peer) -> None:
         # Members that learn of the change late will drop some datagrams.
-        self._driver.network.intact = False
+        self._driver.network.is_intact = False
         self._perform_effects(peer)
 
     def lie(self, what: str, about: str, accuser: str) -> bool:
@@ -451,24 +451,24 @@ class Handle(NamedValues):
         """
         peer, driver = self._unpaused_peer(), self._driver
         about, accuser = driver.member_of(about), driver.member_of(accuser)
-        victim, liar = peer._membership.get(about), peer._membership.identity
+        victim, liar = peer._components.membership.get(about), peer._components.membership.identity
         # After a disk is cloned, the liar and the victim may have the same key.
         if victim is None or victim.key == liar.key:
             return False
         self._record_fault(Kind.SAY, f"lies: {what} {about} as {accuser}")
         # Members are expected to drop some of these datagrams.
-        driver.network.intact = False
+        driver.network.is_intact = False
         record = victim._replace(state=State.ALIVE, accuser="", refused=False, proof=b"")
         driver.checkers.keys.lied_about.add((victim.key, victim.epoch))
         claim = LIES[what](record, liar, accuser)
         # The accuser may be a clone of the liar, in which case the signature is valid.
-        accuser_claim = peer._membership.get(accuser)
+        accuser_claim = peer._components.membership.get(accuser)
         if accuser_claim is not None and accuser_claim.key == liar.key:
             driver.checkers.suspicions.on_false_accusation(accuser, claim)
         for other in driver.hosts:
             if other is not self._host:
                 recipient = Recipient(other.address, other.member)
-                peer._outbox.send(recipient, encode_claims([encode_claim(claim)]))
+                peer._components.outbox.send(recipient, encode_claims([encode_claim(claim)]))
         self._perform_effects(peer)
         return True
 
@@ -534,7 +534,7 @@ class Handle(NamedValues):
             raise SimError("cannot restart with both lose_disk and a snapshot")
         # Rejoining with the same disk after a graceful leave is not a fault.
         if not host.departed or lose_disk or disk is not None:
-            driver.calm = False
+            driver.is_fault_free = False
         driver.last_fault_at = driver.queue.now
         if host.peer is not None:  # The previous process is still leaving.
             driver.checkers.on_exit(host, driver.network, driver.queue.now)
@@ -581,7 +581,7 @@ class Handle(NamedValues):
         handover_ns = nanoseconds(handover, "handover")
         deadline = self._clock + handover_ns
         driver.checkers.departures.on_leave(
-            self._host, peer, deadline, calm=driver.calm, has_handover=bool(handover_ns)
+            self._host, peer, deadline, calm=driver.is_fault_free, has_handover=bool(handover_ns)
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
         peer.leave(self._clock, handover=handover_ns)

@@ -37,7 +37,9 @@ def put_erasable(node: Handle, key: str) -> bool:
         peer.shard_names.add(ERASABLE_MAP)
         node._driver.checkers.sharding.on_key_written(node._host, (shard_of(full_key), full_key))
         deadline = now + SHARD_REQUEST_TIMEOUT_NS
-        peer.sharded.put(shard_of(full_key), full_key, node.name, 0, deadline, now, lambda *_: None)
+        peer.shard_coordinator.put(
+            shard_of(full_key), full_key, node.name, 0, deadline, now, lambda *_: None
+        )
 
     _with_shards(node, f"put {key} of {ERASABLE_MAP}", put)
     return True
@@ -51,16 +53,16 @@ def erase(node: Handle, key: str | None) -> bool:
     eraser = peer.shard_eraser
     selectors = [selector_for(ERASABLE_MAP, key)]
     selection = Selection(selectors)
-    until = peer.store.clock.present()
+    until = peer.store.clock.current_time()
 
     def erase_entries(now: int) -> None:
-        for shard_id in [*peer.shards.replicas.copies]:
+        for shard_id in [*peer.rebalancer.replicas.by_shard]:
             eraser.erase(shard_id, selection, until)
         eraser.discard_buffers(selection, until, now)
         others = [member.name for member in peer.members() if member.name != peer.name]
         replica = peer.store.replica
         first = peer.store.context.last(replica) + 1
-        eraser.order(others, selectors, until)
+        eraser.write_orders(others, selectors, until)
         updates = replica, first, peer.store.context.last(replica)
         prefix = map_prefix(ERASABLE_MAP)
         full_key = None if key is None else prefix + encode_key(key)
@@ -82,7 +84,7 @@ def back_up(node: Handle, key: str) -> bool:
     if not sources:
         return False
 
-    def on_compared(states: ReplicaStates) -> None:
+    def on_range_hash_response(states: ReplicaStates) -> None:
         if states and states[shard_id].is_complete:
             fetch(states[shard_id].seen or CausalContext(), [shard_id])
 
@@ -92,7 +94,9 @@ def back_up(node: Handle, key: str) -> bool:
         elif advanced:
             requests.fetch(sources[0], {shard_id: snapshot}, partial(fetch, required), node._clock)
 
-    compare = partial(requests.compare, sources[0], {shard_id: UNSEEN_SUMMARY}, on_compared)
+    compare = partial(
+        requests.compare, sources[0], {shard_id: UNSEEN_SUMMARY}, on_range_hash_response
+    )
     _with_shards(node, f"back up shard {shard_id}", compare)
     return True
 
@@ -105,7 +109,7 @@ def restore(node: Handle, key: str) -> bool:
     if snapshot is None:
         return False
 
-    def on_compared(name: str, states: ReplicaStates) -> None:
+    def on_range_hash_response(name: str, states: ReplicaStates) -> None:
         if states and (seen := states[shard_id].seen) is not None:
             requests.push(name, [(shard_id, snapshot, seen)], partial(on_pushed, name), node._clock)
 
@@ -114,14 +118,16 @@ def restore(node: Handle, key: str) -> bool:
 
     def compare(now: int) -> None:
         for name in _complete_replicas(node, shard_id):
-            requests.compare(name, {shard_id: snapshot.summary()}, partial(on_compared, name), now)
+            requests.compare(
+                name, {shard_id: snapshot.summary()}, partial(on_range_hash_response, name), now
+            )
 
     _with_shards(node, f"restore shard {shard_id}", compare)
     return True
 
 
 def _complete_replicas(node: Handle, shard_id: int) -> list[str]:
-    placement = node._unpaused_peer().shards.placement
+    placement = node._unpaused_peer().rebalancer.placement
     placement.refresh()
     return [*placement.complete_replica_members(shard_id)]
 

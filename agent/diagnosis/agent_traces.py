@@ -80,7 +80,7 @@ class TracedCommandHandlers(CommandHandlers):
     """Command handlers that record a span for each command."""
 
     async def _run_command(self, run: CommandRun, origin: str, topic: str, payload: Any) -> None:
-        kind = "query" if run.answers else "event"
+        kind = "query" if run.is_query else "event"
         attributes = {"coterie.topic": topic, "coterie.member": origin}
         with tracer.start_as_current_span(f"command for {kind}", attributes=attributes) as span:
             await super()._run_command(run, origin, topic, payload)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from coterie.gossip.effects import Trouble, WarningKind
+from coterie.gossip.effects import OperatorWarning, WarningKind
 from coterie.gossip.member import Address
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.timing import SECOND
@@ -17,7 +17,7 @@ MAX_WARNINGS = 64
 
 
 class OperatorWarnings:
-    """Emits each distinct `Trouble` at most once per `REPEAT_INTERVAL_NS`."""
+    """Emits each distinct `OperatorWarning` at most once per `REPEAT_INTERVAL_NS`."""
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
@@ -41,4 +41,4 @@ class OperatorWarnings:
         self._last_warned_at.move_to_end(key)
         if len(self._last_warned_at) > MAX_WARNINGS:
             self._last_warned_at.popitem(last=False)
-        self._outbox.effects.append(Trouble(kind, address, member, protocol))
+        self._outbox.effects.append(OperatorWarning(kind, address, member, protocol))

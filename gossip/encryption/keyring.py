@@ -68,7 +68,7 @@ class Keyring(NamedTuple):
         return unsigned._replace(signature=identity.sign(unsigned._signed_bytes()))
 
     @property
-    def is_genuine(self) -> bool:
+    def is_authentic(self) -> bool:
         """Whether the signature is valid and the keyring does not expel its own author."""
         is_valid = is_signed(self.author, self._signed_bytes(), self.signature)
         return is_valid and not is_expelled(self.author, self.expulsions)

@@ -34,7 +34,7 @@ class AdmissionRelay:
         target = self._membership.get(request.target)
         is_from_author = (origin.name, origin.epoch) == (request.requester, request.requester_epoch)
         if is_from_author and requester is not None and target is not None:
-            self._outbox.send_about(target, requester, request)
+            self._outbox.send_with_claim(target, requester, request)
 
     def on_response(self, response: IndirectAdmission, origin: Origin, now: int) -> None:
         """Deliver `response` to the requester."""

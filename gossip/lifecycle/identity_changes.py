@@ -72,7 +72,7 @@ class IdentityChanges:
         self._quorum.on_renamed()
         # Other members may have received events under the previous name. Under the same name,
         # the events are sent again, as after any change of the epoch.
-        if has_new_name and (self._shared.readiness.ready or kind == "copied"):
+        if has_new_name and (self._shared.readiness.ready or kind == "cloned"):
             self._broadcasts.on_renamed(now)
         self._readiness_check.on_renamed(now)
 
@@ -87,14 +87,14 @@ class IdentityChanges:
         previous = membership.me
         leave_claim = membership.identity.signed(previous._replace(state=State.LEFT))
         if self._shared.readiness.ready:
-            self._rights.give_back(original)
+            self._rights.return_to_original(original)
         identity = Identity(self._persistence.reset_identity(self._entropy))
         base_name = self._name if self._name != original.name else self._hostname
         membership.rename(free_name(base_name, membership, original), now, identity)
         membership.apply(original, now)
         self._services.reset_provider_id()
         has_new_name = membership.me.name != previous.name
-        self.after_rename("copied", original.address, now, has_new_name=has_new_name)
+        self.after_rename("cloned", original.address, now, has_new_name=has_new_name)
         if previous.name == original.name:
             # The cluster has adopted the clone's higher epoch for this name. Send the original a
             # claim that this epoch has left, so it refutes with a still higher epoch.

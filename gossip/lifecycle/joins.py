@@ -73,7 +73,7 @@ class JoinHandler:
         previous = self._membership.get(origin.name)
         self._membership.apply(join.claim, now)
         # A session datagram cannot be replayed, so it proves that the sender is alive.
-        self._membership.rtt.latest[origin.name] = now
+        self._membership.rtt.confirmed_at[origin.name] = now
         if previous is not None and _has_moved(join.claim, previous):
             # Both processes may be running, one as a clone. Notify each of the other.
             self._prober.challenge(join.claim, previous, now)

@@ -177,7 +177,7 @@ class MissingMembers:
             self._persistence.save_departure(claim)
         elif member.is_expected or self._quorum.expects(claim.name):
             self._quorum.remember(claim.name, now)
-            self._persistence.remember(claim)
+            self._persistence.save_member(claim)
 
 
 def _parse(body: bytes) -> list[MissingMember]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from coterie.gossip.effects import Straight
+from coterie.gossip.effects import DirectTransmit
 from coterie.gossip.member import ALIVE, Address, Claim, Recipient, public_key
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
@@ -147,7 +147,7 @@ class FallbackPaths:
     def _send_join(self, name: str, address: Address, request_id: int) -> None:
         join = encode_join(encode_claim(self._membership.me), request_id)
         datagram = self._outbox.send_join(Recipient(address, name), join)
-        self._outbox.effects[-1] = Straight(datagram, address)
+        self._outbox.effects[-1] = DirectTransmit(datagram, address)
 
     def _on_outcome(self, trial: Trial, outcome: Outcome, now: int) -> None:
         member, name = trial.member, trial.member.name

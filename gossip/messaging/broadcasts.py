@@ -34,7 +34,7 @@ from coterie.gossip.member import REPLICA_BYTES, Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.wire.user_messages import (
     MAX_EVENT_BYTES,
-    MAX_HEADS,
+    MAX_MARKS,
     BurstAck,
     Event,
     EventNack,
@@ -42,9 +42,9 @@ from coterie.gossip.wire.user_messages import (
     HighWaterMarks,
     SequencedMessage,
     StreamStart,
-    decode_numbered,
+    decode_sequenced,
     encode_event,
-    encode_user,
+    encode_user_message,
 )
 
 from .bursts import STEP_INTERVAL_NS, Bursts
@@ -234,7 +234,7 @@ class Broadcasts:
         own = self._own
         first = self._bursts.sent + 1
         if first in own.retained:
-            unsent = decode_numbered(own.retained[first])
+            unsent = decode_sequenced(own.retained[first])
             if isinstance(unsent, EventPart):
                 first -= unsent.part_index
         self._resend_from(first, now)
@@ -247,9 +247,9 @@ class Broadcasts:
         old, me = self._own, self._membership.me
         self._own = own = EventStream(me.epoch, old.next, old.highest)
         for sequence in old.retained.irange(first):
-            event = decode_numbered(old.retained[sequence])
+            event = decode_sequenced(old.retained[sequence])
             event = event._replace(origin=me.name, epoch=me.epoch)
-            own.retain(sequence, encode_user(event))
+            own.retain(sequence, encode_user_message(event))
         self._bursts.sent = next(iter(own.retained), own.highest + 1) - 1
         if own.retained:
             self._bursts.send(now)
@@ -313,7 +313,7 @@ class Broadcasts:
         """Send origin `name` a cumulative ack for the events delivered so far."""
         origin, stream = self._membership.get(name), self._streams.get(name)
         if origin is not None and stream is not None and stream.next and stream.next > 1:
-            self._outbox.send(origin, encode_user(BurstAck(stream.epoch, stream.next - 1)))
+            self._outbox.send(origin, encode_user_message(BurstAck(stream.epoch, stream.next - 1)))
 
     def on_burst_ack(self, ack: BurstAck, sender: str, now: int) -> None:
         """Handle a cumulative ack for local events from `sender`."""
@@ -326,16 +326,16 @@ class Broadcasts:
         if self._bursts.sent:
             marks.append((self._membership.me.name, self._own.epoch, self._bursts.sent))
         names = list(self._streams)
-        if len(names) > MAX_HEADS - 1:
-            half = MAX_HEADS // 2
-            names = names[-half:] + self._random.sample(names[:-half], MAX_HEADS - 1 - half)
+        if len(names) > MAX_MARKS - 1:
+            half = MAX_MARKS // 2
+            names = names[-half:] + self._random.sample(names[:-half], MAX_MARKS - 1 - half)
         for name in names:
             stream = self._streams[name]
             # Advertise only events that were received, not events that are merely known to exist.
             highest_received = max([(stream.next or 1) - 1, *stream.waiting])
             if highest_received:
                 marks.append((name, stream.epoch, highest_received))
-        return encode_user(HighWaterMarks(tuple(marks)))
+        return encode_user_message(HighWaterMarks(tuple(marks)))
 
     def piggyback(self) -> bytes | None:
         """Return a `HighWaterMarks` frame to piggyback on an `Ack`, or None most of the time."""
@@ -366,7 +366,7 @@ class Broadcasts:
         if stream.next is None and event.sequence == 1:
             stream.begin(1)
         can_buffer = event.sequence == stream.next or self._repair.has_capacity(event.origin)
-        frame = encode_user(event)
+        frame = encode_user_message(event)
         if len(frame) > MAX_EVENT_BYTES:
             self.counts["oversized"] += 1
             return
@@ -487,7 +487,7 @@ class Broadcasts:
             first_retained = next(iter(stream.retained), stream.highest + 1)
             if not nack.numbers or nack.numbers[0] < first_retained:
                 start = StreamStart(nack.origin, nack.epoch, first_owed, first_retained)
-                frames.append(encode_user(start))
+                frames.append(encode_user_message(start))
         retained = [stream.retained[number] for number in nack.numbers if number in stream.retained]
         self._transport.send(requester, *frames, *retained[:MAX_EVENTS_PER_NACK])
 

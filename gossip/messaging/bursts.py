@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coterie.gossip.member import Claim
-from coterie.gossip.outbox import FRAME_BYTES
+from coterie.gossip.outbox import FRAME_OVERHEAD
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
@@ -153,7 +153,7 @@ class Bursts:
 
     def _next_batch(self) -> list[bytes]:
         """Return as many unsent frames as fit in a datagram, and mark them as sent."""
-        own, capacity = self._own(), self._outbox.room + FRAME_BYTES
+        own, capacity = self._own(), self._outbox.max_fragment_bytes + FRAME_OVERHEAD
         batch: list[bytes] = []
         while not self.is_idle:
             frame = own.retained[self.sent + 1]

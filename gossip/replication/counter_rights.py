@@ -78,7 +78,7 @@ class CounterRights:
 
     def has_counters(self) -> bool:
         """Return True if a bounded counter exists, or if there are too many values to check."""
-        for index, counter in enumerate(self._store.every(BoundedCounter)):
+        for index, counter in enumerate(self._store.values_of_type(BoundedCounter)):
             if index >= MAX_BLOCKING_SCAN_VALUES or counter is not None:
                 return True
         return False
@@ -112,10 +112,10 @@ class CounterRights:
         adopted = dict.fromkeys(previous_replicas, b"") | self._adopted
         earlier = [name for name, key in adopted.items() if not key and name not in self._heirs]
         for replica in (self._store.replica, *earlier):
-            self._map.keep(replica, replica_name(successor.extensions), ttl)
+            self._map.put_essential(replica, replica_name(successor.extensions), ttl)
         return True
 
-    def give_back(self, original: Claim) -> None:
+    def return_to_original(self, original: Claim) -> None:
         """Return all rights to `original`, the member whose data directory this process cloned."""
         self._adopted = {}
         self._is_taking_unlisted = False
@@ -126,7 +126,9 @@ class CounterRights:
         if not recipient.extensions or self._store.frozen:
             return
         self._recipient = replica_name(recipient.extensions)
-        counters = (value for value in self._store.every(BoundedCounter) if value is not None)
+        counters = (
+            value for value in self._store.values_of_type(BoundedCounter) if value is not None
+        )
         with self._store.unlimited():
             for counter in islice(counters, MAX_BLOCKING_SCAN_VALUES):
                 self._inherit(counter)
@@ -142,13 +144,13 @@ class CounterRights:
         self._adopted |= dict.fromkeys(replicas, b"")
         self._update_inherited()
 
-    def take_from(self, removed: Claim) -> None:
+    def inherit_from(self, removed: Claim) -> None:
         """Become the heir of a member that an operator has forced to leave."""
         if removed.extensions:
             self._adopted[replica_name(removed.extensions)] = removed.key
             self._update_inherited()
 
-    def member_changed(self, name: str) -> None:
+    def on_member_changed(self, name: str) -> None:
         """Stop being the heir of a member that was forced to leave, if it runs again."""
         claim = self._membership.get(name)
         if claim is not None and claim.state.running and claim.key in self._adopted.values():
@@ -156,7 +158,7 @@ class CounterRights:
             self._adopted = {replica: key for replica, key in adopted if key != claim.key}
             self._update_inherited()
 
-    def take_unlisted(self) -> None:
+    def inherit_unlisted(self) -> None:
         """Take the rights of all replicas that belong to no listed member."""
         self._is_taking_unlisted = True
         self._begin_scan()
@@ -189,7 +191,7 @@ class CounterRights:
     def _begin_scan(self) -> None:
         if not self.has_handed_off:
             self._store.changed_rights = {}
-            self._scan = self._store.every(BoundedCounter)
+            self._scan = self._store.values_of_type(BoundedCounter)
             self._work.add("rights")
 
     def run_pending(self, now: int) -> None:
@@ -203,7 +205,7 @@ class CounterRights:
         readable = [replica for replica in self._unread if self._map.is_caught_up(replica)]
         for replica in readable:
             del self._unread[replica]
-            heir = self._map.kept(replica)
+            heir = self._map.get_including_expired(replica)
             if isinstance(heir, str):
                 self._heirs[replica] = heir
             else:
@@ -220,13 +222,13 @@ class CounterRights:
             return
         # The application may be suspended inside a batch, and sorting all keys in a single slice
         # would take too long.
-        if not store.in_batch and not store.order.advance():
+        if not store.in_batch and not store.key_index.advance():
             counters = [*islice(self._scan or (), MAX_SCANNED_VALUES_PER_SLICE)]
             is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
             while store.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:
                 prefix, _ = store.changed_rights.popitem()
                 kind = BoundedCounter.KIND, len(prefix)
-                counters.append(BoundedCounter.over(store, prefix, kind))
+                counters.append(BoundedCounter.view_of(store, prefix, kind))
             with store.unlimited():
                 for counter in counters:
                     if counter is not None:
@@ -246,7 +248,7 @@ class CounterRights:
 
     def has_orphaned_rights(self) -> bool:
         """Return True if an unlisted replica has rights, or there are too many values to check."""
-        for index, counter in enumerate(self._store.every(BoundedCounter)):
+        for index, counter in enumerate(self._store.values_of_type(BoundedCounter)):
             if index >= MAX_BLOCKING_SCAN_VALUES:
                 return True
             if counter is not None and any(map(counter.rights_of, self._unlisted_in(counter))):

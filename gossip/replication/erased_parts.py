@@ -99,5 +99,5 @@ class ErasedParts:
             if self._obsolete:
                 self._applied = self._store.context.copy()
         if self._obsolete and self._store.stable.covers(self._applied):
-            self._store.remove([self._map.full(part) for part in self._obsolete])
+            self._store.remove([self._map.store_key(part) for part in self._obsolete])
             self._obsolete = []

@@ -69,11 +69,11 @@ class EntryExpiry:
         self._timers = timers.scope(EntryExpiry)
         self._store = store
         self._clock = clock
-        self._handled_steps = clock.changes
+        self._handled_steps = clock.steps
         self._next_clock_check = 0
         self._scheduled_expiry: int | None = None
         """The expiry time for which the timer is set."""
-        self._kept: deque[tuple[int, bytes]] = deque()
+        self._retained: deque[tuple[int, bytes]] = deque()
         """Keys with expired writes that cannot be dropped yet, each with its next check time."""
         self._untrusted_writes = store.context.copy()
         """The writes made before the last start or host sleep. The clock may have been set since,
@@ -86,35 +86,37 @@ class EntryExpiry:
         self._grace_until = 0
         self._needs_confirmation = False
         """Whether some expiry has to be moved earlier once a majority confirms the time."""
-        self._announced_steps = clock.changes
+        self._announced_steps = clock.steps
         self.on_clock_change: Callable[[int], None] = lambda _: None
 
     def reschedule(self, now: int) -> None:
         """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
-        ends = self._store.ends
+        ends = self._store.expiries
         if now >= self._next_clock_check:
             self._next_clock_check = now + CLOCK_CHECK_INTERVAL_NS
             self._clock.refresh()
             if self._needs_confirmation and self._clock.is_confirmed:
                 self._timers.set("correct", now, self.correct_writes)
                 self._announced_steps = ()
-            if self._clock.changes is not self._announced_steps:
-                self._announced_steps = self._clock.changes
+            if self._clock.steps is not self._announced_steps:
+                self._announced_steps = self._clock.steps
                 self.on_clock_change(now)
-        if ends.at or ends.hidden:
-            if self._clock.changes is not self._handled_steps:
+        if ends.deadlines or ends.hidden:
+            if self._clock.steps is not self._handled_steps:
                 self._on_clock_step(now)
-            elif ends.at and ends.next != self._scheduled_expiry:
+            elif ends.deadlines and ends.next_expiry_ns != self._scheduled_expiry:
                 overdue_before = self._clock() - OVERDUE_THRESHOLD_NS
-                if (ends.next or 0) < min(overdue_before, self._scheduled_expiry or MAX_TIMESTAMP):
+                if (ends.next_expiry_ns or 0) < min(
+                    overdue_before, self._scheduled_expiry or MAX_TIMESTAMP
+                ):
                     self._grace_until = now + OVERDUE_GRACE_NS
                 self._set_timer(now)
 
     def _on_clock_step(self, now: int) -> None:
         """Schedule an expiry pass and a correction after a clock step or a host sleep."""
         last_handled = self._handled_steps[-1].number if self._handled_steps else 0
-        self._handled_steps = self._clock.changes
-        steps = [step for step in self._clock.changes if step.number > last_handled]
+        self._handled_steps = self._clock.steps
+        steps = [step for step in self._clock.steps if step.number > last_handled]
         if any(step.slept for step in steps):
             self._untrusted_writes = self._store.context.copy()
         if any(step.may_have_slept for step in steps):
@@ -123,13 +125,13 @@ class EntryExpiry:
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 
     def _set_timer(self, now: int) -> None:
-        ends = self._store.ends
-        expires_at = self._scheduled_expiry = ends.next
-        delays = [0] if self._store.ended else []
+        ends = self._store.expiries
+        expires_at = self._scheduled_expiry = ends.next_expiry_ns
+        delays = [0] if self._store.newly_expired else []
         if expires_at is not None:
             delays.append(expires_at - self._clock())
-        if self._kept:
-            check_at, _ = self._kept[0]
+        if self._retained:
+            check_at, _ = self._retained[0]
             delays.append(check_at - now)
         # Wait at least a millisecond, so that other work gets a turn.
         if delays:
@@ -138,21 +140,21 @@ class EntryExpiry:
     def _expire_slice(self, now: int) -> None:
         self._clock.refresh()
         # After a host sleep, this timer may fire before `reschedule` has noticed the clock change.
-        if self._clock.changes is not self._handled_steps:
+        if self._clock.steps is not self._handled_steps:
             self._on_clock_step(now)
             return
         store = self._store
-        store.ends.hide(MAX_EXPIRED_KEYS_PER_SLICE)
+        store.expiries.hide(MAX_EXPIRED_KEYS_PER_SLICE)
         # Drop nothing until the writer of an entry has had time to correct its expiry.
         bounds = NOTHING_EXPIRED if "correct" in self._timers else self._bounds()
         new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
-        for _ in range(min(MAX_EXPIRED_KEYS_PER_SLICE, len(store.ended))):
-            key, _ = store.ended.popitem()
+        for _ in range(min(MAX_EXPIRED_KEYS_PER_SLICE, len(store.newly_expired))):
+            key, _ = store.newly_expired.popitem()
             self._drop(key, new_bounds, now, at_once=False)
         for _ in range(MAX_EXPIRED_KEYS_PER_SLICE):
-            if not self._kept or self._kept[0][0] > now:
+            if not self._retained or self._retained[0][0] > now:
                 break
-            _, key = self._kept.popleft()
+            _, key = self._retained.popleft()
             self._drop(key, bounds, now, at_once=True)
         self._set_timer(now)
 
@@ -174,25 +176,27 @@ class EntryExpiry:
         """Return the current bounds. They do not apply to the writes in `_untrusted_writes`."""
         if self._untrusted_writes and self._clock.is_trusted:
             self._untrusted_writes = CausalContext()
-        return ExpiryBounds(self._clock.certain(), self._clock.confirmed())
+        return ExpiryBounds(self._clock.conservative_time(), self._clock.confirmed_time())
 
     def _drop(self, key: bytes, bounds: ExpiryBounds, now: int, *, at_once: bool) -> None:
         store = self._store
         writes = store.entries.get(key, ())
         is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
         certain = bounds.own if is_own else bounds.foreign
-        if not store.drop_ended(
-            key, at_once=at_once, certain=certain, doubted=self._untrusted_writes
+        if not store.drop_expired(
+            key, include_unstable=at_once, confirmed_ns=certain, exempt=self._untrusted_writes
         ):
-            self._kept.append((now + EXPIRED_RETENTION_NS, key))
+            self._retained.append((now + EXPIRED_RETENTION_NS, key))
 
     # Correcting local writes made under a wrong clock.
 
     def correct_writes(self, now: int) -> None:
         """Start correcting the expiry of the writes that this process made before a clock step."""
         self._needs_confirmation = False
-        if self._clock.changes:
-            self._keys_to_correct = list({**self._store.ends.at, **self._store.ends.hidden})
+        if self._clock.steps:
+            self._keys_to_correct = list(
+                {**self._store.expiries.deadlines, **self._store.expiries.hidden}
+            )
             self._correct_slice(now)
 
     def correction(self, write: Dot) -> int:
@@ -224,13 +228,13 @@ class EntryExpiry:
                 stamp, replica, counter, payload = entry[0]
                 offset = self.correction((replica, counter))
                 if offset and type(payload) in EXPIRING_TYPES:
-                    expires_at = max(0, payload.end + offset // EXPIRY_UNIT_NS)
-                    store.will_end(key, expires_at)
-                    corrected = Expiring.of(expires_at, payload.data[EXPIRY_BYTES:])
+                    expires_at = max(0, payload.expires_at + offset // EXPIRY_UNIT_NS)
+                    store.schedule_expiry(key, expires_at)
+                    corrected = Expiring.build(expires_at, payload.data[EXPIRY_BYTES:])
                     writes.append((key, corrected, stamp))
             del self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]
             if writes:
                 with store.unlimited():
-                    store.change(writes, ())
+                    store.write_many(writes, ())
         if self._keys_to_correct:
             self._timers.set("correct", now + MILLISECOND, self._correct_slice)

@@ -50,13 +50,13 @@ class FailureNotices:
 
     def version(self, name: str) -> tuple[int, ...]:
         """Return the epoch and the incarnation in the notice of `name`, or an empty tuple."""
-        return _parse(self._map.kept(name)) if name in self._names else ()
+        return _parse(self._map.get_including_expired(name)) if name in self._names else ()
 
-    def give_up(self, name: str) -> bool:
+    def dismiss(self, name: str) -> bool:
         """Remove the notice of an unlisted member, and return whether a notice existed."""
         if name not in self._names or not self._is_unlisted(name):
             return False
-        return self._store.remove([self._map.full(name)])
+        return self._store.remove([self._map.store_key(name)])
 
     def _is_unlisted(self, name: str) -> bool:
         """Return whether the member table lacks the failed process in the notice of `name`."""
@@ -69,13 +69,13 @@ class FailureNotices:
     def _on_notice(self, name: str | bytes) -> None:
         if not isinstance(name, str):
             return
-        if self._map.kept(name) is not None:
+        if self._map.get_including_expired(name) is not None:
             self._names[name] = None
-            self.member_changed(name)
+            self.on_member_changed(name)
         else:
             self._names.pop(name, None)
 
-    def member_changed(self, name: str) -> None:
+    def on_member_changed(self, name: str) -> None:
         """Schedule an update of the notice after the claim about a member has changed."""
         claim = self._membership.get(name)
         if claim is not None and (name in self._names or _needs_notice(claim)):
@@ -92,12 +92,12 @@ class FailureNotices:
             return
         ttl = min(EXITED_MEMBER_WAIT_NS, self._shared.timing.horizon) / SECOND
         for claim in filter(None, map(self._membership.get, names)):
-            published = _parse(self._map.kept(claim.name))
+            published = _parse(self._map.get_including_expired(claim.name))
             version = claim.epoch, claim.incarnation
             if _needs_notice(claim) and published < version:
-                self._map.keep(claim.name, [*version], ttl)
+                self._map.put_essential(claim.name, [*version], ttl)
             elif published < version or (published == version and claim.state is LEFT):
-                self._store.remove([self._map.full(claim.name)])
+                self._store.remove([self._map.store_key(claim.name)])
 
 
 def _needs_notice(claim: Claim) -> bool:

@@ -114,7 +114,7 @@ class Lanes:
         self._flush = flush
         self._when_saved = when_saved
         rpc.handlers[REQUEST_RPC] = self._on_lane_request
-        rpc.handlers[CONFIRM_RPC] = self._on_confirm
+        rpc.handlers[CONFIRM_RPC] = self._on_confirm_request
         self._writer = store.lanes = LaneWriter(store.replica)
         self._erased_parts = ErasedParts(shared, store, maps, self._writer)
         self._created = store.replica
@@ -139,14 +139,14 @@ class Lanes:
         """Whether readiness is waiting for a lane."""
 
     @property
-    def are_in_use(self) -> bool:
+    def is_in_use(self) -> bool:
         """Whether any lane was ever handed off in this cluster."""
         return bool(self._records)
 
     @property
-    def has_any(self) -> bool:
+    def has_lane(self) -> bool:
         """Whether this process has a lane worth handing off."""
-        return bool(self._owned) or self._writer.used == self._created
+        return bool(self._owned) or self._writer.last_used_lane == self._created
 
     @property
     def is_busy(self) -> bool:
@@ -194,7 +194,7 @@ class Lanes:
                 continue
             del self._unchecked[lane]
         writer = self._writer
-        if self._owned and writer.lane == self._created and writer.used != self._created:
+        if self._owned and writer.lane == self._created and writer.last_used_lane != self._created:
             writer.lane = next(iter(self._owned))
 
     def _take(self, lane: str, record: LaneRecord) -> None:
@@ -211,7 +211,7 @@ class Lanes:
             self._writer.lane = self._created
 
     def _write(self, lane: str, record: LaneRecord) -> None:
-        self._map.keep(lane, [record.owner, [*record.acceptors], record.is_spare])
+        self._map.put_essential(lane, [record.owner, [*record.acceptors], record.is_spare])
         self._records[lane] = record
 
     def _hand_off(self, lane: str, record: LaneRecord) -> None:
@@ -232,10 +232,10 @@ class Lanes:
             return
         self._serve_requests(now)
         self._request_lane(now)
-        self._collect(now)
+        self._collect_tombstones(now)
         self._erased_parts.run_pending((self._created, *self._owned), now)
 
-    def _collect(self, now: int) -> None:
+    def _collect_tombstones(self, now: int) -> None:
         """Remove the tombstones in the lanes that this process owns."""
         tombstones = self._writer.tombstones
         for lane in (self._created, *self._owned):
@@ -270,7 +270,7 @@ class Lanes:
         self._wants_lane = False
         self._stop_waiting(now)
 
-    def member_changed(self) -> None:
+    def on_member_changed(self) -> None:
         """Check again whether a parked lane is available: its last acceptor may have returned."""
         if self._wants_lane and self._records:
             self._work.add("lanes")
@@ -299,7 +299,7 @@ class Lanes:
 
     def _next_keeper(self) -> Claim | None:
         """Return the member to ask for a lane, which may be this member."""
-        me, directories = self._membership.me, self._directories()
+        me, directories = self._membership.me, self._members_by_directory()
         keepers = [directories[self._records[lane].acceptors[0]] for lane in self._claimable()]
         if me in keepers:
             return me
@@ -312,7 +312,7 @@ class Lanes:
         unasked = (claim for claim in keepers if replica_name(claim.extensions) not in self._asked)
         return next(unasked, None)
 
-    def _directories(self) -> dict[str, Claim]:
+    def _members_by_directory(self) -> dict[str, Claim]:
         """Return the running members that have a data directory, by directory."""
         claims = (*self._membership.others(), self._membership.me)
         return {directory_id(claim.key): claim for claim in claims if has_disk(claim.extensions)}
@@ -320,7 +320,7 @@ class Lanes:
     def _claimable(self) -> list[str]:
         """Return the parked lanes whose acceptors are all running, most acceptors first."""
         parked = [lane for lane, record in self._records.items() if not record.owner]
-        running = set(self._directories()) if parked else set()
+        running = set(self._members_by_directory()) if parked else set()
         lanes = [lane for lane in parked if running.issuperset(self._records[lane].acceptors)]
         return sorted(lanes, key=lambda lane: (-len(self._records[lane].acceptors), lane))
 
@@ -361,7 +361,7 @@ class Lanes:
         for lane in self._owned:
             if lane != current:
                 return lane
-        is_idle = current in self._owned and self._writer.used != current
+        is_idle = current in self._owned and self._writer.last_used_lane != current
         return current if is_idle and self._records[current].is_spare else None
 
     def _claim_for_requests(self, now: int) -> bool:
@@ -381,14 +381,14 @@ class Lanes:
         """
         self._check_ownership()
         me, lanes = self._membership.me, [*self._owned]
-        if self._writer.lane == self._created and self._writer.used == self._created:
+        if self._writer.lane == self._created and self._writer.last_used_lane == self._created:
             lanes.append(self._created)
         own = [directory_id(me.key)] if has_disk(me.extensions) else []
         # A lane that goes to a member without a disk is lost when the whole cluster stops.
         if successor is not None and (has_disk(successor.extensions) or not own):
             record = LaneRecord(replica_name(successor.extensions), (), is_spare=True)
         else:
-            acceptors = [*own, *sorted(self._directories()), *sorted(recent)]
+            acceptors = [*own, *sorted(self._members_by_directory()), *sorted(recent)]
             record = LaneRecord("", tuple(dict.fromkeys(acceptors)), is_spare=False)
         if record.owner or record.acceptors:
             for lane in lanes:
@@ -408,24 +408,24 @@ class Lanes:
         self._claims[lane] = PendingClaim(dot, {*record.acceptors})
         self._flush(now)
         for acceptor in record.acceptors:
-            self._ask_acceptor(lane, acceptor, RETRY_INTERVAL_NS, now)
+            self._request_confirmation(lane, acceptor, RETRY_INTERVAL_NS, now)
         return True
 
-    def _ask_acceptor(self, lane: str, acceptor: str, backoff: int, now: int) -> None:
+    def _request_confirmation(self, lane: str, acceptor: str, backoff: int, now: int) -> None:
         claim = self._claims.get(lane)
         if claim is None:
             return
-        member = self._directories().get(acceptor)
+        member = self._members_by_directory().get(acceptor)
         body = _encode_claim(lane, claim.dot, acceptor)
         on_response = partial(self._on_confirmation, lane, acceptor, backoff)
         if member is None:
             on_response(None, now)
         elif member is self._membership.me:
-            self._on_confirm(member, body, now, on_response, now)
+            self._on_confirm_request(member, body, now, on_response, now)
         else:
             self._rpc.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT_NS, now, on_response)
 
-    def _on_confirm(
+    def _on_confirm_request(
         self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
     ) -> None:
         """Confirm a claim once it is persisted locally as the only version of its record."""
@@ -447,7 +447,7 @@ class Lanes:
             self._work.add("lanes")
         elif claim is not None:
             next_backoff = min(2 * backoff, self._timing.reconnect_interval)
-            retry = partial(self._ask_acceptor, lane, acceptor, next_backoff)
+            retry = partial(self._request_confirmation, lane, acceptor, next_backoff)
             self._timers.set((lane, acceptor), now + backoff, retry)
 
 

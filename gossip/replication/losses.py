@@ -47,7 +47,7 @@ class Losses:
     def dismiss(self, name: str) -> bool:
         """Remove the report about `name` throughout the cluster. Return whether one existed."""
         self._unpublished.pop(name, None)
-        return name in self._map and self._store.remove([self._map.full(name)])
+        return name in self._map and self._store.remove([self._map.store_key(name)])
 
     def _on_entry_changed(self, name: str | bytes) -> None:
         if isinstance(name, str) and name in self._map:
@@ -62,4 +62,4 @@ class Losses:
         if self._maps.is_open:
             names, self._unpublished = self._unpublished, {}
             for name in names:
-                self._map.keep(name, 1, REPORT_TTL_SECONDS)
+                self._map.put_essential(name, 1, REPORT_TTL_SECONDS)

@@ -32,7 +32,7 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
     for replica, counter in reversed([*islice(newest_first, MAX_RESENT_DOTS)]):
         if (key := store.log.get(replica, {}).get(counter)) is not None:
             keys[key] = (*keys.get(key, ()), (replica, counter, counter))
-    fragments = store.fragments(keys, outbox.room, is_recent=True)
+    fragments = store.encode_messages(keys, outbox.max_fragment_bytes, is_recent=True)
     frames = [encode(Delta(0, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
     frames.append(encode(context_request(store)))
     outbox.transport.transfer(member, frames, lane=EXPRESS_LANE)

@@ -53,7 +53,7 @@ class Succession:
         self._accepted: dict[str, tuple[int, int]] = {}
         """The members whose offers were accepted, each with its epoch and the handoff deadline."""
         self._asked: dict[str, None] = {}
-        self._refused: set[str] = set()
+        self._declined: set[str] = set()
         self._pending: dict[str, int] = {}
         """The RPC number of each offer in flight, by member."""
         self._deadline: int | None = None
@@ -88,9 +88,9 @@ class Succession:
             self._rpc.cancel(number)
         self._pending = {}
 
-    def unresponsive(self) -> list[Claim]:
+    def fallback_recipients(self) -> list[Claim]:
         """Return the live members that have not rejected an offer."""
-        return [other for other in self._membership.others() if other.name not in self._refused]
+        return [other for other in self._membership.others() if other.name not in self._declined]
 
     def _prune_accepted(self, now: int) -> None:
         """Forget the accepted offers of members that have stopped or missed the deadline."""
@@ -120,7 +120,7 @@ class Succession:
         if body == ACCEPTED and self.successor is None:
             self.successor = other
         elif body == REJECTED:
-            self._refused.add(other.name)
+            self._declined.add(other.name)
         self._wake(now)
 
     def _wake(self, now: int) -> None:

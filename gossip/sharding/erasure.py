@@ -101,7 +101,7 @@ class ShardEraser:
     def erase(self, shard_id: int, selection: Selection, max_stamp: int) -> ErasedWrites:
         """Erase the selected writes with a timestamp up to `max_stamp` from the local replica."""
         replicas = self._rebalancer.replicas
-        replica = replicas.copies.get(shard_id)
+        replica = replicas.by_shard.get(shard_id)
         if replica is None:
             return ErasedWrites(0, 0)
         keys = filter(selection.has, replica.shard.mentioned_keys())
@@ -118,27 +118,29 @@ class ShardEraser:
 
     def prefixes_in(self, shard_id: int) -> set[bytes]:
         """Return the `map_prefix` of each map with an entry or a tombstone in the local replica."""
-        replica = self._rebalancer.replicas.copies.get(shard_id)
+        replica = self._rebalancer.replicas.by_shard.get(shard_id)
         keys = () if replica is None else replica.shard.all_keys()
         return {key[:MAP_PREFIX_BYTES] for key in keys}
 
     # Orders.
 
-    def order(self, names: Iterable[str], selectors: Collection[bytes], max_stamp: int) -> None:
+    def write_orders(
+        self, names: Iterable[str], selectors: Collection[bytes], max_stamp: int
+    ) -> None:
         """Make the members `names` erase the selected writes up to the timestamp `max_stamp`."""
         for name in names:
             self._orders_written += 1
             key = f"{name}\0{self._store.replica}{self._orders_written}"
-            self._orders.keep(key, [max_stamp, *selectors], self._horizon_seconds)
+            self._orders.put_essential(key, [max_stamp, *selectors], self._horizon_seconds)
 
     def _on_order_changed(self, key: str | bytes) -> None:
         if not isinstance(key, str) or key.rpartition("\0")[0] != self._membership.me.name:
             return
-        match self._orders.kept(key):
+        match self._orders.get_including_expired(key):
             case [int(max_stamp), *selectors]:
                 selection = Selection(item for item in selectors if type(item) is bytes)
                 # Erase everything in one step, so that no entry is served in the meantime.
-                for shard_id in self._rebalancer.replicas.copies:
+                for shard_id in self._rebalancer.replicas.by_shard:
                     self.erase(shard_id, selection, max_stamp)
                 if self._maps.is_open:
-                    self._store.remove([self._orders.full(key)])
+                    self._store.remove([self._orders.store_key(key)])

@@ -54,7 +54,7 @@ class MapNames:
     def _on_name_changed(self, name: str | bytes) -> None:
         if not isinstance(name, str):
             return
-        if self._map.kept(name) is None:
+        if self._map.get_including_expired(name) is None:
             self.by_prefix.pop(map_prefix(name), None)
         else:
             self.by_prefix[map_prefix(name)] = name
@@ -66,10 +66,10 @@ class MapNames:
     def add(self, name: str) -> None:
         """Register `name`, unless it is registered already."""
         if self._maps.is_open and map_prefix(name) not in self.by_prefix:
-            self._map.keep(name, value=True)
+            self._map.put_essential(name, value=True)
             self._on_name_changed(name)
 
     def remove(self, name: str) -> None:
         """Remove `name` without leaving a tombstone."""
-        self._store.remove([self._map.full(name)])
+        self._store.remove([self._map.store_key(name)])
         self._on_name_changed(name)

@@ -61,7 +61,7 @@ def excluded_sections(
         backup: The causal context of the backup.
         has_caught_up: Whether this member knows its cluster well enough to recognize its backups.
     """
-    if announcements.shares_a_process_with(backup):
+    if announcements.knows_a_writer_of(backup):
         return ()
     return (ORDERS_SECTION, *ANNOUNCEMENT_SECTIONS) if has_caught_up else (ORDERS_SECTION,)
 

@@ -120,7 +120,7 @@ class Transfers:
         self._send_next(now)
 
     def _send_next(self, now: int) -> None:
-        stored, moves = self._replicas.copies, self.moves
+        stored, moves = self._replicas.by_shard, self.moves
         self.is_active = bool(moves)
         if not moves:
             return
@@ -166,15 +166,15 @@ class Transfers:
             self._on_finished(now)
 
     def _encode(self, wanted: list[tuple[int, CausalContext]]) -> list[Any]:
-        stored = self._replicas.copies
+        stored = self._replicas.by_shard
         return encode_parts(
             (number, stored[number].shard, seen) for number, seen in wanted if number in stored
         )
 
     def _merge(self, parts: ShardParts) -> None:
-        held = self._placement.held_by(self._membership.me.name)
+        held = self._placement.assigned_shards(self._membership.me.name)
         for shard_id, data in parts:
-            if has_shard(held, shard_id) or shard_id in self._replicas.copies:
+            if has_shard(held, shard_id) or shard_id in self._replicas.by_shard:
                 self._replicas.merge_missing(shard_id, data)
 
     def _on_fetch(

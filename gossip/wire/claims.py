@@ -7,7 +7,7 @@ from typing import Any
 
 import msgpack
 
-from coterie.gossip.identity import KEY_BYTES, SIGNATURE_BYTES, is_genuine, pack_ip
+from coterie.gossip.identity import KEY_BYTES, SIGNATURE_BYTES, is_authentic, pack_ip
 from coterie.gossip.member import (
     MAX_INLINE_TAGS,
     MAX_INLINE_TAGS_BYTES_V2,
@@ -71,7 +71,7 @@ def _decoded(value: Any) -> Claim:
         u64(incarnation), _tags(tags, tags_hash), tags_hash, u64(oldest), u64(newest), extensions,
         signature, accuser and name(accuser), refused, proof,
     )  # fmt: skip
-    if not is_genuine(decoded):
+    if not is_authentic(decoded):
         raise Dropped("forged")
     return decoded
 

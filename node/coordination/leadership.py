@@ -86,7 +86,7 @@ class Candidate:
         self._on_changed = changed
         self._updated = trio.Event()
         self._term: Term | None = None
-        stand = runtime.active_peer().elections.stand
+        stand = runtime.active_peer().elections.campaign
         self._candidacy: Candidacy = runtime.apply(
             stand, name, clock(), majority=majority, notify=self._on_update
         )
@@ -113,10 +113,10 @@ class Candidate:
     @property
     def term(self) -> elections.Term | None:
         """The current term if this member is the leader, and otherwise None."""
-        return self._candidacy.term if self._candidacy.leads else None
+        return self._candidacy.term if self._candidacy.is_leader else None
 
     @property
-    def why(self) -> str:
+    def end_reason(self) -> str:
         """The reason why the candidacy ended, or an empty string until it has."""
         return self._candidacy.end_reason
 
@@ -153,4 +153,4 @@ async def leadership(
             candidate.resign()
     # Raise even if the block finished before the cancellation arrived.
     if is_lost:
-        raise lost_error(name, candidate.why)
+        raise lost_error(name, candidate.end_reason)

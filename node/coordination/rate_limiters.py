@@ -115,20 +115,22 @@ class Limiter(LimiterBase):
         """
         if type(n) is not int or n < 1:
             check_count(n)
-        add = self._peer().counts.add
+        add = self._peer().rate_counters.add
         admitted = add(self._hash_key(key), self._window_ns, n, self._rate) is not None
         self._record(n, admitted=admitted)
         return admitted
 
     def _predict_count(self, key: Any = "", n: int = 1) -> int:
-        current, _previous = self._peer().counts.counted(self._hash_key(key), self._window_ns)
+        current, _previous = self._peer().rate_counters.counted(
+            self._hash_key(key), self._window_ns
+        )
         return current + n
 
     @mutator(if_reentrant=_predict_count)
     def count(self, key: Any = "", n: int = 1) -> int:
         """Count `n` hits regardless of the rate, and return the total for the current window."""
         check_count(n)
-        counted = self._peer().counts.add(self._hash_key(key), self._window_ns, n)
+        counted = self._peer().rate_counters.add(self._hash_key(key), self._window_ns, n)
         assert counted is not None, "an unlimited add cannot be rejected"
         self._record(n, admitted=True)
         return counted
@@ -136,7 +138,7 @@ class Limiter(LimiterBase):
     @reads
     def counted(self, key: Any = "") -> tuple[int, int]:
         """Return the number of hits for `key` in the current window and in the previous window."""
-        return self._peer().counts.counted(self._hash_key(key), self._window_ns)
+        return self._peer().rate_counters.counted(self._hash_key(key), self._window_ns)
 
     def remaining(self, key: Any = "") -> int:
         """Return how many more hits `key` is allowed in the current window."""
@@ -146,7 +148,7 @@ class Limiter(LimiterBase):
     @mutator(if_reentrant=None)
     def reset(self, key: Any = "") -> None:
         """Reset the count for `key`, for example after a successful login."""
-        self._peer().counts.reset(self._hash_key(key), self._window_ns)
+        self._peer().rate_counters.reset(self._hash_key(key), self._window_ns)
 
 
 @uninterrupted
@@ -168,7 +170,9 @@ class ExactLimiterBase(LimiterBase):
     def _take_local(self, key: Any, n: int) -> bool | None:
         """Try to use this member's own share. Returns None if quota must be borrowed."""
         check_count(n)
-        admitted = self._peer().shares.take(self._hash_key(key), self._window_ns, self._rate, n)
+        admitted = self._peer().exact_limits.take(
+            self._hash_key(key), self._window_ns, self._rate, n
+        )
         if admitted is not None:
             self._record(n, admitted=admitted)
         return admitted
@@ -177,21 +181,21 @@ class ExactLimiterBase(LimiterBase):
         """Try to borrow quota from other members. This must run in the node's thread."""
         runtime = self._runtime()
         decided = trio.Event()
-        shares = self._peer().shares
+        shares = self._peer().exact_limits
         key = self._hash_key(key)
         hit = runtime.apply(shares.hit, key, self._window_ns, self._rate, n, clock(), decided.set)
         try:
             with trio.move_on_after(timeout):
                 await decided.wait()
         finally:
-            shares.give_up(hit)
+            shares.cancel(hit)
         self._record(n, admitted=hit.admitted is True)
         return hit.admitted is True
 
     @reads
     def remaining(self, key: Any = "") -> int:
         """Return what is left of this member's own share. Other members may have more."""
-        return self._peer().shares.left(self._hash_key(key), self._window_ns, self._rate)
+        return self._peer().exact_limits.left(self._hash_key(key), self._window_ns, self._rate)
 
 
 @uninterrupted

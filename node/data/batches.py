@@ -65,7 +65,7 @@ def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iter
         """Abort the batch. The event loop calls this only if the body awaits something."""
         nonlocal is_aborted
         is_aborted = True
-        store.work()
+        store.abort_open_batch()
         lock.mutex.release()
 
     with lock.held():

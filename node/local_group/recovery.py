@@ -44,6 +44,6 @@ async def recover_orphans(
         await hand_off(member, on_announced)
 
     def on_announced() -> None:
-        peer.shards.placement.is_recovering = False
+        peer.rebalancer.placement.is_recovering = False
 
     await shared_dir.recover_orphans(peer.context, run, on_announced)

@@ -317,7 +317,7 @@ async def restore_backup(
     if has_sharding_state:
         await calls.wait_for_catch_up()
     await shards.prepare()
-    announcements = peer.shards.placement.announcements
+    announcements = peer.rebalancer.placement.announcements
     sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
 
     def is_excluded(leaf: bytes, entry: Entry) -> bool:
@@ -341,7 +341,7 @@ async def _merge_store(
     on_progress: Callable[[], None],
 ) -> None:
     peer = calls.active_peer()
-    state = peer.whole_state()
+    state = peer.begin_restore()
     while not state.begin():
         await trio.sleep(RANGE_SYNC_POLL_SECONDS)
         on_progress()
@@ -360,10 +360,10 @@ async def _undelete(
 ) -> int:
     undeleter = Undelete(peer.store)
     for _, fragment in fragments:
-        undeleter.take(fragment)
+        undeleter.restore_leaves(fragment)
         on_progress()
         await trio.lowlevel.checkpoint()
-    while undeleter.finish():
+    while undeleter.restore_counters():
         on_progress()
         await trio.lowlevel.checkpoint()
     return undeleter.written

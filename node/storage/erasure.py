@@ -64,7 +64,7 @@ async def wait_until_erased(
     purge()
     await _until_log_is_truncated(store)
     store.history.clear()
-    store.ends.compact()
+    store.expiries.compact()
     save()
     if disk is not None:
         await disk.flush()
@@ -75,7 +75,7 @@ async def wait_until_erased(
 async def _until_log_is_truncated(store: Store) -> None:
     """Wait until every member has seen the updates that are currently in the delta log."""
     logged = CausalContext((name, 1, max(log)) for name, log in store.log.items() if log)
-    while store.unlogged or not store.stable.covers(logged):  # noqa: ASYNC110
+    while store.unlogged_keys or not store.stable.covers(logged):  # noqa: ASYNC110
         await trio.sleep(POLL_INTERVAL_SECONDS)
 
 

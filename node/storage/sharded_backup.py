@@ -59,7 +59,10 @@ class SnapshotReader:
         Raises:
             CopiesUnreachable: Some shard has no reachable complete replica.
         """
-        if self._calls.placement().is_used or self._calls.active_peer().shards.replicas.copies:
+        if (
+            self._calls.placement().is_used
+            or self._calls.active_peer().rebalancer.replicas.by_shard
+        ):
             await self._locate(range(shard_numbers.SHARDS))
         return bool(self._sources)
 
@@ -81,7 +84,7 @@ class SnapshotReader:
     def _has_no_storage(self) -> bool:
         """Return whether `shard_weight` is 0 everywhere, and no member has any replicas."""
         placement = self._calls.placement()
-        if not placement.was_complete or placement.sites or placement.absent():
+        if not placement.knows_participants or placement.sites or placement.absent():
             return False
         inventories = map(placement.announcements.inventory_of, placement.running)
         return not any(inventory.has_data for inventory in inventories)
@@ -92,7 +95,7 @@ class SnapshotReader:
         placement = self._calls.placement()
         summaries: dict[str, dict[int, bytes]] = {peer.name: {}}
         if self._is_partial:
-            summaries[peer.name] = dict.fromkeys(peer.shards.replicas.copies, UNSEEN_SUMMARY)
+            summaries[peer.name] = dict.fromkeys(peer.rebalancer.replicas.by_shard, UNSEEN_SUMMARY)
         for shard_id in shard_ids if peer.has_caught_up else ():
             for name in placement.complete_replica_members(shard_id):
                 summaries.setdefault(name, {})[shard_id] = UNSEEN_SUMMARY

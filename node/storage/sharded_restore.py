@@ -100,9 +100,9 @@ class ShardRestore:
         if not self._shard_ids:
             return
         deadline = trio.current_time() + MAX_STALL_SECONDS
-        self._calls.run(self._calls.active_peer().shards.use)
+        self._calls.run(self._calls.active_peer().rebalancer.participate)
         while not (
-            self._calls.placement().was_complete and self._calls.active_peer().has_caught_up
+            self._calls.placement().knows_participants and self._calls.active_peer().has_caught_up
         ):
             if trio.current_time() > deadline:
                 raise self._unreachable_error()
@@ -188,7 +188,7 @@ class ShardRestore:
         placement = self._calls.placement()
         names = [*filter(placement.is_alive, placement.complete_replica_members(shard_id))]
         # Only a complete replica knows which entries have been deleted, so wait for one.
-        if 0 < len(names) < placement.copies:
+        if 0 < len(names) < placement.replication_factor:
             holders = filter(placement.is_alive, placement.holders(shard_id))
             names += [holder for holder in holders if holder not in names]
         return names
@@ -281,7 +281,7 @@ class ShardRestore:
     async def _undelete(self, shard_id: int, snapshot: Shard) -> None:
         """Write the entries of `snapshot` again, unless their keys exist."""
         peer = self._calls.active_peer()
-        leaves = snapshot.leaves(peer.store.clock.present())
+        leaves = snapshot.leaves(peer.store.clock.current_time())
         while batch := [*islice(leaves, MAX_CONCURRENT_UNDELETES)]:
             starts = [partial(self._add, shard_id, key, payload) for key, payload in batch]
             for (key, _), outcome in zip(batch, await self._calls.gather(starts), strict=True):
@@ -303,7 +303,9 @@ class ShardRestore:
     ) -> None:
         peer = self._calls.active_peer()
         expires_at = expiry_of(payload) * EXPIRY_UNIT_NS
-        ttl = max(1, expires_at - peer.store.clock.present()) if expires_at else 0
+        ttl = max(1, expires_at - peer.store.clock.current_time()) if expires_at else 0
         value = unpack(encoded_value(payload))
         deadline = now + round(MAX_STALL_SECONDS * NS)
-        peer.sharded.put(shard_id, key, value, ttl, deadline, now, on_done, operation=Operation.ADD)
+        peer.shard_coordinator.put(
+            shard_id, key, value, ttl, deadline, now, on_done, operation=Operation.ADD
+        )

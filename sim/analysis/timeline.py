@@ -17,10 +17,10 @@ from coterie.sim.environment.trace import NO_INDEX, Kind, Record
 from coterie.sim.environment.wiretap import Wiretap
 from coterie.sim.errors import InvariantViolation, format_violation
 
-LINES = 20
+TIMELINE_LINES = 20
 """Default number of events in a timeline, about one screen."""
 
-BEFORE = 10
+DIFF_CONTEXT_LINES = 10
 """Default number of events that are shown before the first difference between two runs."""
 
 MAX_LISTED_CLAIMS = 3
@@ -35,14 +35,17 @@ ARRIVAL_SUFFIXES = {
 }
 
 
-def failure(violation: InvariantViolation, replay: str) -> str:
+def format_failure(violation: InvariantViolation, replay: str) -> str:
     """Format `violation` and the `replay` command on one line."""
     where = f" on {violation.node} at {violation.time:.3f} s"
     return format_violation(violation.invariant, violation.words, violation.detail, where, replay)
 
 
 def format_timeline(
-    log: Sequence[Record], wiretap: Wiretap, violation: InvariantViolation, lines: int = LINES
+    log: Sequence[Record],
+    wiretap: Wiretap,
+    violation: InvariantViolation,
+    lines: int = TIMELINE_LINES,
 ) -> list[str]:
     """Describe the last `lines` events at the nodes involved in `violation` (0 for all events)."""
     formatter = EventFormatter(wiretap)
@@ -150,8 +153,8 @@ def first_difference(a: Sequence[Record], b: Sequence[Record]) -> int | None:
     return None
 
 
-def around(
-    log: Sequence[Record], position: int, wiretap: Wiretap, before: int = BEFORE
+def format_difference(
+    log: Sequence[Record], position: int, wiretap: Wiretap, before: int = DIFF_CONTEXT_LINES
 ) -> list[str]:
     """Describe the event at `position`, marked with ">", and up to `before` preceding events."""
     describe = EventFormatter(wiretap).format_event

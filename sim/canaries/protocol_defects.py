@@ -29,9 +29,9 @@ def stale_claim(patch: Any) -> None:
 
     def apply(self: Membership, claim: Claim, now: int, *, second_hand: bool = False) -> None:
         known = self.get(claim.name)
-        is_genuine = not claim.accuser or self._is_attributable(claim, now)
+        is_authentic = not claim.accuser or self._is_attributable(claim, now)
         is_older = known is not None and claim.key == known.key and claim.order < known.order
-        if is_older and is_genuine and claim.name != self.me.name:
+        if is_older and is_authentic and claim.name != self.me.name:
             self._accept(claim, known, now, spread=False)
         else:
             original(self, claim, now, second_hand=second_hand)
@@ -41,14 +41,14 @@ def stale_claim(patch: Any) -> None:
 
 def second_life(patch: Any) -> None:
     """List a failed member as alive again after a second, without a new claim."""
-    original = Membership._suspicion_expired
+    original = Membership._on_suspicion_expired
 
     def expired(self: Membership, name: str, now: int) -> None:
         alive = self._table[name]._replace(state=State.ALIVE, accuser="", proof=b"")
         original(self, name, now)
         self._timers.set(("again", name), now + 10**9, lambda _: self._store(alive))
 
-    patch.setattr(Membership, "_suspicion_expired", expired)
+    patch.setattr(Membership, "_on_suspicion_expired", expired)
 
 
 def lying_ack(patch: Any) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from coterie.sim.analysis.timeline import BEFORE, around, first_difference
+from coterie.sim.analysis.timeline import DIFF_CONTEXT_LINES, first_difference, format_difference
 from coterie.sim.canaries import planted
 from coterie.sim.cli.sources import add_canary, load_seed_or_file
 from coterie.sim.errors import SimError
@@ -23,8 +23,8 @@ def add(subparsers: Any) -> None:
     diff.add_argument("a", metavar="A", help="a seed, or the file of a saved plan")
     diff.add_argument("b", metavar="B", help="the seed or plan file to compare with A")
     add_canary(diff)
-    help_text = f"number of preceding events to show (default {BEFORE})"
-    diff.add_argument("--before", type=int, default=BEFORE, metavar="N", help=help_text)
+    help_text = f"number of preceding events to show (default {DIFF_CONTEXT_LINES})"
+    diff.add_argument("--before", type=int, default=DIFF_CONTEXT_LINES, metavar="N", help=help_text)
     diff.set_defaults(run=run)
 
 
@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
     last_lines = set()
     for heading, sim in ((f"A: {args.a}", run_a), (f"B: {args.b}", run_b)):
         print(f"{heading}, trace hash {sim.trace_hash}")
-        lines = around(sim.log, index, sim.wiretap, args.before)
+        lines = format_difference(sim.log, index, sim.wiretap, args.before)
         print("\n".join(lines))
         last_lines.add(lines[-1])
     if len(last_lines) == 1:

@@ -10,7 +10,7 @@ import json
 from traceback import print_exception
 from typing import Any
 
-from coterie.sim.analysis.timeline import LINES, failure, format_timeline
+from coterie.sim.analysis.timeline import TIMELINE_LINES, format_failure, format_timeline
 from coterie.sim.canaries import planted
 from coterie.sim.cli.sources import add_source, selected_run, source_arguments
 from coterie.sim.errors import InvariantViolation, SimError
@@ -22,8 +22,8 @@ def add(subparsers: Any) -> None:
     """Register the `replay` subcommand."""
     replay = subparsers.add_parser("replay", help="rerun a seed or a saved plan")
     add_source(replay)
-    help_text = f"number of events to show before a violation, 0 for all (default {LINES})"
-    replay.add_argument("--story", type=int, default=LINES, metavar="N", help=help_text)
+    help_text = f"number of events to show before a violation, 0 for all (default {TIMELINE_LINES})"
+    replay.add_argument("--story", type=int, default=TIMELINE_LINES, metavar="N", help=help_text)
     replay.add_argument("-o", dest="output", default="table", choices=["table", "json"])
     replay.set_defaults(run=run)
 
@@ -60,7 +60,7 @@ def show_json(saved: SavedPlan, outcome: Outcome, command: str, max_events: int)
 def show_text(saved: SavedPlan, outcome: Outcome, command: str, max_events: int) -> None:
     """Print each violation with the events before it, and compare the run with the saved one."""
     for violation in outcome.violations:
-        print(failure(violation, command))
+        print(format_failure(violation, command))
         for line in timeline_lines(outcome, violation, max_events):
             print(f"  {line}")
         if violation.__cause__:

@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from coterie.sim.analysis.timeline import failure as format_failure
+from coterie.sim.analysis.timeline import format_failure
 from coterie.sim.canaries import planted
 from coterie.sim.cli.run import REFRESH_SECONDS, write_status
 from coterie.sim.cli.sources import add_source, selected_run

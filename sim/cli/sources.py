@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from coterie.sim.plans.saved_plans import SavedPlan, load
-from coterie.sim.search.swarm import draw
+from coterie.sim.search.swarm import generate_plan
 
 
 def add_source(parser: argparse.ArgumentParser) -> None:
@@ -25,7 +25,7 @@ def add_canary(parser: argparse.ArgumentParser) -> None:
 
 def selected_run(args: argparse.Namespace) -> SavedPlan:
     """Return the run selected by `args`. `--canary` overrides the canary in the file."""
-    saved = load(Path(args.file)) if args.seed is None else SavedPlan(draw(args.seed))
+    saved = load(Path(args.file)) if args.seed is None else SavedPlan(generate_plan(args.seed))
     if not args.canary:
         return saved
     recorded = saved if saved.canary == args.canary else SavedPlan(saved.plan)
@@ -35,7 +35,7 @@ def selected_run(args: argparse.Namespace) -> SavedPlan:
 def load_seed_or_file(argument: str) -> SavedPlan:
     """Return the run for `argument`, which is a seed if numeric and a file name otherwise."""
     is_seed = re.fullmatch(r"-?\d+", argument)
-    return SavedPlan(draw(int(argument))) if is_seed else load(Path(argument))
+    return SavedPlan(generate_plan(int(argument))) if is_seed else load(Path(argument))
 
 
 def source_arguments(args: argparse.Namespace, canary: str) -> str:

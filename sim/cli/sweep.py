@@ -21,7 +21,7 @@ from time import perf_counter
 from typing import Any, TextIO
 
 from coterie.sim.cli.run import REFRESH_SECONDS, write_status
-from coterie.sim.errors import format_violation, SimError
+from coterie.sim.errors import SimError, format_violation
 from coterie.sim.invariants.catalog import INVARIANT_DESCRIPTIONS
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.search.coverage import missing_marks

@@ -1,8 +1,8 @@
 """Forged claims and malformed frames from a Byzantine member.
 
 The Byzantine member holds the cluster secret and its own signing key, but no other member's key.
-Each lie is a modified copy of the liar's record of the victim. `docs/reference/guarantees/membership.md` describes the
-harm that such a member can and cannot do.
+Each lie is a modified copy of the liar's record of the victim.
+`docs/reference/guarantees/membership.md` describes the harm that such a member can and cannot do.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ Lie = Callable[[Claim, Identity, str], Claim]
 
 def condemn(record: Claim, liar: Identity, accuser: str) -> Claim:
     """Declare the victim failed. If the liar is also the accuser, this is a valid accusation."""
-    return liar.accused(record._replace(state=State.FAILED, accuser=accuser))
+    return liar.sign_accusation(record._replace(state=State.FAILED, accuser=accuser))
 
 
 def dismiss(record: Claim, liar: Identity, accuser: str) -> Claim:
     """Claim that the victim was forced to leave."""
-    return liar.accused(record._replace(state=State.LEFT, accuser=accuser))
+    return liar.sign_accusation(record._replace(state=State.LEFT, accuser=accuser))
 
 
 def retag(record: Claim, liar: Identity, _: str) -> Claim:
@@ -64,17 +64,17 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
     This simulates a member with a faulty encoder. Only variants that fail validation are sent,
     because a valid variant would be a lie, and lies are covered by different guarantees.
     """
-    outbox = peer._outbox
+    outbox = peer._components.outbox
     send = partial(type(outbox).send, outbox)
     remaining = frames
 
     def send_with_variant(to: Destination, *valid_frames: bytes, gossip: bool = True) -> bytes:
         nonlocal remaining
-        if remaining and valid_frames and len(valid_frames[-1]) < outbox.room:
+        if remaining and valid_frames and len(valid_frames[-1]) < outbox.max_fragment_bytes:
             remaining -= 1
             variants = (_mutated(valid_frames[-1], random) for _ in range(MAX_GARBLE_ATTEMPTS))
             for variant in variants:
-                if len(variant) < outbox.room and _is_malformed(variant, peer):
+                if len(variant) < outbox.max_fragment_bytes and _is_malformed(variant, peer):
                     send(to, variant)
                     break
         return send(to, *valid_frames, gossip=gossip)
@@ -84,7 +84,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
 
 def stop_garbling(peer: Peer) -> None:
     """Undo `garble`."""
-    vars(peer._outbox).pop("send", None)
+    vars(peer._components.outbox).pop("send", None)
 
 
 def _mutated(frame: bytes, random: Random) -> bytes:
@@ -108,7 +108,7 @@ def _is_malformed(frame: bytes, peer: Peer) -> bool:
     try:
         message = decode_reassembled(frame)
         if isinstance(message, Delta):
-            peer.store.read(message.fragment)
+            peer.store.decode(message.fragment)
     except UnknownBaseline:
         return False
     except (Dropped, CrdtError):

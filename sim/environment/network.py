@@ -37,7 +37,7 @@ class Network:
         """The number of times that each fault has occurred."""
         self.cuts: dict[str, ActivePartition] = {}
         """The active cuts, by name."""
-        self.intact = not (faults.can_corrupt or faults.replay)
+        self.is_intact = not (faults.can_corrupt or faults.replay)
         """Whether every datagram so far must have arrived unaltered and at its intended member."""
         self.has_link_overrides = False
         """Whether `set_link` has ever been called."""
@@ -150,7 +150,7 @@ class Network:
         """Override the faults of the link from `source` to `destination`."""
         self._link((source, destination)).set(faults)
         self.has_link_overrides = True
-        self.intact = self.intact and not (faults.can_corrupt or faults.replay)
+        self.is_intact = self.is_intact and not (faults.can_corrupt or faults.replay)
         self._has_crosswire = self._has_crosswire or bool(faults.crosswire)
 
     def _link(self, direction: Direction) -> Link:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from coterie.gossip import Peer
 from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCTION_OVERHEAD
 from coterie.gossip.wire.envelope import (
-    HEAD_BYTES,
+    HEADER_BYTES,
     INTRODUCTION_FORM,
     SESSION_FORM,
     Cipher,
@@ -25,11 +25,11 @@ class Wiretap:
         self._keys: dict[bytes, bytes] = {}
         """The session keys, by key hint."""
 
-    def sent(self, peer: Peer, datagram: bytes) -> None:
+    def on_sent(self, peer: Peer, datagram: bytes) -> None:
         """Copy the session key that `peer` used to encrypt `datagram`, if the key is new."""
         hint = nonce_of(datagram)[:HINT_BYTES]
         if datagram[:1] in (SESSION_FORM, INTRODUCTION_FORM) and hint not in self._keys:
-            for session in peer._channel.sessions._sessions.values():
+            for session in peer._components.channel.sessions._sessions.values():
                 if session.hint == hint:
                     self._keys[hint] = session.key
 
@@ -39,7 +39,7 @@ class Wiretap:
         if form not in (SESSION_FORM, INTRODUCTION_FORM):
             return decode_datagram(self._sealer.open(datagram))
         overhead = INTRODUCTION_OVERHEAD if form == INTRODUCTION_FORM else 0
-        ciphertext = datagram[HEAD_BYTES + overhead :]
+        ciphertext = datagram[HEADER_BYTES + overhead :]
         key = self._keys.get(nonce[:HINT_BYTES])
         plaintext = None if key is None else self._cipher.open(ciphertext, form, nonce, key)
         if plaintext is None:
@@ -49,8 +49,8 @@ class Wiretap:
 
 def build_datagram(peer: Peer, name: str, message: Message) -> bytes:
     """Return `message` encrypted by `peer` for the known member `name`, without sending it."""
-    recipient = peer._membership.get(name)
+    recipient = peer._components.membership.get(name)
     assert recipient is not None
-    datagram = peer._outbox.send(recipient, encode(message))
-    peer._outbox.effects.pop()
+    datagram = peer._components.outbox.send(recipient, encode(message))
+    peer._components.outbox.effects.pop()
     return datagram

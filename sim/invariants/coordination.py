@@ -82,25 +82,25 @@ class CoordinationChecker:
             elif term < earlier and peer.store.context.covers(claim):
                 detail = f"{term} of {name!r} is older than {earlier}, which the leader had seen"
                 self._report(Rule.UNIQUE_TERMS, host.name, now, detail)
-        self._terms_by_election.setdefault(name, []).append(IssuedTerm(term, candidacy.claim))
-        listed = {replica_name(claim.extensions) for claim in peer._membership.others()}
+        self._terms_by_election.setdefault(name, []).append(IssuedTerm(term, candidacy.claim_dot))
+        listed = {replica_name(claim.extensions) for claim in peer._components.membership.others()}
         for other in self._hosts:
             store = other.process.store if other.running else None
-            if store and store.replica in listed and not store.context.covers(candidacy.claim):
+            if store and store.replica in listed and not store.context.covers(candidacy.claim_dot):
                 detail = f"{other.name} has not seen {term} of {name!r}"
                 self._report(Rule.TERM_CONFIRMED, host.name, now, detail)
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Report key owners and presence entries whose members are not listed as running."""
-        owner = peer._membership.get(peer.ownership.owner(SAMPLE_KEYS[0]) or host.member)
+        owner = peer._components.membership.get(peer.ownership.owner(SAMPLE_KEYS[0]) or host.member)
         self._report.checked(Rule.OWNER_IS_RUNNING)
         if owner is None or not (owner.state.running or peer.phase != "running"):
             detail = f"{owner} is the owner of {SAMPLE_KEYS[0]!r}"
             self._report(Rule.OWNER_IS_RUNNING, host.name, now, detail)
         for topic in list(peer.presences._topics):
-            for key, member, entry, _ in peer.presences.held(topic):
+            for key, member, entry, _ in peer.presences.occurrences(topic):
                 self._report.checked(Rule.NO_STALE_PRESENCE)
-                claim = peer._membership.get(member)
+                claim = peer._components.membership.get(member)
                 # The key of an entry starts with the replica that added the entry.
                 author = self._process_by_replica.get(key.partition("/")[0])
                 if (
@@ -123,7 +123,9 @@ class CoordinationChecker:
         for topic, counts in sorted(entries.items()):
             expected = {entry: count for entry, count in counts.items() if count}
             for host in hosts:
-                seen = Counter(str(entry) for _, _, entry, _ in host.process.presences.held(topic))
+                seen = Counter(
+                    str(entry) for _, _, entry, _ in host.process.presences.occurrences(topic)
+                )
                 if dict(seen) != expected:
                     yield f"{host.name} sees {dict(seen)} in {topic}, expected {expected}"
         for key in SAMPLE_KEYS:
@@ -140,15 +142,15 @@ class CoordinationChecker:
             expected: Collection[str] = host.expected or ()
             if not expected and 2 * len(hosts) <= len(self._hosts):
                 # After expulsions, the core may be a minority of the members that it knows.
-                expected = host.process._quorum.known_names()
+                expected = host.process._components.quorum.known_names()
             has_majority = not expected or 2 * len(members.intersection(expected)) > len(expected)
             for name, candidacy in self.candidacies.get(process_id(host), {}).items():
-                if candidacy.majority and not has_majority:
-                    if candidacy.leads:
+                if candidacy.needs_majority and not has_majority:
+                    if candidacy.is_leader:
                         yield f"{host.name} leads {name} without a majority of {expected}"
                 elif not candidacy.end_reason:
                     leaders = leaders_by_election.setdefault(name, [])
-                    if candidacy.leads:
+                    if candidacy.is_leader:
                         leaders.append(host.member)
         for name, leaders in sorted(leaders_by_election.items()):
             if len(leaders) != 1:
@@ -220,7 +222,11 @@ class ServicesChecker:
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
         """Describe the members of `core` whose catalogs do not match the registrations yet."""
         peers = {host.member: host.process for host in running_hosts(self._hosts, core)}
-        own = (record.port for peer in peers.values() for record in peer.services.own().values())
+        own = (
+            record.port
+            for peer in peers.values()
+            for record in peer.services.local_instances().values()
+        )
         expected = sorted(filterfalse(self._is_exempt, own))
         for name, peer in peers.items():
             numbers = (number for _, number, member in _instances(peer) if member in peers)

@@ -174,7 +174,7 @@ class DataChecker:
             key = log[counter]
             entry = store.entries.get(key, ())
             write = next((write for write in entry if dot_of(write) == dot), None)
-            seen = union(store.context, store.ahead(key))
+            seen = union(store.context, store.extra_context_of(key))
             if write is not None and len(entry) > 1:
                 # The write did not replace the other live writes of its key.
                 siblings = [other for other in dots_of(entry) if other != dot]
@@ -205,11 +205,14 @@ class DataChecker:
         self.lanes.on_step(host, peer, now)
         dropped = [key for key in replica.hidden if key not in store.entries]
         replica.touched.update(dict.fromkeys(dropped))
-        replica.hidden = dict(store.ends.hidden)
+        replica.hidden = dict(store.expiries.hidden)
         if store.version == replica.version and not dropped:
             return
-        if store.comparer.progress is not None and store.comparer.progress.known is not None:
-            replica.range_sync_context.merge(store.comparer.progress.known)
+        if (
+            store.range_merger.progress is not None
+            and store.range_merger.progress.known is not None
+        ):
+            replica.range_sync_context.merge(store.range_merger.progress.known)
         # The server may have removed a write between two responses of the same sync.
         if (server_context := sync_server_context(peer)) is not None:
             replica.range_sync_context.merge(server_context)
@@ -277,7 +280,7 @@ class DataChecker:
     ) -> None:
         """Check that every seen write that is not under `key` was replaced, or has expired."""
         store, sync_context = replica.store, replica.range_sync_context
-        ahead = store.ahead(key)
+        ahead = store.extra_context_of(key)
         known = union(context, ahead) if ahead else context
         known_removals = union(known, sync_context) if sync_context else known
         live = dots_of(store.entries.get(key, ()))
@@ -289,7 +292,7 @@ class DataChecker:
             if self._has_expired(update, now) or self._replaced_by(update, known) is not None:
                 continue
             leaf_type = store.schema.leaf_type(update.key)
-            if dot in store._floor and not leaf_type.visible((update.write,)):
+            if dot in store._truncated and not leaf_type.is_visible((update.write,)):
                 # The tombstone was garbage-collected after all members had seen it.
                 continue
             if (delete := self._replaced_by(update, known_removals)) is not None:
@@ -342,7 +345,7 @@ class DataChecker:
     def _differs_in_exempt_keys(self, store: Store, other: Mapping[bytes, Entry], now: int) -> bool:
         def visible(entries: Mapping[bytes, Entry], key: bytes) -> Entry:
             entry = non_expiring(entries.get(key, ()))
-            return entry if entry and store.schema.leaf_type(key).visible(entry) else ()
+            return entry if entry and store.schema.leaf_type(key).is_visible(entry) else ()
 
         is_different = False
         differing = []
@@ -379,7 +382,7 @@ class DataChecker:
             if self._replaced_by(update, context) is None and not self._has_expired(update, now)
         ]
         entry = tuple(sorted(live, reverse=True))
-        return not entry or replica.store.schema.leaf_type(key).visible(entry)
+        return not entry or replica.store.schema.leaf_type(key).is_visible(entry)
 
     def _has_expired(self, update: Update, now: int) -> bool:
         """Return whether a write may have expired in true time, allowing for clock drift."""
@@ -425,12 +428,12 @@ class DataChecker:
 
     def check_acks(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
         """Check that each process has the updates that `peer` counts as acknowledged by it."""
-        acknowledged = peer._replication._member_contexts
+        acknowledged = peer._components.replication._member_contexts
         for other in hosts if acknowledged else ():
-            claim = peer._membership.get(other.member)
+            claim = peer._components.membership.get(other.member)
             if other.member not in acknowledged or claim is None or other.peer is None:
                 continue
-            current = other.peer._membership.me
+            current = other.peer._components.membership.me
             # An acknowledgement says nothing about a later process of the same member.
             if (claim.epoch, claim.key) == (current.epoch, current.key):
                 self._report.checked(Rule.NO_FALSE_ACK)
@@ -482,9 +485,9 @@ def is_syncing(store: Store) -> bool:
 
     This is the case during a range sync, and after a crash has interrupted one.
     """
-    return store.comparer.progress is not None or any(
+    return store.range_merger.progress is not None or any(
         dot not in store.context
-        for key in store.extra
+        for key in store.extra_contexts
         for dot in dots_of(store.entries.get(key, ()))
     )
 
@@ -504,7 +507,9 @@ class RecordedBatch(NamedTuple):
 
     def count_seen(self, store: Store) -> int:
         """Return the number of updates of this batch that `store` has seen."""
-        return sum(dot in store.context or dot in store.ahead(key) for dot, key in self.updates)
+        return sum(
+            dot in store.context or dot in store.extra_context_of(key) for dot, key in self.updates
+        )
 
     def is_partial(self, store: Store) -> bool:
         """Return whether `store` has seen some, but not all, updates of this batch."""
@@ -593,8 +598,8 @@ class BatchesChecker:
 
     def _record_exhausted_sync(self, reader: BatchReader, peer: Peer) -> None:
         """Record the partial batches if a range sync has just merged its last attempt."""
-        client = peer._replication.range_sync_client
-        is_exhausted = client._round >= MAX_SYNC_ATTEMPTS and client._progress.is_complete
+        client = peer._components.replication.range_sync_client
+        is_exhausted = client._attempts >= MAX_SYNC_ATTEMPTS and client._progress.is_complete
         if is_exhausted and client._progress is not reader.exhausted_sync:
             reader.exhausted_sync = client._progress
             reader.split_by_sync = [b for b in self._batches if b.is_partial(peer.store)]
@@ -609,5 +614,5 @@ def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:
     payload: Any = None if write is None else write[-1]
     if type(payload) not in EXPIRING_TYPES:
         return None
-    wall_at_start = max(store.clock.present() - now, WALL_CLOCK_START_NS)
-    return int(payload.end * EXPIRY_UNIT_NS) - wall_at_start
+    wall_at_start = max(store.clock.current_time() - now, WALL_CLOCK_START_NS)
+    return int(payload.expires_at * EXPIRY_UNIT_NS) - wall_at_start

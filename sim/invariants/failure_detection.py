@@ -106,7 +106,7 @@ class SuspicionsChecker:
 
     def on_step(self, host: Host, peer: Peer, clock: int) -> None:
         """Record the time of a step, and any change in the size of the member table."""
-        process, membership = process_id(host), peer._membership
+        process, membership = process_id(host), peer._components.membership
         history = self._histories.get(process)
         if history is None:
             history = self._histories[process] = StepHistory(clock, clock)
@@ -121,7 +121,7 @@ class SuspicionsChecker:
     def on_member_event(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
         """Check the justification for a reported suspicion, failure or forced leave."""
         name = event.member.name
-        claim = peer._membership.get(name)
+        claim = peer._components.membership.get(name)
         if claim is None or isinstance(event, gossip.MemberUpdated):
             return
         history = self._histories[process_id(host)]
@@ -154,7 +154,7 @@ class SuspicionsChecker:
 
     def _check_suspicion(self, host: Host, peer: Peer, claim: Claim, now: int) -> None:
         """Report a suspicion raised before a probe could time out, or right after a local pause."""
-        timing, history = peer._timing, self._histories[process_id(host)]
+        timing, history = peer._components.timing, self._histories[process_id(host)]
         if claim.refused:
             # An ICMP port unreachable error justifies a suspicion immediately (MEMBER-2).
             return
@@ -169,7 +169,7 @@ class SuspicionsChecker:
             detail = f"{claim.name} is suspected {known_for / SECOND:.3f} s after it joined"
             self._report(Rule.NO_EARLY_SUSPICION, host.name, now, detail)
         paused_for = history.latest_step - history.previous_step
-        longest = 2 * timing.probe_interval * peer._membership.health.factor
+        longest = 2 * timing.probe_interval * peer._components.membership.health.factor
         if self.is_timer_step and timing.late and paused_for > longest:
             detail = f"{claim.name} is suspected after a local pause of {paused_for / SECOND:.1f} s"
             self._report(Rule.NO_BLAME_AFTER_PAUSE, host.name, now, detail)
@@ -179,7 +179,7 @@ class SuspicionsChecker:
 
         Also report a failure declared so late that the process must have been paused.
         """
-        timing, cases = peer._timing, peer.why(claim.name)
+        timing, cases = peer._components.timing, peer.suspicions(claim.name)
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             # If a single failure declaration suffices, any accuser is believed immediately.
             return
@@ -291,7 +291,7 @@ class DeparturesChecker:
         """Set the deadline for a process that has been asked to leave at its local time `clock`."""
         # The leaving member may have been due to probe the crashed member.
         self._crash = None
-        wait = peer._timing.leave_timeout
+        wait = peer._components.timing.leave_timeout
         # Without faults, the other members quickly receive all data and acknowledge the leave.
         limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
         with_faults = wait + MAX_LEAVE_OVERRUN_NS
@@ -300,9 +300,9 @@ class DeparturesChecker:
             with_faults += MAX_HANDOFF_NS
         if not calm or not all(other.has_caught_up for other in others):
             limit = with_faults
-        if not peer.running():
-            limit += 2 * peer._timing.pull_delay
-        deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if peer.shards.is_used else 0)
+        if not peer.roster.running():
+            limit += 2 * peer._components.timing.pull_delay
+        deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if peer.rebalancer.is_used else 0)
         grace = max(0, with_faults - limit)
         self._leaving[host.index] = PendingLeave(process_id(host), deadline, clock, grace)
 
@@ -317,7 +317,7 @@ class DeparturesChecker:
         if peer is None or not all(_is_stable(other.process, running) for other in running):
             return
         witnesses = [process_id(other) for other in running if other is not host]
-        timing, me = peer._timing, peer._membership.me
+        timing, me = peer._components.timing, peer._components.membership.me
         if not timing.coordinated or not timing.witnesses or len(witnesses) < 2:
             return
         spread = MAX_DETECTION_HOPS * delay + MAX_GOSSIP_DELAY_NS
@@ -343,7 +343,7 @@ class DeparturesChecker:
                 leave.deadline += pause
             leave.last_step = clock
             excess = leave.deadline - clock - MAX_LEAVE_ANNOUNCEMENT_NS
-            if leave.grace and excess > 0 and peer._membership.me.state is State.LEFT:
+            if leave.grace and excess > 0 and peer._components.membership.me.state is State.LEFT:
                 # Without faults, the announcement may not use the time that the handoff has saved.
                 leave.deadline -= excess
                 leave.grace += excess
@@ -360,7 +360,7 @@ class DeparturesChecker:
             if process_id(host) not in crash.witnesses or host.peer is None:
                 continue
             self._report.checked(Rule.FAST_DETECTION)
-            claim = host.peer._membership.get(crash.name)
+            claim = host.peer._components.membership.get(crash.name)
             if claim is not None and claim.epoch == crash.epoch and claim.state.running:
                 after = (now - crash.at) / SECOND
                 state = claim.state.name.lower()
@@ -370,9 +370,9 @@ class DeparturesChecker:
 
 def _is_stable(peer: Peer, running: Sequence[Host]) -> bool:
     """Return whether `peer` is healthy and lists exactly the `running` members, all as alive."""
-    if peer.phase != "running" or peer._membership.health.score:
+    if peer.phase != "running" or peer._components.membership.health.score:
         return False
-    claims = [claim for claim in peer._membership.claims() if claim.state.running]
+    claims = [claim for claim in peer._components.membership.claims() if claim.state.running]
     are_alive = all(claim.state is State.ALIVE for claim in claims)
     return are_alive and {claim.name for claim in claims} == {host.member for host in running}
 

@@ -31,7 +31,7 @@ class KeysChecker:
         if not expelled:
             return
         self._report.checked(Rule.EXPULSION_ENFORCED)
-        for claim in peer._membership.claims():
+        for claim in peer._components.membership.claims():
             claimed_id = member_id(claim.key) if claim.state.running else None
             if claimed_id not in expelled or claim.name == host.member:
                 continue
@@ -46,7 +46,10 @@ class KeysChecker:
             return
         for other in self._hosts:
             other_peer = other.peer
-            if other_peer is None or member_id(other_peer._membership.me.key) not in expelled:
+            if (
+                other_peer is None
+                or member_id(other_peer._components.membership.me.key) not in expelled
+            ):
                 continue
             if {*other_peer.keys.ring.secrets, other_peer.keys.secret} & {*ring.secrets}:
                 detail = f"{other.name} is expelled, but still holds a valid secret"

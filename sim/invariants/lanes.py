@@ -34,7 +34,7 @@ class LanesChecker:
         """Check a write or a removal if `key` belongs to a part of a counter."""
         if store.schema.leaf_type(key) is not PNCounter:
             return
-        if write is not None and not PNCounter.visible((write,)):
+        if write is not None and not PNCounter.is_visible((write,)):
             # Any member may reset a part, whether or not it owns the lane.
             return
         lane = lane_of(counter_part(key))
@@ -55,7 +55,7 @@ class LanesChecker:
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check that a process has seen all increments in the lanes that it owns."""
-        for lane in peer._lanes._owned:
+        for lane in peer._components.lanes._owned:
             detail = self._describe_unseen_increment(lane, peer.store)
             if detail and not self._exemptions.lanes_were_shared(now):
                 self._report(Rule.ONE_LANE_OWNER, host.name, now, detail)
@@ -67,10 +67,10 @@ class LanesChecker:
         return f"the owner has not seen an increment by {latest.process.host.name} in its lane"
 
     def _describe_other_owner(self, lane: str, writer: Store) -> str:
-        for process in self._exemptions.boots.values():
+        for process in self._exemptions.by_host.values():
             store = process.peer.store
             is_owner = store.lanes and store.lanes.lane == lane
-            if is_owner and store is not writer and process.exited is None:
+            if is_owner and store is not writer and process.exited_at is None:
                 return f"the writer changed a part in a lane owned by {process.host.name}"
         return ""
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from coterie.gossip import Peer
-from coterie.gossip.identity import is_proven
+from coterie.gossip.identity import is_accusation_signed
 from coterie.gossip.member import Address, Claim, State, TagPairs
 from coterie.gossip.members.reconnect import JOIN_TIMEOUT_NS
 from coterie.sim.environment.event_queue import SECOND
@@ -99,7 +99,7 @@ class MembersChecker:
         observer = self._observers.get(process)
         if observer is None:
             observer = self._observers[process] = Observer(started_at=clock)
-        membership, timing = peer._membership, peer._timing
+        membership, timing = peer._components.membership, peer._components.timing
         if observer.own_claim is not membership.me:
             self._check_own_claim(host, observer, membership.me, now)
         if clock - observer.last_step > timing.probe_interval + timing.probe_timeout // 2:
@@ -107,7 +107,7 @@ class MembersChecker:
         observer.last_step = clock
         if observer.is_waiting:
             observer.listed_addresses.update(membership.addresses())
-            if peer.readiness.ready or not peer._readiness_check._is_waiting:
+            if peer.readiness.ready or not peer._components.readiness_check._is_waiting:
                 observer.is_waiting = False
                 self._check_stopped_waiting(host, peer, observer, now)
         observer.max_health_factor = max(observer.max_health_factor, membership.health.factor)
@@ -118,7 +118,7 @@ class MembersChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Check the whole member table of a process, and the sizes of its collections."""
-        observer, membership = self._observers[process_id(host)], peer._membership
+        observer, membership = self._observers[process_id(host)], peer._components.membership
         size = len(self._hosts)
         observer.next_full_check = now + TABLE_CHECK_INTERVAL_NS * size
         # A slow process may miss the deadline of every probe (MEMBER-4).
@@ -137,7 +137,10 @@ class MembersChecker:
 
     def on_member_event(self, host: Host, peer: Peer, name: str, now: int) -> None:
         """Check the claim about member `name`, for which a process has just reported an event."""
-        observer, claim = self._observers.get(process_id(host)), peer._membership.get(name)
+        observer, claim = (
+            self._observers.get(process_id(host)),
+            peer._components.membership.get(name),
+        )
         if observer is not None and claim is not None:
             self._check_claim(host, peer, observer, claim, now)
 
@@ -148,7 +151,7 @@ class MembersChecker:
         reached the join timeout (DATA-9).
         """
         self._report.checked(Rule.WAITS_FOR_SEEDS)
-        membership, reconnect = peer._membership, peer._reconnect
+        membership, reconnect = peer._components.membership, peer._components.reconnect
         # Members may have been renamed since they stopped waiting.
         self._done_waiting |= {h.member for h in self._hosts if h.name in self._done_waiting}
         waited = observer.last_step - observer.started_at
@@ -212,7 +215,7 @@ class MembersChecker:
         """Report that `new` has replaced `old`, unless `new` is newer or the name was free."""
         if _precedence(new) > _precedence(old) or _was_reaped(peer, old, new):
             return
-        own_claims = (other._membership.me for other in current_peers(self._hosts))
+        own_claims = (other._components.membership.me for other in current_peers(self._hosts))
         if old.key != new.key and any(c.key == old.key and c.name != new.name for c in own_claims):
             return  # The previous holder of the name was renamed.
         is_revival = new.state.running and not old.state.running
@@ -226,7 +229,7 @@ class MembersChecker:
         In the worst case, the process gets no help from other members and probes each member once
         in two rounds.
         """
-        timing, members = peer._timing, len(self._hosts)
+        timing, members = peer._components.timing, len(self._hosts)
         longest = (2 * members + 1) * timing.probe_interval * observer.max_health_factor
         if claim.state is State.SUSPECT:
             longest = timing.suspicion_timeout(members)
@@ -240,7 +243,7 @@ def _was_reaped(peer: Peer, old: Claim, new: Claim) -> bool:
     """
     if new.key != old.key and not old.state.running:
         return True
-    tombstone = peer._membership._tombstones.last_claim(new._replace(key=old.key))
+    tombstone = peer._components.membership._tombstones.last_claim(new._replace(key=old.key))
     version = old.epoch, old.incarnation
     if tombstone is None or (tombstone.epoch, tombstone.incarnation) != version:
         return False
@@ -275,7 +278,7 @@ class RecordsChecker:
 
     def on_step(self, host: Host, peer: Peer) -> None:
         """Remember the member record of a process if the last step changed it."""
-        me = peer._membership.me
+        me = peer._components.membership.me
         if self._own_claims.get(host.index) is me:
             return
         self._own_claims[host.index] = me
@@ -287,10 +290,10 @@ class RecordsChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Check the member table of a process if it has changed."""
-        if self._checked_versions.get(process_id(host)) == peer._membership.version:
+        if self._checked_versions.get(process_id(host)) == peer._components.membership.version:
             return
-        self._checked_versions[process_id(host)] = peer._membership.version
-        for claim in peer._membership.claims():
+        self._checked_versions[process_id(host)] = peer._components.membership.version
+        for claim in peer._components.membership.claims():
             self._check_record(host, claim, now)
 
     def _check_record(self, host: Host, claim: Claim, now: int) -> None:
@@ -305,7 +308,10 @@ class RecordsChecker:
             self._report(Rule.NO_FORGED_RECORD, host.name, now, detail)
         if claim.accuser:
             self._report.checked(Rule.SIGNED_ACCUSATION)
-            if not any(is_proven(claim, key) for key in self._keys_by_name.get(claim.accuser, ())):
+            if not any(
+                is_accusation_signed(claim, key)
+                for key in self._keys_by_name.get(claim.accuser, ())
+            ):
                 state = claim.state.name.lower()
                 detail = f"{claim.name} is {state}, but {claim.accuser} never signed the accusation"
                 self._report(Rule.SIGNED_ACCUSATION, host.name, now, detail)

@@ -99,11 +99,11 @@ class ShardedCounterChecker:
         shard, _ = shard_key_of(key)
         views = set()
         for peer in peers:
-            placement = peer.shards.placement
+            placement = peer.rebalancer.placement
             placement.refresh()
             if sum(map(placement.is_alive, placement.running)) < len(peers):
                 return None
-            views.add((placement.table, *placement.order(shard)))
+            views.add((placement.participants_hash, *placement.preference_list(shard)))
         if len(views) != 1:
             return None
-        return views, [peer.shards.placement.changes for peer in peers]
+        return views, [peer.rebalancer.placement.version for peer in peers]

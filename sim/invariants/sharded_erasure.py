@@ -45,11 +45,11 @@ class ErasureChecker:
         for erasure in [e for e in pending if peer.store.context.holds(*e.updates)]:
             pending.remove(erasure)
             error = self._exemptions.slack + self._exemptions.clock_spread(erasure.at)
-            if now - erasure.at + error >= peer._timing.horizon:
+            if now - erasure.at + error >= peer._components.timing.horizon:
                 self._report.exempt(Exemption.BEYOND_HORIZON)
                 continue
             self._report.checked(Rule.SHARD_ERASURE)
-            for replica in peer.shards.replicas.copies.values():
+            for replica in peer.rebalancer.replicas.by_shard.values():
                 for key in replica.shard.all_keys():
                     if not key.startswith(erasure.prefix) or erasure.key not in (None, key):
                         continue

@@ -115,7 +115,7 @@ def _shard_number(key: str) -> int:
 
 def _replica(peer: Peer | None, key: str) -> Shard | None:
     """Return the replica that `peer` has of the shard of `key`, if any."""
-    replica = None if peer is None else peer.shards.replicas.copies.get(_shard_number(key))
+    replica = None if peer is None else peer.rebalancer.replicas.by_shard.get(_shard_number(key))
     return None if replica is None else replica.shard
 
 
@@ -157,7 +157,7 @@ class ShardingChecker:
         """Record a process start. Its disk may have a complete replica that lacks newer writes."""
         self._connected_since = None
         for key, writes in self._writes.items():
-            if peer.shards.replicas.once_complete & (1 << _shard_number(key)):
+            if peer.rebalancer.replicas.once_complete & (1 << _shard_number(key)):
                 for write in writes:
                     write.is_propagated &= _has_write(peer, key, write)
 
@@ -167,7 +167,7 @@ class ShardingChecker:
 
     def on_exit(self, host: Host, network: Network, now: int) -> None:
         """Record a process exit, which counts as a failure if the process still holds replicas."""
-        if self._writes and host.peer is not None and host.peer.shards.replicas.copies:
+        if self._writes and host.peer is not None and host.peer.rebalancer.replicas.by_shard:
             self._forget_repaired_failures(now)
             self._failed_processes.add(ProcessId(host.index, host.boots if host.diskless else 0))
             self._failed_at = now
@@ -181,7 +181,7 @@ class ShardingChecker:
         if host.peer is None or host.peer.phase == "running":
             return len(others)
         reachable = sum(_can_hand_off(host, other, network, now) for other in others)
-        wanted = min(len(others), host.peer.shards.placement.copies)
+        wanted = min(len(others), host.peer.rebalancer.placement.replication_factor)
         self._report.exempt(Exemption.HANDOFF_IN_PARTITION, when=reachable < wanted)
         return reachable
 
@@ -257,12 +257,12 @@ class ShardingChecker:
         exact_copies = self._count_replicas(key, write, or_later=False)
         write.copies = max(min(write.copies, required), exact_copies)
         # Replicas beyond the replication factor are handed off.
-        write.copies = min(write.copies, peer.shards.placement.copies)
+        write.copies = min(write.copies, peer.rebalancer.placement.replication_factor)
 
     def _count_tombstones(self, now: int) -> None:
         for peer in current_peers(self._hosts):
-            count = sum(len(r.shard.tombstones) for r in peer.shards.replicas.copies.values())
-            if count >= peer._timing.horizon_events:
+            count = sum(len(r.shard.tombstones) for r in peer.rebalancer.replicas.by_shard.values())
+            if count >= peer._components.timing.horizon_events:
                 self._too_many_tombstones_at = now
 
     def _find_dot(self, key: str, write: Write) -> Dot:
@@ -280,7 +280,7 @@ class ShardingChecker:
 
         The name alone proves nothing, because members that have never met may have the same name.
         """
-        announcements = peer.shards.placement.announcements
+        announcements = peer.rebalancer.placement.announcements
         if host.member not in announcements.participants():
             return False
         authors = [self._exemptions.by_replica[r] for r in announcements.authors_of(host.member)]
@@ -317,7 +317,7 @@ class ShardingChecker:
     ) -> None:
         """Check the result of `read`."""
         key = read.key
-        if found is None or (found.kind < AUTHORITATIVE and found.value is None):
+        if found is None or (found.authority < AUTHORITATIVE and found.value is None):
             # No authoritative replica was reachable, so there is no result to check.
             return
         number = None if found.value is None else unpack(found.value)
@@ -333,7 +333,7 @@ class ShardingChecker:
             is_due = write.is_propagated
             if write.process == process_id(host):
                 holders = _reachable_holders(host, key, write, network, now)
-                is_due |= found.kind == HAS_OWN_WRITES or not read.sources.isdisjoint(holders)
+                is_due |= found.authority == HAS_OWN_WRITES or not read.sources.isdisjoint(holders)
             if not is_due or not self._is_older(key, number, write):
                 continue
             if not self._is_out_of_reach(host.process, key, write):
@@ -351,19 +351,21 @@ class ShardingChecker:
     def _was_displaced(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` lists a different member under the name of a holder of `write`."""
         for holder in current_peers(self._hosts):
-            listed = peer._membership.get(holder.name)
+            listed = peer._components.membership.get(holder.name)
             if listed is None or not listed.state.running or not _has_write(holder, key, write):
                 continue
-            if listed.key != holder._membership.me.key:
+            if listed.key != holder._components.membership.me.key:
                 return self._report.exempt(Exemption.HOLDER_DISPLACED)
         return False
 
     def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` started a new cluster, and never met a member that has `write`."""
-        inventories = peer.shards.placement.announcements.inventories
+        inventories = peer.rebalancer.placement.announcements.inventories
         for host in self._hosts:
             may_have_write = host.peer is None or _has_write(host.peer, key, write)
-            if may_have_write and (peer._membership.get(host.member) or host.member in inventories):
+            if may_have_write and (
+                peer._components.membership.get(host.member) or host.member in inventories
+            ):
                 return False
         return self._report.exempt(Exemption.READ_IN_SEPARATE_CLUSTER)
 
@@ -387,11 +389,11 @@ class ShardingChecker:
         """Return why `peer` need not wait for the shards of a process, or None if it must wait."""
         if self._exemptions.was_forced_out(name, epoch):
             return Exemption.HOLDER_FORCED_OUT
-        claim, timing = peer._membership.last_claim(name), peer._timing
+        claim, timing = peer._components.membership.last_claim(name), peer._components.timing
         for process in self._exemptions.by_replica.values():
             if name not in process.names or epoch not in process.epochs:
                 continue
-            is_unreachable = process.exited is not None or (claim is not None and claim.refused)
+            is_unreachable = process.exited_at is not None or (claim is not None and claim.refused)
             if is_unreachable and process.directory is None:
                 return Exemption.DISKLESS_HOLDER_EXITED
             # A member that joined later learns of the absence from records that last a horizon.
@@ -436,7 +438,7 @@ class ShardingChecker:
         has_executor = any(
             replica.shard.replica == executor
             for peer in current_peers(host for host in self._hosts if not host.clocks.error)
-            for replica in peer.shards.replicas.copies.values()
+            for replica in peer.rebalancer.replicas.by_shard.values()
         )
         return self._report.exempt(Exemption.EXPIRY_NOT_CORRECTED, when=not has_executor)
 
@@ -447,23 +449,23 @@ class ShardingChecker:
         if not self._writes:
             return
         peers = current_peers(running_hosts(self._hosts, core))
-        if not any(peer.shards.is_used or peer.shards.placement.is_used for peer in peers):
+        if not any(peer.rebalancer.is_used or peer.rebalancer.placement.is_used for peer in peers):
             return  # Every disk that knew of the sharded map was lost.
-        complete_masks = [peer.shards.replicas.complete for peer in peers]
+        complete_masks = [peer.rebalancer.replicas.complete for peer in peers]
         # A member outside the core may have the only complete replica of a shard. The core keeps
         # waiting for that member, so such shards are skipped.
         checked = reduce(or_, complete_masks, 0)
         if len(core) == len(self._hosts):
             checked = shard_numbers.all_shards()
         for peer, complete in zip(peers, complete_masks, strict=True):
-            assigned = peer.shards.placement.held_by(peer.name) & checked
-            stored = sum(1 << number for number in peer.shards.replicas.copies) & checked
+            assigned = peer.rebalancer.placement.assigned_shards(peer.name) & checked
+            stored = sum(1 << number for number in peer.rebalancer.replicas.by_shard) & checked
             if stored != assigned or complete != assigned:
                 surplus = (stored & ~assigned).bit_count()
                 missing = (assigned & ~complete).bit_count()
                 yield f"{peer.name} has {surplus} surplus shards and is missing {missing}"
-        required = min(peers[0].shards.placement.copies, len(peers))
-        tables = [peer.shards.replicas.copies for peer in peers]
+        required = min(peers[0].rebalancer.placement.replication_factor, len(peers))
+        tables = [peer.rebalancer.replicas.by_shard for peer in peers]
         for number in bit_positions(checked):
             summaries = [table[number].shard.summary() for table in tables if number in table]
             if len(summaries) != required or len({*summaries}) != 1:
@@ -485,7 +487,7 @@ class ShardingChecker:
                 continue
             for peer in peers:
                 replica = _replica(peer, key)
-                if replica is None or not peer.shards.replicas.is_complete(_shard_number(key)):
+                if replica is None or not peer.rebalancer.replicas.is_complete(_shard_number(key)):
                     continue
                 number = self._visible_number(replica, key)
                 is_older = self._is_older(key, number, last, is_final=True)
@@ -580,7 +582,7 @@ class ShardingChecker:
         retention = expiry.TOMBSTONE_RETENTION_NS
         if self._too_many_tombstones_at < delete.started_at:
             _, holder = delete.holders[0]
-            retention = max(retention, holder._timing.horizon)
+            retention = max(retention, holder._components.timing.horizon)
         arrived_at = put.propagated_at or self._hosts[0].clocks.elapsed
         return arrived_at - delete.started_at + self._exemptions.slack >= retention
 
@@ -610,12 +612,14 @@ class ShardingChecker:
             return
         peers = [host.process for host in self._hosts if host.running]
         # A member that does not take part yet reports that nothing is missing.
-        is_known = all(p.shards.is_used and p.shards.placement.was_complete for p in peers)
+        is_known = all(
+            p.rebalancer.is_used and p.rebalancer.placement.knows_participants for p in peers
+        )
         if (
             peers
             and is_known
             and not self._has_undetected_failure(peers)
-            and not any(peer.shards.placement.under_replicated() for peer in peers)
+            and not any(peer.rebalancer.placement.under_replicated() for peer in peers)
             and not any(map(self._is_only_on_disks, self._writes))
         ):
             self._failed_processes.clear()
@@ -625,7 +629,7 @@ class ShardingChecker:
         """Return whether one of `peers` still lists the member of a stopped host as alive."""
         stopped = {host.member for host in self._hosts if not host.running}
         stopped -= {peer.name for peer in peers}
-        claims = (peer._membership.get(name) for peer in peers for name in stopped)
+        claims = (peer._components.membership.get(name) for peer in peers for name in stopped)
         return any(claim is not None and claim.state is ALIVE for claim in claims)
 
     def _is_only_on_disks(self, key: str) -> bool:
@@ -654,7 +658,7 @@ class ShardingChecker:
         if any(host.paused or host.service_time_ns for host in hosts):
             return False
         for host, other in product(hosts, [host for host in hosts if host.running]):
-            claim = host.process._membership.get(other.member)
+            claim = host.process._components.membership.get(other.member)
             if claim is None or not claim.state.running or claim.address != other.source_address:
                 return False
         return True
@@ -670,7 +674,7 @@ def _is_on_disk(host: Host, key: str, write: Write) -> bool:
     # The records on the disk may be corrupt.
     with suppress(CrdtError):
         replicas.load({k: v for k, v in records if k.startswith(shard.to_bytes(2, "big"))})
-        return write.dot in replicas.copy(shard).shard.seen
+        return write.dot in replicas.get_or_create(shard).shard.seen
     return False
 
 
@@ -678,7 +682,7 @@ def _can_hand_off(leaver: Host, other: Host, network: Network, now: int) -> bool
     """Return whether `other` is on the same side of every partition as `leaver`."""
     directions = (leaver.index, other.index), (other.index, leaver.index)
     is_cut = any(network._is_cut(source, destination, now) for source, destination in directions)
-    return not is_cut and other.member not in leaver.process.failed()
+    return not is_cut and other.member not in leaver.process.roster.failed()
 
 
 def _reachable_holders(
@@ -694,11 +698,11 @@ def _reachable_holders(
 def _is_reachable(reader: Host, other: Host, network: Network, now: int) -> bool:
     """Return whether two members list each other as alive, and exchange datagrams promptly."""
     for source, target in ((reader, other), (other, reader)):
-        claim = source.process._membership.get(target.member)
+        claim = source.process._components.membership.get(target.member)
         link = network._links.get((source.index, target.index))
         if (
             claim is None
-            or (claim.state, claim.epoch) != (ALIVE, target.process._membership.me.epoch)
+            or (claim.state, claim.epoch) != (ALIVE, target.process._components.membership.me.epoch)
             or claim.address != target.source_address
             or target.paused
             or target.service_time_ns
@@ -711,13 +715,13 @@ def _is_reachable(reader: Host, other: Host, network: Network, now: int) -> bool
 
 def _own_dot(peer: Peer, key: str) -> Dot | None:
     """Return the dot of the latest acknowledged write that `peer` remembers for `key`."""
-    return peer.sharded.reader.own_writes.get(_shard_number(key), {}).get(encode_key(key))
+    return peer.shard_coordinator.reader.own_writes.get(_shard_number(key), {}).get(encode_key(key))
 
 
 def _required_replicas(peer: Peer, key: str) -> int:
     """Return the number of replicas that `key` needs, according to `peer`."""
-    placement = peer.shards.placement
-    return min(placement.copies, len(placement.order(_shard_number(key))))
+    placement = peer.rebalancer.placement
+    return min(placement.replication_factor, len(placement.preference_list(_shard_number(key))))
 
 
 def _is_healthy_link(faults: Faults) -> bool:

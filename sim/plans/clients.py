@@ -8,6 +8,7 @@ from typing import Any
 
 from coterie.crdt import CrdtError
 from coterie.sim.environment.event_queue import nanoseconds
+from coterie.sim.invariants.catalog import Exemption
 from coterie.sim.invariants.data import ACCOUNT_PREFIX, LEDGER, is_syncing
 from coterie.sim.invariants.histories import ABSENT, Effect
 from coterie.sim.invariants.oracle import Cell, Change
@@ -110,7 +111,7 @@ class Client:
     def _removals(self) -> Iterator[Change]:
         for cell, before in self._values_before.items():
             if cell.place.kind in UNRESETTABLE_TYPES:
-                self._oracle.histories[cell].exemption = "a counter without resets was dropped"
+                self._oracle.histories[cell].exemption = Exemption.COUNTER_DROPPED
             # An absent map entry is skipped, because removal leaves its tombstone in place.
             elif cell.place.kind != "map" or before is not ABSENT:
                 yield Change(cell, Effect.REMOVE)
@@ -121,7 +122,7 @@ class Client:
             if after is ABSENT or after == before:
                 continue
             if kind in UNRESETTABLE_TYPES:
-                self._oracle.histories[cell].exemption = "a counter without resets was dropped"
+                self._oracle.histories[cell].exemption = Exemption.COUNTER_DROPPED
             elif kind == "counter":
                 yield Change(cell, Effect.ADD, after)
             else:

@@ -20,7 +20,7 @@ from coterie.sim.node_handle import Handle
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
 
-NO_CRASH = Invariant("no-crash", "nothing raises")
+NO_CRASH = Invariant("no-crash", "no member raises an unexpected exception")
 
 PACKAGE_PREFIX = "coterie."
 """Only functions in this package can name a crash, so a library error is attributed to its caller.

@@ -62,7 +62,9 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
     sim._driver.checkers.report.checked(Rule.CONVERGENCE)
     if problem is not None:
         node, _, _ = problem.partition(" ")
-        sim.broke(invariant_of(Rule.CONVERGENCE), node, describe_problems(sim, core, seconds))
+        sim.raise_violation(
+            invariant_of(Rule.CONVERGENCE), node, describe_problems(sim, core, seconds)
+        )
     wait_for_clock_readings(sim, core, seconds)
     check_quiescence(sim, core)
     hosts = running_hosts(sim._driver.hosts, core)
@@ -111,8 +113,8 @@ def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
     lost = [
         (node, name)
         for node, peer in peers.items()
-        for name in peer.shards.placement.awaited()
-        if name not in names and peer.shards.placement.announcements.authors_of(name) - replicas
+        for name in peer.rebalancer.placement.awaited()
+        if name not in names and peer.rebalancer.placement.announcements.authors_of(name) - replicas
     ]
     for node, name in lost:
         sim._driver.checkers.report.exempt(Exemption.FORMER_NAME_AWAITED)
@@ -138,20 +140,20 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
     deadline = sim.now + seconds
     members = {sim._driver.member_of(name) for name in core}
     for name, peer in _peers(sim, core).items():
-        clock = peer._clock
+        clock = peer._components.clock
         others = members - {peer.name}
         is_affected = clock.step_count or sim._hosts[name].clocks.error
         while is_affected and not clock.is_confirmed and not others <= clock._others.keys():
             if sim.now >= deadline:
                 detail = f"{name} has not compared its clock"
-                sim.broke(invariant_of(Rule.CONVERGENCE), name, detail)
+                sim.raise_violation(invariant_of(Rule.CONVERGENCE), name, detail)
             sim.run(POLL_SECONDS)
 
 
 def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
     """Return whether only the timeout for an unreachable holder can make `core` ready (DATA-10)."""
     peers = _peers(sim, core).values()
-    if any(peer._shared.readiness.ready for peer in peers):
+    if any(peer._components.shared.readiness.ready for peer in peers):
         return False
     return any(map(has_lost_data_holder, peers))
 
@@ -169,9 +171,9 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
     if has_stranded:
         host = core[0]
         # A member that lost its disk and took a new name leaves its old name in the failed state.
-        for name in host.process.failed():
+        for name in host.process.roster.failed():
             host.process.force_leave(name, host.clocks.monotonic())
-        host.process.take_rights(host.clocks.monotonic())
+        host.process.take_orphaned_rights(host.clocks.monotonic())
         sim._driver.perform(host, host.process, host.clocks.monotonic())
         sim.run(QUIET_PROBE_INTERVALS)
     oracle.check_total_rights(core, queue.now)
@@ -180,15 +182,15 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
 def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     """Check that a converged, idle core sends no more than background traffic."""
     peers = [*_peers(sim, core).values()]
-    timing = peers[0]._timing
+    timing = peers[0]._components.timing
     period = QUIET_PROBE_INTERVALS * max(timing.probe_interval, timing.gossip_interval) / SECOND
-    keys = [peer._channel.sessions.public for peer in peers]
+    keys = [peer._components.channel.sessions.public for peer in peers]
     sim.run(period + max_in_flight_seconds(sim._driver.network.faults))
     sent = count_datagrams(sim, peers, period)
     # Members keep polling for shard replicas that are waiting for an unreachable member.
-    is_idle = not any(peer.shards.placement.under_replicated() for peer in peers)
+    is_idle = not any(peer.rebalancer.placement.under_replicated() for peer in peers)
     # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
-    is_idle &= keys == [peer._channel.sessions.public for peer in peers]
+    is_idle &= keys == [peer._components.channel.sessions.public for peer in peers]
     # A plan can also shorten the interval at which members renew their service records.
     if period * SECOND >= services.RENEW_INTERVAL_NS:
         is_idle &= not any(peer.services._local_records for peer in peers)
@@ -203,26 +205,32 @@ def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
             sent = count_datagrams(sim, peers, period)
     if sent > limit:
         detail = f"{sent} datagrams of {len(peers)} members in {period:g} s"
-        sim.broke(invariant_of(Rule.LOW_IDLE_TRAFFIC), core[0], detail)
+        sim.raise_violation(invariant_of(Rule.LOW_IDLE_TRAFFIC), core[0], detail)
 
 
 def max_idle_datagrams(
     sim: Simulation, core: Sequence[str], peers: Sequence[Peer], seconds: float
 ) -> float:
     """Return how many datagrams an idle member of `core` may send on average in `seconds`."""
-    timing = peers[0]._timing
+    timing = peers[0]._components.timing
     interval = min(timing.probe_interval, timing.reconnect_interval) / SECOND
     limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + seconds / interval)
     rounds = 1 + seconds * SECOND / timing.reconnect_interval
     # In each reconnect round, an absent node may get a join request at its address and a beacon.
     limit += 2 * (len(sim.nodes) - len(peers)) * rounds
     # The join request to a failed member is answered if another member has taken its address.
-    addresses = {peer._membership.me.address for peer in peers}
-    if any(claim.address in addresses for peer in peers for claim in peer._membership.failed()):
+    addresses = {peer._components.membership.me.address for peer in peers}
+    if any(
+        claim.address in addresses
+        for peer in peers
+        for claim in peer._components.membership.failed()
+    ):
         limit += DATAGRAMS_PER_ANSWERED_JOIN * rounds
     # Members poll the join address of an absent node, so that they find a restarted seed at once.
     absent = {host.address for host in sim._driver.hosts if host.name not in core}
-    polled = sum(len(absent.intersection(peer._reconnect.vacant_addresses())) for peer in peers)
+    polled = sum(
+        len(absent.intersection(peer._components.reconnect.vacant_addresses())) for peer in peers
+    )
     limit += polled / len(peers) * (1 + seconds * SECOND / POLL_INTERVAL_NS)
     if timing.probe_interval > BEACON_INTERVAL_NS:
         # One member sends beacons to each seed that has no data directory.
@@ -320,7 +328,9 @@ def is_connected(sim: Simulation, core: Collection[str]) -> bool:
     nodes = {(peer.name, peer.id): name for name, peer in peers.items()}
     neighbors: dict[str, set[str]] = {name: set() for name in peers}
     for name, peer in peers.items():
-        join_targets = [by_address.get(address, "") for address in peer._reconnect._join_addresses]
+        join_targets = [
+            by_address.get(address, "") for address in peer._components.reconnect._join_addresses
+        ]
         listed = [nodes.get((m.name, m.id), "") for m in peer.members() if m.state != "left"]
         for other in (*join_targets, *listed):
             if other in peers:

@@ -16,7 +16,7 @@ from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.sim.environment.link import DEFAULT_QUEUE_BYTES
 from coterie.sim.environment.network import Faults
 from coterie.sim.environment.random_streams import stream
-from coterie.sim.invariants.catalog import invariant_of
+from coterie.sim.invariants.catalog import Rule, invariant_of
 from coterie.sim.plans.liveness import POLL_SECONDS
 from coterie.sim.simulation import Simulation
 
@@ -61,9 +61,9 @@ def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> No
     written = source.context()
     rtt = 2 * faults.delay
     time_limit = MAX_SLOWDOWN * size / faults.bandwidth + STARTUP_ROUND_TRIPS * rtt
-    time_limit += DETECTION_PROBE_INTERVALS * source._timing.probe_interval / 1e9
+    time_limit += DETECTION_PROBE_INTERVALS * source._components.timing.probe_interval / 1e9
     deadline = sim.now + time_limit
-    sim._driver.checkers.report.checked("throughput")
+    sim._driver.checkers.report.checked(Rule.THROUGHPUT)
     for name in core:
         while sim[name].running and not sim._hosts[name].process.store.context.covers(written):
             if sim.now >= deadline:
@@ -71,5 +71,5 @@ def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> No
                     f"{size} bytes from {writer} have not arrived after {time_limit:.1f} s, at "
                     f"{faults.bandwidth:g} bytes per second and a round-trip time of {rtt:g} s"
                 )
-                sim.broke(invariant_of("throughput"), name, detail)
+                sim.raise_violation(invariant_of(Rule.THROUGHPUT), name, detail)
             sim.run(POLL_SECONDS)

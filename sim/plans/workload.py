@@ -12,7 +12,7 @@ from random import Random
 from typing import Any
 
 from coterie.sim.environment.random_streams import stream
-from coterie.sim.plans.actions import ACTIONS, CHANGES
+from coterie.sim.plans.actions import ACTIONS, WRITE_ACTIONS
 from coterie.sim.plans.distributions import log_uniform, log_uniform_int, weighted_choice
 from coterie.sim.simulation import Simulation
 
@@ -96,7 +96,7 @@ def draw_write(
         return "delete", arguments
     workload = TYPE_WORKLOADS[kind]
     action_name = random.choice(workload.additions if is_addition else workload.removals)
-    spec = CHANGES[action_name]
+    spec = WRITE_ACTIONS[action_name]
     if kind != spec.types[0]:
         arguments["type"] = kind
     for name in spec.parameters:

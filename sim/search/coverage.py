@@ -83,7 +83,7 @@ class MarkCollector:
         sim = outcome.simulation
         marks = Counter({f"did {name}": count for name, count in outcome.marks.items()})
         marks["settled"] = marks.pop("did settled", 0)
-        marks.update(sim.befell)
+        marks.update(sim.fault_counts)
         marks.update(member_marks(sim))
         marks[DIFFERED] = self._divergent_heals
         marks[CAUGHT_UP] = int(self._divergent_heals > 0 and marks["settled"] > 0)

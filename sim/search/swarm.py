@@ -109,7 +109,7 @@ STORY_SIZE_WEIGHTS = {2: 1, 3: 6, 4: 3, 5: 1}
 """Weight of each number of nodes in a plan with a story, which lasts longer than other plans."""
 
 
-def draw(seed: int) -> Plan:
+def generate_plan(seed: int) -> Plan:
     """Generate the plan for `seed`. The result is the same in every process and on every host."""
     stream_for = partial(stream, seed, "plan")
     size = stream_for("size")

@@ -24,7 +24,7 @@ from coterie.sim.plans.crash import NO_CRASH
 from coterie.sim.plans.plan import VERSION
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.search.coverage import MarkCollector
-from coterie.sim.search.swarm import draw
+from coterie.sim.search.swarm import generate_plan
 
 MAX_BATCH_SEEDS = 5
 
@@ -47,7 +47,7 @@ class UnreachableError(SimError):
 
 def run_seed(seed: int) -> Row:
     """Run the plan for `seed` and return the result. An exception counts as a failure."""
-    plan = draw(seed)
+    plan = generate_plan(seed)
     collector = MarkCollector(plan)
     started_at = perf_counter()
     result: Row = {"version": VERSION, "seed": seed, "verdict": "held"}

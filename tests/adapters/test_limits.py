@@ -121,7 +121,7 @@ def test_storage_increments_clears_and_resets_counts(storage):
 def test_sliding_window_weights_previous_window(node, monkeypatch):
     storage = storage_from_string(STORAGE)
     limiter, item = SlidingWindowCounterRateLimiter(storage), RateLimitItemPerHour(10)
-    counts, hour = node._runtime.peer.counts, 3600 * 10**9
+    counts, hour = node._runtime.peer.rate_counters, 3600 * 10**9
     wall = time.time_ns() // hour * hour
     monkeypatch.setattr(counts, "_wall", lambda: wall)
     monkeypatch.setattr(node._runtime.peer.store.clock, "_now", lambda: wall)

@@ -134,8 +134,8 @@ def keeps_transferred_rights(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: BoundedCounter) -> int:
         rows = self._rows()
         local = rows.get(self.replica)
-        received = sum(n for row in rows.values() for to, n in row.handed if to == self.replica)
-        return received + (local.added - local.taken if local else 0)
+        received = sum(n for row in rows.values() for to, n in row.transfers if to == self.replica)
+        return received + (local.increments - local.decrements if local else 0)
 
     patch.setattr(BoundedCounter, "rights", property(mutant))
 
@@ -168,17 +168,17 @@ def ignores_replaced_timestamp(patch: pytest.MonkeyPatch) -> None:
 
 def shows_expired_writes(patch: pytest.MonkeyPatch) -> None:
     """Ignore the clock in reads, so nothing expires."""
-    patch.setattr(HybridClock, "present", lambda self: 0)
+    patch.setattr(HybridClock, "current_time", lambda self: 0)
 
 
 def drops_expired_writes_early(patch: pytest.MonkeyPatch) -> None:
     """Drop a write immediately after local expiry."""
-    original = Store.drop_ended
+    original = Store.drop_expired
 
-    def drop_ended(self: Store, key: bytes, *, at_once: bool) -> bool:
-        return original(self, key, at_once=True)
+    def drop_expired(self: Store, key: bytes, *, include_unstable: bool) -> bool:
+        return original(self, key, include_unstable=True)
 
-    patch.setattr(Store, "drop_ended", drop_ended)
+    patch.setattr(Store, "drop_expired", drop_expired)
 
 
 def hashes_expiring_writes(patch: pytest.MonkeyPatch) -> None:

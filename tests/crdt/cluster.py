@@ -69,10 +69,10 @@ def pull(sender: Store, receiver: Store) -> None:
     """Send `receiver` all missing updates, in as many messages as necessary."""
     has_more = True
     while has_more:
-        if sender.is_behind(receiver.context):
+        if sender.needs_range_sync(receiver.context):
             range_sync(sender, receiver)
             continue
-        keys, has_more = sender.missing(receiver.context)
+        keys, has_more = sender.missing_updates(receiver.context)
         receiver.join(decode_fragment(message(sender, keys)))
     receiver.prune()
     receiver.check()
@@ -84,15 +84,15 @@ BOUNDS = [b"", *(leaf_key(key) for key in KEYS[1:]), None]
 def range_sync(sender: Store, receiver: Store, *range_indexes: int, resume: bool = False) -> None:
     """Sync the key ranges with the given indexes from `sender` to `receiver`. Defaults to all."""
     if not resume:
-        receiver.comparer.begin()
+        receiver.range_merger.begin()
         if len(receiver.entries) % 2:
             # Half of the time, take the code path of a replica with many keys.
-            receiver.comparer.newcomer_keys = None
+            receiver.range_merger.newcomer_keys = None
     for number in range_indexes or range(len(BOUNDS) - 1):
         low, high = BOUNDS[number : number + 2]
         data = message(sender, dict.fromkeys(sender.hashes.range_keys(low, high), ()))
-        receiver.comparer.join_range((low, high), decode_fragment(data))
-        if receiver.comparer.progress is None:
+        receiver.range_merger.join_range((low, high), decode_fragment(data))
+        if receiver.range_merger.progress is None:
             return
 
 
@@ -142,14 +142,14 @@ class Cluster:
     def pull(self, i: int, j: int, seed: int, *, lossless: bool = False) -> None:
         """Send store `j` its missing updates from store `i`, with loss and reordering."""
         if i != j:
-            if lossless and self.stores[j].comparer.progress is not None:
+            if lossless and self.stores[j].range_merger.progress is not None:
                 range_sync(self.stores[i], self.stores[j])
             self.seen[i, j] = self.stores[j].context.copy()
-            if self.stores[i].is_behind(self.stores[j].context):
+            if self.stores[i].needs_range_sync(self.stores[j].context):
                 if lossless:
                     pull(self.stores[i], self.stores[j])
                 return
-            missing = self.stores[i].missing(self.stores[j].context)
+            missing = self.stores[i].missing_updates(self.stores[j].context)
             self._send(i, j, missing.keys, None if lossless else Random(seed))
 
     def cut(self, i: int) -> None:
@@ -160,22 +160,25 @@ class Cluster:
             if context is None or not store.context.covers(context):
                 return
             stable = stable.common(context)
-        while store.cut(stable):
+        while store.truncate_log(stable):
             pass
 
     def force_cut(self, i: int) -> None:
         """Truncate the entire log of store `i` without waiting for its peers."""
         store = self.stores[i]
-        while store.cut(store.context.copy()):
+        while store.truncate_log(store.context.copy()):
             pass
 
     def range_sync(self, i: int, j: int, seed: int) -> None:
         """Sync one key range from store `i` to store `j`."""
         if i != j and (
-            self.stores[j].comparer.progress or self.stores[i].is_behind(self.stores[j].context)
+            self.stores[j].range_merger.progress
+            or self.stores[i].needs_range_sync(self.stores[j].context)
         ):
             number = seed % (len(BOUNDS) - 1)
-            resume = self.stores[j].comparer.progress is not None and self.sync_peers.get(j) == i
+            resume = (
+                self.stores[j].range_merger.progress is not None and self.sync_peers.get(j) == i
+            )
             range_sync(self.stores[i], self.stores[j], number, resume=resume)
             self.sync_peers[j] = i
 
@@ -233,8 +236,8 @@ class Cluster:
             store.check()
             assert live_dots(store) == expected_dots
             assert store.context == first.context
-            assert not store.extra
-            assert store.comparer.progress is None
-            if not (store._floor or first._floor):
+            assert not store.extra_contexts
+            assert store.range_merger.progress is None
+            if not (store._truncated or first._truncated):
                 assert store.log == first.log
             assert store.digest() == first.digest()

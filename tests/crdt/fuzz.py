@@ -77,7 +77,7 @@ def message(data: bytes) -> None:
 def _check_forwarding(store: Store) -> None:
     other, has_more = Store("y", clock()), True
     while has_more:
-        keys, has_more = store.missing(other.context)
+        keys, has_more = store.missing_updates(other.context)
         other.join(decode_fragment(messages.message(store, keys)))
     assert {*other.entries} <= {*store.entries}
 

@@ -41,7 +41,7 @@ def _messages(random: Random) -> Iterator[bytes]:
     store = Store("a", clock())
     for kind in TYPES.values():
         CHANGES[kind.NAME](store.open(kind.NAME, kind), random)
-    keys = [*store.missing(Store("b", clock()).context).keys.items()]
+    keys = [*store.missing_updates(Store("b", clock()).context).keys.items()]
     for number in range(len(keys)):
         yield message(store, dict(keys[: number + 1]))
 

@@ -36,10 +36,10 @@ def take_backup(store):
 
 
 def restore(pieces, store):
-    store.comparer.begin()
+    store.range_merger.begin()
     for span, fragment in ranges(pieces):
-        store.comparer.join_range(span, fragment)
-    assert store.comparer.progress is None
+        store.range_merger.join_range(span, fragment)
+    assert store.range_merger.progress is None
     store.prune()
     store.check()
 
@@ -65,7 +65,7 @@ class WithBackups(Cluster):
             restore(pieces, fresh)
             assert live_dots(fresh) == live_dots(store)
             # During a range sync, the store has writes that its context does not cover yet.
-            if store.comparer.progress is None:
+            if store.range_merger.progress is None:
                 assert fresh.digest() == store.digest()
             self.saved.append(pieces)
 
@@ -74,11 +74,11 @@ class WithBackups(Cluster):
         if j not in self.restoring:
             if not self.saved:
                 return
-            self.stores[j].comparer.begin()
+            self.stores[j].range_merger.begin()
             pieces = self.saved[seed % len(self.saved)]
             self.restoring[j] = self.parts(pieces, self.stores[j])
         for span, fragment in self.restoring[j]:
-            self.stores[j].comparer.join_range(span, fragment)
+            self.stores[j].range_merger.join_range(span, fragment)
             return
         del self.restoring[j]
         self.stores[j].prune()
@@ -180,7 +180,7 @@ def test_restore_keeps_later_updates_and_deletes_after_log_truncation():
     store.open("s", ORSet).clear()
     store.open("visits", PNCounter).reset()
     del store.open("cart", ORMap)["ann"]
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     before = values(store)
     restore(pieces, store)
@@ -191,8 +191,8 @@ def undelete(pieces, store):
     restore(pieces, store)
     recovery = Undelete(store)
     for _, fragment in ranges(pieces):
-        recovery.take(fragment)
-    while recovery.finish():
+        recovery.restore_leaves(fragment)
+    while recovery.restore_counters():
         pass
     return recovery.written
 
@@ -261,9 +261,9 @@ def test_corrupt_chunks_are_rejected_or_merge_cleanly(number, data):
     except CrdtError:
         return
     store = new_store("x")
-    store.comparer.begin()
+    store.range_merger.begin()
     for span, fragment in found:
-        store.comparer.join_range(span, fragment)
+        store.range_merger.join_range(span, fragment)
 
 
 def test_reordered_chunks_or_missing_context_are_rejected():
@@ -276,7 +276,7 @@ def test_reordered_chunks_or_missing_context_are_rejected():
 def test_stores_converge_after_restore_interrupts_range_sync():
     store, other = new_store("store"), populated_store("other")
     range_sync(other, store, 0)
-    assert store.comparer.progress is not None
+    assert store.range_merger.progress is not None
     restore(CHUNKS, store)
     pull(other, store)
     pull(store, other)

@@ -52,13 +52,13 @@ def balance(store: Store) -> tuple[int, int]:
 def push_messages(store: Store, size: int = 1) -> list[Fragment]:
     """Return the push messages of `store`, split as finely as possible."""
     keys = store.take_unsent()
-    return [decode_fragment(data) for _, data in store.fragments(keys, size)]
+    return [decode_fragment(data) for _, data in store.encode_messages(keys, size)]
 
 
 def pull_messages(sender: Store, receiver: Store) -> list[Fragment]:
     """Return the messages that `receiver` would get by pulling from `sender`."""
-    missing = sender.missing(receiver.context)
-    return [decode_fragment(data) for _, data in sender.fragments(missing.keys, 1)]
+    missing = sender.missing_updates(receiver.context)
+    return [decode_fragment(data) for _, data in sender.encode_messages(missing.keys, 1)]
 
 
 def observable_state(store: Store) -> tuple[Any, ...]:
@@ -175,8 +175,8 @@ def test_oversized_batch_is_rolled_back(entries: dict[str, Any], limit: str) -> 
         Store.take_unsent,
         Store.take_records,
         Store.summary,
-        lambda store: store.missing(new_store("b").context),
-        lambda store: store.cut(store.context.copy()),
+        lambda store: store.missing_updates(new_store("b").context),
+        lambda store: store.truncate_log(store.context.copy()),
     ],
 )
 def test_node_work_during_batch_rolls_it_back(work: Callable[[Store], Any]) -> None:
@@ -319,10 +319,10 @@ def test_batch_stays_atomic_across_restart() -> None:
             assert balance(other) == (0, 0)
         assert other.digest() == restarted.digest()
     assert stable is not None
-    store.cut(stable)
+    store.truncate_log(stable)
     disk.save(store)
     assert sum(record.startswith(b"t") for record in disk.read(5)) == 3
-    store.cut(store.context.copy())
+    store.truncate_log(store.context.copy())
     disk.save(store)
     assert not any(record.startswith((b"t", b"s")) for record in disk.read(6))
     assert not store.batches._by_key
@@ -382,7 +382,7 @@ def test_no_replica_exposes_a_partial_batch(history: list[tuple[Any, ...]]) -> N
             for store in replicas:
                 stable = stable.common(store.context)
             for store in replicas:
-                store.cut(stable)
+                store.truncate_log(stable)
     for _ in range(2):
         for sender in replicas:
             for receiver in replicas:
@@ -433,16 +433,16 @@ def test_unknown_replica_rejects_updates_that_depend_on_truncated_batch():
     store, unknown_replica = new_store("a"), new_store("b")
     move(store, "a", "b")
     push_messages(store)
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     move(store, "a", "c")
     store.batches.relist_truncated()
     messages = push_messages(store)
     assert messages
-    assert all(unknown_replica.lacks_batches(message) for message in messages)
+    assert all(unknown_replica.is_missing_batches(message) for message in messages)
     assert not any(unknown_replica.join(message) for message in messages)
     assert balance(unknown_replica) == (0, 0)
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     assert store.batches.global_dependencies(store.context) == []
 
@@ -455,7 +455,7 @@ def test_list_of_truncated_batches_is_bounded_across_restarts(monkeypatch):
         move(other, "a", "b")
         for message in push_messages(other):
             store.join(message)
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     store.batches.relist_truncated()
     assert [replica for replica, _, _ in store.batches.global_dependencies(store.context)] == [

@@ -147,7 +147,7 @@ def test_valid_body_decodes() -> None:
     value = ORSet.from_bytes(encode_body(VALID_BODY), "x")
     assert value.value == {1, 2}
     assert value.context == CausalContext([("a", 1, 5), ("b", 1, 1)])
-    assert value._kernel.extra == {b"\x03": CausalContext([("b", 3, 4)])}
+    assert value._kernel.extra_contexts == {b"\x03": CausalContext([("b", 3, 4)])}
 
 
 @pytest.mark.parametrize(

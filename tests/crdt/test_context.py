@@ -162,12 +162,12 @@ def test_context_rebases_only_onto_a_covered_baseline(
     context, baseline = with_baseline(one, added), with_baseline(two, []).baseline
     before = [*context.spans()]
     covers = context.covers(CausalContext(baseline=baseline))
-    assert context.stand_on(baseline) is covers
+    assert context.use_baseline(baseline) is covers
     context.check()
     assert [*context.spans()] == before
     assert covers is (context.baseline is baseline)
     own = context.as_baseline()
-    assert context.stand_on(own)
+    assert context.use_baseline(own)
     assert [*context.spans()] == before
     assert all(low > 1 for _, low, _ in context.beyond_baseline()), (
         "only dots after a gap may remain"

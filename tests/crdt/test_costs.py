@@ -47,7 +47,7 @@ def test_state_grows_linearly_with_reordered_deltas() -> None:
         assert b == a
         assert b.residue == 0
         assert b.collect(b.context) == 0
-        assert not b._kernel.extra
+        assert not b._kernel.extra_contexts
     assert sizes[1] < 2.5 * sizes[0]
 
 
@@ -114,7 +114,7 @@ def test_ordered_read_checks_only_changed_keys() -> None:
     for key in list(entries):
         del entries[key]
     assert len(entries) == 0
-    checked_keys, order = list[bytes](), entries._kernel.order
+    checked_keys, order = list[bytes](), entries._kernel.key_index
     real = order._is_visible
 
     def watched(key: bytes) -> bool:

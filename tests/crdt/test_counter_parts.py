@@ -29,7 +29,7 @@ TAKEN_OVER = {
 
 def write_parts(counter, parts):
     writes = [(counter._prefix + name.encode(), part, 0) for name, part in parts.items()]
-    counter._kernel.change(writes, ())
+    counter._kernel.write_many(writes, ())
 
 
 class CounterModel:

@@ -75,7 +75,7 @@ def test_pruned_extra_context_is_removed_from_disk() -> None:
     sender.open("s", ORSet).add("x")
     sender.open("s", ORSet).add("y")
     sender.open("s", ORSet).remove("x")
-    keys = sender.missing(EMPTY_CONTEXT).keys
+    keys = sender.missing_updates(EMPTY_CONTEXT).keys
     for name in ["x", "y"]:
         key = leaf_key(name)
         receiver.join(decode_fragment(message(sender, {key: keys[key]})))
@@ -130,7 +130,7 @@ def test_corrupt_records_load_cleanly_or_change_nothing(
         assert fresh.digest() == new_store("fresh").digest()
         assert not fresh.log
     else:
-        fresh.missing(EMPTY_CONTEXT)
+        fresh.missing_updates(EMPTY_CONTEXT)
         fresh.digest()
 
 
@@ -212,7 +212,7 @@ def test_partial_range_sync_survives_a_crash(values) -> None:
     writer, newcomer = new_store("a"), new_store("b")
     writer.open("m", LWWMap).update({str(index): value for index, value in enumerate(values)})
     *keys, _ = writer.hashes.range_keys(b"", None)
-    newcomer.comparer.begin()
+    newcomer.range_merger.begin()
     for key in keys:
         sync_range(writer, newcomer, key, key + b"\0")
         # Give each range a different context.
@@ -229,15 +229,18 @@ def test_partial_range_sync_survives_a_crash(values) -> None:
         legacy_records[LEAF_RECORD + key] = encode(STORE, fragment)
     for each in records, legacy_records:
         reloaded = load_store(each, "b")
-        assert (reloaded.entries, reloaded.extra) == (newcomer.entries, newcomer.extra)
-        assert reloaded.comparer.progress is not None or len(keys) == 1
+        assert (reloaded.entries, reloaded.extra_contexts) == (
+            newcomer.entries,
+            newcomer.extra_contexts,
+        )
+        assert reloaded.range_merger.progress is not None or len(keys) == 1
         reloaded.check()
 
 
 def sync_range(writer, newcomer, low, high):
     keys = dict.fromkeys(writer.hashes.range_keys(low, high), ())
-    [(_, data)] = writer.fragments(keys, 2**20, compared=True)
-    newcomer.comparer.join_range((low, high), decode_fragment(data))
+    [(_, data)] = writer.encode_messages(keys, 2**20, for_range_sync=True)
+    newcomer.range_merger.join_range((low, high), decode_fragment(data))
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -246,18 +249,18 @@ def test_newcomer_saves_each_leaf_once_in_the_same_form_as_its_writer(crashes) -
     writer.open("m", LWWMap).update({f"secret-{number}": number for number in range(10)})
     written = {name: data for name, data in writer.take_records() if name.startswith(LEAF_RECORD)}
     middle = [*writer.hashes.range_keys(b"", None)][5]
-    newcomer.comparer.begin()
+    newcomer.range_merger.begin()
     sync_range(writer, newcomer, b"", middle)
     saved = newcomer.take_records()
     assert [b"secret" in data for name, data in saved if name.startswith(RANGE_RECORD)] == [False]
     if crashes:
         newcomer = load_store(dict(saved), "c")
-        newcomer.comparer.begin()
-        newcomer.comparer.mark_equal([(b"", middle)], writer.context)
+        newcomer.range_merger.begin()
+        newcomer.range_merger.mark_equal([(b"", middle)], writer.context)
     sync_range(writer, newcomer, middle, None)
     saved += newcomer.take_records()
     newcomer.prune()
-    assert not newcomer.extra
+    assert not newcomer.extra_contexts
     saved += newcomer.take_records()
     assert sorted(record for record in saved if record[0].startswith(LEAF_RECORD)) == [
         *written.items()
@@ -281,11 +284,11 @@ def test_uncovered_range_does_not_keep_other_range_records_alive() -> None:
     lost, second = new_store("lost"), [*writer.hashes.range_keys(b"", None)][1]
     pull(writer, lost)
     lost.open("z", ORSet).add("only here")
-    newcomer.comparer.begin()
+    newcomer.range_merger.begin()
     sync_range(lost, newcomer, b"", second)
     sync_range(writer, newcomer, second, second + b"\0")
     records = dict(newcomer.take_records())
-    newcomer.comparer.mark_equal([(second + b"\0", None)], writer.context)
+    newcomer.range_merger.mark_equal([(second + b"\0", None)], writer.context)
     records.update(newcomer.take_records())
     assert [data is None for name, data in records.items() if name[:1] == RANGE_RECORD] == [
         False,
@@ -305,10 +308,10 @@ def store_after_restarts(number):
     store = new_store("a")
     store.open("s", ORSet).add("x")
     others = CausalContext((f"boot-{at}", 1, 1 + at % 5) for at in range(number))
-    store.comparer.begin()
-    store.comparer.mark_equal([(b"", None)], others)
-    store.stand_on(store.context.as_baseline())
-    store.cut(store.context)
+    store.range_merger.begin()
+    store.range_merger.mark_equal([(b"", None)], others)
+    store.use_baseline(store.context.as_baseline())
+    store.truncate_log(store.context)
     return store, {name: data for name, data in store.take_records() if data is not None}
 
 

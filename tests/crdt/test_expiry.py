@@ -225,16 +225,16 @@ def send(sender, receiver, *, all_keys=False):
         if not all_keys
         else dict.fromkeys(sender.hashes.range_keys(b"", None), ())
     )
-    for _, data in sender.fragments(keys, 1000):
+    for _, data in sender.encode_messages(keys, 1000):
         receiver.join(decode_fragment(data))
 
 
 def expire(store, *, at_once=True):
     """Hide and drop expired writes, as a member does when its expiry timer fires."""
-    store.ends.hide()
-    for key in list(store.ended):
-        if store.drop_ended(key, at_once=at_once):
-            del store.ended[key]
+    store.expiries.hide()
+    for key in list(store.newly_expired):
+        if store.drop_expired(key, include_unstable=at_once):
+            del store.newly_expired[key]
 
 
 def test_expired_sessions_leave_no_state_behind(time):
@@ -246,13 +246,13 @@ def test_expired_sessions_leave_no_state_behind(time):
         store.take_records()
         store.take_unsent()
         time.advance(1)
-        while store.cut(store.context.copy()):
+        while store.truncate_log(store.context.copy()):
             pass
         expire(store, at_once=False)
-    held = (store.entries, store.log, store.ended, store.ends.at)
+    held = (store.entries, store.log, store.newly_expired, store.expiries.deadlines)
     assert [len(each) for each in held] == [0] * 4
     assert len(store.hashes.changed) <= 50  # Only the deleted keys remain.
-    assert len(store.ends._expiry_heap) <= 64
+    assert len(store.expiries._expiry_heap) <= 64
 
 
 def test_expiring_entries_count_toward_size_until_dropped(time):
@@ -266,7 +266,7 @@ def test_expiring_entries_count_toward_size_until_dropped(time):
     m["k"] = 1
     assert 2000 < store.hashes.measure() < 2200
     time.advance(10)
-    store.ends.hide()
+    store.expiries.hide()
     assert 2000 < store.hashes.measure() < 2200
     expire(store)
     assert 0 < store.hashes.measure() < 100
@@ -279,15 +279,20 @@ def test_expired_write_reappears_when_the_clock_moves_back(time):
     s.add("k", ttl=10)
     time.advance(20)
     assert (len(s), "k" in s) == (0, False)
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     time.advance(-15)
-    assert ("k" in s, len(s), store.ends.hidden) == (True, 1, {})
+    assert ("k" in s, len(s), store.expiries.hidden) == (True, 1, {})
     time.advance(5)
     assert len(s) == 0
-    assert store.drop_ended(leaf_key("k"), at_once=True, certain=store.clock.wall() - 1) is False
-    assert store.drop_ended(leaf_key("k"), at_once=True, doubted=store.context) is False
-    assert store.drop_ended(leaf_key("k"), at_once=True)
+    assert (
+        store.drop_expired(
+            leaf_key("k"), include_unstable=True, confirmed_ns=store.clock.wall() - 1
+        )
+        is False
+    )
+    assert store.drop_expired(leaf_key("k"), include_unstable=True, exempt=store.context) is False
+    assert store.drop_expired(leaf_key("k"), include_unstable=True)
     assert not store.entries
 
 
@@ -348,7 +353,7 @@ class ExpiringCluster(Cluster):
             for key in KEYS:
                 live = [write[3] for write in store.entries.get(leaf_key(key), ())]
                 ends = [
-                    payload.end * EXPIRY_UNIT_NS
+                    payload.expires_at * EXPIRY_UNIT_NS
                     for payload in live
                     if type(payload) in EXPIRING_TYPES
                 ]
@@ -378,7 +383,7 @@ def assert_converges_after_expiry(history):
         cluster.expire(number, at_once=True)
     cluster.converge()
     cluster.verify()
-    assert all(not store.ends.at and not store.ended for store in cluster.stores)
+    assert all(not store.expiries.deadlines and not store.newly_expired for store in cluster.stores)
 
 
 @at_least(36)

@@ -58,7 +58,7 @@ class Exchange:
         self._record_update(name, key, self.kernels[name].write(key, name)[1])
 
     def remove(self, name: str, key: bytes) -> None:
-        marks = self.kernels[name].change([], [key]).key_contexts
+        marks = self.kernels[name].write_many([], [key]).key_contexts
         self._record_update(name, key, marks[key].covered[0][1])
 
     def _record_update(self, name: str, key: bytes, counter: int) -> None:

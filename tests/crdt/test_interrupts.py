@@ -222,7 +222,7 @@ def test_interrupted_update_in_store_is_atomic(case: str, second_after: int) -> 
 
 
 def missing_fragment(store: Store, seen: CausalContext) -> Any:
-    return decode_fragment(message(store, store.missing(seen).keys))
+    return decode_fragment(message(store, store.missing_updates(seen).keys))
 
 
 @pytest.mark.parametrize("second_after", [0, 3])

@@ -29,14 +29,14 @@ def fragment_of(kernel: Kernel, key: bytes, event: tuple[Any, ...]) -> Fragment:
 
 def remove(kernel: Kernel, key: bytes) -> tuple[Any, ...]:
     """Remove the live writes of `key`, and return the update's entry and counter."""
-    marks = kernel.change([], [key]).key_contexts
+    marks = kernel.write_many([], [key]).key_contexts
     (((_, counter, _),), _) = marks[key]
     return (), counter
 
 
 def ahead(kernel: Kernel) -> dict[bytes, CausalContext]:
     """Return the parts of the extra contexts that the main context does not cover yet."""
-    return {key: extra.ahead_of(kernel.context) for key, extra in kernel.extra.items()}
+    return {key: extra.ahead_of(kernel.context) for key, extra in kernel.extra_contexts.items()}
 
 
 def live(kernel: Kernel, key: bytes = KEY) -> list[Dot]:
@@ -68,7 +68,7 @@ def test_write_removed_by_the_other_side_is_dropped() -> None:
     remove(b, KEY)
     a.join(b.state())
     assert live(a) == []
-    assert not a.extra
+    assert not a.extra_contexts
     assert a.context == CausalContext([("a", 1, 1), ("b", 1, 1)])
 
 
@@ -92,7 +92,7 @@ def test_early_removal_cancels_late_write() -> None:
     assert ("a", 1) not in b.context
     assert b.join(write_fragment)
     assert live(b) == []
-    assert not b.extra
+    assert not b.extra_contexts
     assert b.state() == a.state()
 
 
@@ -118,7 +118,7 @@ def test_fragment_affects_only_its_own_keys() -> None:
     assert b.context_of(OTHER) == CausalContext([("a", 1, 2)])
     b.join(a.state())
     assert list(b.keys()) == [KEY]
-    assert not b.extra
+    assert not b.extra_contexts
 
 
 def test_dots_ahead_of_the_context_are_kept_per_key() -> None:
@@ -135,7 +135,7 @@ def test_dots_ahead_of_the_context_are_kept_per_key() -> None:
     b.join(Fragment({}, a.context.copy(), {KEY: KeyContext((("a", 2, 2),))}))
     assert live(b) == []
     assert b.context == a.context
-    assert not b.extra
+    assert not b.extra_contexts
 
 
 def test_per_key_context_applies_only_to_its_key() -> None:
@@ -297,7 +297,7 @@ def test_check_detects_broken_invariants() -> None:
     siblings: Entry = ((0, "a", 1, None), (MAX_TIMESTAMP, "b", 1, None))
     order.entries[KEY] = siblings
     order.context.merge(CausalContext([("a", 1, 1), ("b", 1, 1)]))
-    extra.extra[KEY] = CausalContext()
+    extra.extra_contexts[KEY] = CausalContext()
     for broken in (unseen, empty, twice, order, extra):
         with pytest.raises(AssertionError):
             broken.check()

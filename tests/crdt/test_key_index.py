@@ -62,7 +62,7 @@ class Model:
     def __init__(self) -> None:
         self.visibility: dict[bytes, bool] = {}
         self.full_scans = 0
-        self.order = KeyIndex(self._is_shown, self._all_keys, slashes)
+        self.key_index = KeyIndex(self._is_shown, self._all_keys, slashes)
 
     def _is_shown(self, key: bytes) -> bool:
         return self.visibility.get(key, False)
@@ -75,26 +75,26 @@ class Model:
 
     def show(self, key: bytes) -> None:
         self.visibility[key] = True
-        self.order.note(key)
+        self.key_index.mark_changed(key)
 
     def hide(self, key: bytes) -> None:
         self.visibility[key] = False
-        self.order.note(key)
+        self.key_index.mark_changed(key)
 
     def drop(self, key: bytes) -> None:
         self.visibility.pop(key, None)
-        self.order.note(key)
+        self.key_index.mark_changed(key)
 
     def touch(self, key: bytes) -> None:
-        self.order.note(key)
+        self.key_index.mark_changed(key)
 
     def replace(self) -> None:
         self.visibility = {key + b"a": not shown for key, shown in self.visibility.items()}
-        self.order.forget()
+        self.key_index.invalidate()
 
     def count(self, prefix: bytes) -> None:
         expected = sum(1 for key in self.visible_keys() if key.startswith(prefix))
-        assert self.order.count(prefix) == expected
+        assert self.key_index.count(prefix) == expected
 
     def names(self, prefix: bytes) -> None:
         """Check the name count, which is defined only if `prefix` ends at a step boundary."""
@@ -103,27 +103,27 @@ class Model:
                 key[:end] for key in self.visible_keys() for start, end, _ in slashes(key)
                 if key[:start] == prefix
             }  # fmt: skip
-            assert self.order.names(prefix) == len(expected)
+            assert self.key_index.names(prefix) == len(expected)
 
     def range(self, low: bytes, high: bytes | None) -> None:
         expected = [
             key for key in self.visible_keys() if low <= key and (high is None or key < high)
         ]
-        assert list(self.order.range(low, high)) == expected
+        assert list(self.key_index.range(low, high)) == expected
 
     def walk(self, low: bytes, high: bytes | None) -> None:
         expected = [
             key for key in self.visible_keys() if low <= key and (high is None or key < high)
         ]
-        assert list(self.order.walk(low, high)) == expected
+        assert list(self.key_index.walk(low, high)) == expected
 
     def advance(self) -> None:
-        self.order.advance()
+        self.key_index.advance()
 
     def first(self, low: bytes, prefix: bytes) -> None:
         first = min((key for key in self.visible_keys() if low <= key), default=None)
         expected = first if first is not None and first.startswith(prefix) else None
-        assert self.order.first(low, prefix) == expected
+        assert self.key_index.first(low, prefix) == expected
 
 
 def assert_matches_model(history: list[Step]) -> None:
@@ -146,7 +146,7 @@ def test_advance_sorts_keys_ahead_of_the_read() -> None:
     for number in range(5 * SORT_SLICE_KEYS):
         model.show(b"%d" % (number * 7919 % (5 * SORT_SLICE_KEYS)))
     steps = 0
-    while model.order.advance():
+    while model.key_index.advance():
         steps += 1
         # Keys that change between slices must be sorted too.
         for number in range(5):
@@ -158,8 +158,8 @@ def test_advance_sorts_keys_ahead_of_the_read() -> None:
     assert model.full_scans == 1
     for number in range(2 * SORT_SLICE_KEYS):
         model.show(b"later %d" % number)
-    assert model.order.advance()
-    assert not model.order.advance()
+    assert model.key_index.advance()
+    assert not model.key_index.advance()
     model.range(b"", None)
     model.names(b"")
     assert model.full_scans == 1
@@ -171,7 +171,7 @@ def test_read_between_slices_sorts_the_remaining_keys(steps: int) -> None:
     for number in range(10 * SORT_SLICE_KEYS):
         model.show(b"%d" % number)
     for _ in range(steps):
-        assert model.order.advance()
+        assert model.key_index.advance()
     model.range(b"", None)
     model.names(b"")
 
@@ -181,7 +181,7 @@ def test_walk_resumes_after_the_last_key_despite_writes() -> None:
     for number in range(3 * WALK_PAGE_KEYS):
         model.show(b"%04d" % number)
     walked = []
-    for key in model.order.walk(b"", None):
+    for key in model.key_index.walk(b"", None):
         walked.append(key)
         model.drop(key)
         model.show(b"0000 behind")
@@ -218,7 +218,7 @@ def test_open_range_iterator_is_unaffected_by_writes() -> None:
     model = Model()
     for key in [b"a", b"b", b"c"]:
         model.show(key)
-    keys = model.order.range(b"a", b"c")
+    keys = model.key_index.range(b"a", b"c")
     model.drop(b"b")
     assert list(keys) == [b"a", b"b"]
     model.range(b"a", b"c")
@@ -231,8 +231,8 @@ def test_bounds_divide_all_keys_into_equal_ranges(size: int, max_ranges: int, ra
     model = Model()
     for number in range(1000):
         model.show(b"%04d" % number)
-    bounds = [b"", *model.order.bounds(size, max_ranges), None]
-    counts = [len([*model.order.range(*ends)]) for ends in pairwise(bounds)]
+    bounds = [b"", *model.key_index.bounds(size, max_ranges), None]
+    counts = [len([*model.key_index.range(*ends)]) for ends in pairwise(bounds)]
     assert len(counts) == ranges
     assert sum(counts) == 1000
     assert set(counts[:-1]) <= {max(size, -(-1000 // max_ranges))}

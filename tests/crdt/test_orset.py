@@ -99,7 +99,7 @@ def test_removed_elements_leave_only_the_context() -> None:
         a.add(number)
         a.remove(number)
     assert not a._kernel.entries
-    assert not a._kernel.extra
+    assert not a._kernel.extra_contexts
     assert a._kernel.context == CausalContext([("a", 1, 200)])
     assert len(a.to_bytes()) < 20
 

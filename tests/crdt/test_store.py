@@ -139,11 +139,11 @@ def test_missing_returns_exactly_the_unseen_updates() -> None:
     before = store.context.copy()
     live.add("y")
     live.remove("x")
-    assert store.missing(before).keys == {
+    assert store.missing_updates(before).keys == {
         leaf_key("y"): (("a", 2, 2),),
         leaf_key("x"): (("a", 3, 3),),
     }
-    assert store.missing(store.context) == ({}, False)
+    assert store.missing_updates(store.context) == ({}, False)
 
 
 def test_missing_is_limited_in_keys_and_dots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,16 +152,16 @@ def test_missing_is_limited_in_keys_and_dots(monkeypatch: pytest.MonkeyPatch) ->
     store, many = new_store("a"), new_store("b")
     for number in range(MAX_PULL_KEYS + 1):
         store.open("s", ORSet).add(number)
-    keys, more = store.missing(EMPTY_CONTEXT)
+    keys, more = store.missing_updates(EMPTY_CONTEXT)
     assert (len(keys), more) == (MAX_PULL_KEYS, True)
     pull(store, many)
     assert many.digest() == store.digest()
     counter = new_store("c")
     for _ in range(events + 1):
         counter.open("n", PNCounter).increment()
-    (covered,) = counter.missing(EMPTY_CONTEXT).keys.values()
+    (covered,) = counter.missing_updates(EMPTY_CONTEXT).keys.values()
     assert covered == (("c", 1, events),)
-    assert counter.missing(EMPTY_CONTEXT).more
+    assert counter.missing_updates(EMPTY_CONTEXT).has_more
     pull(counter, many)
     assert many.open("n", PNCounter).value == events + 1
 
@@ -240,7 +240,7 @@ def test_digest_ignores_extra_contexts() -> None:
     pull(one, two)
     before = two.digest()
     assert one.digest() == before
-    two.extra.clear()
+    two.extra_contexts.clear()
     assert two.digest() == before
 
 
@@ -272,7 +272,7 @@ def test_untrusted_message_merges_or_raises_crdt_error(data: bytes) -> None:
     store.join(fragment)
     store.check()
     assert store.join(fragment) is False
-    for key in store.missing(EMPTY_CONTEXT).keys:
+    for key in store.missing_updates(EMPTY_CONTEXT).keys:
         parse_key(key)
     disk.save(store)
     assert load_store(disk.read(1), "b").digest() == store.digest()
@@ -308,7 +308,7 @@ def test_leaf_covers_the_dots_of_all_its_live_writes() -> None:
     (key,) = one.entries
     two.join(decode_fragment(message(one, {key: (("one", 1, 1),)})))
     assert two.context == one.context
-    assert not two.extra
+    assert not two.extra_contexts
     assert two.digest() == one.digest()
 
 
@@ -365,7 +365,7 @@ def test_removed_element_leaves_no_trace_on_disk():
     save()
     store.open("s", ORSet).remove("secret")
     save()
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     save()
     assert not any(b"secret" in key or b"secret" in value for key, value in disk.items())
@@ -405,7 +405,7 @@ def test_delta_size_does_not_grow_with_restarts() -> None:
             deltas += [("m", entries.delete(str(boot - 3))), ("s", tags.remove(boot - 3))]
         before, store = store, new_store(f"boot {boot}")
         pull(before, store)
-        assert store.stand_on(store.context.as_baseline())
+        assert store.use_baseline(store.context.as_baseline())
     sizes = [len(delta.to_bytes()) for _, delta in deltas]
     assert max(sizes[-6:]) <= max(sizes[:6]) + 20
     outside = {"m": LWWMap("outside"), "s": ORSet("outside"), "r": MVRegister("outside")}

@@ -130,7 +130,7 @@ class Fleet:
                     process.node = None
         except* CrashedError:
             pass
-        process.slot.machine.over = True
+        process.slot.system.has_exited = True
         process.exited.set()
 
     async def stop(self, process: Process) -> None:
@@ -145,7 +145,7 @@ class Fleet:
         for process in processes:
             self.running.remove(process)
             process.node, process.is_killed = None, True
-            process.slot.machine.crash()
+            process.slot.system.crash()
         for process in processes:
             await process.exited.wait()
 

@@ -11,7 +11,7 @@ from coterie.gossip.member import Claim, State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.timers import Timers
 from tests.gossip.components import NullHooks
-from tests.gossip.conversation import SECOND, accused, claim, extensions_of, identity, resigned
+from tests.gossip.virtual_network import SECOND, accused, claim, extensions_of, identity, resigned
 
 ALIVE, SUSPECT, FAILED, LEFT = State
 ME = claim(

@@ -13,7 +13,7 @@ from coterie.gossip.probing.prober import Prober
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Message, Nack
 from tests.gossip.components import NullHooks, new_membership, peer_context
-from tests.gossip.conversation import SECOND, WALL, accused, claim, identity, where
+from tests.gossip.virtual_network import SECOND, WALL, accused, address_of, claim, identity
 
 TIMING = Timing.lan()
 ORIGIN = Recipient(Address("10.5.5.5", 5))
@@ -52,7 +52,7 @@ class ProberHarness:
         hooks.on_suspicion_started = self.prober.on_suspicion  # type: ignore[method-assign]
         self.now = 0
         for name in names:
-            self.membership.apply(claim(name, address=where(name)), -60 * SECOND)
+            self.membership.apply(claim(name, address=address_of(name)), -60 * SECOND)
         self.prober.start(0)
 
     def _record_probe(self, sequence: int, target: Claim, *_: bytes) -> None:
@@ -67,7 +67,7 @@ class ProberHarness:
     def send_claim(self, to: Destination, about: Claim) -> None:
         self.sent_claims.append((_recipient_key(to), about))
 
-    def send_about(self, to: Destination, about: Claim, message: Message) -> None:
+    def send_with_claim(self, to: Destination, about: Claim, message: Message) -> None:
         self.send_claim(to, about)
         self.send_message(to, message)
 
@@ -98,12 +98,12 @@ class ProberHarness:
         self.run_to_first_probe()
         target = self.probes[0][1]
         self.run_until(self.now + self.timing.probe_timeout)
-        by_address = {where(name): name for name in NAMES}
+        by_address = {address_of(name): name for name in NAMES}
         return target, [by_address[to] for to, _ in self.requests]
 
     def nack(self, witness: str, target: str, *, refused: bool = False, number: int = 0) -> None:
         """Deliver a nack about `target` from `witness`."""
-        proof = accused(claim(target, address=where(target)), witness, refused=refused).proof
+        proof = accused(claim(target, address=address_of(target)), witness, refused=refused).proof
         sequence = number or self.probes[0][0]
         self.prober.on_nack(Nack(sequence, int(refused), proof), witness, self.now)
 

@@ -64,7 +64,7 @@ def test_stepped_clock_is_followed_until_another_member_responds():
     clocks.exchange()
     clocks.ahead["b"] = 7200 * SECOND
     assert clocks.offsets() == [0, 7200]
-    assert clocks.members["b"].certain() == clocks.members["a"]()
+    assert clocks.members["b"].conservative_time() == clocks.members["a"]()
     clocks.exchange()
     assert clocks.offsets() == [0, 0]
     clocks.ahead["b"] = 0
@@ -140,15 +140,15 @@ def test_time_is_certain_after_ten_minutes_or_when_a_trusted_clock_agrees():
     clocks.advance(TRUSTED_AFTER_NS / SECOND)
     assert alone.is_trusted
     clocks.ahead["a"] = 50 * SECOND
-    assert (alone() - alone.certain(), alone.is_trusted) == (50 * SECOND, False)
+    assert (alone() - alone.conservative_time(), alone.is_trusted) == (50 * SECOND, False)
     clocks.advance(TRUSTED_AFTER_NS / SECOND - 1)
-    assert alone() - alone.certain() == 50 * SECOND
+    assert alone() - alone.conservative_time() == 50 * SECOND
     clocks.advance(2)
-    assert (alone() - alone.certain(), alone.is_trusted) == (0, True)
+    assert (alone() - alone.conservative_time(), alone.is_trusted) == (0, True)
     other = clocks.member("b", -20)
     assert not other.is_trusted
     clocks.exchange()
-    assert (other.is_trusted, other() - other.certain()) == (True, 0)
+    assert (other.is_trusted, other() - other.conservative_time()) == (True, 0)
 
 
 def test_suspend_makes_a_clock_untrusted():
@@ -158,7 +158,7 @@ def test_suspend_makes_a_clock_untrusted():
     clocks.now += SUSPEND_THRESHOLD_NS + SECOND
     alone()
     assert not alone.is_trusted
-    assert alone.changes[-1].slept
+    assert alone.steps[-1].slept
 
 
 def test_correction_is_the_clock_error_at_the_time_of_each_write():
@@ -248,8 +248,8 @@ def test_pause_of_both_local_clocks_needs_no_expiry_correction():
 def test_agreeing_clocks_confirm_the_time_only_as_a_majority():
     clock = ClusterClock(lambda: 10**18, lambda: 0, lambda: 1, expected=lambda: 21)
     for number in range(10):
-        assert not clock.confirmed()
+        assert not clock.confirmed_time()
         request = clock.request_reading(f"n{number}")
         clock.on_reading(f"n{number}", clock.respond(request.request_id))
-    assert clock.confirmed() == 10**18
+    assert clock.confirmed_time() == 10**18
     assert clock.request_reading("n10") is None

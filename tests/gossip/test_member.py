@@ -17,7 +17,7 @@ from coterie.gossip.member import (
     tags_fit,
     tags_fit_inline,
 )
-from tests.gossip.conversation import claim
+from tests.gossip.virtual_network import claim
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:7847", "[::1]:7847", "0.0.0.0:0", "10.0.0.1:65535"])

@@ -11,7 +11,7 @@ from coterie.crdt.orset import ORSet
 from coterie.gossip import Address, persistence
 from coterie.gossip.member import Claim, Recipient, State
 from coterie.gossip.persistence import Persistence
-from tests.gossip.conversation import claim
+from tests.gossip.virtual_network import claim
 
 
 def store(name: str = "replica") -> Store:
@@ -71,22 +71,22 @@ def test_given_key_seed_is_used_only_on_the_first_run() -> None:
 
 def test_member_address_is_saved_until_the_member_is_forgotten() -> None:
     records = Persistence({})
-    records.remember(bob())
+    records.save_member(bob())
     disk = {key: value for key, value in saved(records).items() if value is not None}
     assert list(Persistence(disk).known_members()) == [
         Recipient(Address("10.0.0.2", 7847), bob().name)
     ]
-    records.remember(bob("[::1]:1"))
+    records.save_member(bob("[::1]:1"))
     records.forget(bob().name)
     assert list(saved(records).values()) == [None, None]
 
 
 def test_claim_is_retained_after_a_member_leaves() -> None:
     records = Persistence({})
-    records.remember(bob())
+    records.save_member(bob())
     disk = {key: value for key, value in saved(records).items() if value is not None}
     assert Persistence(disk).known_claims() == [bob()]
-    records.depart(bob(state=State.LEFT))
+    records.save_departure(bob(state=State.LEFT))
     gone = {key: value for key, value in saved(records).items() if value is not None}
     assert Persistence(gone).known_claims() == [bob(state=State.LEFT)]
     assert list(Persistence(gone).known_names()) == []
@@ -98,8 +98,8 @@ def test_members_that_left_are_evicted_first(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(persistence, "MAX_MEMBERS", 3)
     records = Persistence({})
     for number in range(5):
-        records.depart(claim(f"a{number}", state=State.LEFT))
-    records.remember(bob())
+        records.save_departure(claim(f"a{number}", state=State.LEFT))
+    records.save_member(bob())
     disk = {key: value for key, value in saved(records).items() if value is not None}
     restarted = Persistence(disk)
     assert [known.name for known in restarted.known_claims()] == ["bob", "a0", "a1"]
@@ -138,7 +138,7 @@ def test_data_records_are_released_after_loading() -> None:
     first = store()
     first.open("s", ORSet).add("x")
     records = Persistence({})
-    records.remember(bob())
+    records.save_member(bob())
     restarted = Persistence({k: v for k, v in saved(records, first).items() if v is not None})
     restarted.load_into(store("another"))
     # Only Bob's address and claim records remain.
@@ -164,7 +164,7 @@ def test_records_do_not_accumulate_without_a_disk() -> None:
     records, data = Persistence(None), store()
     records.identity(entropy)
     records.next_epoch(1, bytes)
-    records.remember(bob())
+    records.save_member(bob())
     data.open("s", ORSet).add("x")
     assert records.take_effects(data) == []
     assert data.take_records() == []

@@ -6,7 +6,7 @@ from random import Random
 
 from coterie.gossip import Peer
 from coterie.gossip.random_streams import RandomStreams
-from tests.gossip.conversation import VirtualNetwork
+from tests.gossip.virtual_network import VirtualNetwork
 
 
 def test_streams_are_independent() -> None:

@@ -18,8 +18,8 @@ from coterie.gossip.wire.messages import (
     Pull,
     SegmentAck,
 )
-from tests.gossip.conversation import VirtualNetwork, claim
 from tests.gossip.frames import frame
+from tests.gossip.virtual_network import VirtualNetwork, claim
 
 THIRD_PARTY = Address("192.0.2.9", 99)
 LARGE = "".join(chr(ord("a") + number % 26) for number in range(200_000))
@@ -56,7 +56,7 @@ def after_large_write() -> tuple[VirtualNetwork, Peer, Peer]:
     for number in range(2000):
         one.map("m")[f"key {number}"] = "value" * 10
     net.run(5)
-    assert net.agreed()
+    assert net.has_same_data()
     return net, one, other
 
 
@@ -76,14 +76,14 @@ def test_forged_pull_does_not_block_the_real_member() -> None:
     net = VirtualNetwork()
     one, other = net.cluster(2)
     forger = net.puppet(other.name + "x")
-    forger.name, forger.epoch = other.name, other._membership.me.epoch
+    forger.name, forger.epoch = other.name, other._components.membership.me.epoch
     forger.sends(one, Pull(2**64 - 1, 1, one.store.summary()))
     net.cut([one.name], [other.name])
     one.map("m")["large"] = LARGE
     # The push is lost, so the data has to be pulled.
     net.run(0.5)
     net.heal()
-    net.until(net.agreed, 10)
+    net.until(net.has_same_data, 10)
     assert one.statistics().dropped.get("stale", 0) == 0
 
 
@@ -92,7 +92,7 @@ def test_pull_from_a_previous_epoch_is_not_served() -> None:
     old = recorded(net, other.name, Pull)[-1]
     net.kill(other.name)
     net.peer(other.name, join=[one.address], address=other.address)
-    net.until(net.agreed, 10)
+    net.until(net.has_same_data, 10)
     assert size(responses_to(net, one, old, THIRD_PARTY)) <= MAX_DATAGRAM
 
 

@@ -25,7 +25,7 @@ from coterie.gossip.wire.messages import (
     ProbeRequest,
     Table,
 )
-from tests.gossip.conversation import WALL, VirtualNetwork, where
+from tests.gossip.virtual_network import WALL, VirtualNetwork, address_of
 
 
 class Transcript(VirtualNetwork):
@@ -38,9 +38,9 @@ class Transcript(VirtualNetwork):
         self._epochs: dict[str, list[int]] = {}
         self.lines: list[str] = []
         for name in names:
-            self.start(name, join=[where(names[0])] if name != names[0] else [])
+            self.start(name, join=[address_of(names[0])] if name != names[0] else [])
         if names:
-            self.until(self.settled, 30)
+            self.until(self.has_converged, 30)
             # Let all gossip die down.
             self.run(20.0)
             self.begin()
@@ -49,7 +49,7 @@ class Transcript(VirtualNetwork):
         self, name: str, *, join: list[Address] | None = None, at: str = "", clock: int = 0
     ) -> Peer:
         """Start a peer from its disk, or with an empty disk at the address of the name `at`."""
-        address = where(at or name)
+        address = address_of(at or name)
         self._names[address] = at or name
         disk = {} if at else self.disks.setdefault(name, {})
         return self.peer(
@@ -112,7 +112,7 @@ def test_join() -> None:
     net = Transcript()
     net.start("a")
     net.begin()
-    net.start("b", join=[where("a")])
+    net.start("b", join=[address_of("a")])
     net.run(0.1)
     net.assert_lines(
         "b -> a  Join b alive 0",
@@ -138,7 +138,7 @@ def test_idle_probe_interval() -> None:
 def test_indirect_probe() -> None:
     """The link between a and b is down, so a retries directly and also probes through c."""
     net = Transcript("a", "b", "c")
-    pair = {where("a"), where("b")}
+    pair = {address_of("a"), address_of("b")}
     net.blocked = lambda one, other: {one, other} == pair
     net.run(1.7)
     begin = net.lines.index("a -> b  Probe #3 of b, lost")
@@ -226,7 +226,7 @@ def test_restart() -> None:
     """The new process has the same identity key, so its claim is accepted immediately."""
     net = Transcript("a", "b", seed=2)
     net.kill("b")
-    net.start("b", join=[where("a")], clock=5)
+    net.start("b", join=[address_of("a")], clock=5)
     net.run(0.1)
     net.assert_lines(
         "b -> a  Join b' alive 0",
@@ -250,7 +250,7 @@ def test_name_conflict() -> None:
     The seed probes the original b and notifies both of the conflict. The original keeps the name.
     """
     net = Transcript("a", "b", seed=3)
-    net.start("b", at="z", join=[where("a")], clock=5)
+    net.start("b", at="z", join=[address_of("a")], clock=5)
     net.run(0.1)
     net.assert_lines(
         "z -> a  Join b' alive 0",

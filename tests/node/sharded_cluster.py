@@ -59,7 +59,7 @@ def forget_name(node, name):
 
 def leave_without_handoff(node):
     def skip_handoff(peer):
-        peer.shards.leave = lambda now, on_done: on_done(now)
+        peer.rebalancer.leave = lambda now, on_done: on_done(now)
 
     on_peer(node, skip_handoff)
     node.leave()

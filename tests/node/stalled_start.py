@@ -12,13 +12,16 @@ def stalled_downloads(source):
     """Make `source` ignore downloads, and treat its links as congested by them."""
 
     def stall(peer):
-        replication = peer._replication
+        replication = peer._components.replication
         on_pull = replication.on_pull
         replication.on_pull = lambda pull, *rest: bool(pull.session) or on_pull(pull, *rest)
         replication._transport.is_congested = lambda _: True
 
     def resume(peer):
-        del peer._replication.on_pull, peer._replication._transport.is_congested
+        del (
+            peer._components.replication.on_pull,
+            peer._components.replication._transport.is_congested,
+        )
 
     on_peer(source, stall)
     try:

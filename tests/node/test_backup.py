@@ -288,8 +288,8 @@ async def test_skipping_pickled_values_does_not_delete_live_values(tmp_path):
             await until(lambda: len(b.members()) == 2 and a.digest() == b.digest())
             assert a.map("django cache").value == b.map("django cache").value == live
             assert (
-                not a._runtime.active_peer().store.comparer.repaired
-                + b._runtime.active_peer().store.comparer.repaired
+                not a._runtime.active_peer().store.range_merger.repaired
+                + b._runtime.active_peer().store.range_merger.repaired
             ), "range sync must not have repaired anything"
 
 

@@ -10,7 +10,7 @@ from coterie.crdt.erasure import write_barrier
 from coterie.node import internal_api
 from coterie.node.storage.erasure import wait_until_erased
 from coterie.sim.app import SimulatedCluster
-from tests.gossip.conversation import VirtualNetwork, where
+from tests.gossip.virtual_network import VirtualNetwork, address_of
 from tests.node.coordination.test_sharded_faults import simulated
 
 
@@ -23,10 +23,12 @@ async def confirms(store, seen):
 
 async def test_member_does_not_confirm_until_it_has_received_the_removal(autojump_clock):
     cluster = VirtualNetwork()
-    first, second, late = (cluster.peer(name, join=[where("n0")]) for name in ("n0", "n1", "n2"))
-    cluster.until(cluster.settled, 30)
+    first, second, late = (
+        cluster.peer(name, join=[address_of("n0")]) for name in ("n0", "n1", "n2")
+    )
+    cluster.until(cluster.has_converged, 30)
     first.open_value("people", LWWMap)["ann"] = "address"
-    cluster.until(cluster.agreed, 5)
+    cluster.until(cluster.has_same_data, 5)
     cluster.run(5)
     cluster.cut(["n0", "n1"], ["n2"])
     first.store.remove([*first.store.entries])
@@ -34,7 +36,7 @@ async def test_member_does_not_confirm_until_it_has_received_the_removal(autojum
     seen = write_barrier(second.store)
     assert not await confirms(late.store, seen)
     cluster.heal()
-    cluster.until(lambda: cluster.settled() and cluster.agreed(), 60)
+    cluster.until(lambda: cluster.has_converged() and cluster.has_same_data(), 60)
     cluster.run(5)
     assert await confirms(late.store, seen)
     assert not late.open_value("people", LWWMap)
@@ -42,11 +44,11 @@ async def test_member_does_not_confirm_until_it_has_received_the_removal(autojum
 
 async def test_member_does_not_confirm_while_the_key_is_in_its_delta_log(autojump_clock):
     remover, requester, store = (Store(name, HybridClock(lambda: 1)) for name in "abc")
-    store.join(remover.change([], [b"ann"]))
-    store.join(requester.change([], [b"mark"]))
-    store.cut(CausalContext([("b", 1, 1)]))
+    store.join(remover.write_many([], [b"ann"]))
+    store.join(requester.write_many([], [b"mark"]))
+    store.truncate_log(CausalContext([("b", 1, 1)]))
     assert not await confirms(store, ["b", 1])
-    store.cut(store.context.copy())
+    store.truncate_log(store.context.copy())
     assert await confirms(store, ["b", 1])
 
 
@@ -82,4 +84,4 @@ async def test_erasure_removes_expired_entries_that_only_another_member_still_ho
         await trio.sleep(100)
         assert any(b"people" in key for key in store.entries)
         assert (await cluster["n0"].erase("people")).complete
-        assert not any(b"people" in key for key in (*store.entries, *store.ends.hidden))
+        assert not any(b"people" in key for key in (*store.entries, *store.expiries.hidden))

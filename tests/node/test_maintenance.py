@@ -157,12 +157,12 @@ def test_verify_repairs_a_lost_entry(two):
     a, b = two
     a.map("m").update({f"k{number}": number for number in range(300)})
     a.sync(acks=2, timeout=10)
-    store, replication = b._runtime.peer.store, b._runtime.peer._replication
+    store, replication = b._runtime.peer.store, b._runtime.peer._components.replication
     # Wait until the writes are pushed, or the node would replicate the corruption as a removal.
     until(lambda: not replication._unpushed)
     with b._lock.held():
         del store.entries[next(key for key in store.entries if b"k200" in key)]
-        store.order.forget()
+        store.key_index.invalidate()
     assert "k200" not in b.map("m")
     assert b.verify(timeout=20) == {"a": 1}
     assert b.map("m")["k200"] == 200

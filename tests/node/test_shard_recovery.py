@@ -17,7 +17,7 @@ ENTRIES = {f"k{number}": number for number in range(50)}
 
 
 def is_recovering(node):
-    return on_peer(node, lambda peer: peer.shards.placement.is_recovering)
+    return on_peer(node, lambda peer: peer.rebalancer.placement.is_recovering)
 
 
 @pytest.mark.parametrize("survivor", ["", "fork-3"])
@@ -39,7 +39,7 @@ def test_shards_of_forked_workers_are_recovered_however_short_a_leave_is(
         node.wait_ready(timeout=30)
         assert node.sharded("m").get_many(ENTRIES, timeout=30) == ENTRIES
         until(lambda: node.shards().held == 1024, 30)
-        until(lambda: not on_peer(node, lambda peer: peer.shards.placement.absent()), 30)
+        until(lambda: not on_peer(node, lambda peer: peer.rebalancer.placement.absent()), 30)
         assert (node.shards().entries, node.shards().copies) == (len(ENTRIES), 1)
 
 
@@ -56,10 +56,10 @@ def test_forked_child_skips_a_directory_that_is_being_recovered(tmp_path):
     recovery = SharedDataDir(tmp_path, prefix=FORK_PREFIX)
     siblings = Siblings()
     try:
-        assert recovery.take(2)
+        assert recovery.restore_leaves(2)
         child = siblings.config(config("web", data_dir=tmp_path), None)
         assert (child.name, child.data_dir) == ("web-3", tmp_path / "fork-3")
-        assert not recovery.take(3)
+        assert not recovery.restore_leaves(3)
     finally:
         recovery.close()
         siblings._directories.close()

@@ -33,10 +33,14 @@ def files_with(directory, text):
 
 def buffers_with(peer, text):
     """Return the byte strings with `text` that the sharding components of `peer` hold."""
-    rpc = peer._rpc
-    roots = [peer.shards.replicas.copies, peer.shards.expiry.garbage, rpc._responses]
-    stack = [*roots, peer.sharded.reader.own_writes, peer.sharded._executor._parked]
-    stack.append(peer.sharded._executor.history)
+    rpc = peer._components.rpc
+    roots = [peer.rebalancer.replicas.by_shard, peer.rebalancer.expiry.garbage, rpc._responses]
+    stack = [
+        *roots,
+        peer.shard_coordinator.reader.own_writes,
+        peer.shard_coordinator._executor._parked,
+    ]
+    stack.append(peer.shard_coordinator._executor.history)
     seen, found = {id(peer.store.clock), id(rpc._transport)}, []
     while stack:
         each = stack.pop()
@@ -90,8 +94,10 @@ def test_stray_replica_with_a_concurrent_write_is_erased():
         key = map_prefix("people") + b"\x01ann"
         holders = nodes[0].sharded("people").holders("ann")
         (stray,) = (node for node in nodes if node.name not in holders)
-        on_peer(stray, lambda peer: peer.shards.replicas.write(shard_of(key), key, "Main", 2**62))
-        on_peer(stray, lambda peer: peer.sharded._executor._parked.update(w=pack("Main")))
+        on_peer(
+            stray, lambda peer: peer.rebalancer.replicas.write(shard_of(key), key, "Main", 2**62)
+        )
+        on_peer(stray, lambda peer: peer.shard_coordinator._executor._parked.update(w=pack("Main")))
         assert nodes[0].erase("people", "ann").complete
         assert not any(on_peer(node, lambda peer: buffers_with(peer, "Main")) for node in nodes)
 

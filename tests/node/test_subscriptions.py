@@ -85,7 +85,7 @@ def test_watch_resumes_shortly_after_log_truncation(store):
     since = watcher.position
     store.open("m", LWWMap)["c"] = 3
     del store.open("m", LWWMap)["a"]
-    store.cut(store.context.copy())
+    store.truncate_log(store.context.copy())
     assert not any(store.log.values())
     assert read(watch(store, since)) == [EntryPut("m", "c", 3), EntryDeleted("m", "a")]
 
@@ -127,7 +127,7 @@ def test_resumed_watch_gets_a_snapshot_if_the_history_is_gone(store):
     read(watcher)
     since = watcher.position
     store.open("m", LWWMap)["c"] = 3
-    store.cut(store.context.copy())
+    store.truncate_log(store.context.copy())
     store.history.clear()
     assert read(watch(store, since)) == [Snapshot({"m": {"a": 1, "b": 2, "c": 3}})]
     assert store.context.covers(CausalContext([("r", 1, 3)]))

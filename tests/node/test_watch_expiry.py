@@ -24,9 +24,9 @@ def test_expiry_is_reported_once_as_a_removal():
         EntryPut("m", "k", 1), ElementAdded("s", "x"), NO_ITEM,
     ]  # fmt: skip
     wall[0] += 10**9
-    store.ends.hide()
+    store.expiries.hide()
     changes = [watcher.poll() for _ in range(3)]
     assert sorted(changes[:2], key=repr) == [ElementRemoved("s", "x"), EntryDeleted("m", "k")]
-    for key in list(store.ended):
-        store.drop_ended(key, at_once=True)
+    for key in list(store.newly_expired):
+        store.drop_expired(key, include_unstable=True)
     assert [changes[2], watcher.poll()] == [NO_ITEM, NO_ITEM]

@@ -125,7 +125,7 @@ def forgets_replay_windows_of_expelled_members(patch: Any) -> None:
     """Forget the sessions of an expelled member, so that its datagrams can be replayed."""
 
     def shut_others(self: SessionTable, stay: Collection[bytes]) -> None:
-        self._forget([pair for pair in self._sessions.values() if pair.other not in stay])
+        self._forget([pair for pair in self._sessions.values() if pair.remote_public not in stay])
 
     patch.setattr(SessionTable, "close_all_except", shut_others)
 

@@ -15,6 +15,7 @@ from coterie.gossip import (
     MemberRecovered,
     MemberUpdated,
 )
+from coterie.gossip.components import Components
 from coterie.gossip.encryption.secure_channel import SecureChannel
 from coterie.gossip.latency.local_health import LocalHealth
 from coterie.gossip.member import Claim, State
@@ -25,7 +26,6 @@ from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.members.rumors import Rumors
 from coterie.gossip.members.suspicion import Suspicion
 from coterie.gossip.members.table_hashes import TableHashes
-from coterie.gossip.components import Components
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.probing.probe_order import ProbeOrder
 from coterie.gossip.probing.prober import Prober
@@ -70,7 +70,7 @@ def never_reconnects(patch: Any) -> None:
 
 def suspicion_never_expires(patch: Any) -> None:
     """Never turn a suspicion into a failure."""
-    patch.setattr(Membership, "_suspicion_expired", lambda self, name, now: None)
+    patch.setattr(Membership, "_on_suspicion_expired", lambda self, name, now: None)
 
 
 def always_probes_first_member(patch: Any) -> None:
@@ -226,12 +226,12 @@ def reaps_members_too_early(patch: Any) -> None:
 
 def believes_any_accuser(patch: Any) -> None:
     """Accept an accusation without a valid signature."""
-    patch.setattr(membership, "is_proven", lambda claim, key: True)
+    patch.setattr(membership, "is_accusation_signed", lambda claim, key: True)
 
 
 def believes_any_record(patch: Any) -> None:
     """Accept a member record without the signature of its subject."""
-    patch.setattr(claims, "is_genuine", lambda claim: True)
+    patch.setattr(claims, "is_authentic", lambda claim: True)
     # Bypass the cache, so that records are decoded again and no forged record outlives the mutant.
     patch.setattr(claims, "_decoded", claims._decoded.__wrapped__)
 
@@ -259,7 +259,7 @@ def fails_member_after_one_icmp_error(patch: Any) -> None:
 
 def accuses_after_local_pause(patch: Any) -> None:
     """Blame peers for the acks missed during a local pause."""
-    patch.setattr(LocalHealth, "late", lambda self, due, now, waited: False)
+    patch.setattr(LocalHealth, "check_late", lambda self, due, now, waited: False)
     patch.setattr(LocalHealth, "record_wakeup", lambda self, due, now: None)
 
 
@@ -328,12 +328,12 @@ def hashes_expiring_entries(patch: Any) -> None:
 
 def withholds_locally_expired_writes(patch: Any) -> None:
     """Forward an update without its write if the write has expired by the local clock."""
-    original = Store.drop_ended
+    original = Store.drop_expired
 
     def drop_early(self: Store, key: bytes, **options: Any) -> Any:
         return original(self, key, **options | {"include_unstable": True})
 
-    patch.setattr(Store, "drop_ended", drop_early)
+    patch.setattr(Store, "drop_expired", drop_early)
 
 
 def range_match_never_goes_stale(patch: Any) -> None:

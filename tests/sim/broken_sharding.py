@@ -24,7 +24,7 @@ def drops_replica_without_handoff(patch):
     original = Rebalancer._plan_round
 
     def patched(self, *args):
-        asked, copies = original(self, *args), self.replicas.copies
+        asked, copies = original(self, *args), self.replicas.by_shard
         for number in [number for number, replica in copies.items() if replica.is_handing_off]:
             self.replicas.drop(number)
             asked.pop(number, None)
@@ -38,22 +38,22 @@ def acks_write_before_replication(patch):
     original = WriteExecutor._start_job
 
     def patched(self, request, *args):
-        original(self, request._replace(need=1), *args)
+        original(self, request._replace(required_acks=1), *args)
 
     patch.setattr(WriteExecutor, "_start_job", patched)
 
 
 def new_replica_is_complete_immediately(patch):
     """Serve reads from a new replica before it has received the data."""
-    original = ShardReplicas.copy
+    original = ShardReplicas.get_or_create
 
     def patched(self, number):
-        is_new, replica = number not in self.copies, original(self, number)
+        is_new, replica = number not in self.by_shard, original(self, number)
         if is_new:
             self.set_complete(number)
         return replica
 
-    patch.setattr(ShardReplicas, "copy", patched)
+    patch.setattr(ShardReplicas, "get_or_create", patched)
 
 
 def outgoing_replica_misses_writes(patch):
@@ -62,7 +62,7 @@ def outgoing_replica_misses_writes(patch):
     original = ShardReplicas.merge_missing
 
     def patched(self, number, data):
-        if number not in self.copies or not self.copies[number].is_handing_off:
+        if number not in self.by_shard or not self.by_shard[number].is_handing_off:
             original(self, number, data)
 
     patch.setattr(ShardReplicas, "merge_missing", patched)

@@ -14,7 +14,7 @@ from coterie.agent.diagnosis import doctor, findings
 from coterie.agent.diagnosis.doctor import examine
 from coterie.agent.process.log_format import LoggedEvent, RecentEvents
 from coterie.gossip import Address
-from coterie.gossip.effects import QuorumView, Trouble
+from coterie.gossip.effects import OperatorWarning, QuorumView
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
 from coterie.node import Node
 from coterie.node.configuration.key_derivation import new_secret
@@ -96,7 +96,8 @@ async def test_broken_link_is_reported_with_the_address():
         one.block([two.address])
         await until(
             lambda: (
-                "two" in one._runtime.peer.unreached() and "one" in two._runtime.peer.unreached()
+                "two" in one._runtime.peer.failed_probes()
+                and "one" in two._runtime.peer.failed_probes()
             )
         )
         assert await findings_of(one, "address") == [
@@ -143,7 +144,7 @@ async def test_member_with_wrong_secret_is_reported_with_datagram_count():
     try:
         async with Node(config("one", secret="a" * 64)) as one:
             async with Node(config("two", secret="b" * 64, join=[str(one.address)])) as two:
-                warning = format_warning(Trouble("unreadable", two.address, "")).text
+                warning = format_warning(OperatorWarning("cannot decrypt", two.address, "")).text
                 await until(
                     lambda: any(
                         warning in logged.message for logged in doctor.RECENT_EVENTS.since(0)
@@ -182,7 +183,7 @@ async def test_number_of_reported_sources_is_limited():
         long_ago = clock() - round(doctor.RECENT_WINDOW_SECONDS * SECOND)
         for number in range(12):
             source = Address(f"127.0.1.{number}", 9)
-            one._runtime.started_peer()._inbox.unopened.count(
+            one._runtime.started_peer()._components.inbox.decrypt_failures.count(
                 source, long_ago if number < 2 else clock()
             )
         content = await examine(one)
@@ -246,10 +247,10 @@ async def test_unhealthy_services_are_reported(monkeypatch):
 
 
 async def test_secret_mismatch_warnings_for_one_host_are_merged(monkeypatch):
-    kinds = ["unread", "unreadable", "unreadable"]
+    kinds = ["remote cannot decrypt", "cannot decrypt", "cannot decrypt"]
     addresses = ["10.0.0.9:7847", "10.0.0.9:7847", "10.0.0.9:50000"]
     messages = [
-        format_warning(Trouble(kind, Address.parse(address), "")).text
+        format_warning(OperatorWarning(kind, Address.parse(address), "")).text
         for kind, address in zip(kinds, addresses, strict=True)
     ]
     logged = [

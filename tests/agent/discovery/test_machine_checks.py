@@ -101,7 +101,7 @@ async def test_reload_adds_replaces_and_removes_checks():
         assert [each.id for each in a.services.own_machine_checks()] == ["two"]
         internal_api.change_settings(a, {"checks": {}})
         assert a.services.own_machine_checks() == ()
-        assert a._runtime.checks.number == 0
+        assert a._runtime.checks.count == 0
 
 
 async def test_host_check_count_is_limited(monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 
 from coterie.agent.command_handlers import missing_command_warnings
 from coterie.gossip import Address, Member
-from coterie.gossip.effects import NameConflict, Trouble
+from coterie.gossip.effects import NameConflict, OperatorWarning
 from coterie.node.configuration.config import Config
 from coterie.node.diagnosis.warning_messages import (
     WARNING_TEMPLATES,
@@ -60,7 +60,7 @@ def test_event_name_does_not_depend_on_message():
 
 @pytest.mark.parametrize("kind", WARNING_TEMPLATES)
 def test_warning_fields_match_its_message(kind):
-    text, extra = format_warning(Trouble(kind, Address("10.0.0.9", 7847), "web-1"))
+    text, extra = format_warning(OperatorWarning(kind, Address("10.0.0.9", 7847), "web-1"))
     expected = {"address": "10.0.0.9:7847", "member": "web-1"}
     assert event_with(extra)[1] == {name: each for name, each in expected.items() if each in text}
 
@@ -88,7 +88,9 @@ def test_manual_lists_all_events_and_fields(calls):
                 names = [*(each.value for each in fields), *(each.arg for each in call.keywords)]
                 expected.setdefault(name, set()).update(names)
     for kind in WARNING_TEMPLATES:
-        name, fields = event_with(format_warning(Trouble(kind, Address("::1", 1), "a")).extra)
+        name, fields = event_with(
+            format_warning(OperatorWarning(kind, Address("::1", 1), "a")).extra
+        )
         expected.setdefault(name, set()).update(fields)
     assert {event: {*re.findall(r"`(\w+)`", values)} for event, values in rows.items()} == expected
     assert not RETIRED_EVENTS & expected.keys()

@@ -11,8 +11,7 @@ from coterie.gossip.timers import Timers
 from coterie.gossip.timing import Timing
 from coterie.gossip.wire.query_filter import where
 from tests.gossip.components import new_membership
-from tests.gossip.conversation import claim, identity
-from tests.gossip.conversation import where as address_of
+from tests.gossip.virtual_network import address_of, claim, identity
 
 KEYS = [f"key {number}" for number in range(4000)]
 

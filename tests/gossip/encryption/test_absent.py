@@ -1,6 +1,6 @@
 """Expelling a member that has not been seen since a restart."""
 
-from tests.gossip.conversation import VirtualNetwork, where
+from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 NEW = b"2" * 32
 
@@ -8,21 +8,21 @@ NEW = b"2" * 32
 def test_absent_member_can_be_expelled():
     net = VirtualNetwork()
     for number in range(3):
-        net.peer(f"n{number}", join=[where("n0")] if number else (), recovered={})
-    net.until(net.settled, 10)
+        net.peer(f"n{number}", join=[address_of("n0")] if number else (), recovered={})
+    net.until(net.has_converged, 10)
     disks = {name: dict(net.disks[name]) for name in ("n0", "n1", "n2")}
     for name in disks:
         net.kill(name)
     one = net.peer("n0", recovered=disks["n0"])
-    net.peer("n1", join=[where("n0")], recovered=disks["n1"])
+    net.peer("n1", join=[address_of("n0")], recovered=disks["n1"])
     net.until(lambda: [member.name for member in one.absent()] == ["n2"], 60)
 
     one.keys.expel(["n2"], NEW, net.now)
-    one._run_pending_work(net.now)
+    one._finish_step(net.now)
     net.perform_effects(one)
     net.until(lambda: not one.keys.unsynced_members(), 5)
     assert one.absent() == ()
-    net.peer("n2", join=[where("n0")], recovered=disks["n2"])
+    net.peer("n2", join=[address_of("n0")], recovered=disks["n2"])
     net.run(20)
     for name in ("n0", "n1"):
         assert net.views()[name] == {"n0": "alive", "n1": "alive", "n2": "left"}

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from coterie.gossip.encryption.keyring import Expulsion, Keyring, decode, merge_keyrings
 from coterie.gossip.identity import member_id
-from tests.gossip.conversation import identity
+from tests.gossip.virtual_network import identity
 
 NAMES = ["a", "b", "c", "d"]
 IDS = {name: member_id(identity(name).key) for name in NAMES}
@@ -29,9 +29,9 @@ def next_keyring(ring, by, *, expels=()):
 def test_keyring_round_trips_and_is_signed():
     ring = next_keyring(next_keyring(FIRST, "a"), "b", expels=["c"])
     assert decode(ring.encode()) == ring
-    assert ring.is_genuine
-    assert not ring._replace(secrets=(bytes(32),)).is_genuine
-    assert not ring._replace(author=identity("a").key).is_genuine
+    assert ring.is_authentic
+    assert not ring._replace(secrets=(bytes(32),)).is_authentic
+    assert not ring._replace(author=identity("a").key).is_authentic
     assert ring.fingerprint != FIRST.fingerprint == 0
 
 
@@ -43,7 +43,7 @@ def test_modified_keyring_is_rejected(noise, offset, change):
     for data in (noise, bytes(altered)):
         with suppress(ValueError):
             other = decode(data)
-            assert other == ring or not other.is_genuine
+            assert other == ring or not other.is_authentic
 
 
 def test_expulsions_take_precedence_over_versions():
@@ -67,7 +67,7 @@ def test_keyring_from_an_expelled_author_loses():
 def test_expelled_member_cannot_list_itself_again():
     ring = next_keyring(FIRST, "a", expels=["c"])
     forged = ring._replace(version=9, members=frozenset(IDS.values())).signed(identity("c"))
-    assert not forged.is_genuine
+    assert not forged.is_authentic
 
 
 def test_concurrent_expulsions_produce_a_closed_keyring():

@@ -42,11 +42,11 @@ def test_lateness_threshold_scales_with_the_wait_and_has_a_minimum(
 ) -> None:
     allowed = max(Timing.lan().late, waited // 4)
     health = LocalHealth(Timing.lan())
-    assert not health.late(SECOND, SECOND - 5, waited)
-    assert not health.late(SECOND, SECOND, waited)
-    assert not health.late(SECOND, SECOND + allowed, waited)
+    assert not health.check_late(SECOND, SECOND - 5, waited)
+    assert not health.check_late(SECOND, SECOND, waited)
+    assert not health.check_late(SECOND, SECOND + allowed, waited)
     assert health.score == 0
-    assert health.late(SECOND, SECOND + allowed + 1, waited)
+    assert health.check_late(SECOND, SECOND + allowed + 1, waited)
     assert health.score == 1
 
 
@@ -61,14 +61,14 @@ def test_late_wake_up_marks_the_member_as_lagging_until_the_next_ack() -> None:
     # An early wake-up is not caused by a timer, and is not recorded.
     health.record_wakeup(300 * SECOND, 299 * SECOND)
     assert health.lagging_at == 100 * SECOND + late + 1
-    assert (sum(health.lateness.counts), health.lateness.total) == (3, 2 * late + 1)
+    assert (sum(health.lag_histogram.counts), health.lag_histogram.total) == (3, 2 * late + 1)
     health.record_success()
     assert health.lagging_at == 0
 
 
 def test_late_wake_ups_are_ignored_when_the_check_is_disabled() -> None:
     health = LocalHealth(Timing.lifeguard())
-    assert not health.late(SECOND, 900 * SECOND, MILLISECOND)
+    assert not health.check_late(SECOND, 900 * SECOND, MILLISECOND)
     health.record_wakeup(SECOND, 900 * SECOND)
     assert health.lagging_at == 0
     assert health.score == 0

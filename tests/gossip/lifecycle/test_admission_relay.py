@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.gossip import Address
-from coterie.gossip.effects import Trouble
+from coterie.gossip.effects import OperatorWarning
 from coterie.gossip.rate_limit import REQUEST_BURST
 from coterie.gossip.wire.messages import (
     Ack,
@@ -14,11 +14,11 @@ from coterie.gossip.wire.messages import (
     Join,
     ProbeRequest,
 )
-from tests.gossip.conversation import EMPTY_SUMMARY, WALL, VirtualNetwork, where
+from tests.gossip.virtual_network import EMPTY_SUMMARY, WALL, VirtualNetwork, address_of
 
 
 def is_between_spokes(source: Address, destination: Address) -> bool:
-    return where("hub") not in (source, destination)
+    return address_of("hub") not in (source, destination)
 
 
 @pytest.mark.parametrize("spokes", [2, 6])
@@ -28,20 +28,20 @@ def test_spoke_becomes_ready_with_the_writes_of_the_other_spokes(spokes, delay) 
     net.blocked = is_between_spokes
     net.peer("hub")
     for number in range(spokes):
-        spoke = net.peer(f"s{number}", join=[where("hub")])
+        spoke = net.peer(f"s{number}", join=[address_of("hub")])
         net.until(lambda spoke=spoke: spoke.readiness.ready, 9)
         assert sorted(spoke.map("data")) == [f"s{earlier}" for earlier in range(number)]
         spoke.map("data")[spoke.name] = 1
-    net.until(net.agreed, 15)
-    assert not any(net.effects(name, Trouble) for name in net.peers)
+    net.until(net.has_same_data, 15)
+    assert not any(net.effects(name, OperatorWarning) for name in net.peers)
 
 
 @pytest.mark.parametrize("blocked", [("n1", "new"), ("new", "n1")])
 def test_member_becomes_ready_across_a_one_way_link(blocked) -> None:
     net = VirtualNetwork()
     net.cluster(3)
-    net.blocked = lambda *path: path == tuple(map(where, blocked))
-    new = net.peer("new", join=[where("n0")])
+    net.blocked = lambda *path: path == tuple(map(address_of, blocked))
+    new = net.peer("new", join=[address_of("n0")])
     net.until(lambda: new.readiness.ready, 5)
 
 
@@ -49,14 +49,14 @@ def test_indirect_admission_announces_data_that_the_relay_lacks() -> None:
     net = VirtualNetwork()
     net.blocked = is_between_spokes
     net.peer("hub")
-    north = net.peer("north", join=[where("hub")])
+    north = net.peer("north", join=[address_of("hub")])
     net.until(lambda: north.readiness.ready, 5)
     # The write is lost on its way to the hub.
     net.loss = 1.0
     north.map("data")["key"] = "value"
     net.run(0.01)
     net.loss = 0.0
-    west = net.peer("west", join=[where("hub")])
+    west = net.peer("west", join=[address_of("hub")])
     net.until(lambda: west.readiness.ready, 9)
     assert west.map("data")["key"] == "value"
 
@@ -64,7 +64,7 @@ def test_indirect_admission_announces_data_that_the_relay_lacks() -> None:
 def test_relay_does_not_admit_on_behalf_of_a_silent_member() -> None:
     net = VirtualNetwork()
     net.cluster(3)
-    new = net.peer("new", join=[where("n0")])
+    new = net.peer("new", join=[address_of("n0")])
     puppet = net.puppet("mute")
     puppet.admits, puppet.acks_probes = False, True
     for peer in net.peers.values():
@@ -89,13 +89,13 @@ def test_relay_forwards_only_messages_from_their_author() -> None:
 
 def test_indirect_admission_for_an_earlier_epoch_is_ignored() -> None:
     net = VirtualNetwork()
-    new = net.peer("new", join=[where("hub")])
+    new = net.peer("new", join=[address_of("hub")])
     hub, north = net.puppet("hub"), net.puppet("north")
     north.admits = False
     for puppet in (north, hub):
         puppet.sends(new, Join(puppet.claim, 1))
     net.run(0.01)
-    epoch = new._membership.me.epoch
+    epoch = new._components.membership.me.epoch
     response = IndirectAdmission("new", epoch, "north", WALL, 1, bytes(8), EMPTY_SUMMARY, 2, b"")
     hub.sends(new, response._replace(requester_epoch=epoch - 1))
     assert new.readiness.reason == "north has not answered yet"

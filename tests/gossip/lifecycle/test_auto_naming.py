@@ -7,7 +7,7 @@ import pytest
 from coterie.gossip import Peer, QuorumView
 from coterie.gossip.lifecycle.auto_naming import numbered_name
 from coterie.gossip.wire.messages import Join
-from tests.gossip.conversation import SECOND, VirtualNetwork, where
+from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of
 
 HOST = "web"
 
@@ -28,7 +28,7 @@ def wait_for_names(net: VirtualNetwork, limit: float = 5.0) -> list[str]:
 
 
 def unnamed(net: VirtualNetwork, label: str, *join: str, **options: object) -> Peer:
-    return net.peer(label, machine=HOST, join=[where(other) for other in join], **options)
+    return net.peer(label, machine=HOST, join=[address_of(other) for other in join], **options)
 
 
 def test_second_member_on_a_host_renames_itself() -> None:
@@ -91,7 +91,7 @@ def test_restarted_member_reuses_its_name() -> None:
             net.leave(net.peers["n1"])
             net.run(1)
         net.kill("n1")
-        assert unnamed(net, "n1", "n0", address=where(f"a{turn}")).name == "web"
+        assert unnamed(net, "n1", "n0", address=address_of(f"a{turn}")).name == "web"
         wait_for_names(net, 20)
         assert names(net) == ["web", "web-2"], turn
 
@@ -99,7 +99,7 @@ def test_restarted_member_reuses_its_name() -> None:
 def test_name_of_a_crashed_member_becomes_free() -> None:
     net = VirtualNetwork()
     net.peer("a")
-    net.peer("b", join=[where("a")])
+    net.peer("b", join=[address_of("a")])
     unnamed(net, "n0", "a")
     wait_for_names(net)
     # The crash is not detected yet, and the host sends no ICMP errors.
@@ -114,7 +114,7 @@ def test_unreachable_owner_keeps_its_name() -> None:
     net.peer("a")
     unnamed(net, "n0", "a")
     wait_for_names(net)
-    net.blocked = lambda *ends: {*ends} == {where("n0"), where("n1")}
+    net.blocked = lambda *ends: {*ends} == {address_of("n0"), address_of("n1")}
     newcomer = unnamed(net, "n1", "a")
     net.run(30)
     assert newcomer.name == "web-2"
@@ -128,10 +128,10 @@ def test_later_of_two_ready_members_yields_when_a_partition_heals(seed: int) -> 
     """Each side of the partition has a ready member with the same name."""
     net = VirtualNetwork(seed=seed)
     net.blocked = lambda one, other: (one in left) != (other in left)
-    left = [where(label) for label in ("a0", "a1", "n0")]
+    left = [address_of(label) for label in ("a0", "a1", "n0")]
     for side, label in (("a", "n0"), ("b", "n1")):
         net.peer(f"{side}0")
-        net.peer(f"{side}1", join=[where(f"{side}0"), where("b0")])
+        net.peer(f"{side}1", join=[address_of(f"{side}0"), address_of("b0")])
         unnamed(net, label, f"{side}0")
         net.run(5)
     first, second = net.peers["n0"], net.peers["n1"]
@@ -186,7 +186,7 @@ def test_configured_name_is_kept_and_both_members_report_the_conflict() -> None:
     net = VirtualNetwork()
     first = unnamed(net, "n0")
     net.run(1)
-    second = net.peer("web", address=where("n1"), join=[where("n0")])
+    second = net.peer("web", address=address_of("n1"), join=[address_of("n0")])
     net.run(20)
     assert (first.name, second.name) == ("web", "web")
     assert {conflict.rival for conflict in net.conflicts} == {first.address, second.address}
@@ -194,7 +194,7 @@ def test_configured_name_is_kept_and_both_members_report_the_conflict() -> None:
 
 def test_automatic_name_yields_to_a_configured_name() -> None:
     net = VirtualNetwork()
-    net.peer("web", address=where("n0"))
+    net.peer("web", address=address_of("n0"))
     net.run(1)
     unnamed(net, "n1", "n0")
     assert wait_for_names(net) == ["web", "web-2"]

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.crdt import BoundedCounter
 from coterie.gossip import Peer
-from tests.gossip.conversation import VirtualNetwork, where
+from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 
 def seats(peer: Peer) -> BoundedCounter:
@@ -20,11 +20,11 @@ def with_seats(machine: str | None = None) -> tuple[VirtualNetwork, Peer]:
     """
     net = VirtualNetwork()
     for name in ("n0", "n2"):
-        net.peer(name, recovered={}, join=[where("n0")])
-    original = net.peer("n1", recovered={}, join=[where("n0")], machine=machine)
+        net.peer(name, recovered={}, join=[address_of("n0")])
+    original = net.peer("n1", recovered={}, join=[address_of("n0")], machine=machine)
     wait_ready(net)
     seats(original).increment(10)
-    net.until(net.agreed, 5)
+    net.until(net.has_same_data, 5)
     return net, original
 
 
@@ -41,12 +41,12 @@ def wait_ready(net: VirtualNetwork, limit: float = 20) -> None:
 
 def clone_warnings(net: VirtualNetwork) -> list[str]:
     """Return the new names of the members that reported being clones."""
-    return [each.member for _, _, each in net.user_effects if getattr(each, "kind", "") == "copied"]
+    return [each.member for _, _, each in net.user_effects if getattr(each, "kind", "") == "cloned"]
 
 
 def start_clone(net: VirtualNetwork, name: str, **options: object) -> Peer:
     """Start a peer from a copy of n1's data directory."""
-    join = [where("n0")]
+    join = [address_of("n0")]
     return net.peer(name, recovered=dict(net.disks["n1"]), join=join, **options)  # type: ignore[arg-type]
 
 
@@ -64,7 +64,9 @@ def test_clone_becomes_a_new_member_named_after_its_host() -> None:
     assert clone_warnings(net) == ["clone"]
     assert net.conflicts == net.member_events("MemberFailed") == []
     net.kill("n3")
-    restarted = net.peer("n3", machine="other", recovered=dict(net.disks["n3"]), join=[where("n0")])
+    restarted = net.peer(
+        "n3", machine="other", recovered=dict(net.disks["n3"]), join=[address_of("n0")]
+    )
     wait_ready(net)
     net.run(1)
     assert (restarted.name, restarted.id, seats(restarted).rights) == ("clone", clone.id, 0)
@@ -74,7 +76,7 @@ def test_clone_becomes_a_new_member_named_after_its_host() -> None:
 def test_clone_keeps_its_configured_name_unless_the_original_has_it(given: str, name: str) -> None:
     net, original = with_seats()
     net.peers["original"] = net.peers.pop("n1")
-    clone = start_clone(net, given, address=where("n3"), host="host")
+    clone = start_clone(net, given, address=address_of("n3"), host="host")
     wait_ready(net, 5)
     assert (original.name, clone.name) == ("n1", name)
     assert clone.id != original.id
@@ -85,7 +87,7 @@ def test_clone_keeps_its_configured_name_unless_the_original_has_it(given: str, 
 
 def test_broadcast_of_a_clone_is_not_redelivered_after_detection() -> None:
     net, original = with_seats()
-    net.blocked = lambda *ends: {*ends} == {original.address, where("n3")}
+    net.blocked = lambda *ends: {*ends} == {original.address, address_of("n3")}
     clone = start_clone(net, "n3")
     net.until(lambda: "n3" in net.views()["n0"], 1)
     net.broadcast(clone, "once")
@@ -99,7 +101,7 @@ def test_broadcast_of_a_clone_is_not_redelivered_after_detection() -> None:
 
 def test_partitioned_clone_loses_its_rights_when_the_partition_heals() -> None:
     net, original = with_seats("web")
-    net.blocked = lambda *ends: (ends[0] == where("n3")) != (ends[1] == where("n3"))
+    net.blocked = lambda *ends: (ends[0] == address_of("n3")) != (ends[1] == address_of("n3"))
     clone = start_clone(net, "n3", machine="clone")
     net.until(lambda: clone.readiness.ready, 15)
     net.run(1)
@@ -107,7 +109,7 @@ def test_partitioned_clone_loses_its_rights_when_the_partition_heals() -> None:
     seats(clone).decrement(4)
     net.heal()
     wait_ready(net, 60)
-    net.until(net.agreed, 10)
+    net.until(net.has_same_data, 10)
     assert (original.name, clone.name) == ("web", "clone")
     assert (seats(original).value, seats(original).rights, seats(clone).rights) == (3, 3, 0)
 
@@ -115,17 +117,17 @@ def test_partitioned_clone_loses_its_rights_when_the_partition_heals() -> None:
 def test_clone_returns_the_rights_of_an_original_that_never_wrote() -> None:
     net = VirtualNetwork()
     seller = net.peer("n0", recovered={})
-    original = net.peer("n1", machine="web", recovered={}, join=[where("n0")])
+    original = net.peer("n1", machine="web", recovered={}, join=[address_of("n0")])
     wait_ready(net)
     seats(seller).increment(10)
     seats(seller).transfer(10, "web")
-    net.until(net.agreed, 5)
+    net.until(net.has_same_data, 5)
     net.cut(["n0", "n1"], ["n3"])
     clone = start_clone(net, "n3", machine="clone")
     net.until(lambda: seats(clone).rights == 10, 20)
     net.heal()
     wait_ready(net, 60)
-    net.until(net.agreed, 10)
+    net.until(net.has_same_data, 10)
     assert (original.name, clone.name) == ("web", "clone")
     assert (seats(original).rights, seats(clone).rights) == (10, 0)
 
@@ -180,13 +182,13 @@ def test_member_whose_name_was_taken_renames_itself_and_keeps_its_rights() -> No
     net.leave(first)
     net.run(5)
     net.kill("n1")
-    net.peer("web", address=where("n0"))
+    net.peer("web", address=address_of("n0"))
     restarted = start_clone(net, "n3", machine="b81e")
     wait_ready(net)
     net.until(lambda: seats(restarted).rights == 10, 2)
     assert (restarted.name, restarted.id) == ("b81e", first.id)
     net.kill("n3")
-    after = net.peer("n3", machine="c", recovered=dict(net.disks["n3"]), join=[where("n0")])
+    after = net.peer("n3", machine="c", recovered=dict(net.disks["n3"]), join=[address_of("n0")])
     net.until(lambda: seats(after).rights == 10, 12)
     assert after.name == "b81e"
 
@@ -219,7 +221,7 @@ def test_renamed_member_recovers_its_rights_once_no_member_is_missing() -> None:
     net.run(5)
     assert (named.name, named.id, seats(named).rights) == ("shop", first.id, 0)
     for name in ("n0", "n2"):
-        net.peer(name, recovered=dict(net.disks[name]), join=[where("shop")])
+        net.peer(name, recovered=dict(net.disks[name]), join=[address_of("shop")])
     net.until(lambda: seats(named).rights == 10, 10)
 
 
@@ -240,18 +242,21 @@ def test_identities_and_rights_survive_recreating_all_containers() -> None:
     net = VirtualNetwork()
     labels = ["n0", "n1", "n2"]
     for label in labels:
-        net.peer(label, machine=f"old-{label}", recovered={}, join=[where("n0")])
+        net.peer(label, machine=f"old-{label}", recovered={}, join=[address_of("n0")])
     wait_ready(net)
     seats(net.peers["n1"]).increment(10)
-    net.until(net.agreed, 5)
+    net.until(net.has_same_data, 5)
     before = {peer.name: peer.id for peer in net.peers.values()}
     for peer in net.peers.values():
         net.leave(peer)
     net.run(5)
     for label in labels:
-        disk, address = net.disks[net.kill(label).name.removeprefix("old-")], where(f"a{label}")
+        disk, address = (
+            net.disks[net.kill(label).name.removeprefix("old-")],
+            address_of(f"a{label}"),
+        )
         net.peer(
-            label, machine=f"new-{label}", recovered=disk, address=address, join=[where("an0")]
+            label, machine=f"new-{label}", recovered=disk, address=address, join=[address_of("an0")]
         )
     wait_ready(net)
     net.run(2)

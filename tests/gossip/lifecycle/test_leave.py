@@ -6,7 +6,7 @@ import pytest
 
 from coterie.crdt import CrdtError
 from coterie.gossip import Peer
-from tests.gossip.conversation import SECOND, VirtualNetwork, where
+from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of
 
 
 def time_leave(net: VirtualNetwork, peer: Peer) -> float:
@@ -34,8 +34,8 @@ def test_member_can_rejoin_after_leaving() -> None:
     peers = net.cluster(3)
     time_leave(net, peers[1])
     net.run(1)
-    net.peer("n1", join=[where("n0")])
-    net.until(net.settled, 10)
+    net.peer("n1", join=[address_of("n0")])
+    net.until(net.has_converged, 10)
     assert len(net.member_events("MemberJoined", "n1")) == 4
 
 

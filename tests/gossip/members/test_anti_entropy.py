@@ -17,8 +17,8 @@ from coterie.gossip.wire.messages import (
     encode_observed_address,
 )
 from tests.gossip.components import peer_context
-from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, claim, hashes, resigned
 from tests.gossip.member_table import LAN, ME, Table
+from tests.gossip.virtual_network import SECOND, WALL, VirtualNetwork, claim, hashes, resigned
 
 
 def test_table_sync_spreads_a_claim_that_was_never_gossiped() -> None:
@@ -27,8 +27,8 @@ def test_table_sync_spreads_a_claim_that_was_never_gossiped() -> None:
     net.run(10)
     hidden = claim("hidden", state=State.ALIVE)
     # A second-hand claim is not gossiped.
-    peers[2]._membership.apply(hidden, net.now, second_hand=True)
-    assert not peers[2]._membership.rumors
+    peers[2]._components.membership.apply(hidden, net.now, second_hand=True)
+    assert not peers[2]._components.membership.rumors
     net.until(lambda: all("hidden" in view for view in net.views().values()), 10)
 
 
@@ -59,7 +59,7 @@ def test_joiner_learns_a_table_larger_than_one_response() -> None:
     for _ in range(60):
         net.run(0.5)
         known.append(len(joiner.members()))
-        joiner._reconnect.send_join(Recipient(peer.address))
+        joiner._components.reconnect.send_join(Recipient(peer.address))
         net.perform_effects(joiner)
     assert known[0] < 803
     assert known[-1] == 803
@@ -81,7 +81,7 @@ def test_join_response_samples_only_as_many_claims_as_fit() -> None:
     anti_entropy = AntiEntropy(peer_context(table, LAN, table.timers, outbox))
     sent_claims = []
     for _ in range(40):
-        anti_entropy.send_table(Recipient(ME.address), 7, full=False)
+        anti_entropy.send_table(Recipient(ME.address), 7, is_advertised=False)
         assert outbox.arguments == (1, 7)
         assert outbox.claims[0] == table.me
         assert len(outbox.claims) in (MAX_CLAIMS_PER_FRAME, MAX_CLAIMS_PER_FRAME + 1)
@@ -111,10 +111,10 @@ def test_range_sync_does_not_suppress_table_sync() -> None:
     friend = net.friend(peer)
     net.run(3)
     # The friend never responds, so the range sync stays in progress.
-    peer._replication.range_sync_client.begin(friend.claim, net.now)
+    peer._components.replication.range_sync_client.begin(friend.claim, net.now)
     assert not friend.take_received(Buckets)
     for _ in range(30):
         friend.sends(peer, Ack(0, hashes(peer)[0], b"another!"))
         net.run(0.1)
-    assert peer.is_comparing
+    assert peer.is_range_syncing
     assert friend.take_received(Buckets)

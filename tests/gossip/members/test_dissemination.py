@@ -10,7 +10,7 @@ from coterie.gossip.members.dissemination import URGENT_INTERVAL_NS, URGENT_ROUN
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 from tests.gossip.components import new_membership, peer_context
-from tests.gossip.conversation import accused, claim, identity, where
+from tests.gossip.virtual_network import accused, address_of, claim, identity
 
 TIMING = Timing.lan()
 
@@ -26,7 +26,7 @@ class Harness:
         outbox: Any = self
         self.dissemination = Dissemination(peer_context(self.table, TIMING, self.timers, outbox))
         for name in others:
-            self.table.apply(claim(name, address=where(name)), 0, second_hand=True)
+            self.table.apply(claim(name, address=address_of(name)), 0, second_hand=True)
 
     def send(self, to: Claim) -> None:
         self.sent.append((self.now, to.address))
@@ -34,7 +34,7 @@ class Harness:
 
     def add_member(self, name: str) -> None:
         """Queue a non-urgent rumor by adding a new member."""
-        self.table.apply(claim(name, address=where(name)), self.now)
+        self.table.apply(claim(name, address=address_of(name)), self.now)
         self.dissemination.schedule(self.now)
 
     def accuse(self, name: str) -> None:
@@ -121,7 +121,9 @@ def test_all_live_peers_receive_gossip_if_fewer_than_the_fanout() -> None:
     harness.add_member("c")
     harness.table.apply(claim("c", state=State.LEFT), harness.now)
     harness.fire()
-    assert sorted(address for _, address in harness.sent) == sorted([where("a"), where("b")])
+    assert sorted(address for _, address in harness.sent) == sorted(
+        [address_of("a"), address_of("b")]
+    )
 
 
 def test_nothing_is_sent_without_rumors() -> None:

@@ -5,7 +5,7 @@ import pytest
 from coterie.gossip import MemberFailed, MemberLeft, MemberRecovered, MemberSuspected
 from coterie.gossip.member import State
 from coterie.gossip.members.member_events import event_type_for
-from tests.gossip.conversation import claim
+from tests.gossip.virtual_network import claim
 
 
 @pytest.mark.parametrize("state", State)

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from coterie.gossip.effects import Readiness
-from tests.gossip.conversation import VirtualNetwork, where
+from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 
 def test_conflicting_members_both_report_the_conflict_without_a_refutation_loop() -> None:
     net = VirtualNetwork()
     peers = net.cluster(3)
-    twin = net.peer("n1", address=where("xx"), join=[where("n0")])
+    twin = net.peer("n1", address=address_of("xx"), join=[address_of("n0")])
     net.run(10)
-    sent, claims_before = net.sent, [peers[1]._membership.me, twin._membership.me]
+    sent, claims_before = (
+        net.sent,
+        [peers[1]._components.membership.me, twin._components.membership.me],
+    )
     net.run(60)
     assert peers[1].statistics().name_conflicts > 0 < twin.statistics().name_conflicts
     assert {conflict.rival for conflict in net.conflicts} == {peers[1].address, twin.address}
     assert 2 <= len(net.conflicts) <= 14  # Each side reports at most every ten seconds.
-    assert claims_before == [peers[1]._membership.me, twin._membership.me]
+    assert claims_before == [peers[1]._components.membership.me, twin._components.membership.me]
     assert (net.sent - sent) / 60 < 60
     assert net.member_events("MemberFailed") == []
 
@@ -26,7 +29,7 @@ def test_conflict_with_the_only_seed_is_reported() -> None:
     net = VirtualNetwork()
     first = net.peer("n0")
     net.run(1)
-    second = net.peer("n0", address=where("xx"), join=[first.address])
+    second = net.peer("n0", address=address_of("xx"), join=[first.address])
     net.run(60)
     assert {conflict.rival for conflict in net.conflicts} == {first.address, second.address}
     assert len(net.conflicts) <= 14  # Each side reports at most every ten seconds.
@@ -36,7 +39,7 @@ def test_joiner_is_not_ready_while_its_name_conflicts_with_the_seed() -> None:
     net = VirtualNetwork()
     first = net.peer("n0")
     net.run(1)
-    second = net.peer("n0", address=where("xx"), join=[first.address])
+    second = net.peer("n0", address=address_of("xx"), join=[first.address])
     net.run(60)
     assert first.readiness.ready
     assert second.readiness == Readiness(False, f"{first.address} has this member's name")

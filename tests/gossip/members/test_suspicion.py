@@ -8,7 +8,7 @@ from coterie.gossip import Timing
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members.suspicion import Suspicion
 from coterie.gossip.timing import SECOND
-from tests.gossip.conversation import accused, claim
+from tests.gossip.virtual_network import accused, claim
 
 LAN = Timing.lan()
 BOB = claim("bob", incarnation=2)

@@ -26,8 +26,7 @@ from coterie.gossip.wire.user_messages import (
     QueryResponse,
     QueryResponseAck,
 )
-from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork, resigned
-from tests.gossip.conversation import where as address
+from tests.gossip.virtual_network import SECOND, WALL, Puppet, VirtualNetwork, address_of, resigned
 
 NIL = b"\xc0"
 
@@ -35,10 +34,10 @@ NIL = b"\xc0"
 def cluster(count: int) -> tuple[VirtualNetwork, list[Peer]]:
     net = VirtualNetwork()
     roles = ["web", "db", "web-old"]
-    join = [address("n0")]
+    join = [address_of("n0")]
     for n in range(count):
         net.peer(f"n{n}", join=join if n else [], tags={"role": roles[n % 3]})
-    net.until(net.settled, 20)
+    net.until(net.has_converged, 20)
     return net, list(net.peers.values())
 
 
@@ -50,7 +49,7 @@ def answer_all(net: VirtualNetwork, value: Any = None) -> list[str]:
     done = [
         who
         for who, effect in asked
-        if effect.id in net.peers[who]._messaging.queries._incoming
+        if effect.id in net.peers[who]._components.messaging.queries._incoming
         and net.answer(net.peers[who], effect, value or who)
     ]
     return sorted(done)
@@ -154,13 +153,13 @@ def test_responses_arrive_exactly_once_despite_loss_and_duplication(relays: int)
         net.run(5)
         assert sorted(answers(net, "n0")) == sorted(net.peers)
         net.user_effects.clear()
-    assert all(not peer._messaging.queries._unacked for peer in peers)
+    assert all(not peer._components.messaging.queries._unacked for peer in peers)
     assert peers[0].statistics().users["known answers"] > 0
 
 
 def test_response_is_relayed_around_a_one_way_link_failure() -> None:
     net, peers = cluster(5)
-    net.blocked = lambda a, b: (a, b) == (address("n3"), address("n0"))
+    net.blocked = lambda a, b: (a, b) == (address_of("n3"), address_of("n0"))
     net.query(peers[0], "q", timeout=2, relays=1)
     net.run(0.02)
     answer_all(net)
@@ -172,14 +171,14 @@ def test_response_is_relayed_around_a_one_way_link_failure() -> None:
     answer_all(net)
     net.run(0.2)
     assert "n3" in answers(net, "n0"), "a retransmission must always use a relay"
-    assert not peers[3]._messaging.queries._unacked
+    assert not peers[3]._components.messaging.queries._unacked
 
 
 def test_response_retransmissions_are_bounded() -> None:
     net, peers = cluster(3)
     net.query(peers[0], "q", timeout=100)
     net.run(0.02)
-    net.blocked = lambda _, to: to == address("n0")
+    net.blocked = lambda _, to: to == address_of("n0")
     net.capturing = True
     answer_all(net)
     net.run(90)
@@ -203,7 +202,7 @@ def peer_with_friend() -> tuple[VirtualNetwork, Peer, Puppet]:
 
 def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
     net, peer, friend = peer_with_friend()
-    epoch = peer._membership.me.epoch
+    epoch = peer._components.membership.me.epoch
     # A query that selects only by name would be sent as an RPC.
     friend.sends(peer, Claims((resigned(friend.claim, incarnation=1, tags=(("role", "db"),)),)))
     net.query(peer, "q", timeout=1, where=where(tags={"role": "db"}))
@@ -228,7 +227,7 @@ def test_relay_forwards_a_response_or_ack_only_from_its_author() -> None:
     net.run(0.01)
     assert other.take_received(QueryResponse) == [answer]
     other.sends(peer, answer)
-    friend.sends(peer, answer._replace(boot=WALL - 1), answer._replace(asker="nobody"))
+    friend.sends(peer, answer._replace(epoch=WALL - 1), answer._replace(requester="nobody"))
     net.run(0.01)
     assert other.take_received(QueryResponse) == []
     ack = QueryResponseAck("other", WALL, 1, friend.name)
@@ -246,14 +245,14 @@ def test_open_and_incoming_queries_are_bounded() -> None:
         for _ in range(MAX_OPEN_QUERIES // 2):
             net.query(peer, "q", timeout=60)
         net.run(0.3)
-        assert len(peer._messaging.queries._open) == MAX_OPEN_QUERIES // 2 * (round_ + 1)
+        assert len(peer._components.messaging.queries._open) == MAX_OPEN_QUERIES // 2 * (round_ + 1)
     with pytest.raises(TooManyEvents, match="64 queries are open"):
         net.query(peer, "q")
     peer.cancel_query(1)
     net.query(peer, "q")
     for sequence in range(1, MAX_INCOMING_QUERIES + 9):
         friend.sends(peer, Query(friend.name, WALL, sequence, "q", NIL, 9, 0, Where()))
-    assert len(peer._messaging.queries._incoming) == MAX_INCOMING_QUERIES
+    assert len(peer._components.messaging.queries._incoming) == MAX_INCOMING_QUERIES
     peer.check()
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from coterie.gossip.messaging.transmit_queue import MAX_QUEUED_EVENTS, TransmitQueue
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import Claims
-from coterie.gossip.wire.user_messages import Broadcast, encode_user
-from tests.gossip.conversation import WALL, VirtualNetwork, claim
+from coterie.gossip.wire.user_messages import Broadcast, encode_user_message
+from tests.gossip.virtual_network import WALL, VirtualNetwork, claim
 
 
 def test_least_transmitted_events_are_sent_first_up_to_the_limit() -> None:
@@ -47,10 +47,10 @@ def test_rumors_and_events_do_not_starve_each_other() -> None:
     peer = net.peer("n0")
     friend = net.friend(peer)
     net.run(60)
-    membership, outbox = peer._membership, peer._outbox
+    membership, outbox = peer._components.membership, peer._components.outbox
     for number in range(200):
         event = Broadcast("n0", WALL, number + 1, "t", b"x" * 700)
-        outbox.transmit_queue.add(encode_user(event), 0)
+        outbox.transmit_queue.add(encode_user_message(event), 0)
     rumors = events = 0
     for _ in range(30):
         for number in range(40):

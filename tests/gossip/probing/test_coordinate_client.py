@@ -17,7 +17,7 @@ from coterie.gossip.probing.coordinate_client import (
 from coterie.gossip.timers import Timers
 from coterie.gossip.wire.messages import Ack, Position, Probe
 from tests.gossip.components import new_membership
-from tests.gossip.conversation import VirtualNetwork, claim, hashes, identity, where
+from tests.gossip.virtual_network import VirtualNetwork, address_of, claim, hashes, identity
 
 ORIGIN = Coordinate()
 REMOTE_COORDINATE = Coordinate((0.010, *[0.0] * 7), error=0.1)
@@ -26,7 +26,7 @@ REMOTE_COORDINATE = Coordinate((0.010, *[0.0] * 7), error=0.1)
 def make_client(*names: str) -> tuple[CoordinateClient, Membership]:
     membership = new_membership(claim("me"), identity("me"), Timing.lan(), Timers())
     for name in names:
-        membership.apply(claim(name, address=where(name)), 0)
+        membership.apply(claim(name, address=address_of(name)), 0)
     return CoordinateClient(membership), membership
 
 
@@ -143,7 +143,7 @@ def test_coordinate_precedes_the_ack() -> None:
 def test_members_estimate_unmeasured_round_trip_times() -> None:
     """Use two sites, with a round-trip time of 20 ms between them and 1 ms within each."""
     net = VirtualNetwork()
-    sites = {where(f"n{number}"): number % 2 for number in range(6)}
+    sites = {address_of(f"n{number}"): number % 2 for number in range(6)}
     net.delay_between = lambda a, b: 0.0005 if sites[a] == sites[b] else 0.010
     peers = net.cluster(6)
     net.run(400)
@@ -158,7 +158,7 @@ def test_coordinate_state_is_discarded_when_a_member_leaves() -> None:
     net = VirtualNetwork()
     peers = net.cluster(3)
     net.run(10)
-    client = peers[0]._coordinates
+    client = peers[0]._components.coordinates
     assert client._known.keys() == client._sent_revisions.keys() == {"n1", "n2"}
     net.leave(peers[1])
     net.run(2)
@@ -171,12 +171,12 @@ def test_malformed_coordinate_or_unknown_sender_is_ignored() -> None:
     peer = net.peer("n0")
     friend = net.friend(peer)
     friend.sends(peer, Position(REMOTE_COORDINATE))
-    assert peer._coordinates._known.keys() == {"friend"}
+    assert peer._components.coordinates._known.keys() == {"friend"}
     before = peer.statistics().dropped
     good = Coordinate().packed()
     for bad in (b"\x92\x1e\xc4\x16\x0a" + good[1:], b"\x92\x1e\xc4\x02ab", b"\x91\x1e"):
         net.deliver(peer, friend.datagram(peer, bad), friend.address)
     assert peer.statistics().dropped == {**before, "malformed": 3}
     net.puppet("stranger").sends(peer, Position(REMOTE_COORDINATE))
-    assert peer._coordinates._known.keys() == {"friend"}
+    assert peer._components.coordinates._known.keys() == {"friend"}
     peer.check()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, where
+from tests.gossip.virtual_network import SECOND, WALL, VirtualNetwork, address_of
 
 DETECTION_TIME_S = 0.25
 """The wait for witnesses (a LAN gossip interval), plus a few round trips."""
@@ -54,7 +54,7 @@ def test_falsely_reported_exit_is_refuted_before_the_member_fails() -> None:
 def test_exit_of_a_previous_process_does_not_affect_its_successor() -> None:
     net = cluster(3)
     previous = net.kill("n2")
-    net.peer("n2", join=[where("n0")], wall=WALL + SECOND)
+    net.peer("n2", join=[address_of("n0")], wall=WALL + SECOND)
     net.run(2.0)
     n0, before = net.peers["n0"], len(net.events)
     n0.ended(previous.store.replica, net.now)

@@ -11,7 +11,7 @@ from coterie.gossip.probing import port_unreachable as module
 from coterie.gossip.probing.port_unreachable import MIN_QUOTED_BYTES, PortUnreachableMatcher
 from coterie.gossip.wire.envelope import JOIN_FORM, MAX_PLAIN, NONCE_BYTES, Sealer
 from coterie.gossip.wire.messages import Ack, Probe, ProbeRequest
-from tests.gossip.conversation import SECOND, WALL, Puppet, VirtualNetwork
+from tests.gossip.virtual_network import SECOND, WALL, Puppet, VirtualNetwork
 
 CHANNEL = Sealer(b"secret", Random(1).randbytes)
 

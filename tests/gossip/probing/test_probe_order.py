@@ -15,7 +15,7 @@ from coterie.gossip.members.membership import Membership
 from coterie.gossip.probing.probe_order import ROUND_MODULUS, ProbeOrder, _position
 from coterie.gossip.timers import Timers
 from tests.gossip.components import new_membership
-from tests.gossip.conversation import claim, identity
+from tests.gossip.virtual_network import claim, identity
 
 
 def make_table(me: str, names: list[str]) -> Membership:

@@ -7,8 +7,8 @@ import pytest
 from coterie.gossip.member import State
 from coterie.gossip.probing import prober as module
 from coterie.gossip.wire.messages import ProbeRequest
-from tests.gossip.conversation import SECOND, WALL, claim, where
 from tests.gossip.prober_harness import NAMES, ORIGIN, TIMING, ProberHarness
+from tests.gossip.virtual_network import SECOND, WALL, address_of, claim
 
 
 def outcomes(harness: ProberHarness) -> dict[str, int]:
@@ -70,7 +70,7 @@ def test_missing_ack_triggers_indirect_probes_and_then_a_suspicion() -> None:
         ProbeRequest(sequence, target, WALL)
     ] * 3
     assert len(relays) == 3
-    assert where(target) not in relays
+    assert address_of(target) not in relays
     assert harness.states() == {State.ALIVE}
     # The direct probe is retried along with the indirect probes.
     assert harness.probes[1][1] == target
@@ -147,7 +147,7 @@ def test_relayed_probes_are_bounded_and_the_oldest_is_evicted(
 
 def test_contested_name_goes_to_the_successor_that_answers_the_challenge() -> None:
     harness = ProberHarness("a", "b")
-    successor = claim("a", epoch=WALL + 5, holder="heir", address=where("a"))
+    successor = claim("a", epoch=WALL + 5, holder="heir", address=address_of("a"))
     harness.membership.apply(successor, 0)
     ((sequence, target),) = harness.probes
     assert target == "a"
@@ -162,11 +162,11 @@ def test_challenge_does_not_send_an_altered_accusation():
     """A probe of a suspect includes the claim, whose signature is invalid at another address."""
     harness, targets = ProberHarness("a", "b"), []
     harness.prober.send_probe = lambda _, target: targets.append(target)
-    successor = claim("a", epoch=WALL + 5, holder="heir", address=where("elsewhere"))
+    successor = claim("a", epoch=WALL + 5, holder="heir", address=address_of("elsewhere"))
     harness.prober.challenge(
         harness.membership.get("a"), successor._replace(state=State.SUSPECT), 0
     )
-    assert [(each.address, each.state) for each in targets] == [(where("a"), State.ALIVE)]
+    assert [(each.address, each.state) for each in targets] == [(address_of("a"), State.ALIVE)]
 
 
 @pytest.mark.parametrize(
@@ -177,10 +177,10 @@ def test_contested_name_is_unchanged_after_a_mismatched_ack(
     sender: str, epoch: int, wrong: int
 ) -> None:
     harness = ProberHarness("a", "b")
-    harness.membership.apply(claim("a", epoch=WALL + 5, holder="heir", address=where("a")), 0)
+    harness.membership.apply(claim("a", epoch=WALL + 5, holder="heir", address=address_of("a")), 0)
     ((sequence, _),) = harness.probes
     harness.prober.on_ack(sequence + wrong, sender, epoch, 0)
-    assert harness.membership.get("a") == claim("a", address=where("a"))
+    assert harness.membership.get("a") == claim("a", address=address_of("a"))
 
 
 def test_pending_challenges_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

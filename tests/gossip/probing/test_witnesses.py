@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from coterie.gossip import Timing
-from coterie.gossip.identity import is_proven
+from coterie.gossip.identity import is_accusation_signed
 from coterie.gossip.member import State
 from coterie.gossip.probing import prober as module
 from coterie.gossip.wire.messages import Nack, ProbeRequest
-from tests.gossip.conversation import SECOND, WALL, accused, claim, identity, where
 from tests.gossip.prober_harness import NAMES, ORIGIN, TIMING, ProberHarness
+from tests.gossip.virtual_network import SECOND, WALL, accused, address_of, claim, identity
 
 # Acks and nacks.
 
@@ -62,7 +62,7 @@ def test_nack_counts_only_with_the_signature_of_its_sender() -> None:
     harness = ProberHarness(*NAMES)
     target, relays = harness.run_to_indirect_probes()
     harness.nack(relays[0], target)
-    stolen_proof = accused(claim(target, address=where(target)), relays[0]).proof
+    stolen_proof = accused(claim(target, address=address_of(target)), relays[0]).proof
     for liar in relays[1:]:
         harness.prober.on_nack(Nack(harness.probes[0][0], 0, stolen_proof), liar, harness.now)
     assert harness.suspicion(target).accusers.keys() == {"me", relays[0]}
@@ -111,7 +111,7 @@ def test_probe_is_void_if_its_deadline_timer_fires_late() -> None:
 def test_probe_of_a_previous_epoch_causes_no_suspicion() -> None:
     harness = ProberHarness(*NAMES)
     target, _ = harness.run_to_indirect_probes()
-    harness.membership.apply(claim(target, epoch=WALL + 1, address=where(target)), harness.now)
+    harness.membership.apply(claim(target, epoch=WALL + 1, address=address_of(target)), harness.now)
     harness.run_until(harness.now + SECOND // 2 - SECOND // 50)
     assert harness.membership.suspicions.get(target) is None
 
@@ -136,7 +136,7 @@ def test_port_unreachable_at_several_witnesses_fails_the_target_immediately() ->
     harness = ProberHarness(*NAMES)
     harness.port_unreachable(harness.run_to_first_probe())
     target = harness.probes[0][1]
-    by_address = {where(name): name for name in NAMES}
+    by_address = {address_of(name): name for name in NAMES}
     for to, _ in list(harness.requests):
         harness.nack(by_address[to], target, refused=True)
     harness.run_until(harness.now)
@@ -158,8 +158,8 @@ def test_relay_sends_a_nack_immediately_on_port_unreachable() -> None:
     ((to, nack),) = harness.requests
     assert isinstance(nack, Nack)
     assert (to, nack.sequence, nack.refused) == (ORIGIN, 77, 1)
-    accusation = accused(claim("a", address=where("a")), "me", refused=True)
-    assert is_proven(accusation._replace(proof=nack.proof), identity("me").key)
+    accusation = accused(claim("a", address=address_of("a")), "me", refused=True)
+    assert is_accusation_signed(accusation._replace(proof=nack.proof), identity("me").key)
 
 
 # Acting as a relay.
@@ -176,8 +176,8 @@ def test_relay_sends_a_nack_after_80_percent_of_the_timeout() -> None:
     ((to, nack),) = harness.requests
     assert isinstance(nack, Nack)
     assert (to, nack.sequence, nack.refused) == (ORIGIN, 77, 0)
-    accusation = accused(claim("a", address=where("a")), "me")._replace(proof=nack.proof)
-    assert is_proven(accusation, identity("me").key)
+    accusation = accused(claim("a", address=address_of("a")), "me")._replace(proof=nack.proof)
+    assert is_accusation_signed(accusation, identity("me").key)
     assert harness.ack(harness.probes[0][0], "a") is None
 
 
@@ -226,7 +226,7 @@ def test_suspect_is_probed_repeatedly_until_it_refutes() -> None:
         before = len([1 for _, name in harness.probes if name == target])
         harness.run_until(harness.now + 2 * TIMING.gossip_interval)
         assert len([1 for _, name in harness.probes if name == target]) > before
-    refutation = claim(target, incarnation=1, address=where(target))
+    refutation = claim(target, incarnation=1, address=address_of(target))
     harness.membership.apply(refutation, harness.now)
     harness.run_until(harness.now + TIMING.probe_interval)
     assert ("suspect", target) not in harness.prober._timers
@@ -243,7 +243,7 @@ def test_accuser_recruits_new_witnesses_and_sends_them_the_accusation() -> None:
     assert len(requests) == TIMING.witnesses
     assert {about.state for _, about in harness.sent_claims} == {State.SUSPECT}
     to, request = requests[0]
-    witness = next(name for name in NAMES if where(name) == to)
+    witness = next(name for name in NAMES if address_of(name) == to)
     harness.nack(witness, target, number=request.sequence)
     assert suspicion.accusers.keys() == {"me", witness}
 
@@ -287,4 +287,4 @@ def test_relay_never_signs_an_accusation_against_itself() -> None:
     for _, message in harness.requests:
         assert isinstance(message, Nack)
         accusation = accused(claim("me"), "me")._replace(proof=message.proof)
-        assert not is_proven(accusation, identity("me").key)
+        assert not is_accusation_signed(accusation, identity("me").key)

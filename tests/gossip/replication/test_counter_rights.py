@@ -5,7 +5,7 @@ import pytest
 from coterie.crdt import BoundedCounter, CrdtError
 from coterie.sim import Simulation
 from coterie.sim.plans.timing_overrides import build_timing
-from tests.gossip.conversation import VirtualNetwork, where
+from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 
 def cluster_with_stock(seed=17, **kwargs):
@@ -63,7 +63,7 @@ def test_directory_does_not_take_rights_again_after_the_record_of_their_heir_has
     sim.run(200.0)
     sim["n0"].restart()
     sim.run(1500.0)
-    assert not sim["n0"]._peer()._rights._heirs
+    assert not sim["n0"]._peer()._components.rights._heirs
     assert rights(sim) == {"n0": 0}
 
 
@@ -97,7 +97,7 @@ def test_rights_survive_a_process_that_hands_off_before_it_recovers_them():
     sim = cluster_with_stock()
     sim["n0"].crash()
     sim["n0"].restart()
-    sim["n0"]._peer()._rights.hand_off(None, [], [])
+    sim["n0"]._peer()._components.rights.hand_off(None, [], [])
     sim.run(15.0)
     sim["n0"].crash()
     sim["n0"].restart()
@@ -190,17 +190,17 @@ def with_seats_at_n1():
     """Create three members with disks, and give n1 the rights to seven seats."""
     net = VirtualNetwork()
     for name in ("n0", "n1", "n2"):
-        net.peer(name, recovered={}, join=[where("n0")])
-    net.until(net.settled, 30)
+        net.peer(name, recovered={}, join=[address_of("n0")])
+    net.until(net.has_converged, 30)
     seats(net.peers["n1"]).increment(7)
-    net.until(net.agreed, 5)
+    net.until(net.has_same_data, 5)
     return net
 
 
 def restart(net, name, disk_of):
     """Start member `name` from a copy of the disk of member `disk_of`, which may be its own."""
     net.disks[name] = dict(net.disks[disk_of])
-    return net.peer(name, recovered=dict(net.disks[name]), join=[where("n0")])
+    return net.peer(name, recovered=dict(net.disks[name]), join=[address_of("n0")])
 
 
 def until_ready(net, peer):
@@ -221,7 +221,7 @@ def test_cloned_data_directory_grants_no_rights(partitioned):
     seats(net.peers["n1"]).transfer(4, "n2")
     seats(net.peers["n1"]).decrement(3)
     net.heal()
-    net.until(lambda: net.settled() and net.agreed(), 60)
+    net.until(lambda: net.has_converged() and net.has_same_data(), 60)
     seats(net.peers["n1"]).increment(5)
     assert {name: seats(peer).rights for name, peer in net.peers.items()} == {
         "n0": 0,

@@ -7,20 +7,20 @@ import pytest
 from coterie.crdt import LWWMap
 from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
 from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
-from coterie.gossip.effects import Trouble
+from coterie.gossip.effects import OperatorWarning
 from coterie.gossip.replication.expiry import EXPIRED_RETENTION_NS, MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.replication.range_sync_client import KEYS_PER_RANGE
 from coterie.sim import Simulation, maintenance
-from tests.gossip.conversation import SECOND, WALL, VirtualNetwork, where
+from tests.gossip.virtual_network import SECOND, WALL, VirtualNetwork, address_of
 
 
 def form_cluster(net, *offsets_s):
     """Form a cluster with a member for each clock offset in `offsets_s`."""
     peers = [
-        net.peer(f"n{i}", join=[where("n0")] if i else (), wall=WALL + offset * SECOND)
+        net.peer(f"n{i}", join=[address_of("n0")] if i else (), wall=WALL + offset * SECOND)
         for i, offset in enumerate(offsets_s)
     ]
-    net.until(net.settled, 30)
+    net.until(net.has_converged, 30)
     net.run(15)
     return peers
 
@@ -46,7 +46,7 @@ def test_expiry_drops_entries_without_extra_datagrams():
     before = net.sent
     net.run(20)
     assert entry_counts(peers) == [0, 0, 0]
-    assert not any(peer.store.log or peer.store.ended or peer.names() for peer in peers)
+    assert not any(peer.store.log or peer.store.newly_expired or peer.names() for peer in peers)
     assert net.sent - before <= idle + 3
 
 
@@ -71,10 +71,10 @@ def test_simultaneous_expiries_are_processed_in_slices():
         {f"{number}": 1 for number in range(5 * MAX_EXPIRED_KEYS_PER_SLICE)}, ttl=1
     )
     net.run(0.9)
-    sizes = [len(peer.store.ends.at)]
-    while peer.store.ends.at:
+    sizes = [len(peer.store.expiries.deadlines)]
+    while peer.store.expiries.deadlines:
         net.run(0.0005)
-        sizes.append(len(peer.store.ends.at))
+        sizes.append(len(peer.store.expiries.deadlines))
     assert max(a - b for a, b in pairwise(sizes)) == MAX_EXPIRED_KEYS_PER_SLICE
     net.run(1)
     assert entry_counts([peer]) == [0]
@@ -89,12 +89,12 @@ def test_clock_skew_does_not_change_expiry_time():
     peers[0].map("settings").update({f"{number}": 1 for number in range(KEYS_PER_RANGE)})
     net.run(59)
     assert [len(each) for each in sessions] == [4] * 4
-    assert net.agreed()
+    assert net.has_same_data()
     net.run(2)
     assert [len(each) for each in sessions] == [0] * 4
     net.run(TRUSTED_AFTER_NS / SECOND)
     assert entry_counts(peers) == [KEYS_PER_RANGE] * 4
-    assert not any(net.effects(peer.name, Trouble) for peer in peers)
+    assert not any(net.effects(peer.name, OperatorWarning) for peer in peers)
 
 
 def test_briefly_wrong_clock_expires_nothing():
@@ -195,7 +195,7 @@ def test_corrected_expiry_does_not_overwrite_later_write():
     net.run(5)
     assert peers[1].map("m")["k"] == "old"
     net.blocked = lambda one, other: False
-    net.until(net.agreed, 60)
+    net.until(net.has_same_data, 60)
     assert [peer.map("m")["k"] for peer in peers] == ["new", "new"]
 
 
@@ -205,13 +205,13 @@ def test_newcomers_outvote_a_founder_whose_wrong_clock_is_trusted(error_s):
     peers = [net.peer("n0", wall=WALL + error_s * SECOND)]
     net.run(TRUSTED_AFTER_NS / SECOND + 60)
     for name in ("n1", "n2"):
-        peers.append(net.peer(name, join=[where("n0")], wall=WALL))
+        peers.append(net.peer(name, join=[address_of("n0")], wall=WALL))
         net.run(5)
     net.run(60)
     peers[1].map("m").put("k", 1, ttl=1800)
     net.run(90)
     assert [dict(peer.map("m")) for peer in peers] == [{"k": 1}] * 3
-    assert abs(peers[1].store.clock.present() - peers[1].store.clock.wall()) < SECOND
+    assert abs(peers[1].store.clock.current_time() - peers[1].store.clock.wall()) < SECOND
 
 
 @pytest.mark.slow
@@ -220,12 +220,12 @@ def test_minority_of_wrong_clocks_does_not_outvote_a_trusted_clock_in_a_partitio
     peers = form_cluster(net, 0, 0, 0)
     net.run(TRUSTED_AFTER_NS / SECOND + 30)
     for name in ("n3", "n4"):
-        net.peer(name, join=[where("n0")], wall=WALL - 3600 * SECOND)
+        net.peer(name, join=[address_of("n0")], wall=WALL - 3600 * SECOND)
     net.run(30)
     net.cut(["n0", "n1"], ["n2", "n3", "n4"])
     net.run(TRUSTED_AFTER_NS / SECOND + 50)
     clock = peers[2].store.clock
-    assert abs(clock.present() - clock.wall()) < SECOND
+    assert abs(clock.current_time() - clock.wall()) < SECOND
 
 
 def test_expired_entry_is_retained_for_absent_members():

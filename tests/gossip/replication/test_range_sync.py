@@ -24,8 +24,8 @@ from coterie.gossip.wire.messages import (
     RangeHashRequest,
     RangeRequest,
 )
-from tests.gossip.conversation import VirtualNetwork
 from tests.gossip.frames import frame
+from tests.gossip.virtual_network import VirtualNetwork
 
 MANY_KEYS = 3 * MAX_KEYS_WITHOUT_RANGE_HASHES
 
@@ -35,7 +35,7 @@ def partitioned_pair(count, size=8):
     net = VirtualNetwork()
     peers = net.cluster(2)
     peers[0].map("m").update({f"{number:05}": "x" * size for number in range(count)})
-    net.until(lambda: net.agreed() and not any(peer.store.log for peer in peers), 60)
+    net.until(lambda: net.has_same_data() and not any(peer.store.log for peer in peers), 60)
     net.run(5)
     net.cut(["n0"], ["n1"])
     return net, *(peer.map("m") for peer in peers)
@@ -47,11 +47,11 @@ def heal_and_sync(net, after_s=5):
     """
     net.run(after_s)
     store = net.peers["n1"].store
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     net.capturing = True
     net.heal()
-    net.until(net.agreed, 60)
+    net.until(net.has_same_data, 60)
     return [message for _, message in net.captured_messages()]
 
 
@@ -86,7 +86,7 @@ def test_mostly_missing_range_is_sent_as_one_chunked_section():
     )
     assert ours.value == theirs.value
     net.run(1)
-    sender = net.peers["n1"]._transport._senders["n0"]
+    sender = net.peers["n1"]._components.transport._senders["n0"]
     assert not sender.queue
     assert not sender._segments, "the server must eventually free the response"
 
@@ -96,10 +96,10 @@ def test_new_member_persists_same_records_as_writer():
     writer = net.peer("n0", recovered={})
     writer.map("m").update({f"{number:05}": number for number in range(3000)})
     net.run(60)
-    while writer.store.cut(writer.store.context.copy()):
+    while writer.store.truncate_log(writer.store.context.copy()):
         pass
     net.peer("n1", join=[writer.address], recovered={})
-    net.until(net.agreed, 60)
+    net.until(net.has_same_data, 60)
     net.run(5)
     on_writer, on_joiner = (
         {key: value for key, value in net.disks[name].items() if key.startswith(b"dk")}
@@ -131,12 +131,12 @@ def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeyp
     change(theirs, keys[1::97], "theirs, apart")
     net.run(5)
     store = net.peers["n1"].store
-    while store.cut(store.context.copy()):
+    while store.truncate_log(store.context.copy()):
         pass
     for name, value in faults.items():
         setattr(net, name, value)
     net.heal()
-    client, iteration = net.peers["n0"]._replication.range_sync_client, 0
+    client, iteration = net.peers["n0"]._components.replication.range_sync_client, 0
     while not client.is_syncing:
         net.step()
     while client.is_syncing:
@@ -146,28 +146,28 @@ def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeyp
         end = net.now + MILLISECOND // 5
         while net.now < end:
             net.step()
-    assert net.peers["n0"].store.comparer.compared == 1
+    assert net.peers["n0"].store.range_merger.completed_syncs == 1
     assert iteration > 1, "the changes must overlap the range sync"
-    net.until(net.agreed, 60)
+    net.until(net.has_same_data, 60)
     assert ours.value == theirs.value == expected
 
 
 def test_stale_delta_during_range_sync_does_not_resurrect_entry(monkeypatch):
     net, ours, theirs = partitioned_pair(MANY_KEYS)
-    store, original = net.peers["n1"].store, RangeSyncClient.on_compared
+    store, original = net.peers["n1"].store, RangeSyncClient.on_range_hash_response
     theirs["ghost"] = 1
-    ((_, old),) = store.fragments(store.take_unsent(), 1000)
+    ((_, old),) = store.encode_messages(store.take_unsent(), 1000)
     del theirs["ghost"]
 
-    def on_compared(self, *response):
-        self._store.join(self._store.read(old))
+    def on_range_hash_response(self, *response):
+        self._store.join(self._store.decode(old))
         assert "ghost" in ours
         original(self, *response)
 
-    monkeypatch.setattr(RangeSyncClient, "on_compared", on_compared)
+    monkeypatch.setattr(RangeSyncClient, "on_range_hash_response", on_range_hash_response)
     # A failure would cause writes, and a store with gaps rechecks its ranges in any case.
     heal_and_sync(net, after_s=1)
-    assert net.peers["n0"].store.comparer.compared == 1
+    assert net.peers["n0"].store.range_merger.completed_syncs == 1
     assert "ghost" not in ours
 
 
@@ -204,7 +204,9 @@ def syncing_peer():
     net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
-    peer._replication.range_sync_client.begin(peer._membership.get("friend"), net.now)
+    peer._components.replication.range_sync_client.begin(
+        peer._components.membership.get("friend"), net.now
+    )
     net.perform_effects(peer)
     return net, peer, friend
 
@@ -217,12 +219,12 @@ def test_range_sync_records_batches_after_running_out_of_attempts():
         for last, batches in ((5, [("a", 4, 4)]), (9, [("a", 4, 4), ("b", 9, 9)]))
     )
     for _ in range(MAX_SYNC_ATTEMPTS):
-        assert peer.store.comparer.compared == 0
+        assert peer.store.range_merger.completed_syncs == 0
         net.run(0.001)
         (fetch,) = friend.take_received(RangeRequest)
         friend.sends(peer, RangeData(fetch.session, 0, 0, b"", b"m", b"", old))
         friend.sends(peer, RangeData(fetch.session, 1, 0, b"m", b"", b"", new))
-    assert peer.store.comparer.compared == 1
+    assert peer.store.range_merger.completed_syncs == 1
     assert peer.store.batches.global_dependencies(peer.store.context) == [("a", 4, 4), ("b", 5, 5)]
 
 
@@ -234,13 +236,13 @@ def test_range_sync_does_not_restart_for_updates_that_the_server_is_missing():
     net.run(0.001)
     (fetch,) = friend.take_received(RangeRequest)
     friend.sends(peer, RangeData(fetch.session, 1, 0, b"", b"", b"", seen))
-    assert peer.store.comparer.compared == 1
+    assert peer.store.range_merger.completed_syncs == 1
     assert peer.store.batches.global_dependencies(peer.store.context) == [
         ("a", 4, 4),
         ("b", 3, 3),
         ("b", 5, 9),
     ]
-    peer.store.cut(peer.store.context.copy())
+    peer.store.truncate_log(peer.store.context.copy())
     assert peer.store.batches.global_dependencies(peer.store.context) == []
 
 
@@ -277,4 +279,4 @@ def test_fetch_returns_exactly_the_unlisted_leaves():
     net.run(0.01)
     (section,) = friend.take_received(RangeData)
     assert section[:-1] == (5, 1, 0, b"", b"", pack_bits([False, True]))
-    assert peer.store.read(section.fragment).entries.keys() == peer.store.entries.keys() - {first}
+    assert peer.store.decode(section.fragment).entries.keys() == peer.store.entries.keys() - {first}

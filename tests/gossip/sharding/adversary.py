@@ -24,7 +24,7 @@ from coterie.crdt.values import DELETED, unpack
 from coterie.gossip import Timing
 from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES
 from coterie.gossip.sharding.shard_numbers import SHARDS, shard_of
-from tests.gossip.conversation import SECOND, VirtualNetwork, where
+from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of
 
 KEYS = [f"key {n}" for n in range(36)]
 MIN_FAILURE_DURATION_S = 2.0
@@ -85,10 +85,10 @@ class World:
         self.quiet_since = 0.0
         for _ in range(size or copies + 4):
             self.join()
-        self.net.until(self.net.settled, 60)
+        self.net.until(self.net.has_converged, 60)
         for peer in self.running():
-            peer.shards.use(self.net.now)
-            peer._run_pending_work(self.net.now)
+            peer.rebalancer.participate(self.net.now)
+            peer._finish_step(self.net.now)
             self.net.perform_effects(peer)
         self.net.until(lambda: self.under_replicated_count() == 0, 60)
         self.net.loss = self.random.choice([0, 0.02, 0.1])
@@ -113,7 +113,7 @@ class World:
         peer = self.net.peer(
             name, join=others[:3], recovered=recovered, tags={"zone": str(number % self.zones)}
         )
-        peer.shards.settings = self.copies, 1.0
+        peer.rebalancer.settings = self.copies, 1.0
 
     def crash(self, name):
         self.crashes.append(self.now)
@@ -122,14 +122,14 @@ class World:
     def under_replicated_count(self):
         """Return the highest number of under-replicated shards that any running member reports."""
         return max(
-            (peer.shards.placement.under_replicated().bit_count() for peer in self.running()),
+            (peer.rebalancer.placement.under_replicated().bit_count() for peer in self.running()),
             default=0,
         )
 
     # The adversary.
 
     def holds(self, peer, operation):
-        copy = peer.shards.replicas.copies.get(shard_of(encode_key(operation.key)))
+        copy = peer.rebalancer.replicas.by_shard.get(shard_of(encode_key(operation.key)))
         return copy is not None and operation.dot in copy.shard.seen
 
     def may_crash(self, peer):
@@ -195,7 +195,7 @@ class World:
                     self.net.perform_effects(peer)
 
     def apply_partition(self):
-        at = {where(name): group for name, group in self.groups.items()}
+        at = {address_of(name): group for name, group in self.groups.items()}
         self.net.blocked = lambda a, b: at.get(a, 0) != at.get(b, 0)
         self.quiet_since = max(self.quiet_since, self.now)
 
@@ -219,15 +219,15 @@ class World:
             self.counters["unconfirmed" if error else "writes"] += 1
             if error is None:
                 operation.ended = now / SECOND
-                operation.dot = peer.sharded.reader.own_writes[shard][key]
+                operation.dot = peer.shard_coordinator.reader.own_writes[shard][key]
                 last = self.acked.get(operation.key)
                 if last is None or operation.began > last.began:
                     self.acked[operation.key] = operation
 
         value = DELETED if operation.deletes else operation.number
         until = self.net.now + 10 * SECOND
-        peer.sharded.put(shard, key, value, 0, until, self.net.now, done)
-        peer._run_pending_work(self.net.now)
+        peer.shard_coordinator.put(shard, key, value, 0, until, self.net.now, done)
+        peer._finish_step(self.net.now)
         self.net.perform_effects(peer)
 
     def get(self, peer, key, check=None):
@@ -237,14 +237,14 @@ class World:
         own_writes = [
             o
             for o in own_writes
-            if o.dot in peer.sharded.reader.own_writes.get(location[0], {}).values()
+            if o.dot in peer.shard_coordinator.reader.own_writes.get(location[0], {}).values()
         ][-1:]
         known, began = self.required_put(key), self.now
 
         def done(found, now):
             self.counters["reads"] += 1
             result = found.get(location)
-            if result is None or (result.kind < AUTHORITATIVE and result.value is None):
+            if result is None or (result.authority < AUTHORITATIVE and result.value is None):
                 self.counters["unreachable"] += 1
                 if check is not None:
                     self.problems.append(
@@ -255,7 +255,7 @@ class World:
             if check is not None and self.is_older(key, number, check):
                 self.problems.append(f"{peer.name} reads {number} after {check}")
             if (
-                result.kind == HAS_OWN_WRITES
+                result.authority == HAS_OWN_WRITES
                 and own_writes
                 and self.is_older(key, number, own_writes[0])
             ):
@@ -266,8 +266,8 @@ class World:
             if known is not None and number is None and not deleted and self.quiet_since <= began:
                 self.problems.append(f"{now / SECOND:.2f}: {peer.name} does not find {known}")
 
-        peer.sharded.get([location], self.net.now + 5 * SECOND, self.net.now, done)
-        peer._run_pending_work(self.net.now)
+        peer.shard_coordinator.get([location], self.net.now + 5 * SECOND, self.net.now, done)
+        peer._finish_step(self.net.now)
         self.net.perform_effects(peer)
 
     def required_put(self, key):
@@ -308,9 +308,9 @@ class World:
         for number in range(SHARDS):
             holders = sorted(running[0].shards.placement.holders(number))
             copies = {
-                p.name: p.shards.replicas.copies[number]
+                p.name: p.shards.replicas.by_shard[number]
                 for p in running
-                if number in p.shards.replicas.copies
+                if number in p.shards.replicas.by_shard
             }
             there = {
                 name: self.net.peers[name].shards.replicas.is_complete(number) for name in copies

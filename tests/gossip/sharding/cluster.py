@@ -6,7 +6,7 @@ from coterie.gossip import Timing
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.reads import AUTHORITATIVE
 from coterie.gossip.sharding.shard_numbers import shard_of
-from tests.gossip.conversation import SECOND, VirtualNetwork, where
+from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of
 
 
 class ShardedCluster:
@@ -15,9 +15,9 @@ class ShardedCluster:
     def __init__(self, size, *, disks=False, timing=None):
         self.net = VirtualNetwork(timing=timing or Timing.local())
         for n in range(size):
-            join = [where("n0")] if n else []
+            join = [address_of("n0")] if n else []
             self.net.peer(f"n{n}", join=join, recovered={} if disks else None)
-        self.net.until(self.net.settled, 30)
+        self.net.until(self.net.has_converged, 30)
 
     def __getitem__(self, name):
         return self.net.peers[name]
@@ -47,12 +47,12 @@ class ShardedCluster:
         self.net.until(lambda: outcome, timeout + 1)
         found = [outcome[0].get(each) for each in locations]
         for each in found:
-            if each is None or (each.kind < AUTHORITATIVE and each.value is None):
+            if each is None or (each.authority < AUTHORITATIVE and each.value is None):
                 raise KeyError(keys)
         return [None if each.value is None else unpack(each.value) for each in found]
 
     def settle(self, name):
-        self[name]._run_pending_work(self.net.now)
+        self[name]._finish_step(self.net.now)
         self.net.perform_effects(self[name])
 
     def is_balanced(self):
@@ -60,7 +60,7 @@ class ShardedCluster:
         running = [peer for peer in self.net.peers.values() if peer.phase == "running"]
         for number in range(shard_numbers.SHARDS):
             holders = running[0].shards.placement.holders(number)
-            stored_on = [p.name for p in running if number in p.shards.replicas.copies]
+            stored_on = [p.name for p in running if number in p.shards.replicas.by_shard]
             complete_on = [p.name for p in running if p.shards.replicas.is_complete(number)]
             if sorted(holders) != sorted(stored_on) or sorted(stored_on) != sorted(complete_on):
                 return False

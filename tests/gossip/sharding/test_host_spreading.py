@@ -11,7 +11,7 @@ from coterie.gossip.coordination.ownership import candidates
 from coterie.gossip.sharding import announcements
 from coterie.gossip.sharding.host_spreading import Site, spread_across_hosts
 from coterie.gossip.sharding.shard_numbers import SHARDS
-from tests.gossip.conversation import VirtualNetwork, where
+from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 SITES = st.lists(
     st.builds(Site, st.sampled_from("xy"), st.sampled_from("abcd"), st.sampled_from([0.5, 1, 3])),
@@ -61,15 +61,15 @@ def test_only_member_of_a_small_host_gets_twice_its_share():
 def test_all_members_ignore_hosts_while_one_expects_release_0_3_0(monkeypatch):
     net = VirtualNetwork(timing=Timing.local())
     for number, host in enumerate("aabb"):
-        net.peer(f"n{number}", join=[where("n0")] * bool(number), tags={"host": host})
-    net.until(net.settled, 30)
+        net.peer(f"n{number}", join=[address_of("n0")] * bool(number), tags={"host": host})
+    net.until(net.has_converged, 30)
     net.peers["n0"].use_shards(
         lambda sharded, now: sharded.get([], now, now, lambda *_: None), net.now
     )
 
     def shards_on_one_host():
         net.run(3)
-        placements = [peer.shards.placement for peer in net.peers.values()]
+        placements = [peer.rebalancer.placement for peer in net.peers.values()]
         return {
             sum(
                 len({each.sites[name].host for name in each.holders(n)}) == 1 for n in range(SHARDS)

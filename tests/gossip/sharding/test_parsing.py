@@ -20,8 +20,8 @@ from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
 from coterie.gossip.sharding.transfers import Move
 from coterie.gossip.sharding.writes import Unreachable
-from tests.gossip.conversation import SECOND, WALL
 from tests.gossip.sharding.cluster import ShardedCluster
+from tests.gossip.virtual_network import SECOND, WALL
 
 KEY = encode_key("k")
 
@@ -44,13 +44,13 @@ class Pair(ShardedCluster):
         super().__init__(2)
         assert self.put("n0", "k", 1) is None
         self.net.until(self.is_balanced, 20)
-        self.first, self.second = (self[n] for n in self["n0"].shards.placement.order(0))
+        self.first, self.second = (self[n] for n in self["n0"].shards.placement.preference_list(0))
 
     def request(self, body):
         """Pass `body` to `first` as a request from `second`, and return the list of responses."""
         responses, now = [], self.net.now
-        caller = self.first._membership.get(self.second.name)
-        handler = self.first._rpc.handlers[SHARD_RPC_KIND]
+        caller = self.first._components.membership.get(self.second.name)
+        handler = self.first._components.rpc.handlers[SHARD_RPC_KIND]
         handler(caller, body, now + SECOND, lambda body, _: responses.append(body), now)
         return responses
 
@@ -60,7 +60,7 @@ class Pair(ShardedCluster):
             self.settle(peer.name)
         self.net.run(1.5)
         for peer in self.first, self.second:
-            shard = peer.shards.replicas.copies[0].shard
+            shard = peer.rebalancer.replicas.by_shard[0].shard
             empty_snapshot().load({key: shard.record(key) for key in shard.all_keys()})
 
 
@@ -69,9 +69,9 @@ def malformed(peer):
 
 
 def state(peer):
-    replicas = peer.shards.replicas
-    contents = [r.shard.encode_missing(CausalContext()) for r in replicas.copies.values()]
-    return replicas.version, contents, len(peer.sharded._executor.history._records)
+    replicas = peer.rebalancer.replicas
+    contents = [r.shard.encode_missing(CausalContext()) for r in replicas.by_shard.values()]
+    return replicas.version, contents, len(peer.shard_coordinator._executor.history._records)
 
 
 def foreign_shard(stamp=WALL + 60 * SECOND):
@@ -113,7 +113,7 @@ def ignore(*_):
 
 
 def write(peer, _to, now, **options):
-    peer.sharded.put(0, KEY, 2, 0, now + SECOND, now, ignore, **options)
+    peer.shard_coordinator.put(0, KEY, 2, 0, now + SECOND, now, ignore, **options)
 
 
 def increment(peer, to, now):
@@ -121,23 +121,23 @@ def increment(peer, to, now):
 
 
 def read(peer, _to, now):
-    peer.shards.replicas.revoke(1)
-    peer.sharded.get([(0, KEY)], now + SECOND, now, ignore)
+    peer.rebalancer.replicas.revoke(1)
+    peer.shard_coordinator.get([(0, KEY)], now + SECOND, now, ignore)
 
 
 def list_entries(peer, _to, now):
-    peer.shards.replicas.revoke(1)
-    peer.sharded.entries_in({0: b""}, b"", now + SECOND, now, ignore)
+    peer.rebalancer.replicas.revoke(1)
+    peer.shard_coordinator.list_entries({0: b""}, b"", now + SECOND, now, ignore)
 
 
 def compare(peer, to, now):
-    contexts = {0: peer.shards.replicas.copies[0].shard.seen.copy()}
-    peer.shards._comparison.request(to, [0], contexts, now + SECOND, ignore, now)
+    contexts = {0: peer.rebalancer.replicas.by_shard[0].shard.seen.copy()}
+    peer.rebalancer._comparison.request(to, [0], contexts, now + SECOND, ignore, now)
 
 
 def fetch(peer, to, now, seen=None):
-    peer.shards._transfers.moves.append(Move(to, 0, seen))
-    peer.shards._transfers.start(now)
+    peer.rebalancer._transfers.moves.append(Move(to, 0, seen))
+    peer.rebalancer._transfers.start(now)
 
 
 def push(peer, to, now):
@@ -197,7 +197,7 @@ def intercept(pair, case):
         return 0
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(peer._rpc, "call", call)
+        patch.setattr(peer._components.rpc, "call", call)
         start(peer, other.name, pair.net.now)
     return peer, lambda body: dict(callbacks)[request_type](body, pair.net.now)
 

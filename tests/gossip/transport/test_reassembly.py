@@ -19,8 +19,8 @@ from coterie.gossip.wire.messages import (
     Segment,
     decode_reassembled,
 )
-from tests.gossip.conversation import WALL, VirtualNetwork, claim
 from tests.gossip.frames import frame
+from tests.gossip.virtual_network import WALL, VirtualNetwork, claim
 
 CHUNK_BYTES = 10
 
@@ -151,7 +151,7 @@ def test_incomplete_frames_use_bounded_memory(net, monkeypatch):
     for index in range(6):
         for sender in senders:
             sender.streams(peer, Chunk(BULK_LANE, index, MAX_CHUNKS, bytes(40)))
-            receivers = peer._transport._receivers.values()
+            receivers = peer._components.transport._receivers.values()
             assert 0 < sum(receiver.partial_bytes for receiver in receivers) <= 400
 
 

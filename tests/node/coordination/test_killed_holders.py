@@ -59,11 +59,11 @@ def test_acknowledged_writes_survive_kills_and_replacement(kills):
             # The documented guarantee requires this much time between failures.
             time.sleep(2)
             for writer in writers:
-                writer.begin(write, written[writer], 4 if kills == 1 else 8)
+                writer.submit(write, written[writer], 4 if kills == 1 else 8)
             members.pop(2).process.kill()
             members.append(start(writers[0].address))
             for writer in writers:
-                written[writer] = writer.end()
+                written[writer] = writer.result()
         for old in [*members]:
             new = start(next(each for each in members if each is not old).address)
             members = [*(each for each in members if each is not old), new]
@@ -101,14 +101,14 @@ def test_losing_one_of_three_hosts_costs_no_readiness_and_no_entry(tmp_path):
             member.call(wait_until_replicated, 6)
         survivors, victims = members[:4], members[4:]
         for member in survivors:
-            member.begin(write_while_ready, 10)
+            member.submit(write_while_ready, 10)
         # The victims write for a shorter time, so they are killed while the survivors write.
         for member in victims:
-            member.begin(write_while_ready, 2)
-        written = [member.end() for member in victims]
+            member.submit(write_while_ready, 2)
+        written = [member.result() for member in victims]
         for member in victims:
             member.process.kill()
-        written = [member.end() for member in survivors] + written
+        written = [member.result() for member in survivors] + written
         for number, count in enumerate(written):
             assert count > 10
             assert survivors[-1].call(lost, f"p{number}", count) == []

@@ -212,10 +212,12 @@ async def test_command_planted_in_a_record_is_never_run(tmp_path):
     async with Node(config("a", data_dir=tmp_path)) as a:
         a.services.register("web", check={"ttl": "1h"})
         record = a._runtime.peer.services.get("web")
-        forged = record._replace(rest={"checks": [{"command": "id", "id": "service:web"}]})
+        forged = record._replace(
+            private_fields={"checks": [{"command": "id", "id": "service:web"}]}
+        )
         a._runtime.peer.services.put("web", forged)
     async with Node(config("a", data_dir=tmp_path)) as a:
-        assert a._runtime.checks.number == 0
+        assert a._runtime.checks.count == 0
         a.services.register("web", check={"command": "true"})
         await until(lambda: a.services.healthy("web"))
 

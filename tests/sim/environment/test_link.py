@@ -116,7 +116,7 @@ def test_crosswired_datagram_has_the_bytes_of_another_link() -> None:
     assert fraction([d != b"ours %d" % n for n, d in seen]) == pytest.approx(0.25, abs=0.04)
     assert all(number - 16 <= int(datagram[6:]) <= number for number, datagram in crossed)
     assert len(crossed) == network.fault_counts["crosswired"]
-    assert not network.intact
+    assert not network.is_intact
 
 
 def test_crosswire_has_no_effect_without_other_traffic() -> None:

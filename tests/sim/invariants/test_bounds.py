@@ -13,7 +13,9 @@ from coterie.sim import Simulation
 from coterie.sim.invariants import bounds
 
 DATA = frozenset(
-    "by_prefix _added_in_batch _awaited _kept _obsolete _unloaded _unread "
+    "changed_internal_keys changed_keys deadlines extra_contexts newly_expired "
+    "unlogged_keys unsaved_ranges "
+    "by_prefix _added_in_batch _awaited _retained _obsolete _unloaded _unread "
     "_by_key _deferred_keys _early _entries _expiry_heap _followers _hashes _index_slot "
     "_log _not_before _ranges _recovered _to_prune _unsaved_batches _vector at changed "
     "ended entries extra hidden history internal log noted pending removals taken "
@@ -22,7 +24,7 @@ DATA = frozenset(
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
-    "_asked _pending_probes _residuals _routes _settled "
+    "_stable _asked _pending_probes _residuals _routes _settled "
     "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
     "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
     "effects frames handlers others outcomes requests retained waiting work".split()
@@ -70,26 +72,26 @@ def test_every_collection_of_a_member_has_a_limit() -> None:
 @pytest.mark.parametrize(
     ("label", "path"),
     [
-        ("pending join requests", "_reconnect._pending_joins"),
-        ("addresses that responded", "_reconnect._responders"),
-        ("probes recorded for ICMP errors", "_icmp_errors._sent"),
-        ("members with a rate limit", "_dispatcher._rate_limiter._tokens"),
-        ("first-contact times", "_membership._known_since"),
-        ("member tombstones", "_membership._tombstones._last"),
-        ("inactive members", "_membership._inactive"),
-        ("cached large tags", "_membership.tags._large_tags"),
-        ("large tags to fetch", "_membership.tags.missing"),
-        ("leave acks", "_leave._acknowledged"),
-        ("pull sessions", "_replication._latest_sessions"),
-        ("event stream starts", "_broadcasts._stream_starts"),
-        ("events from unknown origins", "_broadcasts._unknown_origin_events"),
+        ("pending join requests", "reconnect._pending_joins"),
+        ("addresses that responded", "reconnect._responders"),
+        ("probes recorded for ICMP errors", "icmp_errors._sent"),
+        ("members with a rate limit", "dispatcher._rate_limiter._tokens"),
+        ("first-contact times", "membership._known_since"),
+        ("member tombstones", "membership._tombstones._last"),
+        ("inactive members", "membership._inactive"),
+        ("cached large tags", "membership.tags._large_tags"),
+        ("large tags to fetch", "membership.tags.missing"),
+        ("leave acks", "leave._acknowledged"),
+        ("pull sessions", "replication._latest_sessions"),
+        ("event stream starts", "broadcasts._stream_starts"),
+        ("events from unknown origins", "broadcasts._unknown_origin_events"),
     ],
 )
 def test_oversized_collection_is_reported(label: str, path: str) -> None:
     host = formed_cluster()._driver.hosts[0]
     assert host.peer is not None
     assert list(bounds.oversized_collections(host, host.peer, 3)) == []
-    table: Any = host.peer
+    table: Any = host.peer._components
     for name in path.split("."):
         table = getattr(table, name)
     table.update((f"key {number}", number) for number in range(40_000))
