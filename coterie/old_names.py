@@ -187,15 +187,21 @@ def with_old_names(cls: Class) -> Class:
 def _alias(cls: type, target: str) -> object:
     """Return a class attribute that forwards to the member `target` of `cls`."""
     from functools import wraps
-    from inspect import getattr_static, isdatadescriptor, isfunction
+    from inspect import getattr_static, iscoroutinefunction, isdatadescriptor, isfunction
     from operator import attrgetter
 
     lookup = attrgetter(target.removesuffix("()"))
     if target.endswith("()"):
         return lambda self: lookup(self)()
     member = getattr_static(cls, target, property())
+    # The aliases look up the method for each call, because a subclass may override it.
+    if iscoroutinefunction(member):
+
+        async def call(self: object, *args: Any, **kwargs: Any) -> Any:
+            return await lookup(self)(*args, **kwargs)
+
+        return wraps(member)(call)
     if isfunction(member):
-        # Look up the method for each call, because a subclass may override it.
         return wraps(member)(lambda self, *args, **kwargs: lookup(self)(*args, **kwargs))
     if isdatadescriptor(member):
         # This is a property, a slot, or an attribute that only instances have.
@@ -235,17 +241,13 @@ def _accept_old_keywords(
                         kwargs[new_name] = value
         return function(*args, **kwargs)
 
-    # In the signature, a released parameter keeps its position, and its new name is a keyword.
+    # In the signature, a released parameter keeps its place, and its new name is optional.
     parameters = dict(signature(function).parameters)
     keywords = []
     for old_name, new_name in renamed.items():
-        keyword = old_name
-        if new_name is not None and parameters[new_name].kind is not Parameter.KEYWORD_ONLY:
+        keywords.append(Parameter(new_name or old_name, Parameter.KEYWORD_ONLY, default=None))
+        if new_name is not None:
             parameters[new_name] = parameters[new_name].replace(name=old_name)
-            keyword = new_name
-        default = None if new_name is None else parameters[new_name].default
-        default = None if default is Parameter.empty else default
-        keywords.append(Parameter(keyword, Parameter.KEYWORD_ONLY, default=default))
     ordered = sorted([*parameters.values(), *keywords], key=lambda parameter: parameter.kind)
     wrapper.__signature__ = signature(function).replace(parameters=ordered)  # type: ignore[attr-defined]
     return wrapper
