@@ -75,13 +75,26 @@ PUBLIC_PACKAGES = ["node", "crdt", "gossip", "sim", "sim.app", "adapters"]
 """Packages whose every export must appear in `API_TOPICS`."""
 
 INTERNAL_MEMBERS = {
-    "BroadcastReader": "lock|notice|news|ready|poll_or_call",
-    "Answers": "lock|news|ready|poll_or_call",
-    "Guarded": "open",
-    "Cache": "invalidate_name|land|take_off",
-    "ShardedMap": "write|fetch|listed|here",
+    "BlockingNode AsyncioNode Node": "START in_forked_child open_value stop subscribe_all"
+    " wait_for_end",
+    "Replicated PNCounter GCounter BoundedCounter ORSet LWWMap ORMap LWWRegister MVRegister EWFlag": "INSIDE KIND NAME STAMPED check_columns check_key check_payload check_stamp is_visible"
+    " leaf_type state tombstone_for view_of",
+    "BroadcastReader Answers": "lock notice poll_or_call ready",
+    "Cache": "invalidate_name values",
+    "CausalContext": "as_baseline baseline beyond_baseline fingerprint replicas use_baseline width"
+    " without_baseline",
+    "Delta": "fragment",
+    "Guarded": "lock open open_value rebind",
+    "HybridClock": "cluster_time current_time time wall",
+    "NamedValues Peer Handle": "open_value",
+    "ShardedMap": "fetch read_page write",
+    "Simulation": "raise_violation",
+    "Term": "lose",
 }
-"""Methods to hide in one class only. The filters in mkdocs.yml apply to all classes."""
+"""For groups of classes, the members that only coterie itself uses, which the reference hides."""
+
+ONLY_MEMBERS = {"Store": ["open", "types", "batch", "drop"]}
+"""For classes whose other members are all internal, the members that the reference shows."""
 
 STYLE = """
 .md-grid { max-width: 72rem }
@@ -163,9 +176,19 @@ def api_page(topic: str) -> str:
     for module, names in API_TOPICS[topic].items():
         for name in names.split():
             lines += ["", f"::: coterie.{module}.{name}"]
-            if name in INTERNAL_MEMBERS:
-                lines.append(f"    options: {{filters: ['!^_', '!^({INTERNAL_MEMBERS[name]})$']}}")
+            lines.append(f"    options: {json.dumps(api_options(name))}")
     return "\n".join(lines) + "\n"
+
+
+def api_options(name: str) -> dict[str, list[str]]:
+    """Return the options of mkdocstrings that hide the internal members of the class `name`."""
+    if name in ONLY_MEMBERS:
+        return {"members": ONLY_MEMBERS[name], "inherited_members": []}
+    filters = ["!^_"]
+    for classes, members in INTERNAL_MEMBERS.items():
+        if name in classes.split():
+            filters += [f"!^{member}$" for member in members.split()]
+    return {"filters": filters}
 
 
 def navigation() -> list[object]:

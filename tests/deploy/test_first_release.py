@@ -1,4 +1,4 @@
-"""Upgrades from release 0.1.0: a rolling upgrade stalls safely, and a full stop keeps the data."""
+"""Upgrades from release 0.1.0: the releases do not mix, and a full stop keeps the data."""
 
 import os
 import subprocess
@@ -90,7 +90,7 @@ def members(tmp_path):
 
 
 @pytest.mark.long
-def test_rolling_upgrade_from_0_1_stalls_without_losing_data(members, first_release):
+def test_members_of_0_1_do_not_mix_with_this_release_and_their_data_opens(members, first_release):
     for member in members:
         member.start(members, first_release)
     members[0].client.request("POST", "v1", "counters", "visits", body='{"increment": 5}')
@@ -98,7 +98,7 @@ def test_rolling_upgrade_from_0_1_stalls_without_losing_data(members, first_rele
 
     members[2].stop()
     members[2].start(members)
-    until(lambda: "cannot read what this member sends" in members[2].why_not_ready())
+    until(lambda: "no other member has answered" in members[2].why_not_ready())
     assert [member.visits() for member in members[:2]] == [5, 5]
 
     for member in members:

@@ -342,7 +342,7 @@ async def test_sync_does_not_count_the_local_member_before_its_commit(tmp_path, 
     async with Node(config("n", data_dir=tmp_path)) as node:
         monkeypatch.setattr(Disk, "write", lambda *_: slow.wait())
         node.counter("visits").increment()
-        with pytest.raises(SyncTimeout, match="held by 0 of 1 members"):
+        with pytest.raises(SyncTimeout, match="held by 0 of 1 required members"):
             await node.sync(acks=1, timeout=0.05)
         slow.set()
 

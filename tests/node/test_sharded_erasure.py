@@ -7,7 +7,6 @@ from types import FunctionType, ModuleType
 import pytest
 
 from coterie.crdt.values import pack
-from coterie.gossip.member import PROTOCOL
 from coterie.gossip.sharding.names import map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.shard_numbers import shard_of
@@ -151,16 +150,11 @@ def test_absent_member_is_named_and_erases_the_entries_when_it_returns(tmp_path,
             assert not files_with(tmp_path, "Main Street")
 
 
-def test_member_of_an_older_release_prevents_success_only_with_shards(monkeypatch, caplog):
+def test_member_that_does_not_confirm_prevents_success():
     with cluster("ab") as (a, b):
         internal_api.call_on_node(b, lambda node: node.answer(SHARDED_ERASURE_TOPIC, None))
-        assert a.erase("people").complete
         fill((a, b), "people", {"ann": 1})
-        for module in ("erasure", "requests"):
-            name = f"coterie.gossip.sharding.{module}.SHARDING_PROTOCOL"
-            monkeypatch.setattr(name, PROTOCOL + 1)
         assert a.erase("people").waiting == ("b",)
-        assert "b cannot erase sharded entries" in caplog.text
 
 
 def test_name_is_registered_by_the_first_write_only():

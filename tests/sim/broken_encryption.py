@@ -17,6 +17,7 @@ from coterie.gossip.encryption.secure_channel import SecureChannel
 from coterie.gossip.encryption.sessions import Session, SessionTable
 from coterie.gossip.identity import Identity
 from coterie.gossip.inbox import Inbox
+from coterie.gossip.member import Origin, Recipient
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.wire.messages import Join, decode_datagram
@@ -44,23 +45,29 @@ def join_request_alone_adds_member(patch: Any) -> None:
     """Add the sender of a join request to the member table without a handshake."""
     original = Inbox._open_join
 
-    def open_call(self: Inbox, datagram: bytes, source: Any, now: int) -> Any:
+    def open_join(self: Inbox, datagram: bytes, source: Any, now: int) -> Any:
         plain, _ = self._channel.decrypt_join(datagram)
         for message in decode_datagram(plain).messages:
             if isinstance(message, Join):
                 self._membership.apply(message.claim, now)
         return original(self, datagram, source, now)
 
-    patch.setattr(Inbox, "_open_join", open_call)
+    patch.setattr(Inbox, "_open_join", open_join)
 
 
-def accepts_legacy_envelope_from_any_member(patch: Any) -> None:
-    """Accept the envelope of release 0.2.0 from a member that supports session keys."""
+def accepts_messages_outside_a_session(patch: Any) -> None:
+    """Handle every message that is encrypted with the join key."""
+    original = Inbox._open_join
 
-    def open_call(self: Inbox, datagram: bytes, _: Any, __: int) -> Any:
-        return decode_datagram(self._channel.decrypt_join(datagram)[0])
+    def open_join(self: Inbox, datagram: bytes, source: Any, now: int) -> None:
+        decoded = decode_datagram(self._channel.decrypt_join(datagram)[0])
+        if any(isinstance(message, Join) for message in decoded.messages):
+            original(self, datagram, source, now)
+        else:
+            origin = Origin(decoded.sender, decoded.epoch, Recipient(source, decoded.sender))
+            self._dispatcher.dispatch(decoded, origin, now, defer_data=False)
 
-    patch.setattr(Inbox, "_open_join", open_call)
+    patch.setattr(Inbox, "_open_join", open_join)
 
 
 def accepts_keyring_from_expelled_member(patch: Any) -> None:
@@ -178,7 +185,7 @@ _THIEF_TEST = _HISTORY_TESTS + "member_expelled_during_a_partition_stays_out"
 _TWO_OPERATORS_TEST = _HISTORY_TESTS + "concurrent_keyring_changes_converge"
 
 CAUGHT_BY = {
-    accepts_legacy_envelope_from_any_member: _TEST_DIR
+    accepts_messages_outside_a_session: _TEST_DIR
     + "test_keyring_sync.py::test_cluster_secret_is_not_enough_to_impersonate_a_member",
     accepts_keyring_from_expelled_member: _TEST_DIR
     + "test_keyring.py::test_expelled_member_cannot_list_itself_again",
