@@ -56,10 +56,10 @@ def test_forked_child_skips_a_directory_that_is_being_recovered(tmp_path):
     recovery = SharedDataDir(tmp_path, prefix=FORK_PREFIX)
     siblings = Siblings()
     try:
-        assert recovery.restore_leaves(2)
+        assert recovery.take(2)
         child = siblings.config(config("web", data_dir=tmp_path), None)
         assert (child.name, child.data_dir) == ("web-3", tmp_path / "fork-3")
-        assert not recovery.restore_leaves(3)
+        assert not recovery.take(3)
     finally:
         recovery.close()
         siblings._directories.close()
