@@ -209,15 +209,18 @@ class Driver:
     ) -> None:
         """Deliver a datagram to a host, and to its process if there is one."""
         kind = DELIVER
+        is_busy = host.is_busy
         if host.peer is None:
             kind = Kind.REFUSE if host.powered else Kind.VANISH
-        elif host.is_full:
+        elif is_busy and host.is_full:
             kind = Kind.VANISH
             self.fault_counts["inbox full"] += 1
         self._cause = self.trace.record(
             self.queue.now, kind, host.index, sender.index, datagram, cause
         )
-        if kind is DELIVER:
+        if kind is DELIVER and not is_busy:
+            self._receive(host, datagram, source)
+        elif kind is DELIVER:
             self._deliver(host, datagram, source)
         elif kind is Kind.REFUSE:
             self._send_icmp_error(host, datagram, source)

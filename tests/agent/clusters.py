@@ -17,6 +17,11 @@ class Cluster(demo_cluster.Cluster):
         super().__init__(names, choose_port=reserve_port)
 
 
+def has_passed_readyz(agent):
+    """Return whether `agent` has synchronized. It logs `ready:` earlier, as soon as it listens."""
+    return "/readyz is 200" in agent.log.read_text()
+
+
 @contextmanager
 def ready_agents(names):
     """Yield agents that have joined the first one, see each other and pass `/readyz`."""
@@ -28,8 +33,7 @@ def ready_agents(names):
         for agent in others:
             agent.start(join=[first.gossip])
         until(lambda: all(agent.is_ready() for agent in others))
-        # An agent logs `ready:` once it listens, but may answer with 503 until it has synchronized.
-        until(lambda: all("/readyz is 200" in agent.log.read_text() for agent in cluster.agents))
+        until(lambda: all(map(has_passed_readyz, cluster.agents)))
         alive = dict.fromkeys(names, "alive")
         until(lambda: all(view and view.states == alive for view in cluster.views().values()))
         yield cluster.agents

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 from coterie.cli.demo import cluster as demo_cluster
-from tests.agent.clusters import Cluster
+from tests.agent.clusters import Cluster, has_passed_readyz
 from tests.node.waiting import until
 
 
@@ -27,6 +27,7 @@ def lossy_cluster(*names):
             start(cluster.agents[0])
             for agent in cluster.agents[1:3]:
                 start(agent, cluster.agents[0])
+            until(lambda: all(map(has_passed_readyz, cluster.agents[:3])))
             yield cluster.agents
     finally:
         cluster.close(keep_logs=False)
