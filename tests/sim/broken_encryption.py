@@ -35,7 +35,8 @@ def advances_replay_window_before_decrypting(patch: Any) -> None:
     def is_new(self: Session, number: int) -> bool:
         new = original(self, number)
         if new:
-            self.mark_received(number)
+            self.highest_received = max(self.highest_received, number)
+            self.received_bitmap |= 1 << self.highest_received - number
         return new
 
     patch.setattr(Session, "is_new", is_new)
