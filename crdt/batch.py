@@ -162,6 +162,9 @@ class BatchIndex:
         self._stable: dict[str, int] = {}
         """The stable batches, for the `MAX_STABLE_REPLICAS` most recent replicas."""
 
+    def __bool__(self) -> bool:
+        return bool(self._by_key)
+
     def __contains__(self, key: bytes) -> bool:
         return key in self._by_key
 

@@ -30,6 +30,7 @@ Writes are ordered by timestamp, then by replica.
 STAMP: Final = 0
 PAYLOAD: Final = 3
 dot_of: Callable[[Write], Dot] = itemgetter(1, 2)
+span_end: Callable[[Span], int] = itemgetter(2)
 
 NewWrite = tuple[bytes, Payload, int]
 """A write that has not been assigned a dot yet: (key, payload, timestamp)."""

@@ -71,7 +71,7 @@ from .paths import walk
 from .range_sync import RangeSyncProgress
 from .schema import Kind
 
-_MAX_FAST_PATH_COUNTER = 2**62
+MAX_FAST_PATH_COUNTER = 2**62
 """Below this counter, which no replica reaches in practice, writes skip the overflow check."""
 
 SingleWrite = tuple[bytes, Entry, int, BaseContext]
@@ -263,7 +263,7 @@ class Kernel:
         change = Change(self.context, last)
         change.is_local = True
         change.first_counter = first
-        if self.replica not in known._early and last < _MAX_FAST_PATH_COUNTER:
+        if self.replica not in known._early and last < MAX_FAST_PATH_COUNTER:
             change.base = base
         else:
             change.context = known.copy()

@@ -58,7 +58,10 @@ class InternalMap(LWWMap):
         ]
 
     def is_caught_up(self, key: str) -> bool:
-        """Return whether this member has everything the writers of an entry had seen."""
+        """Return whether this member has everything the writers of an entry had seen.
+
+        The map must have been opened as a barrier.
+        """
         return self._kernel.context.covers(self._kernel.extra_context_of(self.store_key(key)))
 
     def _require_type(self, key: bytes) -> None:
@@ -99,10 +102,15 @@ class InternalMaps:
         """Whether the store accepts writes. This remains true during the handoff of a leave."""
         return not (self._store.frozen or self._store.in_batch)
 
-    def open(self, name: str, on_changed: KeyCallback) -> InternalMap:
-        """Return the map `name`, and register `on_changed` to be called by `run_callbacks`."""
+    def open(self, name: str, on_changed: KeyCallback, *, is_barrier: bool = False) -> InternalMap:
+        """Return the map `name`, and register `on_changed` to be called by `run_callbacks`.
+
+        With `is_barrier`, the entries are pushed with the full context, for `is_caught_up`.
+        """
         prefix = section(b"", INTERNAL + name, LWWMap)
         self._changed[prefix] = on_changed
+        if is_barrier:
+            self._store.short_contexts.barrier_prefixes += (prefix,)
         return InternalMap.view_of(self._store, prefix, (LWWMap.KIND, len(prefix)))
 
     def run_callbacks(self) -> None:

@@ -119,6 +119,6 @@ class ProbeHandler:
     ) -> None:
         """Start anti-entropy with `origin` if its data or its member table differs."""
         # Track only listed members, so that the member table bounds the memory used.
-        if self._membership.get(origin.name) is not None:
-            self._replication.on_hash(origin.name, origin.epoch, data_hash, own_hash, now)
+        if (member := self._membership.get(origin.name)) is not None:
+            self._replication.on_hash(member, origin.epoch, data_hash, own_hash, now)
             self._anti_entropy.on_digest(origin.reply_to, data_hash, table_hash, now)

@@ -49,7 +49,7 @@ class CounterRights:
         self._work = shared.work
         self._horizon = shared.timing.horizon
         self._store = store
-        self._map = maps.open("heirs", self._on_entry_changed)
+        self._map = maps.open("heirs", self._on_entry_changed, is_barrier=True)
         self._heirs: dict[str, str] = {}
         """The heir that each replica named when it left."""
         self._unread: dict[str, None] = {}

@@ -109,7 +109,7 @@ class Lanes:
         self._work = shared.work
         self._store = store
         self._maps = maps
-        self._map = maps.open("lanes", self._on_record)
+        self._map = maps.open("lanes", self._on_record, is_barrier=True)
         self._rpc = rpc
         self._flush = flush
         self._when_saved = when_saved

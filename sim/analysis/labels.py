@@ -77,6 +77,8 @@ MESSAGE_LABELS: dict[type, Label] = {
     wire.IndirectAdmission: Label(Category.JOINS, "relayed readiness response"),
     wire.Pull: Label(Category.DATA, "request for missing updates"),
     wire.Delta: Label(Category.DATA, "data updates"),
+    wire.Push: Label(Category.DATA, "data updates"),
+    wire.ContextReport: Label(Category.DATA, "list of received updates"),
     wire.BaselineRequest: Label(Category.DATA, "request for a baseline context"),
     wire.BaselineResponse: Label(Category.DATA, "baseline context"),
     wire.RangeHashRequest: Label(Category.DATA, "hashes of key ranges"),

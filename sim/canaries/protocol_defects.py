@@ -110,10 +110,10 @@ def false_receipt(patch: Any) -> None:
     """Assume that the sender of a pull or a delta has every local change."""
     original = Replication._record_context
 
-    def record(self: Replication, name: str, epoch: int, context: CausalContext, now: int) -> None:
-        original(self, name, epoch, context, now)
-        if name in self._member_contexts:
-            self._member_contexts[name] = self._store.context.copy()
+    def record(self: Replication, name: str, *args: Any, **kwargs: Any) -> None:
+        original(self, name, *args, **kwargs)
+        if name in self._contexts.by_name:
+            self._contexts.by_name[name] = self._store.context.copy()
 
     patch.setattr(Replication, "_record_context", record)
 

@@ -19,7 +19,7 @@ from coterie.gossip import Peer
 from coterie.gossip.identity import Identity
 from coterie.gossip.member import Claim, Destination, State
 from coterie.gossip.wire.envelope import Dropped
-from coterie.gossip.wire.messages import Delta, decode_reassembled
+from coterie.gossip.wire.messages import Delta, Push, decode_reassembled
 
 Lie = Callable[[Claim, Identity, str], Claim]
 """Builds a forged claim from the victim's record, the liar's identity and the accuser's name."""
@@ -107,7 +107,7 @@ def _mutated(frame: bytes, random: Random) -> bytes:
 def _is_malformed(frame: bytes, peer: Peer) -> bool:
     try:
         message = decode_reassembled(frame)
-        if isinstance(message, Delta):
+        if isinstance(message, Delta) or (isinstance(message, Push) and message.fragment):
             peer.store.decode(message.fragment)
     except UnknownBaseline:
         return False

@@ -428,7 +428,7 @@ class DataChecker:
 
     def check_acks(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
         """Check that each process has the updates that `peer` counts as acknowledged by it."""
-        acknowledged = peer._components.replication._member_contexts
+        acknowledged = peer._components.replication._contexts.by_name
         for other in hosts if acknowledged else ():
             claim = peer._components.membership.get(other.member)
             if other.member not in acknowledged or claim is None or other.peer is None:

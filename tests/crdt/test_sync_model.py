@@ -5,12 +5,16 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coterie.crdt import ORSet, Store
 from coterie.crdt.context import Span
+from coterie.crdt.short_context import ShortContexts
 from coterie.crdt.store_format import decode_fragment
+from coterie.gossip.replication import merge_buffer
+from tests.crdt import short_pushes
 from tests.crdt.cluster import (
     Cluster,
     Step,
@@ -86,3 +90,40 @@ def test_stores_converge_after_a_store_is_lost_with_unsent_updates(history: list
 
 def test_relayed_leaf_includes_its_extra_context() -> None:
     assert_relay_forwards_extra_context()
+
+
+# Pushes with short contexts.
+
+
+@at_least(100)
+@given(st.integers(0, 2**32))
+@example(520).via("a removal is pushed after it was collected")
+@example(1389).via("a delete is pushed after it was collected with the puts that it hid")
+def test_short_contexts_preserve_the_merge_invariant(seed: int) -> None:
+    short_pushes.ShortPushModel(seed).run()
+
+
+def test_key_with_too_many_dependencies_gets_the_full_context(monkeypatch) -> None:
+    monkeypatch.setattr("coterie.crdt.short_context.MAX_REPLACED_DOTS", 1)
+    for seed in range(20):
+        short_pushes.ShortPushModel(seed).run()
+
+
+def keep_only_the_latest_dependencies(self, key, entry):
+    if foreign := tuple((name, counter) for _, name, counter, _ in entry if name != self._replica):
+        self.replaced[key] = foreign
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "shortcut"),
+    [
+        (merge_buffer, "is_missing_dependencies", lambda *_: False),
+        (merge_buffer, "needs_full_context", lambda *_: False),
+        (short_pushes, "has_truncated_dots", lambda *_: True),
+        (ShortContexts, "before_write", keep_only_the_latest_dependencies),
+    ],
+)
+def test_model_needs_each_rule_of_short_contexts(monkeypatch, owner, name, shortcut) -> None:
+    monkeypatch.setattr(owner, name, shortcut)
+    with pytest.raises(AssertionError, match="has not replaced"):
+        any(short_pushes.ShortPushModel(seed).run() for seed in range(1000))

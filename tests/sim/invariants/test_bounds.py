@@ -19,7 +19,7 @@ DATA = frozenset(
     "_by_key _deferred_keys _early _entries _expiry_heap _followers _hashes _index_slot "
     "_log _not_before _ranges _recovered _to_prune _unsaved_batches _vector at changed "
     "ended entries extra hidden history internal log noted pending removals taken "
-    "tombstones unlogged unsaved unsent".split()
+    "_uncommitted replaced tombstones unlogged unsaved unsent".split()
 )
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 

@@ -1,0 +1,73 @@
+"""Tells lost updates from updates that are still on their way, so that only the former are pulled.
+
+While members write, some member is always ahead of this member. Pulling the difference would fetch
+it twice, and would add most to the load of a member that is already slow.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from coterie.crdt import CausalContext, Store
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.wire.messages import Push
+
+from .pull_client import PullClient
+
+STREAM_TIMEOUT_PULL_DELAYS = 20
+"""How long to wait for a push that its sender has announced, in units of `Timing.pull_delay`."""
+
+
+class Stream(NamedTuple):
+    """The state of one writer's pushes, as of its latest push."""
+
+    sender: str
+    sent_through: int
+    """The writer's later updates are expected by push. A missing earlier update was lost."""
+    expires_at: int
+
+
+class ExpectedPushes:
+    """Schedules a pull from each member that is ahead, unless pushes will close the gap."""
+
+    def __init__(self, shared: PeerContext, store: Store, pull_client: PullClient) -> None:
+        self._timing = shared.timing
+        self._timers = shared.timers.scope(ExpectedPushes)
+        self._store = store
+        self._pull_client = pull_client
+        self._streams: dict[str, Stream] = {}
+        """The stream of each listed member that has pushed, by its replica."""
+        self._ahead: dict[str, CausalContext] = {}
+        """The contexts of the members that are ahead only by expected updates."""
+
+    def forget(self, name: str) -> None:
+        """Stop expecting pushes from a member that is gone or has restarted."""
+        self._ahead.pop(name, None)
+        streams = self._streams.items()
+        self._streams = {replica: stream for replica, stream in streams if stream.sender != name}
+
+    def on_push(self, push: Push, sender: str, replica: str, now: int) -> None:
+        """Record `push` after the attempt to merge it, and pull any earlier missing update."""
+        timeout = self._timing.pull_delay * (STREAM_TIMEOUT_PULL_DELAYS if push.has_more else 1)
+        self._streams[replica] = Stream(sender, push.sent_through, now + timeout)
+        if self._store.context.seen(replica) < push.sent_through:
+            sent = CausalContext([(replica, 1, push.sent_through)])
+            self._pull_client.schedule(sender, sent, now)
+
+    def on_member_ahead(self, name: str, context: CausalContext, now: int) -> None:
+        """Handle the `context` of the member `name`, which has updates that are missing here."""
+        for replica, low, _ in context.beyond(self._store.context):
+            stream = self._streams.get(replica)
+            if stream is None or low <= stream.sent_through or now >= stream.expires_at:
+                self._ahead.pop(name, None)
+                self._pull_client.schedule(name, context, now)
+                return
+        self._ahead[name] = context
+        if "check" not in self._timers:
+            self._timers.set("check", now + self._timing.pull_delay, self._check_again)
+
+    def _check_again(self, now: int) -> None:
+        ahead, self._ahead = self._ahead, {}
+        for name, context in ahead.items():
+            if not self._store.context.covers(context):
+                self.on_member_ahead(name, context, now)
