@@ -173,7 +173,6 @@ def set_writes(pairs: Pairs, progress: Progress) -> list[Measurement]:
 
 
 def call_with_keys(operation: Callable[[str], object], keys: Sequence[str]) -> None:
-    """Call `operation` with each key."""
     for key in keys:
         operation(key)
 
@@ -345,7 +344,6 @@ def in_both_libraries(size: Callable[[Pycrdt | Loro], float]) -> list[tuple[str,
 
 
 def state_size(pairs: Pairs, progress: Progress) -> Iterator[Measurement]:
-    """Measure the size of a full state."""
     progress("state size")
 
     def library_size(doc: Pycrdt | Loro) -> float:

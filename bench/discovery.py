@@ -138,7 +138,6 @@ class DiscoveryAgent:
         self.dns, self.consul = Address.parse(match[1]), match[2]
 
     def register(self, service: str, tag: str = "a") -> None:
-        """Register the instances of `service` with `tag`."""
         with connect(self.consul) as connection:
             for number in range(INSTANCES_PER_SERVICE):
                 body = {"Name": service, "ID": f"{service}-{number}", "Port": 8000 + number}

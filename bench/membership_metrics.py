@@ -24,7 +24,6 @@ Statistic = Callable[[Samples], float]
 
 
 def pool_samples(seeds: Iterable[Samples]) -> Samples:
-    """Pool the samples of several seeds."""
     pooled: Samples = {}
     for samples in seeds:
         for name, values in samples.items():
@@ -86,7 +85,6 @@ def count_per_seed(name: str, quantity: str, unit: str, target: str = "") -> Met
 
 
 def crash_metrics(median_target: str, p99_target: str) -> tuple[Metric, ...]:
-    """Return the metrics for a crash, with their targets."""
     return (
         Metric("first detection, median", p50("first"), "s", median_target),
         Metric("first detection, p99", p99("first"), "s", p99_target),
@@ -102,7 +100,6 @@ def crash_metrics(median_target: str, p99_target: str) -> tuple[Metric, ...]:
 def pause_metrics(
     failed_target: str, recovery_target: str, suspected_target: str
 ) -> tuple[Metric, ...]:
-    """Return the metrics for a paused member, with their targets."""
     return (
         Metric("failed", mean("failed"), "of pauses", failed_target),
         Metric("recovery after the pause, median", p50("back"), "s"),

@@ -307,7 +307,6 @@ class ClusterClock:
         return 2 * (len(self._others) + 1) > (self._count_expected() or 0)
 
     def respond(self, request_id: int) -> Reading:
-        """Return the response to the request with the ID `request_id`."""
         self.refresh()
         return self._reading(response_to=request_id)
 

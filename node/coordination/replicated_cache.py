@@ -85,7 +85,6 @@ class ReplicatedCache:
         return stored
 
     def has(self, key: str) -> bool:
-        """Return whether `key` exists."""
         return key in self._values
 
     # Writing.

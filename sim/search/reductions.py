@@ -187,7 +187,6 @@ def _lower_numbers(plan: Plan) -> Iterator[Plan]:
 
 
 def _swap_nodes(a: str, b: str) -> Rename:
-    """Return a renaming that swaps nodes `a` and `b`."""
     swapped = {a: b, b: a}
     return lambda name: swapped.get(name, name)
 
@@ -239,7 +238,6 @@ def _rename(value: Any, rename: Rename, plan: Plan) -> Any:
 
 
 def _referenced_nodes(step: Step, plan: Plan) -> Iterator[str]:
-    """Yield the nodes that `step` refers to."""
     for key, value in step.arguments.items():
         if not _is_free_text(step, key):
             yield from _nodes_in(value, plan)
