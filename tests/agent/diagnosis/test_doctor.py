@@ -41,7 +41,7 @@ def serve_stats(node, ahead=0):
     """Make `node` respond to stats queries like an agent, with its clock `ahead` seconds fast."""
 
     def answer(question):
-        stats = collect_process_stats(node._runtime.started_peer(), question.payload)
+        stats = collect_process_stats(node._runtime.started_peer())
         return stats | {"clock": stats["clock"] + ahead * SECOND}
 
     node.answer(PROCESS_STATS_TOPIC, answer)
