@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from coterie.adapters.shared_node import started_node, wait_during_start
-from coterie.crdt.expiry import MAX_TTL_SECONDS
+from coterie.crdt.expiry import clamp_ttl
 from coterie.node.errors import CopiesUnreachable
 from coterie.node.initial_data import InitialDataMissing
 
@@ -83,14 +83,16 @@ class ShardedValues:
         from coterie.gossip.sharding.operations import Operation
         from coterie.node.threaded.blocking import apply_atomically
 
-        return apply_atomically(self._map, Operation[operation], key, value, _clamp(ttl), expected)
+        return apply_atomically(
+            self._map, Operation[operation], key, value, clamp_ttl(ttl), expected
+        )
 
     def put(self, key: str, value: Any, ttl: float | None) -> None:
         """Store `value` for `ttl` seconds. A `ttl` of 0 or less deletes the key."""
         if ttl is not None and ttl <= 0:
             self._map.delete(key)
         else:
-            self._map.put(key, value, _clamp(ttl))
+            self._map.put(key, value, clamp_ttl(ttl))
 
     def add(self, key: str, value: Any, ttl: float | None) -> bool:
         """Store `value` unless `key` exists, and return whether it was stored."""
@@ -130,7 +132,3 @@ class ShardedValues:
     def replicated_writes(self) -> AbstractContextManager[None]:
         """Do nothing, because every sharded write already waits for enough replicas."""
         return nullcontext()
-
-
-def _clamp(ttl: float | None) -> float | None:
-    return None if ttl is None else min(ttl, MAX_TTL_SECONDS)

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from coterie.crdt import LWWMap
+from coterie.crdt.fragment import dot_of
 from coterie.gossip import Peer
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
@@ -125,7 +126,7 @@ def _data_checks(peer: Peer, host: Host) -> Checks:
         written = {
             key
             for key, entry in store.entries.items()
-            for dot in (write[1:3] for write in entry)
+            for dot in map(dot_of, entry)
             if dot not in seen and dot in store.context
         }
         yield "a resumed watch", changed is None or written <= {*changed}

@@ -17,7 +17,7 @@ from secrets import token_bytes
 from typing import Any, Final
 
 from coterie.crdt import LWWMap
-from coterie.crdt.expiry import MAX_TTL_SECONDS
+from coterie.crdt.expiry import clamp_ttl
 from coterie.crdt.locks import RLock
 from coterie.node.configuration.durations import NS
 from coterie.node.unix import register_at_fork
@@ -99,7 +99,7 @@ class ReplicatedCache:
             stored = values.get(key, MISSING)
             if stored is MISSING and len(values) >= self._size:
                 self._evict(values)
-            values.put(key, _encode(value), ttl=_clamp_ttl(ttl))
+            values.put(key, _encode(value), ttl=clamp_ttl(ttl))
             self._delete_increments(stored)
 
     def add(self, key: str, value: bytes | int, ttl: float | None) -> bool:
@@ -132,8 +132,8 @@ class ReplicatedCache:
             if _is_number(stored):
                 _base, token = stored
                 for increment_key, amount in self._increments.prefix(token):
-                    self._increments.put(increment_key, amount, ttl=_clamp_ttl(ttl))
-            self._values.put(key, stored, ttl=_clamp_ttl(ttl))
+                    self._increments.put(increment_key, amount, ttl=clamp_ttl(ttl))
+            self._values.put(key, stored, ttl=clamp_ttl(ttl))
             return True
 
     def begin(self, key: str, by: int, ttl: float | None) -> bool:
@@ -146,8 +146,8 @@ class ReplicatedCache:
                 return False
             # Derive the token from the key, so that concurrent creators agree on it.
             token = blake2b(key.encode(), digest_size=8, person=b"begun").digest()
-            self._values.put(key, [0, token], ttl=_clamp_ttl(ttl))
-            self._increments.put(token + _Process.name, by, ttl=_clamp_ttl(ttl))
+            self._values.put(key, [0, token], ttl=clamp_ttl(ttl))
+            self._increments.put(token + _Process.name, by, ttl=clamp_ttl(ttl))
             return True
 
     def increase(self, key: str, by: int) -> int | None:
@@ -212,7 +212,3 @@ def _encode(value: bytes | int) -> Any:
 
 def _is_number(stored: Any) -> bool:
     return type(stored) is list and [*map(type, stored)] == [int, bytes]
-
-
-def _clamp_ttl(ttl: float | None) -> float | None:
-    return None if ttl is None else min(ttl, MAX_TTL_SECONDS)

@@ -78,7 +78,7 @@ class Checkers:
         self._incarnations: dict[tuple[ProcessId, str, str], int] = {}
         """The last incarnation that a process reported, by process, member name and member ID."""
         self.exemptions = Exemptions(hosts, self.report)
-        self.oracle = Oracle(hosts, self.exemptions, self.report)
+        self.oracle = Oracle(self.exemptions, self.report)
         self.encryption = EncryptionChecker(len(hosts), self.report)
         self.replays = ReplaysChecker(self.report)
         self.keys = KeysChecker(hosts, self.report)

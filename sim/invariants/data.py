@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
 from coterie.crdt.context import Dot, Span
 from coterie.crdt.expiry import EXPIRY_UNIT_NS, non_expiring
-from coterie.crdt.fragment import Entry, Write, union
+from coterie.crdt.fragment import Entry, Write, dot_of, union
 from coterie.crdt.store import parse_key
 from coterie.crdt.values import DELETED, EXPIRING_TYPES
 from coterie.gossip import Peer
@@ -463,11 +463,6 @@ class DataChecker:
             f"{count} {'update' if count == 1 else 'updates'} of {process}"
             for process, count in counts.items()
         )
-
-
-def dot_of(write: Write) -> Dot:
-    """Return the replica and the counter of `write`."""
-    return write[1], write[2]
 
 
 def dots_of(entry: Entry) -> list[Dot]:
