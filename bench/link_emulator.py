@@ -54,7 +54,8 @@ class Direction:
 
     def send(self, packet: bytes, now: float) -> None:
         """Queue an IPv4 packet, or drop the packet if the queue is full."""
-        self.offered_bytes[packet[9]] += len(packet)
+        ip_protocol = packet[9]
+        self.offered_bytes[ip_protocol] += len(packet)
         starts_at = max(now, self._idle_at)
         if starts_at - now > self._link.buffer_ms / 1000:
             return

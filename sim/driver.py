@@ -387,11 +387,11 @@ class Driver:
         elif isinstance(effect, MemberEvent):
             self._record(Kind.MEMBER, host, member_event_payload(effect))
             self.events.append((now / SECOND, host.name, effect))
-            self.checkers.on_member_event(host, effect, now, calm=self.is_fault_free)
+            self.checkers.on_member_event(host, effect, now, fault_free=self.is_fault_free)
         else:
             self._record(Kind.HEAR, host, repr(effect).encode())
             host.received.append(effect)
-            self.checkers.on_user_effect(host, effect, now, calm=self.is_fault_free)
+            self.checkers.on_user_effect(host, effect, now, fault_free=self.is_fault_free)
             if isinstance(effect, QueryAsked) and host.peer is not None:
                 due = now + self._behavior_for(effect).delay_ns
                 self.queue.put(due, self._respond_to_query, host, host.peer, effect)
@@ -428,7 +428,7 @@ class Driver:
         now = self.queue.now
         if self.trace.log is not None:
             self.wiretap.on_sent(host.process, datagram)
-        self.checkers.encryption.on_send(host, datagram, now, calm=self.is_fault_free)
+        self.checkers.encryption.on_send(host, datagram, now, fault_free=self.is_fault_free)
         target = self._hosts_by_address.get(address)
         if target is None:
             self._record(Kind.LOSE, host, datagram)

@@ -325,7 +325,7 @@ class Handle(NamedValues):
             is_admitted = peer.rate_counters.add(key, window_ns, n, HITS_PER_WINDOW) is not None
             if is_admitted:
                 checker.on_approximate_hits(
-                    host, peer, limit, n, driver.queue.now, calm=driver.is_fault_free
+                    host, peer, limit, n, driver.queue.now, fault_free=driver.is_fault_free
                 )
             return is_admitted
         hit: Hit | None = None
@@ -581,7 +581,11 @@ class Handle(NamedValues):
         handover_ns = nanoseconds(handover, "handover")
         deadline = self._clock + handover_ns
         driver.checkers.departures.on_leave(
-            self._host, peer, deadline, calm=driver.is_fault_free, has_handover=bool(handover_ns)
+            self._host,
+            peer,
+            deadline,
+            fault_free=driver.is_fault_free,
+            has_handover=bool(handover_ns),
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
         peer.leave(self._clock, handover=handover_ns)

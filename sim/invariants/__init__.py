@@ -15,7 +15,6 @@ The checkers share these terms:
 * A *step* is the handling of one datagram, timer or API call by a process.
 * `now` is the simulator's true time and `clock` is the monotonic clock of a process. Both are in
   nanoseconds.
-* A run is *calm* until the first fault occurs.
 * The *core* is the set of members that is healed at the end of a plan and must then converge.
 """
 
@@ -158,13 +157,15 @@ class Checkers:
             self.services.check(host, peer, now)
             self.keys.check(host, peer, now)
 
-    def on_member_event(self, host: Host, event: MemberEvent, now: int, *, calm: bool) -> None:
+    def on_member_event(
+        self, host: Host, event: MemberEvent, now: int, *, fault_free: bool
+    ) -> None:
         """Check a membership event delivered to the application on `host`."""
         self.encryption.last_activity = now
         member = event.member
         self.report.checked(Rule.INCARNATION_GROWS)
-        is_suspected = calm and isinstance(event, gossip.MemberSuspected)
-        if calm and isinstance(event, gossip.MemberFailed):
+        is_suspected = fault_free and isinstance(event, gossip.MemberSuspected)
+        if fault_free and isinstance(event, gossip.MemberFailed):
             detail = f"{member.name} was declared failed"
             self.report(Rule.NO_FALSE_SUSPICION, host.name, now, detail)
         elif is_suspected and any(h.running and h.member == member.name for h in self._hosts):
@@ -183,7 +184,7 @@ class Checkers:
         if isinstance(event, gossip.MemberJoined):
             self.broadcasts.on_member_joined(host, member.name, member.id, now)
 
-    def on_user_effect(self, host: Host, effect: UserEffect, now: int, *, calm: bool) -> None:
+    def on_user_effect(self, host: Host, effect: UserEffect, now: int, *, fault_free: bool) -> None:
         """Check a delivered broadcast, loss notification, query, response or query completion."""
         self.encryption.last_activity = now
         if isinstance(effect, gossip.UserEvent | gossip.QueryAsked):
@@ -193,7 +194,7 @@ class Checkers:
         elif isinstance(effect, gossip.QueryAnswered):
             self.queries.on_response(host, effect, now)
         elif host.peer is not None:
-            self.queries.on_query_done(host, host.peer, effect, now, calm=calm)
+            self.queries.on_query_done(host, host.peer, effect, now, fault_free=fault_free)
 
     def on_livelock(self, host: Host, now: int) -> None:
         """Report a process that keeps waking up at the same instant, and abort the run."""
@@ -213,7 +214,7 @@ class Checkers:
         yield from self.sharding.describe_divergence(core)
 
     def check_all(
-        self, hosts: Sequence[Host], now: int, *, intact: bool, calm: bool = False
+        self, hosts: Sequence[Host], now: int, *, intact: bool, fault_free: bool = False
     ) -> Iterator[Violation]:
         """Yield all violations so far, followed by those in the current state of the nodes.
 
@@ -221,10 +222,10 @@ class Checkers:
             hosts: The hosts to check.
             now: The current time.
             intact: Whether the network has never corrupted a datagram.
-            calm: Whether the run has had no faults.
+            fault_free: Whether the run has had no faults.
         """
         self.report.checked(Rule.NO_LIVELOCK)
-        if calm:
+        if fault_free:
             self.report.checked(Rule.NO_FALSE_SUSPICION)
             self.broadcasts.check_latency(now)
         self.queries.check_deadlines(hosts, now)

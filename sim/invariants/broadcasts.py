@@ -28,7 +28,7 @@ from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Exemption, Report, Rule
 from coterie.sim.invariants.peer_state import ProcessId, process_id
 
-MAX_CALM_LATENCY_NS = SECOND
+MAX_DELIVERY_NS = SECOND
 """Maximum delivery latency of an event or a response in a run without faults. This is far above the
 actual latency.
 """
@@ -219,9 +219,9 @@ class BroadcastsChecker:
         """Check the delivery latency of every event. The run must have had no faults."""
         self._report.checks[Rule.EVENT_LATENCY] += sum(map(len, self._sent.values()))
         for host, origin, number, sent in self.undelivered():
-            if self._overflow_at is not None and self._overflow_at < sent.at + MAX_CALM_LATENCY_NS:
+            if self._overflow_at is not None and self._overflow_at < sent.at + MAX_DELIVERY_NS:
                 self._report.exempt(Exemption.SEND_QUEUE_FULL)
-            elif now - sent.at > MAX_CALM_LATENCY_NS:
+            elif now - sent.at > MAX_DELIVERY_NS:
                 age = (now - sent.at) / SECOND
                 detail = f"missing event {number} from {origin}, sent {age:.1f} s ago"
                 self._report(Rule.EVENT_LATENCY, host.name, now, detail)
@@ -280,7 +280,7 @@ class QueriesChecker:
         query.responders.add(effect.responder)
 
     def on_query_done(
-        self, host: Host, peer: Peer, effect: QueryDone, now: int, *, calm: bool
+        self, host: Host, peer: Peer, effect: QueryDone, now: int, *, fault_free: bool
     ) -> None:
         """Check a query's completion, which must be unique and must not omit responses."""
         query = self._queries[process_id(host), effect.query]
@@ -298,7 +298,7 @@ class QueriesChecker:
             if remaining > 0 and claim is not None and claim.state.running:
                 report(f"{label} completed {remaining / SECOND:.3f} s early, without {name}")
             _, sent_at = query.sent_responses.get(name, (None, now))
-            if calm and now > sent_at + MAX_CALM_LATENCY_NS:
+            if fault_free and now > sent_at + MAX_DELIVERY_NS:
                 report(f"{label}: the response from {name} did not arrive")
 
     def check_deadlines(self, hosts: Sequence[Host], now: int) -> None:

@@ -284,7 +284,7 @@ class LimitsChecker:
             self._report(Rule.EXACT_LIMIT, host.name, now, detail)
 
     def on_approximate_hits(
-        self, host: Host, peer: Peer, limit: Limit, hits: int, now: int, *, calm: bool
+        self, host: Host, peer: Peer, limit: Limit, hits: int, now: int, *, fault_free: bool
     ) -> None:
         """Check the `hits` admitted by an approximate limit.
 
@@ -297,7 +297,7 @@ class LimitsChecker:
         due = [past for past in earlier if past.process == process or past.at < now - SECOND]
         known = sum(past.hits for past in due if past.process == process or past.is_published)
         self._report.exempt(Exemption.COUNTS_UNPUBLISHED, when=known < sum(p.hits for p in due))
-        if calm and peer.readiness.ready:
+        if fault_free and peer.readiness.ready:
             self._report.checked(Rule.APPROXIMATE_LIMIT)
             if known + hits > HITS_PER_WINDOW:
                 detail = f"{hits} hits on {name!r} were admitted after {known} known hits"

@@ -59,7 +59,7 @@ class EncryptionChecker:
         if len(self._markers) < MAX_MARKERS:
             self._markers[data] = None
 
-    def on_send(self, host: Host, datagram: bytes, now: int, *, calm: bool) -> None:
+    def on_send(self, host: Host, datagram: bytes, now: int, *, fault_free: bool) -> None:
         """Check an outgoing datagram for plaintext and nonce reuse, and count it as traffic."""
         for marker in self._markers:
             if marker in datagram:
@@ -74,7 +74,7 @@ class EncryptionChecker:
         self._report.checks[Rule.UNIQUE_NONCES] += 1
         self._report.checks[Rule.NO_PLAINTEXT] += len(self._markers)
         if now >= self._window_start + IDLE_WINDOW_NS:
-            self._check_idle_traffic(host, now, calm=calm)
+            self._check_idle_traffic(host, now, fault_free=fault_free)
 
     def _check_nonce(self, nonce: bytes, host: Host, now: int) -> None:
         if nonce in self._nonce_users:
@@ -85,13 +85,13 @@ class EncryptionChecker:
         if len(self._nonce_users) > MAX_TRACKED_NONCES:
             del self._nonce_users[next(iter(self._nonce_users))]
 
-    def _check_idle_traffic(self, host: Host, now: int, *, calm: bool) -> None:
+    def _check_idle_traffic(self, host: Host, now: int, *, fault_free: bool) -> None:
         """Check the traffic in the past window if the cluster was idle and has had no faults."""
         duration, sent = now - self._window_start, self._sent_in_window
         intervals = 1 + duration // host.process._components.timing.probe_interval
         limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * self._members * intervals
         was_idle = self.last_activity + IDLE_WINDOW_NS < self._window_start
-        if calm and was_idle and sent > limit:
+        if fault_free and was_idle and sent > limit:
             detail = f"{self._members} members sent {sent} datagrams in {duration / SECOND:.1f} s"
             self._report(Rule.LOW_IDLE_TRAFFIC, host.name, now, detail)
         self._window_start = now

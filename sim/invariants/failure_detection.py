@@ -196,6 +196,7 @@ class SuspicionsChecker:
         history = self._histories[process_id(host)]
         min_size, max_size, unsuspected = history.sizes_since(case.began)
         if timing.refusals and icmp_errors >= max(2, min(timing.refusals, min_size - 1)):
+            # Enough members have found the port closed, which ends a suspicion early.
             return
         needed = min(timing.verdicts, max(2, min_size - 1))
         declarers = self._declarers.get((claim.name, claim.epoch, claim.incarnation), ())
@@ -286,7 +287,7 @@ class DeparturesChecker:
         self._crash: UndetectedCrash | None = None
 
     def on_leave(
-        self, host: Host, peer: Peer, clock: int, *, calm: bool, has_handover: bool
+        self, host: Host, peer: Peer, clock: int, *, fault_free: bool, has_handover: bool
     ) -> None:
         """Set the deadline for a process that has been asked to leave at its local time `clock`."""
         # The leaving member may have been due to probe the crashed member.
@@ -298,7 +299,7 @@ class DeparturesChecker:
         others = [other.process for other in self._hosts if other.running and other is not host]
         if peer.store.context and not has_handover:
             with_faults += MAX_HANDOFF_NS
-        if not calm or not all(other.has_caught_up for other in others):
+        if not fault_free or not all(other.has_caught_up for other in others):
             limit = with_faults
         if not peer.roster.running():
             limit += 2 * peer._components.timing.pull_delay
