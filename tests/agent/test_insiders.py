@@ -16,7 +16,7 @@ from coterie.cli.demo import cluster as demo
 from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCTION_OVERHEAD, Session
 from coterie.gossip.member import State
 from coterie.gossip.wire.envelope import (
-    HEAD_BYTES,
+    HEADER_BYTES,
     INTRODUCTION_FORM,
     JOIN_FORM,
     SESSION_FORM,
@@ -103,9 +103,9 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
                 await wait_until(lambda enough=enough: len(recorded) >= enough)
                 key_boundaries.append(len(recorded))
                 if len(key_boundaries) < 3:
-                    peer._components.key_rotation._keep_key_until = 0
+                    peer._components.key_rotation._next_rotation_allowed_at = 0
                     stolen._runtime.apply(peer._components.key_rotation.rotate, clock())
-            others = {pair.other for pair in pairs._sessions.values()}
+            others = {pair.remote_public for pair in pairs._sessions.values()}
             keys = [Session(*one, theirs) for one in pairs._key_pairs for theirs in others]
             keys += pairs._sessions.values()
             assert not any(
@@ -119,8 +119,8 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
 def can_decrypt(datagram, pairs):
     """Return whether any of the sessions in `pairs` can decrypt `datagram`."""
     form, nonce = datagram[:1], nonce_of(datagram)
-    ciphertext = datagram[HEAD_BYTES + INTRODUCTION_OVERHEAD * (form == INTRODUCTION_FORM) :]
-    return any(Cipher().open(ciphertext, form, nonce, pair.their_key) for pair in pairs)
+    ciphertext = datagram[HEADER_BYTES + INTRODUCTION_OVERHEAD * (form == INTRODUCTION_FORM) :]
+    return any(Cipher().open(ciphertext, form, nonce, pair.receive_key) for pair in pairs)
 
 
 def test_cloned_hosts_never_reuse_a_nonce_for_different_plaintexts(tmp_path, monkeypatch):
