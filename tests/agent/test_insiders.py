@@ -65,13 +65,10 @@ async def test_member_cannot_impersonate_another_member():
             await wait_for_sessions(thief, agents)
             peer = thief._runtime.driver.peer
             record = peer._components.membership.get(other.name)
-            peer._components.outbox._sender = (
-                peer._components.membership.me.epoch,
-                encode_sender(other.name, record.epoch),
-            )
+            peer._components.outbox._cached_header = encode_sender(other.name, record.epoch)
             left_claim = Claims((record._replace(state=State.LEFT),), ())
             forged = [build_datagram(peer, victim.name, left_claim) for _ in range(10)]
-            peer._components.outbox._sender = -1, b""
+            peer._components.outbox._header_epoch = -1
             for datagram in forged:
                 thief._runtime.driver.sock.sendto(datagram, victim.address)
             with victim.client() as client:
