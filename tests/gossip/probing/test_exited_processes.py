@@ -19,7 +19,7 @@ def cluster(members: int, *, refuses: bool = True) -> VirtualNetwork:
 def exit_process(net: VirtualNetwork, name: str, *, reported_to: str = "n0") -> None:
     """Kill peer `name`, and report the exit to peer `reported_to`."""
     replica, observer = net.kill(name).store.replica, net.peers[reported_to]
-    observer.ended(replica, net.now)
+    observer.report_process_exit(replica, net.now)
     net.perform_effects(observer)
 
 
@@ -43,7 +43,7 @@ def test_remote_members_confirm_an_exit_through_port_unreachable_errors() -> Non
 def test_falsely_reported_exit_is_refuted_before_the_member_fails() -> None:
     net = cluster(4)
     n0 = net.peers["n0"]
-    n0.ended(net.peers["n3"].store.replica, net.now)
+    n0.report_process_exit(net.peers["n3"].store.replica, net.now)
     net.perform_effects(n0)
     net.run(DETECTION_TIME_S)
     assert net.member_events("MemberSuspected", "n3")
@@ -57,7 +57,7 @@ def test_exit_of_a_previous_process_does_not_affect_its_successor() -> None:
     net.peer("n2", join=[address_of("n0")], wall=WALL + SECOND)
     net.run(2.0)
     n0, before = net.peers["n0"], len(net.events)
-    n0.ended(previous.store.replica, net.now)
+    n0.report_process_exit(previous.store.replica, net.now)
     net.perform_effects(n0)
     net.run(2.0)
     assert net.events[before:] == []

@@ -142,7 +142,7 @@ def start_probe() -> tuple[VirtualNetwork, Puppet, Puppet, bytes, Probe]:
 def test_port_unreachable_starts_indirect_probes_immediately() -> None:
     net, _, other, datagram, probe = start_probe()
     n0 = net.peers["n0"]
-    n0.refused(datagram, net.now)
+    n0.report_port_unreachable(datagram, net.now)
     net.perform_effects(n0)
     net.run(0.01)
     assert other.take_received(ProbeRequest) == [ProbeRequest(probe.sequence, probe.target, WALL)]
@@ -155,7 +155,7 @@ def test_port_unreachable_alone_does_not_start_a_suspicion() -> None:
     """Simulate a different host that wrongly responds for the address of a live target."""
     net, target, _, datagram, probe = start_probe()
     n0 = net.peers["n0"]
-    n0.refused(datagram, net.now)
+    n0.report_port_unreachable(datagram, net.now)
     assert {member.state for member in n0.members()} == {"alive"}
     target.sends(n0, Ack(probe.sequence, b"\0" * 8, b"\0" * 8))
     # Keep responding, because an unresponsive relay would be probed and suspected.
@@ -169,7 +169,7 @@ def test_unmatched_error_is_counted_and_has_no_effect() -> None:
     n0 = net.peers["n0"]
     foreign = other.datagram(n0, b"x")
     for quoted in (b"", datagram[: MIN_QUOTED_BYTES - 1], datagram[:-1] + b"x", foreign):
-        n0.refused(quoted, net.now)
+        n0.report_port_unreachable(quoted, net.now)
     assert n0.effects() == []
     net.run(0.01)
     assert other.take_received(ProbeRequest) == []
@@ -182,7 +182,7 @@ def test_errors_are_ignored_after_leaving() -> None:
     net.leave(n0)
     net.run(30)
     assert n0.phase == "left"
-    n0.refused(datagram, net.now)
+    n0.report_port_unreachable(datagram, net.now)
     assert n0.effects() == []
     assert "refusal unknown" not in n0.statistics().dropped
 
@@ -193,5 +193,5 @@ def test_late_error_does_not_repeat_the_indirect_probes() -> None:
     n0 = net.peers["n0"]
     net.run(1.01 * net.timing.probe_timeout / SECOND)
     assert len(other.take_received(ProbeRequest)) == 1
-    n0.refused(datagram, net.now)
+    n0.report_port_unreachable(datagram, net.now)
     assert n0.effects() == []

@@ -313,7 +313,8 @@ class World:
                 if number in p.shards.replicas.by_shard
             }
             there = {
-                name: self.net.peers[name].shards.replicas.is_complete(number) for name in copies
+                name: self.net.peers[name].rebalancer.replicas.is_complete(number)
+                for name in copies
             }
             if sorted(copies) != holders or not all(there.values()):
                 self.problems.append(f"shard {number} is at {there}, and should be at {holders}")

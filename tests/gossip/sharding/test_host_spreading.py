@@ -78,7 +78,7 @@ def test_all_members_ignore_hosts_while_one_expects_release_0_3_0(monkeypatch):
         }
 
     assert shards_on_one_host() == {0}
-    informed = net.peers["n2"].shards.placement.announcements
+    informed = net.peers["n2"].rebalancer.placement.announcements
     with monkeypatch.context() as patch:
         patch.setattr(
             announcements.Announcements, "knows_old_release", lambda self: self is informed
