@@ -77,8 +77,9 @@ PUBLIC_PACKAGES = ["node", "crdt", "gossip", "sim", "sim.app", "adapters"]
 INTERNAL_MEMBERS = {
     "BlockingNode AsyncioNode Node": "START in_forked_child open_value stop subscribe_all"
     " wait_for_end",
-    "Replicated PNCounter GCounter BoundedCounter ORSet LWWMap ORMap LWWRegister MVRegister EWFlag": "INSIDE KIND NAME STAMPED check_columns check_key check_payload check_stamp is_visible"
-    " leaf_type state tombstone_for view_of",
+    "Replicated PNCounter GCounter BoundedCounter ORSet LWWMap ORMap LWWRegister MVRegister"
+    " EWFlag": "INSIDE KIND NAME STAMPED check_columns check_key check_payload check_stamp"
+    " is_visible leaf_type state tombstone_for view_of",
     "BroadcastReader Answers": "lock notice poll_or_call ready",
     "Cache": "invalidate_name values",
     "CausalContext": "as_baseline baseline beyond_baseline fingerprint replicas use_baseline width"
