@@ -38,6 +38,9 @@ NewWrite = tuple[bytes, Payload, int]
 Entry = tuple[Write, ...]
 """The live writes of one key, greatest first. Multiple writes were made concurrently."""
 
+TOMBSTONE_TYPES = (ExtType, tuple)
+"""The payload types of deletes and of counter parts. No plain value has one of these types."""
+
 EMPTY_CONTEXT = CausalContext()
 """The shared empty context. Must not be mutated."""
 
@@ -135,7 +138,7 @@ def possible_tombstones(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
     The loop runs in C, so it quickly finds the few tombstones among many leaves.
     """
     payloads = map(itemgetter(PAYLOAD), map(itemgetter(0), leaves.values()))
-    return compress(leaves, map((ExtType, tuple).__contains__, map(type, payloads)))
+    return compress(leaves, map(TOMBSTONE_TYPES.__contains__, map(type, payloads)))
 
 
 def append_span(spans: list[Span], span: Span) -> None:
@@ -157,6 +160,8 @@ def add_spans(spans_by_key: dict[bytes, list[Span]], key: bytes, spans: list[Spa
         return
     last_replica, last_low, _ = existing[-1]
     match spans:
+        case []:
+            pass
         # The common case is a later update by the same replica. Alternating writes to two keys
         # leave a gap each time, so the cost must not grow with the number of gaps.
         case [(replica, low, _) as span] if replica == last_replica and low >= last_low:
@@ -181,6 +186,11 @@ def join_entries(
     """
     if local == remote:
         return local
+    if len(remote) == 1 and len(local) <= 1:
+        # In the common case, a new write replaces the only write of the key.
+        dot = dot_of(remote[0])
+        if dot not in seen and dot not in extra and (not local or dot_of(local[0]) in known):
+            return remote
     local_dots, remote_dots = [*map(dot_of, local)], [*map(dot_of, remote)]
     kept = [write for write in local if (dot := dot_of(write)) in remote_dots or dot not in known]
     new = [

@@ -111,6 +111,10 @@ class Change:
         """The local replica's counter after the change, or None if `context` is up to date."""
         self.leaves: dict[bytes, Entry] = {}
         self.extra_contexts: dict[bytes, CausalContext] = {}
+        self.context_unions: dict[tuple[int, int], tuple[CausalContext, CausalContext | None]] = {}
+        """Caches `Kernel._extended` by the IDs of its arguments. Each value has the second argument
+        before the result, so that the ID is not reused.
+        """
         self.removed_keys: list[bytes] = []
         """The keys that have no live writes after the change."""
         self.removals: dict[bytes, Entry] = {}
@@ -363,9 +367,10 @@ class Kernel:
 
     def _join_leaves(self, fragment: Fragment) -> bool:
         """Join a partial state, of whose context only the covered dots enter the main context."""
-        changed = False
+        remaining = self._join_in_bulk(fragment)
+        changed = bool(self._plan.leaves)
         add_span = self.context.add_span
-        for key, entry, key_context in fragment.leaves():
+        for key, entry, key_context in remaining.leaves():
             has_new_writes = self._join_leaf(key, entry, key_context, fragment.known)
             new_dots = [span for span in covered_dots(entry, key_context) if add_span(*span)]
             if has_new_writes or new_dots:
@@ -374,11 +379,16 @@ class Kernel:
         # The sender's remaining dots count as seen only for the keys of this fragment.
         is_ahead = not self.context.covers(fragment.known)
         known = fragment.known if is_ahead else EMPTY_CONTEXT
-        for key, _, (_, beyond) in fragment.leaves() if is_ahead or fragment.key_contexts else ():
-            if self._add_extra_context(key, union(known, beyond) if beyond else known):
+        for key, _, (_, beyond) in fragment.leaves() if is_ahead else remaining.leaves():
+            extra = union(known, beyond) if beyond else known
+            if extra is not EMPTY_CONTEXT and self._add_extra_context(key, extra):
                 self._record_dots(key, [])
                 changed = True
         return changed
+
+    def _join_in_bulk(self, fragment: Fragment) -> Fragment:
+        """Join the leaves for which a store has a fast path, and return the remaining leaves."""
+        return fragment
 
     def _join_complete(self, fragment: Fragment) -> bool:
         changed = False
@@ -435,11 +445,20 @@ class Kernel:
         range per gap for every key, whereas now many keys share a single object.
         """
         extra = self.extra_contexts.get(key)
+        # Most keys of a fragment have the same two contexts, which may have thousands of gaps.
+        unions, pair = self._plan.context_unions, (id(extra), id(known))
+        if pair not in unions:
+            unions[pair] = known, self._extended(extra, known)
+        _, merged = unions[pair]
+        if merged is not None:
+            self._plan.extra_contexts[key] = merged
+        return merged is not None
+
+    def _extended(self, extra: CausalContext | None, known: CausalContext) -> CausalContext | None:
+        """Return the union of a key's `extra` context and `known`, or None if nothing is new."""
         if self.context.covers(known if extra is None else CausalContext(known.beyond(extra))):
-            return False
-        merged = known if extra is None or known.covers(extra) else union(extra, known)
-        self._plan.extra_contexts[key] = merged
-        return True
+            return None
+        return known if extra is None or known.covers(extra) else union(extra, known)
 
     def prune(self, keys: Iterable[bytes] | None = None) -> None:
         """Drop the extra contexts that the main context now covers, for `keys` or for all keys."""
