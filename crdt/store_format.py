@@ -7,7 +7,7 @@ key-value records. There is one record for each leaf and each log entry, and a f
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import compress, repeat
@@ -16,9 +16,9 @@ from typing import Any
 
 from .batch import MAX_BATCH_KEYS
 from .codec import FORMAT, decode, encode, require, require_ints, unpack_payloads
-from .context import NO_BASELINE, Baseline, CausalContext, Dot, Span
+from .context import MAX_COUNTER, NO_BASELINE, Baseline, CausalContext, Dot, Span
 from .errors import CrdtError
-from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, dot_of, is_seen, union
+from .fragment import EMPTY_CONTEXT, Entry, Fragment, Payload, Write, dot_of, is_seen, union
 from .keys import decode_key, encode_component, encode_key, escape, split
 from .paths import check, leaf_type, walk
 from .range_sync import RangeContext
@@ -175,13 +175,9 @@ CORRUPTION_REMEDY = (
 )
 
 
-def log_records(spans: Iterable[Span], key: bytes | None) -> list[Record]:
-    """Return the log records that map the dots in `spans` to `key`. None deletes them."""
-    records: list[Record] = []
-    for replica, low, high in spans:
-        start = _dot_record_prefix(replica, LOG_RECORD)
-        records += [(start + counter.to_bytes(8, "big"), key) for counter in range(low, high + 1)]
-    return records
+def log_record_key(replica: str, counter: int) -> bytes:
+    """Return the key of the log record of a dot. The record's value is the key of the leaf."""
+    return _dot_record_prefix(replica, LOG_RECORD) + counter.to_bytes(8, "big")
 
 
 def baseline_records(baseline: Baseline) -> list[Record]:
@@ -261,6 +257,10 @@ class SavedState:
         self.entries: dict[bytes, Entry] = {}
         self.extra_contexts: dict[bytes, CausalContext] = {}
         self.log: dict[str, dict[int, bytes]] = {}
+        self.implying_writes: dict[bytes, Write] = {}
+        """The writes whose log entries have no record, by key; see `saved_log.py`."""
+        self.obsolete_log_records: list[bytes] = []
+        """The keys of the log records whose dots are truncated or outside the context."""
         self.batches: list[Span] = []
         self.repaired: dict[bytes, list[Span]] = {}
         """Keys whose records were incomplete, each with the dots that were missing from the log."""
@@ -374,8 +374,11 @@ def read_records(
         # A key that has a leaf record is validated together with the leaf.
         if prefix + LEAF_RECORD + key not in records:
             StoreSchema.check_key(key)
-        saved.log.setdefault(replica, {})[counter] = key
-        logged.add((replica, counter))
+        if (replica, counter) in saved.context and logged.add((replica, counter)):
+            saved.log.setdefault(replica, {})[counter] = key
+        else:
+            # When release 0.4.0 restores log entries, it includes writes outside the context.
+            saved.obsolete_log_records.append(name[prefix_length:])
     for name in names_of(BATCH_RECORD):
         replica, first = _parse_dot_record(name[prefix_length:])
         last = min(int.from_bytes(records[name], "big"), first + MAX_BATCH_KEYS)
@@ -394,9 +397,27 @@ def read_records(
             problem = "malformed records: a write is missing from the context"
             raise CrdtError(f"{problem}. {CORRUPTION_REMEDY}")
     if not logged.covers(saved.context):
+        _add_implied_log_entries(saved, logged)
+    if not logged.covers(saved.context):
         _repair_log(saved, logged)
     saved.batches.sort()
     return saved
+
+
+def _add_implied_log_entries(saved: SavedState, logged: CausalContext) -> None:
+    """Add the log entries that the leaves imply to `saved`, and their dots to `logged`."""
+    missing = CausalContext(saved.context.beyond(logged))
+    first_missing = {replica: low for replica, low, _ in reversed([*missing.spans()])}
+    for key, entry in saved.entries.items():
+        if len(entry) == 1:
+            _, replica, counter, _ = entry[0]
+            if counter >= first_missing.get(replica, MAX_COUNTER) and (replica, counter) in missing:
+                saved.log.setdefault(replica, {})[counter] = key
+                saved.implying_writes[key] = entry[0]
+    for replica, low, high in missing.spans():
+        log = saved.log.get(replica, {})
+        if all(map(log.__contains__, range(low, high + 1))):
+            logged.add_span(replica, low, high)
 
 
 def _repair_log(saved: SavedState, logged: CausalContext) -> None:
@@ -407,6 +428,8 @@ def _repair_log(saved: SavedState, logged: CausalContext) -> None:
     they have it. The dot is also added to the extra context of every logged key. Otherwise a write
     that was replaced locally could be resurrected.
     """
+    for write in saved.implying_writes.values():
+        logged.add(dot_of(write))
     for key, entry in saved.entries.items():
         for _, replica, counter, _ in entry:
             if logged.add((replica, counter)):

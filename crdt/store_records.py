@@ -7,7 +7,7 @@ stays in the store because every write updates it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from operator import methodcaller
 from typing import Protocol, Self
 
@@ -18,6 +18,7 @@ from .fragment import Entry, Fragment, KeyContext, dots
 from .kernel import Change
 from .leaf_hashes import LeafHashes, RangeMerger
 from .range_sync import RangeContext, RangeSyncProgress
+from .saved_log import SavedLog
 from .store_format import (
     BASELINE_HASH_RECORD,
     BASELINE_RECORD,
@@ -31,7 +32,6 @@ from .store_format import (
     Record,
     baseline_records,
     batch_record_key,
-    log_records,
     range_record,
     read_baseline,
     read_records,
@@ -68,6 +68,9 @@ class StoreState(Protocol):
     def summary(self) -> bytes:
         """Return the encoded causal context."""
 
+    def prune(self, keys: Iterable[bytes] | None = None) -> None:
+        """Drop the extra contexts of `keys` that the main context covers."""
+
     def _draft(self) -> Self: ...
 
     def _commit_draft(self, draft: Self) -> None: ...
@@ -84,6 +87,7 @@ class StoreRecords:
         self._store = store
         self.has_truncated = False
         """Whether the store's set of truncated dots has changed since the last save."""
+        self._log = SavedLog()
         self._to_delete: list[Span] = []
         """Dots that were truncated from the log and whose records must be deleted."""
         self._unsaved_batches: dict[bytes, bytes | None] = {}
@@ -110,6 +114,9 @@ class StoreRecords:
         store = self._store
         if not store.unsaved and not self.has_truncated:
             return []
+        if store.extra_contexts:
+            # Otherwise a leaf is saved with its extra context now, and again without it later.
+            store.prune([*filter(store.extra_contexts.__contains__, store.unsaved)])
         records: list[Record] = [(CONTEXT_RECORD, store.summary())]
         baseline = store.context.baseline
         if self._saved_baseline is not baseline:
@@ -121,19 +128,16 @@ class StoreRecords:
             truncated = Fragment({}, store._truncated, batches=store.batches.truncated_batches())
             data = encode(STORE, truncated, relative=truncated.known.baseline is baseline)
             records.append((TRUNCATED_RECORD, data))
-        for key, spans in store.unsaved.items():
-            if spans:
-                records += log_records(spans, key)
+        records += self._log_records()
         if self._ranges or store.range_merger.unsaved_ranges:
             records += self._range_records()
-        # Deletions follow insertions, because a dot can be logged and truncated between two saves.
-        records += log_records(self._to_delete, None)
         records.extend(self._unsaved_batches.items())
         records = [(prefix + name, data) for name, data in records]
         leaf_prefix = prefix + LEAF_RECORD
         records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
         store_state = store.unsaved, store.range_merger.unsaved_ranges
         own_state = self._to_delete, self.has_truncated, self._unsaved_batches
+        log_records = self._log.unsaved
         try:
             self.discard()
             return records
@@ -141,7 +145,20 @@ class StoreRecords:
             # The caller did not receive the records, so the next call must produce them again.
             store.unsaved, store.range_merger.unsaved_ranges = store_state
             self._to_delete, self.has_truncated, self._unsaved_batches = own_state
+            self._log.unsaved = log_records
             raise
+
+    def _log_records(self) -> Iterable[Record]:
+        """Return the changes to the log records. Safe to repeat until `discard` is called."""
+        store, log = self._store, self._log
+        log.truncate(self._to_delete)
+        log.record_replaced(store.unsaved, store.entries)
+        log.extend(store.log, store.entries, store.context, store._truncated)
+        if store.range_merger.progress is not None:
+            # If any record were missing, release 0.4.0 would also log the writes of the unfinished
+            # range sync, and would never truncate them.
+            log.record_all()
+        return log.unsaved.items()
 
     def _range_records(self) -> Iterator[Record]:
         """Yield records for newly adopted key ranges, and deletions for obsolete range records.
@@ -168,6 +185,7 @@ class StoreRecords:
         self._store.unsaved = {}
         self._store.range_merger.unsaved_ranges = []
         self._to_delete = []
+        self._log.unsaved = {}
         self._unsaved_batches = {}
         self.has_truncated = False
 
@@ -195,6 +213,7 @@ class StoreRecords:
         if saved.unseen:
             store.range_merger.progress = RangeSyncProgress()
         store.log.update(saved.log)
+        self._log.load(saved)
         store.unsaved.update(saved.repaired)
         store._commit_draft(draft)
         # Applying the plan flagged the truncated dots as changed, but they came from the disk.

@@ -15,6 +15,7 @@ from coterie.crdt.store_format import (
     RANGE_RECORD,
     STORE,
     decode_fragment,
+    log_record_key,
 )
 from coterie.crdt.values import pack
 from tests.crdt.cluster import Cluster, Step, leaf_key, live_dots, new_store, pull, steps
@@ -53,6 +54,39 @@ def test_crash_between_transactions_loses_no_replicated_data(
     live = live_dots(restarted)
     del live[leaf_key("after")]
     assert live == cluster.expected_dots()
+
+
+@given(st.lists(steps, max_size=60), st.data())
+def test_log_is_restored_exactly(history: list[Step], data: st.DataObject) -> None:
+    cluster, disk = Cluster(), Disk()
+    store = cluster.stores[0]
+    for step in history:
+        cluster.run([step])
+        if data.draw(st.booleans()):
+            disk.save(store)
+    disk.save(store)
+    restarted = load_store(disk.read(len(disk.transactions)), "reborn")
+    assert restarted.log == store.log
+    for name in dict(restarted.types()):
+        restarted.drop(name)
+    disk.save(restarted)
+    assert load_store(disk.read(len(disk.transactions)), "again").log == restarted.log
+
+
+def test_write_gets_a_log_record_only_when_it_is_replaced() -> None:
+    store = new_store("a")
+    for kinds in ([b"c", b"k"], [b"c", b"k", b"s"]):
+        store.open("s", ORSet).add("x")
+        assert sorted(key[:1] for key, _ in store.take_records()) == kinds
+
+
+def test_log_record_outside_the_context_is_deleted() -> None:
+    store, obsolete = new_store("a"), log_record_key("other", 7)
+    store.open("s", ORSet).add("x")
+    restarted = load_store(dict(store.take_records()) | {obsolete: leaf_key("x")}, "b")
+    assert restarted.log == store.log
+    restarted.open("s", ORSet).add("y")
+    assert (obsolete, None) in restarted.take_records()
 
 
 def test_removal_persists_context_log_and_removal_marker() -> None:
@@ -136,6 +170,8 @@ def test_corrupt_records_load_cleanly_or_change_nothing(
 
 def test_log_record_with_malformed_key_or_replica_is_rejected() -> None:
     store, disk = new_store("a"), Disk()
+    store.open("s", ORSet).add("x")
+    # Only a replaced write has a log record.
     store.open("s", ORSet).add("x")
     disk.save(store)
     records = disk.read(1)
