@@ -410,3 +410,22 @@ async def test_node_with_full_disk_leaves_and_keeps_committed_data(tmp_path):
     async with Node(config("full", data_dir=tmp_path)) as node:
         assert {*saved} <= {*node.map("m")}
         assert saved
+
+
+async def test_stalled_disk_is_logged_once_and_queues_no_records(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("coterie.node.storage.disk.SLOW_COMMIT_SECONDS", 0.2)
+    monkeypatch.setattr("coterie.gossip.commit_scheduler.COALESCE_INTERVAL_NS", 0)
+    async with Node(config("a", data_dir=tmp_path)) as node:
+        await node.sync(acks=1, timeout=20)
+        caplog.clear()
+        disk, store = node._runtime.disk, node._runtime.peer.store
+        with disk._sqlite_lock:
+            for number in range(200):
+                node.map("m")[str(number % 2)] = number
+                with pytest.raises(SyncTimeout):
+                    await node.sync(acks=1, timeout=0.001)
+            await until(lambda: "a commit has been running" in caplog.text)
+            assert caplog.text.count("a commit has been running") == 1
+            assert len(disk._pending) + sum(map(len, store.unsaved.values())) < 10
+    async with Node(config("a", data_dir=tmp_path)) as node:
+        assert dict(node.map("m").items()) == {"0": 198, "1": 199}

@@ -197,3 +197,38 @@ def test_socket_is_drained_before_timers_after_sigstop() -> None:
     finally:
         child.kill()
         child.communicate()
+
+
+async def test_isolated_write_is_flushed_without_the_timer_task(autojump_clock) -> None:
+    async with Node(settings()) as node:
+        await trio.sleep(5.123)
+        spy = Spy(node)
+        node.map("m")["key"] = 1
+        await trio.testing.wait_all_tasks_blocked()
+        assert not spy.peer.store.unsent
+        assert spy.calls == []
+
+
+async def test_write_causes_no_wakeup_while_a_push_is_scheduled(autojump_clock) -> None:
+    async with Node(settings()) as node:
+        await trio.sleep(5.123)
+        entries, peer = node.map("m"), node._runtime.peer
+        for number in range(2):
+            entries["key"] = number
+            await trio.testing.wait_all_tasks_blocked()
+        entries["key"] = "last"
+        assert not node._runtime.lock.has_pending_changes
+        await trio.sleep(0.025)
+        assert not peer.store.unsent
+
+
+async def test_error_in_a_flush_stops_the_node_but_not_the_event_loop() -> None:
+    async def run() -> None:
+        async with Node(settings()) as node:
+            node._runtime.peer.flush = lambda _: 1 / 0
+            for number in range(1000):
+                node.map("m")["key"] = number
+                await trio.sleep(0.01)
+
+    with pytest.raises(ZeroDivisionError):
+        await run()
