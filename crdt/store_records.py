@@ -14,7 +14,7 @@ from typing import Protocol, Self
 from .batch import BatchIndex
 from .codec import encode, pack_small
 from .context import NO_BASELINE, Baseline, CausalContext, Span
-from .fragment import Entry, Fragment, KeyContext, dots
+from .fragment import Entry, Fragment, KeyContext, dot_of, dots
 from .kernel import Change
 from .leaf_hashes import LeafHashes, RangeMerger
 from .range_sync import RangeContext, RangeSyncProgress
@@ -37,7 +37,23 @@ from .store_format import (
     read_records,
 )
 
+MIN_SHARING_LEAVES = 8
+"""Minimum number of leaves for which a common extra context gets a record of its own."""
+
+MAX_SHARED_CONTEXTS = 4096
+"""Limits those records, which accumulate if a gap in the store's context never closes."""
+
 _is_internal_key = methodcaller("startswith", INTERNAL_KEY_PREFIX)
+
+
+class SharedContext(CausalContext):
+    """An extra context that is saved once, as a range record, for the writes in `leaves`."""
+
+    __slots__ = ("write_dots",)
+
+    def __init__(self, known: CausalContext, leaves: Mapping[bytes, Entry]) -> None:
+        super().__init__(known.beyond_baseline(), known.baseline)
+        self.write_dots = {dot_of(write) for (write,) in leaves.values()}
 
 
 class StoreState(Protocol):
@@ -117,6 +133,7 @@ class StoreRecords:
         if store.extra_contexts:
             # Otherwise a leaf is saved with its extra context now, and again without it later.
             store.prune([*filter(store.extra_contexts.__contains__, store.unsaved)])
+            self._share_extra_contexts()
         records: list[Record] = [(CONTEXT_RECORD, store.summary())]
         baseline = store.context.baseline
         if self._saved_baseline is not baseline:
@@ -147,6 +164,26 @@ class StoreRecords:
             self._to_delete, self.has_truncated, self._unsaved_batches = own_state
             self._log.unsaved = log_records
             raise
+
+    def _share_extra_contexts(self) -> None:
+        """Schedule a range record for each extra context that many unsaved leaves have in common.
+
+        The leaves of a large transfer can then be saved once, in the compact form.
+        """
+        store = self._store
+        extras, unsaved_ranges = store.extra_contexts, store.range_merger.unsaved_ranges
+        # The leaves from one message have the same context object.
+        groups: dict[int, dict[bytes, Entry]] = {}
+        for key in filter(extras.__contains__, store.unsaved):
+            entry = store.entries.get(key, ())
+            if len(entry) == 1 and key not in store.removals and not has_compact_record(store, key):
+                groups.setdefault(id(extras[key]), {})[key] = entry
+        for leaves in groups.values():
+            has_room = len(self._ranges) + len(unsaved_ranges) < MAX_SHARED_CONTEXTS
+            if has_room and len(leaves) >= MIN_SHARING_LEAVES:
+                known = extras[next(iter(leaves))]
+                unsaved_ranges.append(Fragment(leaves, known))
+                extras.update(dict.fromkeys(leaves, SharedContext(known, leaves)))
 
     def _log_records(self) -> Iterable[Record]:
         """Return the changes to the log records. Safe to repeat until `discard` is called."""
@@ -232,6 +269,8 @@ def has_compact_record(store: StoreState, key: bytes) -> bool:
     if len(entry) != 1 or key in store.removals:
         return False
     _, replica, counter, _ = entry[0]
+    if type(extra) is SharedContext:
+        return (replica, counter) in extra.write_dots
     return extra is None or (type(extra) is RangeContext and counter <= extra.seen(replica))
 
 

@@ -136,6 +136,37 @@ def test_extra_context_survives_a_crash() -> None:
     assert restarted.digest() == sender.digest()
 
 
+def test_leaves_with_a_common_extra_context_share_its_record() -> None:
+    sender, receiver, disk, messages = new_store("a"), new_store("b"), Disk(), list[bytes]()
+    for _ in range(2):
+        for number in range(10):
+            sender.open("s", ORSet).add(str(number))
+        messages.append(message(sender, sender.take_unsent()))
+    receiver.join(decode_fragment(messages[1]))
+    disk.save(receiver)
+    # The range record does not cover a later write of the same key.
+    receiver.open("s", ORSet).add("0")
+    disk.save(receiver)
+    restarted = load_store(disk.read(2), "c")
+    for store in (receiver, restarted):
+        store.join(decode_fragment(messages[0]))
+        assert all(len(entry) == 1 for entry in store.entries.values())
+    assert restarted.digest() == receiver.digest()
+    assert sum(name.startswith(RANGE_RECORD) for name in disk.read(2)) == 1
+
+
+@given(st.lists(steps, max_size=60))
+def test_shared_extra_contexts_are_restored(history: list[Step]) -> None:
+    cluster, disk = Cluster(), Disk()
+    store = cluster.stores[0]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("coterie.crdt.store_records.MIN_SHARING_LEAVES", 1)
+        for step in history:
+            cluster.run([step])
+            disk.save(store)
+            assert load_store(disk.read(len(disk.transactions)), "b").digest() == store.digest()
+
+
 def test_discard_records_drops_pending_records() -> None:
     store = new_store("a")
     store.open("s", ORSet).add("x")
