@@ -191,7 +191,7 @@ class StoreRecords:
         log.truncate(self._to_delete)
         log.record_replaced(store.unsaved, store.entries)
         log.extend(store.log, store.entries, store.context, store._truncated)
-        if store.range_merger.progress is not None:
+        if store.range_merger.progress is not None and store.extra_contexts:
             # If any record were missing, release 0.4.0 would also log the writes of the unfinished
             # range sync, and would never truncate them.
             log.record_all()
