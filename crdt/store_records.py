@@ -172,18 +172,22 @@ class StoreRecords:
         """
         store = self._store
         extras, unsaved_ranges = store.extra_contexts, store.range_merger.unsaved_ranges
-        # The leaves from one message have the same context object.
-        groups: dict[int, dict[bytes, Entry]] = {}
+        # The leaves from one message are adjacent, and have the same context object.
+        groups: list[Fragment] = []
+        leaves: dict[bytes, Entry] = {}
         for key in filter(extras.__contains__, store.unsaved):
             entry = store.entries.get(key, ())
             if len(entry) == 1 and key not in store.removals and not has_compact_record(store, key):
-                groups.setdefault(id(extras[key]), {})[key] = entry
-        for leaves in groups.values():
+                if not groups or groups[-1].known is not extras[key]:
+                    leaves = {}
+                    groups.append(Fragment(leaves, extras[key]))
+                leaves[key] = entry
+        for group in groups:
             has_room = len(self._ranges) + len(unsaved_ranges) < MAX_SHARED_CONTEXTS
-            if has_room and len(leaves) >= MIN_SHARING_LEAVES:
-                known = extras[next(iter(leaves))]
-                unsaved_ranges.append(Fragment(leaves, known))
-                extras.update(dict.fromkeys(leaves, SharedContext(known, leaves)))
+            if has_room and len(group.entries) >= MIN_SHARING_LEAVES:
+                unsaved_ranges.append(group)
+                shared = SharedContext(group.known, group.entries)
+                extras.update(dict.fromkeys(group.entries, shared))
 
     def _log_records(self) -> Iterable[Record]:
         """Return the changes to the log records. Safe to repeat until `discard` is called."""
