@@ -26,7 +26,7 @@ PACKAGE_DIRECTORY = str(Path(package.__file__).parent)
 START_AND_SAVE = [
     *("Node.__aenter__", "Runtime.start", "Runtime._create_components", "Runtime._open_disk"),
     *("Runtime._start_tasks", "Runtime._wait_for_siblings"),
-    *("Disk.__init__", "Disk.load", "Disk.save", "Disk.run"),
+    *("Disk.__init__", "Disk.load", "Disk.save", "Disk.run", "Disk._collect_and_commit"),
     *("Disk.commit", "Disk._commit_pending", "Disk._commit", "Disk._check_files"),
 ]
 
