@@ -30,7 +30,7 @@ from coterie.gossip import (
 )
 from coterie.gossip.effects import OperatorWarning
 from coterie.gossip.members.address_discovery import AddressFrom
-from coterie.sim.environment.disk import DiskFault
+from coterie.sim.environment.disk import SYNC_SECONDS, DiskFault
 from coterie.sim.environment.event_queue import SECOND, EventQueue, nanoseconds
 from coterie.sim.environment.host import Host, InboxEntry, rejoin_targets
 from coterie.sim.environment.network import ICMP_QUOTED_BYTES, Faults, Network
@@ -386,7 +386,7 @@ class Driver:
             self._record(Kind.PERSIST, host, repr(effect.records).encode())
             host.disk.write(effect.records, now)
             if effect.needs_confirmation:
-                self.queue.put(now, self._on_saved, host, host.peer)
+                self._schedule_confirmation(host)
         elif isinstance(effect, MemberEvent):
             self._record(Kind.MEMBER, host, member_event_payload(effect))
             self.events.append((now / SECOND, host.name, effect))
@@ -402,11 +402,41 @@ class Driver:
     def _behavior_for(self, query: QueryAsked) -> QueryBehavior:
         return self.query_behaviors.get((query.id.asker, query.id.number), QueryBehavior())
 
+    def _schedule_confirmation(self, host: Host) -> None:
+        """Confirm a commit at once if the process waits for it, or else when the disk syncs."""
+        now, peer = self.queue.now, host.peer
+        host.unconfirmed_commits.append(now)
+        if peer is not None and peer._components.persistence.is_commit_awaited:
+            self.queue.put(now, self._on_saved, host, peer)
+        else:
+            self.queue.put(
+                now + round(min(host.disk.health.sync, SYNC_SECONDS) * SECOND),
+                self._poll_disk,
+                host,
+                peer,
+                now,
+            )
+
     def _on_saved(self, host: Host, peer: Peer) -> None:
-        """Notify a process that its records are on disk, unless the process has exited."""
+        """Sync the disk of a process that waits for it, unless the process has exited."""
         if host.peer is peer:
-            clock = host.clocks.monotonic()
             host.disk.flush()
+            self._confirm_commits(host, peer)
+
+    def _poll_disk(self, host: Host, peer: Peer, written_at: int) -> None:
+        """Confirm the synced commits, and repeat while the latest one is from `written_at`."""
+        if not host.paused:
+            self._confirm_commits(host, peer)
+        commits = host.unconfirmed_commits
+        if host.peer is peer and commits and commits[-1] == written_at:
+            due = self.queue.now + round(SYNC_SECONDS * SECOND)
+            self.queue.put(due, self._poll_disk, host, peer, written_at)
+
+    def _confirm_commits(self, host: Host, peer: Peer) -> None:
+        commits = host.unconfirmed_commits
+        while host.peer is peer and commits and host.disk.is_synced(commits[0], self.queue.now):
+            commits.popleft()
+            clock = host.clocks.monotonic()
             host.in_step = True
             peer.confirm_persisted(clock)
             self.perform(host, peer, clock)

@@ -103,6 +103,11 @@ class Disk:
         while self._unsynced:
             self._sync_oldest()
 
+    def is_synced(self, written_at: int, now: int) -> bool:
+        """Return whether the transactions up to the time `written_at` survive a power loss."""
+        self._sync(now)
+        return not self._unsynced or self._unsynced[0].written_at > written_at
+
     def write(self, records: Records, now: int) -> None:
         """Write a transaction. Raise `DiskFault` if the disk is full or the sync fails."""
         self._sync(now)

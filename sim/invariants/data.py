@@ -27,6 +27,7 @@ from coterie.crdt.fragment import Entry, Write, union
 from coterie.crdt.store import parse_key
 from coterie.crdt.values import DELETED, EXPIRING_TYPES
 from coterie.gossip import Peer
+from coterie.gossip.commit_scheduler import MAX_COMMIT_DELAY_NS
 from coterie.gossip.replication.range_sync_client import MAX_SYNC_ATTEMPTS
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
@@ -136,7 +137,7 @@ class DataChecker:
         if previous is not None and host.index not in self._may_lose_data and not host.diskless:
             replica.range_sync_context = previous.range_sync_context
             self._check_durability(host, previous, store.context, now)
-        if host.disk.health.sync * SECOND <= DURABLE_AFTER_NS:
+        if host.disk.health.sync * SECOND + MAX_COMMIT_DELAY_NS <= DURABLE_AFTER_NS:
             self._may_lose_data.discard(host.index)
         self.on_step(host, peer, now)
 
