@@ -47,8 +47,8 @@ MIN_BURST_NS = 4 * MILLISECOND
 class CongestionController:
     """Decides how many bytes may be in flight to a destination, and when they may be sent."""
 
-    def __init__(self) -> None:
-        self.window = INITIAL_WINDOW_BYTES
+    def __init__(self, window: int = INITIAL_WINDOW_BYTES) -> None:
+        self.window = window
         """The congestion window, always between `MIN_WINDOW_BYTES` and `MAX_WINDOW_BYTES`."""
         self.next_send_at = 0
         """The earliest time at which the pacer allows the next datagram."""
@@ -68,9 +68,24 @@ class CongestionController:
 
     def on_sent(self, size: int, rtt: int, now: int) -> None:
         """Advance the pacer, which spreads a window over a little less than `rtt`."""
+        start, bytes_per_rtt = self._pace(rtt, now)
+        self.next_send_at = start + rtt * size // bytes_per_rtt
+
+    def send_limit(self, bytes_in_flight: int, rtt: int, now: int) -> int:
+        """Return the number of bytes after which the window or the pacer stops a run."""
+        limit = self.window - bytes_in_flight
+        start, bytes_per_rtt = self._pace(rtt, now)
+        return min(limit, (now - start) * bytes_per_rtt // rtt + 1) if rtt else limit
+
+    def _pace(self, rtt: int, now: int) -> tuple[int, int]:
+        """Return the time from which the pacer counts, and its rate in bytes per round trip."""
         bytes_per_rtt = 2 * self.window if self.in_slow_start else self.window * 5 // 4
         burst = max(MIN_BURST_NS, rtt * INITIAL_WINDOW_BYTES // bytes_per_rtt)
-        self.next_send_at = max(self.next_send_at, now - burst) + rtt * size // bytes_per_rtt
+        return max(self.next_send_at, now - burst), bytes_per_rtt
+
+    def raise_initial_window(self, window: int) -> None:
+        """Skip slow start up to `window`, unless the path has shown congestion."""
+        self.window = max(self.window, min(window, self._slow_start_threshold))
 
     def seed_base_rtt(self, rtt: int | None) -> None:
         """Start the base RTT from a measurement that precedes the data, such as that of a probe.

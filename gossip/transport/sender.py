@@ -5,6 +5,12 @@ unambiguous round-trip time (RTT). A datagram is presumed lost when a later data
 acknowledged and a little more than an RTT has passed. If no ack arrives at all, the first timeout
 sends one more datagram to elicit an ack. Further timeouts count everything in flight as lost.
 
+A large datagram (`path_mtu.py`) occupies as many stream positions as the ordinary datagrams that it
+replaces. It is retransmitted as those datagrams, so a path that stops carrying it loses no data.
+
+A steady flow to a nearby member that does not fill its window lets the receiver delay its acks.
+Most acks then travel with data in the other direction, or cover several datagrams.
+
 References: RFC 9002, sections 5 and 6; RFC 8985 (RACK).
 """
 
@@ -12,16 +18,23 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable
-from dataclasses import dataclass
+from functools import partial
 from heapq import heappop, heappush
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coterie.gossip.latency.rtt import RttEstimator
 from coterie.gossip.timing import MILLISECOND, SECOND
-from coterie.gossip.wire.messages import MAX_ACK_SPAN, MAX_STREAM_SPAN, Segment, SegmentAck, encode
+from coterie.gossip.wire.messages import (
+    MAX_ACK_SPAN,
+    MAX_STREAM_SPAN,
+    SegmentAck,
+    encode,
+    new_segment,
+)
 
-from .congestion import CongestionController
-from .send_queue import Frames, SendQueue, Transfer
+from .congestion import INITIAL_WINDOW_BYTES, CongestionController
+from .path_mtu import PathMtu
+from .send_queue import Frames, SendQueue, StreamSegment
 
 DATAGRAM_OVERHEAD_BYTES = 128
 """Approximate size of the IP, UDP, encryption and segment headers of a datagram."""
@@ -43,14 +56,23 @@ IDLE_RESTART_NS = 5 * SECOND
 MAX_LOST_RECORDS = 512
 """Maximum number of lost datagrams that are remembered, so that a late ack still counts."""
 
+MAX_NEARBY_RTT_NS = 10 * MILLISECOND
+"""A member with a longer RTT gets neither large datagrams nor permission to delay acks."""
 
-@dataclass(slots=True)
-class StreamSegment:
-    """A part of a transfer that has been transmitted and not acknowledged."""
+ACK_INTERVAL_NS = 75 * MILLISECOND
+"""The sender asks for an immediate ack when a datagram has been in flight for this long."""
 
+MAX_ACK_DELAY_NS = 2 * ACK_INTERVAL_NS
+"""How long a receiver may delay an ack. Only the last ack of a steady flow waits this long."""
+
+MIN_LOSS_FREE_NS = 10 * SECOND
+"""Acks are immediate for this long after a loss, because a delay slows down loss detection."""
+
+
+class OutgoingDatagram(NamedTuple):
     frames: Frames
-    transfer: Transfer
-    transmissions: int = 0
+    span: int = 1
+    """The size limit, in ordinary datagrams."""
 
 
 class SentDatagram(NamedTuple):
@@ -58,6 +80,13 @@ class SentDatagram(NamedTuple):
     size: int
     position: int
     """The position of the contents in the reliable stream, or 0 for unreliable frames."""
+    span: int
+    may_delay_ack: bool
+
+
+# These skip the Python-level `__new__` of the named tuples, since they run for every chunk.
+_new_outgoing: Callable[[Any], OutgoingDatagram] = partial(tuple.__new__, OutgoingDatagram)
+_new_sent: Callable[[Any], SentDatagram] = partial(tuple.__new__, SentDatagram)
 
 
 class Sender:
@@ -67,7 +96,7 @@ class Sender:
         first: The number before the first datagram and the first stream position. It must exceed
             all numbers that an earlier sender has used for the same process.
         capacity: The number of bytes of frames that fit in a datagram.
-        transmit: Sends one datagram with the given frames.
+        transmit: Sends the datagrams of one flush.
         counts: Counts lost and retransmitted datagrams.
     """
 
@@ -79,12 +108,15 @@ class Sender:
         first: int,
         capacity: int,
         rtt: RttEstimator,
-        transmit: Callable[[Frames], None],
+        transmit: Callable[[list[OutgoingDatagram]], None],
         counts: Counter[str],
     ) -> None:
         self.name, self.epoch = name, epoch
         self.queue = SendQueue()
         self.congestion = CongestionController()
+        self.path = PathMtu()
+        self.may_delay_ack = False
+        """Whether the receiver may delay the ack of the latest datagram."""
         self.number = first
         """The number of the latest datagram."""
         self.timeouts = 0
@@ -112,19 +144,64 @@ class Sender:
         self._timer_base = 0
         """The time from which the retransmission timeout runs."""
         self._is_stream_turn = False
+        self._initial_window = INITIAL_WINDOW_BYTES
+        self._steady_until = 0
+        """Data that is sent before this time continues a steady flow."""
+        self._lossy_until = 0
+        self._ack_expected_at = 0
+        """When the receiver stops delaying its ack. No timeout runs before this time."""
+        self._outgoing: list[OutgoingDatagram] = []
+        """The datagrams for the next call of `_transmit`. Empty after each flush."""
 
     # Sending.
 
     def flush(self, now: int) -> None:
         """Transmit queued data until the window is full or the pacer requires a pause."""
+        if self._has_data():
+            self._send_queued(now)
+        if self._outgoing:
+            datagrams, self._outgoing = self._outgoing, []
+            self._transmit(datagrams)
+
+    def raise_initial_window(self, window: int) -> None:
+        """Start from `window`, now and after each idle period, while large datagrams arrive."""
+        self._initial_window = max(INITIAL_WINDOW_BYTES, window)
+        self.congestion.raise_initial_window(window)
+
+    def is_nearby(self) -> bool:
+        distance = self._rtt.distance(self.name)
+        return distance is not None and distance <= MAX_NEARBY_RTT_NS
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is queued or unacknowledged."""
+        queue = self.queue
+        return not (self._in_flight or self._segments or queue.frames or queue.transfer_bytes)
+
+    def _send_queued(self, now: int) -> None:
         if not self._in_flight and now - self._timer_base > IDLE_RESTART_NS and self.queue:
-            self.congestion = CongestionController()
+            self.congestion = CongestionController(self._initial_window)
         congestion = self.congestion
-        while self._has_data():
-            if self.bytes_in_flight >= congestion.window or congestion.next_send_at > now:
-                self._limited_through = self.number
-                return
+        while self.bytes_in_flight < congestion.window and congestion.next_send_at <= now:
+            self.may_delay_ack = self._can_wait_for_ack(now)
             self._send_next(now)
+            if not self._has_data():
+                self._steady_until = now + ACK_INTERVAL_NS
+                return
+        self._limited_through = self.number
+
+    def _can_wait_for_ack(self, now: int) -> bool:
+        """Return whether a delayed ack is likely to save a datagram, and holds no data back."""
+        if not self._lossy_until <= now < self._steady_until:
+            return False
+        # The window must keep room for the headers, and for a datagram that asks for the ack.
+        if self.bytes_in_flight + self.queue.size > self.congestion.window * 3 // 4:
+            return False
+        if self._in_flight:
+            oldest = next(iter(self._in_flight.values()))
+            if now - oldest.sent_at >= ACK_INTERVAL_NS:
+                return False
+        return self.is_nearby()
 
     def _has_data(self) -> bool:
         return bool(self.queue.frames) or self._has_stream_data()
@@ -135,49 +212,87 @@ class Sender:
             heappop(lost)
         if lost:
             return True
-        is_span_full = bool(segments) and self._position - next(iter(segments)) >= MAX_STREAM_SPAN
-        return not is_span_full and self.queue.has_transfers
+        return self.queue.transfer_bytes > 0 and self._position < self._oldest() + MAX_STREAM_SPAN
+
+    def _oldest(self) -> int:
+        """Return the oldest stream position that is unacknowledged or unused."""
+        return next(iter(self._segments)) if self._segments else self._position + 1
 
     def _send_next(self, now: int) -> None:
-        """Send one datagram. Unreliable frames and the stream alternate, so neither starves."""
+        """Send the next data. Unreliable frames and the stream alternate, so neither starves."""
         self._is_stream_turn = not self._is_stream_turn
         if self.queue.frames and not (self._is_stream_turn and self._has_stream_data()):
-            self._send(self.queue.take_frames(self._capacity), now)
+            self._pace(self._send(self.queue.take_frames(self._capacity), now), now)
         elif self._to_retransmit:
-            self._send_segment(heappop(self._to_retransmit), now)
+            self._retransmit(heappop(self._to_retransmit), now)
         else:
-            transfer = self.queue.take_turn()
-            self._position += 1
-            self._segments[self._position] = StreamSegment(transfer.take(), transfer)
-            self._send_segment(self._position, now)
-            if transfer.is_sent and transfer.on_sent is not None:
-                transfer.on_sent(now)
+            self._send_run(now)
 
-    def _send_segment(self, position: int, now: int) -> None:
+    def _send_run(self, now: int) -> None:
+        """Send one new segment of a transfer, and as many more as congestion control allows."""
+        transfer, congestion = self.queue.take_turn(), self.congestion
+        rtt = self._rtt.smoothed(self.name) or 0
+        # A path that is slow or congested has a small window, and so gets small datagrams.
+        max_span = 1 if self.timeouts else min(self.path.span, congestion.window // self._capacity)
+        limit = 0
+        if transfer.span > max_span and not self.queue.is_contended:
+            limit = congestion.send_limit(self.bytes_in_flight, rtt, now)
+        oldest = self._oldest()
+        size = 0
+        while transfer.unsent_bytes and (room := oldest + MAX_STREAM_SPAN - self._position) > 0:
+            position = self._position + 1
+            segment = self._segments[position] = transfer.take(min(max_span, room))
+            segment.transmissions = 1
+            self._position += segment.span
+            size += self._send(segment.frames, now, position, position - oldest, segment.span)
+            if size >= limit:
+                break
+        congestion.on_sent(size, rtt, now)
+        if transfer.on_sent is not None and transfer.is_sent:
+            transfer.on_sent(now)
+
+    def _retransmit(self, position: int, now: int) -> None:
+        self._split(position)
         segment = self._segments[position]
         if segment.transmissions == MAX_TRANSMISSIONS:
             self.abandon()
             return
-        if segment.transmissions:
-            self._counts["retransmitted"] += 1
+        self._counts["retransmitted"] += 1
         segment.transmissions += 1
-        self._send(segment.frames, now, position)
+        self._pace(self._send(segment.frames, now, position, position - self._oldest()), now)
 
-    def _send(self, frames: Frames, now: int, position: int = 0) -> None:
+    def _split(self, position: int) -> None:
+        """Replace the segment at `position`, if it is large, with a segment for each position."""
+        segment = self._segments.get(position)
+        if segment is not None and segment.span > 1:
+            for at, frames in enumerate(segment.parts, position):
+                self._segments[at] = StreamSegment(frames, segment.transfer)
+            self._segments = OrderedDict(sorted(self._segments.items()))
+
+    def _pace(self, size: int, now: int) -> None:
+        self.congestion.on_sent(size, self._rtt.smoothed(self.name) or 0, now)
+
+    def _send(
+        self, frames: Frames, now: int, position: int = 0, lag: int = 0, span: int = 1
+    ) -> int:
+        """Add a datagram to `_outgoing`, and return its size."""
         self.number += 1
-        if position:
-            has_more = position < self._position or self.queue.has_transfers
-            lag = position - next(iter(self._segments))
-            header = Segment(self.number, position, lag, int(has_more))
-        else:
-            header = Segment(self.number)
+        has_more = position > 0 and (
+            position + span <= self._position or self.queue.transfer_bytes > 0
+        )
+        may_delay_ack = self.may_delay_ack
+        header = new_segment((self.number, position, lag, int(has_more), span, int(may_delay_ack)))
         size = sum(map(len, frames)) + DATAGRAM_OVERHEAD_BYTES
         if not self._in_flight:
             self._timer_base = now
-        self._in_flight[self.number] = SentDatagram(now, size, position)
+        self._in_flight[self.number] = _new_sent((now, size, position, span, may_delay_ack))
         self.bytes_in_flight += size
-        self.congestion.on_sent(size, self._rtt.smoothed(self.name) or 0, now)
-        self._transmit((encode(header), *frames))
+        if may_delay_ack:
+            self._ack_expected_at = now + MAX_ACK_DELAY_NS
+        elif self._ack_expected_at > now:
+            self._ack_expected_at = now
+        self._outgoing.append(_new_outgoing(((encode(header), *frames), span)))
+        return size
 
     # Acknowledgements.
 
@@ -185,19 +300,8 @@ class Sender:
         """Update the RTT and the window, and detect the losses that `ack` reveals."""
         if ack.highest > self.number:
             return
-        missing = int.from_bytes(ack.missing, "little")
-
-        def take_acked(records: OrderedDict[int, SentDatagram]) -> dict[int, SentDatagram]:
-            numbers = []
-            for number in records:
-                age = ack.highest - number
-                if age < 0:
-                    break
-                if age < ack.span and not missing >> age & 1:
-                    numbers.append(number)
-            return {number: records.pop(number) for number in numbers}
-
-        acked, late = take_acked(self._in_flight), take_acked(self._lost)
+        acked = _take_acked(self._in_flight, ack)
+        late = _take_acked(self._lost, ack) if self._lost else {}
         while self._lost and ack.highest - next(iter(self._lost)) >= MAX_ACK_SPAN:
             self._lost.popitem(last=False)
         if not acked and not late:
@@ -205,7 +309,7 @@ class Sender:
         self.timeouts = 0
         self._timer_base = self.acked_at = now
         newest = acked.get(ack.highest) or late.get(ack.highest)
-        if newest is not None:
+        if newest is not None and not newest.may_delay_ack:
             self._latest_rtt = now - newest.sent_at
             self.congestion.seed_base_rtt(self._rtt.distance(self.name))
             self._rtt.record_exchange(self.name, self._latest_rtt)
@@ -216,12 +320,18 @@ class Sender:
             self.congestion.on_acked(sent.size, sent.sent_at, was_limited=was_limited)
         if late:
             self._on_spurious_loss(min(late))
+            self.path.on_delivered(max(sent.span for sent in late.values()))
         for sent in (*acked.values(), *late.values()):
-            segment = self._segments.pop(sent.position, None)
-            if segment is not None:
-                segment.transfer.unacked -= 1
+            # A large segment may have been split since it was sent.
+            position = sent.position
+            while position < sent.position + sent.span:
+                segment = self._segments.pop(position, None)
+                if segment is not None:
+                    segment.transfer.unacked -= segment.span
+                position += 1 if segment is None else segment.span
         self._highest_acked = max(self._highest_acked, ack.highest)
-        self._detect_losses(now)
+        if self._in_flight:
+            self._detect_losses(now)
 
     def _on_spurious_loss(self, number: int) -> None:
         """Tolerate more reordering, because the datagram `number` arrived after all."""
@@ -253,12 +363,19 @@ class Sender:
         self._lost[number] = sent
         if len(self._lost) > MAX_LOST_RECORDS:
             self._lost.popitem(last=False)
-        if sent.position in self._segments:
-            heappush(self._to_retransmit, sent.position)
+        if sent.span > 1:
+            self.path.on_lost(sent.span, now)
+            self._initial_window = INITIAL_WINDOW_BYTES
+            self._split(sent.position)
+        for position in range(sent.position, sent.position + sent.span):
+            if position in self._segments:
+                heappush(self._to_retransmit, position)
+        self._lossy_until = now + MIN_LOSS_FREE_NS
         self.congestion.on_lost(sent.sent_at, now)
 
     def _timeout_deadline(self) -> int:
-        return self._timer_base + self._rtt.timeout(self.name, self.timeouts)
+        start = max(self._timer_base, self._ack_expected_at)
+        return start + self._rtt.timeout(self.name, self.timeouts)
 
     def deadline(self) -> int | None:
         """Return the time at which to call `on_timer`, or None if the sender is idle."""
@@ -278,6 +395,7 @@ class Sender:
         if now < self._timeout_deadline():
             return
         self.timeouts += 1
+        self.may_delay_ack = False
         if self.timeouts >= MAX_TIMEOUTS:
             self.abandon()
         elif self.timeouts > 1:
@@ -287,7 +405,7 @@ class Sender:
         elif self._has_data():
             self._send_next(now)
         elif self._segments:
-            self._send_segment(next(iter(self._segments)), now)
+            self._retransmit(self._oldest(), now)
         self._timer_base = now
 
     def abandon(self) -> None:
@@ -299,3 +417,18 @@ class Sender:
         self._to_retransmit.clear()
         self._in_flight.clear()
         self.bytes_in_flight = self.timeouts = 0
+
+
+def _take_acked(records: dict[int, SentDatagram], ack: SegmentAck) -> dict[int, SentDatagram]:
+    """Remove and return the `records` that `ack` covers. The records are in ascending order."""
+    missing = int.from_bytes(ack.missing, "little")
+    acked = {}
+    for number, sent in records.items():
+        age = ack.highest - number
+        if age < 0:
+            break
+        if age < ack.span and not missing >> age & 1:
+            acked[number] = sent
+    for number in acked:
+        del records[number]
+    return acked

@@ -40,7 +40,7 @@ ANCILLARY_BYTES = 512
 """The buffer size for an error and its address, with headroom for future kernels."""
 
 QUOTED_BYTES = 2048
-"""The buffer size for the quoted datagram. It exceeds the largest datagram that a node sends."""
+"""The buffer size for the quoted datagram. It exceeds the longest quote in an ICMP error."""
 
 MAX_ERRORS_PER_READ = 1024
 """Roughly the number of errors that fit into the receive buffer."""

@@ -91,6 +91,8 @@ MESSAGE_LABELS: dict[type, Label] = {
     wire.SecretId: Label(Category.SECRETS, "ID of the configured secret"),
     wire.Segment: Label(Category.TRANSPORT, "segment {0.number}"),
     wire.SegmentAck: Label(Category.TRANSPORT, "ack of segments up to {0.highest}"),
+    wire.PathProbe: Label(Category.TRANSPORT, "test of a large datagram"),
+    wire.PathProbeAck: Label(Category.TRANSPORT, "ack of a large datagram"),
     wire.Chunk: Label(Category.TRANSPORT, "part of a large message"),
     user.Broadcast: Label(Category.MESSAGING, "broadcast on {0.topic}"),
     user.Query: Label(Category.MESSAGING, "query on {0.topic}"),

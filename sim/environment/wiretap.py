@@ -7,6 +7,7 @@ from coterie.gossip.encryption.sessions import HINT_BYTES, INTRODUCTION_OVERHEAD
 from coterie.gossip.wire.envelope import (
     HEADER_BYTES,
     INTRODUCTION_FORM,
+    MAX_LOCAL_DATAGRAM,
     SESSION_FORM,
     Cipher,
     Dropped,
@@ -21,7 +22,7 @@ class Wiretap:
 
     def __init__(self, secret: bytes) -> None:
         self._sealer = Sealer(secret, bytes)
-        self._cipher = Cipher()
+        self._cipher = Cipher(MAX_LOCAL_DATAGRAM)
         self._keys: dict[bytes, bytes] = {}
         """The session keys, by key hint."""
 

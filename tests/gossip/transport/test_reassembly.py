@@ -29,7 +29,7 @@ def split(data):
     """Return the chunks in which the transport sends the frame `data`."""
     transfer, chunks = Transfer([data], CHUNK_BYTES + CHUNK_HEADER_BYTES), []
     while not transfer.is_sent:
-        chunks += map(decode_reassembled, transfer.take())
+        chunks += map(decode_reassembled, transfer.take().frames)
     return chunks
 
 
@@ -120,6 +120,23 @@ def test_peer_handles_a_frame_that_exceeds_a_datagram(net):
     peer = net.peer("n0")
     net.friend(peer).streams(peer, Claims(tuple(claim(f"m{number}") for number in range(20))))
     assert len(peer.members()) == 22
+
+
+def test_large_segment_is_not_acknowledged_after_only_its_first_part(net):
+    peer = net.peer("n0")
+    friend = net.friend(peer)
+    friend.sends(peer, Segment(2, 1), announcement("new", 2)[0])
+    friend.sends(peer, Segment(1, 1, span=2), Claims((claim("new"),)))
+    assert peer._components.transport._receivers["friend"].take_ack() == (2, 1, b"")
+
+
+def test_first_part_does_not_replace_a_large_segment_that_waits_for_a_gap(net):
+    peer = net.peer("n0")
+    friend = net.friend(peer)
+    friend.sends(peer, Segment(2, 2, lag=1, span=2), Claims((claim("new"),)))
+    friend.sends(peer, Segment(3, 2, lag=1), announcement("new", 2)[0])
+    friend.sends(peer, Segment(1, 1))
+    assert "new" in net.views()["n0"]
 
 
 def test_chunk_outside_the_stream_is_dropped(net):

@@ -21,6 +21,7 @@ from coterie.gossip.transport.send_queue import (
 )
 from coterie.gossip.transport.sender import MAX_TIMEOUTS, MAX_TRANSMISSIONS, Sender
 from coterie.gossip.wire.messages import (
+    MAX_SEGMENT_SPAN,
     Delta,
     ReassembledFrame,
     SegmentAck,
@@ -72,10 +73,11 @@ class Link:
             else:
                 self.sender.on_timer(self.now)
 
-    def _transmit(self, frames):
-        self.datagrams += 1
-        if sum(map(len, frames)) <= self.mtu:
-            self._carry([*map(decode_reassembled, frames)])
+    def _transmit(self, datagrams):
+        for frames, _ in datagrams:
+            self.datagrams += 1
+            if sum(map(len, frames)) <= self.mtu:
+                self._carry([*map(decode_reassembled, frames)])
 
     def _carry(self, messages):
         for _ in range(1 + (self._random.random() < self.duplicate)):
@@ -87,6 +89,8 @@ class Link:
         header, *rest = messages
         if isinstance(header, SegmentAck):
             self.sender.on_ack(header, self.now)
+            return
+        if self.receiver.is_partly_delivered(header):
             return
         for ready in self.receiver.reorder(header, rest, self.now) if header.position else [rest]:
             self.delivered += [
@@ -116,6 +120,38 @@ def test_transfers_arrive_once_and_in_order(sizes, rtt, loss, jitter, seed):
     assert link.delivered == messages
     assert not any(transfer.is_active or transfer.is_abandoned for transfer in transfers)
     assert link.sender.bytes_in_flight == 0
+
+
+@given(
+    sizes=st.lists(st.sampled_from([0, 400, 990, 3000, 20_000, 70_000]), min_size=1, max_size=8),
+    mtu=st.sampled_from([1200, 9216, 65_000]),
+    loss=st.sampled_from([0.0, 0.1]),
+    jitter=st.sampled_from([0.0, 0.2, 1.0]),
+    seed=st.integers(0, 1000),
+)
+def test_large_datagrams_and_their_parts_deliver_each_frame_once(sizes, mtu, loss, jitter, seed):
+    link = Link(rtt=0.001, mtu=mtu, loss=loss, jitter=jitter, duplicate=0.1, seed=seed)
+    link.sender.path.on_delivered(MAX_SEGMENT_SPAN)
+    link.sender.raise_initial_window(120_000)
+    messages = [message(number, size) for number, size in enumerate(sizes)]
+    transfers = [link.transfer(*messages[:3]), link.transfer(*messages[3:])]
+    link.run()
+    assert link.delivered == messages
+    assert [(transfer.unacked, transfer.is_abandoned) for transfer in transfers] == [(0, False)] * 2
+    assert link.sender.is_idle
+    assert not link.receiver._early
+
+
+def test_queue_size_follows_sent_and_cancelled_transfers():
+    queue = SendQueue()
+    first, second = Transfer([bytes(5000)], CAPACITY), Transfer([bytes(700)] * 2, CAPACITY)
+    queue.add_transfer(first)
+    queue.add_transfer(second)
+    queue.take_turn().take()
+    assert 5400 <= queue.size == first.unsent_bytes + 1400 < 6400
+    first.cancel()
+    first.cancel()
+    assert (queue.size, queue.take_turn()) == (1400, second)
 
 
 def test_first_flight_is_limited_to_the_initial_window():
