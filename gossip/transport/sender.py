@@ -169,6 +169,9 @@ class Sender:
         self.congestion.raise_initial_window(window)
 
     def is_nearby(self) -> bool:
+        """Return whether a recent round trip was short. A busy process lengthens many of them."""
+        if 0 < self._latest_rtt <= MAX_NEARBY_RTT_NS:
+            return True
         distance = self._rtt.distance(self.name)
         return distance is not None and distance <= MAX_NEARBY_RTT_NS
 
