@@ -145,9 +145,10 @@ class Sender:
         """The time from which the retransmission timeout runs."""
         self._is_stream_turn = False
         self._initial_window = INITIAL_WINDOW_BYTES
-        self._steady_until = 0
-        """Data that is sent before this time continues a steady flow."""
-        self._lossy_until = 0
+        self._flow_ends_at = 0
+        """Data that is sent from this time on starts a new flow."""
+        self._steady_from = 0
+        """Acks are immediate before this time, because the flow is new or has lost a datagram."""
         self._ack_expected_at = 0
         """When the receiver stops delaying its ack. No timeout runs before this time."""
         self._outgoing: list[OutgoingDatagram] = []
@@ -184,18 +185,20 @@ class Sender:
     def _send_queued(self, now: int) -> None:
         if not self._in_flight and now - self._timer_base > IDLE_RESTART_NS and self.queue:
             self.congestion = CongestionController(self._initial_window)
+        if now >= self._flow_ends_at:
+            self._steady_from = max(self._steady_from, now + ACK_INTERVAL_NS)
         congestion = self.congestion
         while self.bytes_in_flight < congestion.window and congestion.next_send_at <= now:
             self.may_delay_ack = self._can_wait_for_ack(now)
             self._send_next(now)
             if not self._has_data():
-                self._steady_until = now + ACK_INTERVAL_NS
+                self._flow_ends_at = now + MAX_ACK_DELAY_NS
                 return
         self._limited_through = self.number
 
     def _can_wait_for_ack(self, now: int) -> bool:
         """Return whether a delayed ack is likely to save a datagram, and holds no data back."""
-        if not self._lossy_until <= now < self._steady_until:
+        if now < self._steady_from:
             return False
         # The window must keep room for the headers, and for a datagram that asks for the ack.
         if self.bytes_in_flight + self.queue.size > self.congestion.window * 3 // 4:
@@ -373,7 +376,7 @@ class Sender:
         for position in range(sent.position, sent.position + sent.span):
             if position in self._segments:
                 heappush(self._to_retransmit, position)
-        self._lossy_until = now + MIN_LOSS_FREE_NS
+        self._steady_from = now + MIN_LOSS_FREE_NS
         self.congestion.on_lost(sent.sent_at, now)
 
     def _timeout_deadline(self) -> int:
