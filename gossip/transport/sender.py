@@ -151,7 +151,7 @@ class Sender:
         """Acks are immediate before this time, because the flow is new or has lost a datagram."""
         self._ack_expected_at = 0
         """When the receiver stops delaying its ack. No timeout runs before this time."""
-        self._outgoing: list[OutgoingDatagram] = []
+        self._to_transmit: list[OutgoingDatagram] = []
         """The datagrams for the next call of `_transmit`. Empty after each flush."""
 
     # Sending.
@@ -160,8 +160,8 @@ class Sender:
         """Transmit queued data until the window is full or the pacer requires a pause."""
         if self._has_data():
             self._send_queued(now)
-        if self._outgoing:
-            datagrams, self._outgoing = self._outgoing, []
+        if self._to_transmit:
+            datagrams, self._to_transmit = self._to_transmit, []
             self._transmit(datagrams)
 
     def raise_initial_window(self, window: int) -> None:
@@ -281,7 +281,7 @@ class Sender:
     def _send(
         self, frames: Frames, now: int, position: int = 0, lag: int = 0, span: int = 1
     ) -> int:
-        """Add a datagram to `_outgoing`, and return its size."""
+        """Add a datagram to `_to_transmit`, and return its size."""
         self.number += 1
         has_more = position > 0 and (
             position + span <= self._position or self.queue.transfer_bytes > 0
@@ -297,7 +297,7 @@ class Sender:
             self._ack_expected_at = now + MAX_ACK_DELAY_NS
         elif self._ack_expected_at > now:
             self._ack_expected_at = now
-        self._outgoing.append(_new_outgoing(((encode(header), *frames), span)))
+        self._to_transmit.append(_new_outgoing(((encode(header), *frames), span)))
         return size
 
     # Acknowledgements.
