@@ -5,6 +5,7 @@
 * `replicas`: the replicas on this member, in memory and on disk.
 * `requests` and `fields`: the RPCs between members, and the parsers for their fields.
 * `rebalancing` and `comparison`: catch-up, repair and handoff.
+* `census`: which members a new holder need not compare with.
 * `expiry`: expired entries, tombstones and clock corrections.
 * `readiness`: how long a starting member waits for shards.
 * `coordinator`: the interface for the application, which uses `reads` and `writes`.
