@@ -195,6 +195,11 @@ class Shard(LWWMap):
             elif self.tombstones:
                 self.tombstones.pop(key, None)
 
+    def may_have_garbage(self) -> bool:
+        """Return whether any key is deleted or may have a write with a TTL."""
+        expiries = self._kernel.expiries
+        return bool(self.tombstones or expiries.deadlines or expiries.hidden)
+
     def expiring_keys(self) -> list[bytes]:
         """Return the keys that may have a write with a TTL, whether or not it has expired."""
         return [*{**self._kernel.expiries.deadlines, **self._kernel.expiries.hidden}]

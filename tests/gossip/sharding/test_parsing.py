@@ -102,6 +102,8 @@ REQUESTS = {
     "read": [6, [[0, KEY]], [[["foreign", 1]]], WALL],
     "list": [7, [[0, b""]], [[]], WALL, [b""]],
     "compare hashes": [8, [0], [b"12345678"]],
+    "census": [9, b"table", b"\1"],
+    "list replicas": [10],
 }
 
 
@@ -133,6 +135,16 @@ def list_entries(peer, _to, now):
 def compare(peer, to, now):
     contexts = {0: peer.rebalancer.replicas.by_shard[0].shard.seen.copy()}
     peer.rebalancer._comparison.request(to, [0], contexts, now + SECOND, ignore, now)
+
+
+def request_census(peer, to, now):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(peer.rebalancer._census, "_pollable_members", lambda: [to])
+        peer.rebalancer._census.request(1, ignore, now)
+
+
+def poll(peer, _to, now):
+    peer.rebalancer._census._begin_poll(now)
 
 
 def fetch(peer, to, now, seen=None):
@@ -175,6 +187,8 @@ RESPONSES = {
     "read": (read, RequestType.READ, RESULTS),
     "list": (list_entries, RequestType.LIST, [[ENTRIES, False]]),
     "compare": (compare, RequestType.COMPARE_HASHES, [False, b"table", [[3, SUMMARY]]]),
+    "census": (request_census, RequestType.CENSUS, [[b"12345678", True, [0]]]),
+    "list replicas": (poll, RequestType.LIST_REPLICAS, [b"table", b"\1"]),
     "fetch": (fetch, RequestType.FETCH, [[0, MISSING], [0, MISSING]]),
     "push": (push, RequestType.PUSH, []),
     "compare snapshot": (compare_snapshot, RequestType.COMPARE_CONTEXTS, [True, b"", [[1, b""]]]),
