@@ -137,7 +137,11 @@ def shard_thresholds(random: Random) -> dict[str, float]:
     if random.random() < ALL_SHARDS_PROBABILITY:
         return {}
     _, low, high = SHARD_THRESHOLDS["shards"]
-    return {"shards": log_uniform_int(random, int(low), int(high))}
+    return {
+        "shards": log_uniform_int(random, int(low), int(high)),
+        # By default, the small cluster of a plan would never take a census.
+        "census_savings": SHARD_THRESHOLDS["census_savings"].low,
+    }
 
 
 def migration_delay(random: Random) -> dict[str, float]:
