@@ -92,6 +92,7 @@ PUT_OPTIONS = [0, "id", Operation.PUT, b"", STAMP, []]
 
 REQUESTS = {
     "compare contexts": [1, [0, 0], [b"", SUMMARY]],
+    "compare committed": [11, [0], [b"12345678"]],
     "fetch": [2, [0], [SUMMARY]],
     "push": [3, [[0, MISSING], [0, MISSING]]],
     "put without a TTL": [*PUT, *PUT_OPTIONS],
