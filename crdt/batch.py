@@ -31,7 +31,8 @@ from weakref import ref
 
 from .context import MAX_COUNTER, CausalContext, Span
 from .errors import CrdtError
-from .fragment import Entry, NewWrite, add_spans
+from .fragment import Entry, NewWrite
+from .pull_plan import PullPlan
 from .values import pack
 
 MAX_BATCH_KEYS = 10_000
@@ -51,9 +52,9 @@ unknown members, this adds a few hundred bytes to each message.
 """
 
 MAX_PULL_KEYS = 512
-"""Maximum number of keys in a pull response, which takes a few rounds of datagrams."""
+"""Maximum number of keys in a slice of a pull response, which takes a few round trips."""
 
-MAX_PULL_DOTS = 2**16
+MAX_PULL_DOTS = 2**18
 """Maximum number of dots in a pull response. This bounds the time spent scanning the log, since a
 single counter may have a million updates.
 """
@@ -156,8 +157,8 @@ class BatchIndex:
         self._latest: dict[str, int] = {}
         """The batches that are in the log."""
         self._global_dependencies: dict[str, int] = {}
-        """The batches learned through a range sync, which does not reveal their keys. Every message
-        depends on these batches until they are stable, which means that all replicas have them.
+        """The batches learned through a range sync or a compacted delta, which do not reveal their
+        keys. Every message depends on these batches until all replicas have them.
         """
         self._stable: dict[str, int] = {}
         """The stable batches, for the `MAX_STABLE_REPLICAS` most recent replicas."""
@@ -254,40 +255,24 @@ class BatchIndex:
         The result is limited to `MAX_PULL_KEYS` keys and `MAX_PULL_DOTS` dots, plus whatever is
         needed to complete the batches involved.
         """
-        keys: dict[bytes, list[Span]] = {}
-        has_more = False
-        budget = MAX_PULL_DOTS
-        for replica, low, high in context.beyond(peer_context):
-            log = self._log[replica]
-            for counter in range(low, high + 1):
-                key = log[counter]
-                if not budget or (key not in keys and len(keys) == MAX_PULL_KEYS):
-                    has_more = True
-                    break
-                budget -= 1
-                add_spans(keys, key, [(replica, counter, counter)])
-        if has_more:
-            self._complete_batches(keys, peer_context)
-        return Missing({key: tuple(spans) for key, spans in keys.items()}, has_more)
+        plan = self.plan_pull(context, peer_context)
+        keys = plan.next_keys(MAX_PULL_KEYS)
+        return Missing(keys, has_more=len(keys) < len(plan.unsent) or not plan.is_exhaustive)
 
-    def _complete_batches(self, keys: dict[bytes, list[Span]], peer_context: CausalContext) -> None:
-        """Extend `keys` transitively with every batch that changed them and that the peer needs."""
-        added = CausalContext()
-        pending = list(keys)
-        while pending:
-            for replica, batches in self._by_key.get(pending.pop(), {}).items():
-                for first in reversed(batches):
-                    last, _ = batches[first]
-                    if peer_context.holds(replica, first, last):
-                        break
-                    if not added.add_span(replica, first, last):
-                        continue
-                    for counter in range(first, last + 1):
-                        key = self._log[replica].get(counter)
-                        if key is not None:
-                            if key not in keys:
-                                pending.append(key)
-                            add_spans(keys, key, [(replica, counter, counter)])
+    def plan_pull(self, context: CausalContext, peer_context: CausalContext) -> PullPlan:
+        """Return a plan for sending the logged updates that are missing from `peer_context`."""
+        return PullPlan(self._log, self._missing_batches, context, peer_context, MAX_PULL_DOTS)
+
+    def _missing_batches(self, key: bytes, peer_context: CausalContext) -> list[Span]:
+        """Return the batches that changed `key` and that are missing from `peer_context`."""
+        missing: list[Span] = []
+        for replica, batches in self._by_key.get(key, {}).items():
+            for first in reversed(batches):
+                last, _ = batches[first]
+                if peer_context.holds(replica, first, last):
+                    break
+                missing.append((replica, first, last))
+        return missing
 
     # Batches whose keys the receiver cannot know: after a range sync, or after a restart.
 
