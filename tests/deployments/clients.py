@@ -24,6 +24,11 @@ CALLS_PER_SECOND = 3.0
 
 HOT_KEYS = 60
 
+BURST_KEYS = 20
+
+BURST_WRITES = (100, 700)
+"""The sizes of a burst of overwrites. The larger one is pulled in compacted form."""
+
 READY_TIMEOUT_SECONDS = 10.0
 """The default of the setting `ready_timeout`."""
 
@@ -95,6 +100,18 @@ class Clients:
         await self.sync(process, "all", timeout=60)
         for number in range(100 if self._setup.uses_shards else 0):
             await self._write_sharded(process, f"old {number}", self._new_value(2 * size))
+
+    async def overwrite(self, process: Process) -> None:
+        """Overwrite a few keys many times, and delete one of them."""
+        table = process.node.map("plain")
+        for _ in range(self._random.choice(BURST_WRITES)):
+            key = f"burst {self._random.randrange(BURST_KEYS)}"
+            self._write_plain(process, key)
+        del table[key]
+        self.plain.record(key, Write(process, None, current_time()))
+        self.counts["bursts"] += 1
+        # The ledger needs the next writer's timestamps to be later.
+        await trio.sleep(0.1)
 
     def on_safe(self, process: Process) -> None:
         """Count all writes of a process as acknowledged, because it has synced or left."""

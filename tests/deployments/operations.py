@@ -46,6 +46,7 @@ class Operator:
         names += ["scale_in"] * bool(self._removable_hosts())
         # Two majorities are impossible only while `expected` covers all running members.
         names += ["partition"] * 2 * (hosts <= setup.hosts or not setup.sets_expected)
+        names += ["overwrite_bursts"] * ("partition" in names)
         if setup.has_disks and setup.has_fixed_names:
             names += ["full_stop", "power_failure", "power_failure_with_a_lost_disk"] * 2
         return names
@@ -156,6 +157,20 @@ class Operator:
         await trio.sleep(self._random.choice([3, 8]))
         self._clients.partition = None
         heal()
+        await self.recover()
+
+    async def overwrite_bursts(self) -> None:
+        """Overwrite the same keys at several hosts, during an outage of one host and after it."""
+        await self.recover()
+        hosts = self._shuffled(self._fleet.hosts())[:3]
+        writers = [self._random.choice(self._fleet.on(host)) for host in hosts]
+        heal = self._fleet.isolate(hosts[:1])
+        self._split()
+        for process in self._shuffled(writers):
+            await self._clients.overwrite(process)
+        await self._downtime()
+        heal()
+        await self._clients.overwrite(self._random.choice(writers))
         await self.recover()
 
     async def power_failure(self, lost_disk: int | None = None) -> None:
