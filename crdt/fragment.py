@@ -67,6 +67,10 @@ class Fragment(NamedTuple):
     """Batches that the receiver must have in full once it has joined this fragment; see `batch.py`.
     A span of a single dot stands for all dots of its replica up to that dot.
     """
+    is_exhaustive: bool = False
+    """Whether the fragment covers every dot in `known` that belongs to one of its keys and that the
+    receiver is missing. The receiver then need not keep `known` for these keys. Not encoded.
+    """
 
     def leaves(self) -> Iterator[tuple[bytes, Entry, KeyContext]]:
         """Yield each key with its live writes and its per-key context."""

@@ -372,7 +372,7 @@ class Kernel:
                 self._record_dots(key, new_dots)
                 changed = True
         # The sender's remaining dots count as seen only for the keys of this fragment.
-        is_ahead = not self.context.covers(fragment.known)
+        is_ahead = not fragment.is_exhaustive and not self.context.covers(fragment.known)
         known = fragment.known if is_ahead else EMPTY_CONTEXT
         for key, _, (_, beyond) in fragment.leaves() if is_ahead or fragment.key_contexts else ():
             if self._add_extra_context(key, union(known, beyond) if beyond else known):
