@@ -377,7 +377,7 @@ class Kernel:
                 self._record_dots(key, new_dots)
                 changed = True
         # The sender's remaining dots count as seen only for the keys of this fragment.
-        is_ahead = not self.context.covers(fragment.known)
+        is_ahead = not fragment.is_exhaustive and not self.context.covers(fragment.known)
         known = fragment.known if is_ahead else EMPTY_CONTEXT
         for key, _, (_, beyond) in fragment.leaves() if is_ahead else remaining.leaves():
             extra = union(known, beyond) if beyond else known
