@@ -16,10 +16,9 @@ rules cover that case:
 
 * The receiver must have all dots that the sender has truncated from its log. Otherwise the receiver
   could still have a write whose removal the sender has forgotten. The sender checks this rule.
-* The receiver must not have a tombstone that the short context does not mention. The sender may
-  have collected the tombstone, or may not have seen it yet, and only the full context can tell.
-
-An expired write needs no such rule, because every replica drops the write on its own.
+* The receiver must not have a tombstone or an expired write that the short context does not
+  mention. The sender may have collected the write, or may not have seen it yet, and only the full
+  context can tell.
 """
 
 from __future__ import annotations
@@ -27,10 +26,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable
 
+from .clock import MAX_TIMESTAMP
 from .context import CausalContext, Dot
-from .expiry import non_expiring
-from .fragment import Entry, Fragment, is_seen, possible_tombstones
+from .expiry import EXPIRY_UNIT_NS, non_expiring
+from .fragment import PAYLOAD, STAMP, Entry, Fragment, dot_of, is_seen
 from .kernel import Kernel
+from .values import EXPIRING_TYPES
 
 MAX_REPLACED_DOTS = 64
 """Maximum number of dependencies to track for a key. A key with more needs the full context."""
@@ -108,16 +109,30 @@ def is_missing_dependencies(receiver: Kernel, fragment: Fragment, sender: str) -
 
 
 def needs_full_context(receiver: Kernel, fragment: Fragment) -> bool:
-    """Return whether a new write meets a tombstone that its short context does not mention."""
+    """Return whether a new write meets a write that its sender may have collected unmentioned."""
     entries = receiver.entries
-    local = {key: entries[key] for key in fragment.entries if key in entries}
-    for key in possible_tombstones(local):
-        entry = non_expiring(local[key])
-        if (
-            entry
-            and not receiver.schema.leaf_type(key).is_visible(entry)
-            and not is_seen(entry, fragment.known)
-            and not is_seen(fragment.entries[key], receiver.context, receiver.extra_context_of(key))
-        ):
+    for key, remote in fragment.entries.items():
+        local = entries.get(key)
+        if local is None or (len(local) == 1 and dot_of(local[0]) in fragment.known):
+            continue
+        if is_seen(remote, receiver.context, receiver.extra_context_of(key)):
+            continue
+        if not is_seen(_collectable(receiver, key, remote), fragment.known):
             return True
     return False
+
+
+def _collectable(receiver: Kernel, key: bytes, remote: Entry) -> Entry:
+    """Return the local writes of `key` that the writer of `remote` may have collected."""
+    local = receiver.entries[key]
+    permanent = non_expiring(local)
+    # A write without a timestamp does not reveal its writer's time.
+    time = max(remote[0][STAMP] or MAX_TIMESTAMP, receiver.clock.current_time())
+    expired = tuple(
+        write
+        for write in local
+        if type(write[PAYLOAD]) in EXPIRING_TYPES
+        and write[PAYLOAD].expires_at * EXPIRY_UNIT_NS <= time
+    )
+    is_tombstone = permanent and not receiver.schema.leaf_type(key).is_visible(permanent)
+    return expired + permanent if is_tombstone else expired

@@ -159,7 +159,7 @@ def test_verify_repairs_a_lost_entry(two):
     a.sync(acks=2, timeout=10)
     store, replication = b._runtime.peer.store, b._runtime.peer._components.replication
     # Wait until the writes are pushed, or the node would replicate the corruption as a removal.
-    until(lambda: not replication._unpushed)
+    until(lambda: not replication.has_unpushed_writes)
     with b._lock.held():
         del store.entries[next(key for key in store.entries if b"k200" in key)]
         store.key_index.invalidate()
