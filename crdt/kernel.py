@@ -42,7 +42,7 @@ OR-sets.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Self
+from typing import NamedTuple, Self
 
 from .clock import HybridClock
 from .context import NO_BASELINE, CausalContext, Dot, Span
@@ -78,6 +78,17 @@ SingleWrite = tuple[bytes, Entry, int, BaseContext]
 """A pending local write on a store's fast path: (key, new live writes, counter, base context)."""
 
 
+_MAX_CACHED_EXTENSIONS = 8
+
+
+class Extension(NamedTuple):
+    """The arguments and the result of `Kernel._extended`."""
+
+    extra: CausalContext | None
+    known: CausalContext
+    merged: CausalContext | None
+
+
 def check_replica(name: object) -> str:
     """Return `name` if it is a non-empty, UTF-8 encodable str. Raise `ValueError` otherwise."""
     if type(name) is not str or not name:
@@ -97,6 +108,8 @@ class Change:
     is_batch = False
     base: BaseContext | None = None
     """The base context that the next local update can reuse. None after a join."""
+    extensions: tuple[Extension, ...] = ()
+    """The latest results of `Kernel._extended` during a join, newest first."""
     batches: Sequence[Span] = ()
     """Store only: the batches that this change adds."""
     range_sync: RangeSyncProgress | None = None
@@ -111,10 +124,6 @@ class Change:
         """The local replica's counter after the change, or None if `context` is up to date."""
         self.leaves: dict[bytes, Entry] = {}
         self.extra_contexts: dict[bytes, CausalContext] = {}
-        self.context_unions: dict[tuple[int, int], tuple[CausalContext, CausalContext | None]] = {}
-        """Caches `Kernel._extended` by the IDs of its arguments. Each value has the second argument
-        before the result, so that the ID is not reused.
-        """
         self.removed_keys: list[bytes] = []
         """The keys that have no live writes after the change."""
         self.removals: dict[bytes, Entry] = {}
@@ -444,21 +453,23 @@ class Kernel:
         The stored context may overlap the kernel's context. Subtracting the overlap would cost one
         range per gap for every key, whereas now many keys share a single object.
         """
-        extra = self.extra_contexts.get(key)
-        # Most keys of a fragment have the same two contexts, which may have thousands of gaps.
-        unions, pair = self._plan.context_unions, (id(extra), id(known))
-        if pair not in unions:
-            unions[pair] = known, self._extended(extra, known)
-        _, merged = unions[pair]
+        merged = self._extended(self.extra_contexts.get(key), known)
         if merged is not None:
             self._plan.extra_contexts[key] = merged
         return merged is not None
 
     def _extended(self, extra: CausalContext | None, known: CausalContext) -> CausalContext | None:
         """Return the union of a key's `extra` context and `known`, or None if nothing is new."""
-        if self.context.covers(known if extra is None else CausalContext(known.beyond(extra))):
-            return None
-        return known if extra is None or known.covers(extra) else union(extra, known)
+        # Most keys of a fragment have the same two contexts, which may have thousands of gaps.
+        cached = self._plan.extensions
+        for extension in cached:
+            if extension.extra is extra and extension.known is known:
+                return extension.merged
+        merged = None
+        if not self.context.covers(known if extra is None else CausalContext(known.beyond(extra))):
+            merged = known if extra is None or known.covers(extra) else union(extra, known)
+        self._plan.extensions = (Extension(extra, known, merged), *cached)[:_MAX_CACHED_EXTENSIONS]
+        return merged
 
     def prune(self, keys: Iterable[bytes] | None = None) -> None:
         """Drop the extra contexts that the main context now covers, for `keys` or for all keys."""

@@ -104,18 +104,24 @@ def lost_write(patch: Any) -> None:
         return original(self, key, remote, *contexts)
 
     patch.setattr(Kernel, "_join_leaf", join_leaf)
+    patch.setattr(Store, "_join_in_bulk", Kernel._join_in_bulk)
 
 
 def false_receipt(patch: Any) -> None:
-    """Assume that the sender of a pull or a delta has every local change."""
-    original = Replication._record_context
+    """Assume that the sender of a pull or a push has every local change."""
+    original, merge = Replication._record_context, Replication.on_push
 
     def record(self: Replication, name: str, *args: Any, **kwargs: Any) -> None:
         original(self, name, *args, **kwargs)
         if name in self._contexts.by_name:
             self._contexts.by_name[name] = self._store.context.copy()
 
+    def on_push(self: Replication, push: Any, sender: Any, now: int) -> None:
+        merge(self, push, sender, now)
+        self._contexts.by_name[sender.name] = self._store.context.copy()
+
     patch.setattr(Replication, "_record_context", record)
+    patch.setattr(Replication, "on_push", on_push)
 
 
 def dot_twice(patch: Any) -> None:
