@@ -229,16 +229,13 @@ def _accept_old_keywords(
     from functools import wraps
     from inspect import Parameter, signature
 
-    old_names = frozenset(renamed)
-
     @wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if kwargs and not old_names.isdisjoint(kwargs):
-            for old_name, new_name in renamed.items():
-                if old_name in kwargs:
-                    value = kwargs.pop(old_name)
-                    if new_name is not None:
-                        kwargs[new_name] = value
+        for old_name in renamed if kwargs else ():
+            if old_name in kwargs:
+                value = kwargs.pop(old_name)
+                if (new_name := renamed[old_name]) is not None:
+                    kwargs[new_name] = value
         return function(*args, **kwargs)
 
     # In the signature, a released parameter keeps its place, and its new name is optional.

@@ -462,10 +462,10 @@ class Driver:
         if self.trace.log is not None:
             self.wiretap.on_sent(host.process, datagram)
         self.checkers.encryption.on_send(host, datagram, now, fault_free=self.is_fault_free)
-        target = self._hosts_by_address.get(address)
-        if target is None:
+        if address not in self._hosts_by_address:
             self._record(Kind.LOSE, host, datagram)
             return
+        target = self._hosts_by_address[address]
         arrivals = self.network.carry(host.index, target.index, datagram, now)
         if not self.network.is_intact:
             self._maybe_schedule_replay(host, target, datagram, now)

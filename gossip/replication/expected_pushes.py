@@ -32,17 +32,14 @@ class ExpectedPushes:
 
     def __init__(self, shared: PeerContext, store: Store, pull_client: PullClient) -> None:
         self._timing = shared.timing
-        self._timers = shared.timers.scope(ExpectedPushes)
         self._store = store
         self._pull_client = pull_client
         self._streams: dict[str, Stream] = {}
         """The stream of each listed member that has pushed, by its replica."""
-        self._ahead: dict[str, CausalContext] = {}
-        """The contexts of the members that are ahead only by expected updates."""
+        pull_client.is_expected = self._is_expected
 
     def forget(self, name: str) -> None:
         """Stop expecting pushes from a member that is gone or has restarted."""
-        self._ahead.pop(name, None)
         streams = self._streams.items()
         self._streams = {replica: stream for replica, stream in streams if stream.sender != name}
 
@@ -56,18 +53,14 @@ class ExpectedPushes:
 
     def on_member_ahead(self, name: str, context: CausalContext, now: int) -> None:
         """Handle the `context` of the member `name`, which has updates that are missing here."""
+        self._pull_client.schedule(name, context, now)
+
+    def _is_expected(self, context: CausalContext | None, now: int) -> bool:
+        """Return whether pushes will deliver what is missing of `context`, which may be unknown."""
+        if context is None:
+            return any(now < stream.expires_at for stream in self._streams.values())
         for replica, low, _ in context.beyond(self._store.context):
             stream = self._streams.get(replica)
             if stream is None or low <= stream.sent_through or now >= stream.expires_at:
-                self._ahead.pop(name, None)
-                self._pull_client.schedule(name, context, now)
-                return
-        self._ahead[name] = context
-        if "check" not in self._timers:
-            self._timers.set("check", now + self._timing.pull_delay, self._check_again)
-
-    def _check_again(self, now: int) -> None:
-        ahead, self._ahead = self._ahead, {}
-        for name, context in ahead.items():
-            if not self._store.context.covers(context):
-                self.on_member_ahead(name, context, now)
+                return False
+        return True

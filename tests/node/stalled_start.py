@@ -15,7 +15,7 @@ def stalled_downloads(source):
         replication = peer._components.replication
         on_pull = replication.on_pull
         replication.on_pull = lambda pull, *rest: bool(pull.session) or on_pull(pull, *rest)
-        replication._transport.is_congested = lambda *_: True
+        replication._transport.is_congested = lambda _: True
 
     def resume(peer):
         del (

@@ -121,7 +121,7 @@ def test_clone_returns_the_rights_of_an_original_that_never_wrote() -> None:
     wait_ready(net)
     seats(seller).increment(10)
     seats(seller).transfer(10, "web")
-    net.until(net.has_same_data, 5)
+    net.until(lambda: net.has_same_data() and not original.store.is_unsaved, 5)
     net.cut(["n0", "n1"], ["n3"])
     clone = start_clone(net, "n3", machine="clone")
     net.until(lambda: seats(clone).rights == 10, 20)

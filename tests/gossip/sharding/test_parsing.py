@@ -138,6 +138,13 @@ def compare(peer, to, now):
     peer.rebalancer._comparison.request(to, [0], contexts, now + SECOND, ignore, now)
 
 
+def compare_committed(peer, to, now):
+    with pytest.MonkeyPatch.context() as patch:
+        comparison = peer.rebalancer._comparison
+        patch.setattr(comparison, "_request_type", lambda *_: RequestType.COMPARE_COMMITTED)
+        compare(peer, to, now)
+
+
 def request_census(peer, to, now):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(peer.rebalancer._census, "_pollable_members", lambda: [to])
@@ -188,6 +195,7 @@ RESPONSES = {
     "read": (read, RequestType.READ, RESULTS),
     "list": (list_entries, RequestType.LIST, [[ENTRIES, False]]),
     "compare": (compare, RequestType.COMPARE_HASHES, [False, b"table", [[3, SUMMARY]]]),
+    "committed": (compare_committed, RequestType.COMPARE_COMMITTED, [False, b"", [[3, SUMMARY]]]),
     "census": (request_census, RequestType.CENSUS, [[b"12345678", True, [0]]]),
     "list replicas": (poll, RequestType.LIST_REPLICAS, [b"table", b"\1"]),
     "fetch": (fetch, RequestType.FETCH, [[0, MISSING], [0, MISSING]]),
