@@ -7,8 +7,7 @@ from collections import OrderedDict
 from coterie.crdt import Store
 from coterie.crdt.codec import pack_small
 from coterie.crdt.context import Span
-
-DotsByKey = dict[bytes, tuple[Span, ...]]
+from coterie.crdt.pull_plan import DotsByKey
 
 
 class PushQueue:
@@ -24,9 +23,11 @@ class PushQueue:
     @property
     def sent_through(self) -> int:
         """The counter up to which all local updates have left the queue."""
-        for (_, first, _), *_ in self.unsent.values():
-            return first - 1
-        return self.last_counter
+        if not self.unsent:
+            return self.last_counter
+        oldest_spans = next(iter(self.unsent.values()))
+        _, first, _ = oldest_spans[0]
+        return first - 1
 
     def collect(self) -> DotsByKey:
         """Move the store's latest updates to the queue, and return them."""

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -127,3 +129,14 @@ def test_model_needs_each_rule_of_short_contexts(monkeypatch, owner, name, short
     monkeypatch.setattr(owner, name, shortcut)
     with pytest.raises(AssertionError, match="has not replaced"):
         any(short_pushes.ShortPushModel(seed).run() for seed in range(1000))
+
+
+@at_least(36)
+@given(st.lists(steps_with_truncation, min_size=30, max_size=90))
+def test_bulk_join_has_the_effect_of_the_general_join(history: list[Step]) -> None:
+    def final_states(min_leaves):
+        with patch("coterie.crdt.store.MIN_BULK_JOIN_LEAVES", min_leaves):
+            stores = Cluster().run(history).stores
+        return [(store.state(), store.removals, store.log) for store in stores]
+
+    assert final_states(1) == final_states(1000)
