@@ -12,6 +12,7 @@ from coterie.crdt import CausalContext, Store
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.wire.messages import Push
 
+from .lag import LagMonitor
 from .pull_client import PullClient
 
 STREAM_TIMEOUT_PULL_DELAYS = 20
@@ -30,10 +31,13 @@ class Stream(NamedTuple):
 class ExpectedPushes:
     """Schedules a pull from each member that is ahead, unless pushes will close the gap."""
 
-    def __init__(self, shared: PeerContext, store: Store, pull_client: PullClient) -> None:
+    def __init__(
+        self, shared: PeerContext, store: Store, pull_client: PullClient, lag: LagMonitor
+    ) -> None:
         self._timing = shared.timing
         self._store = store
         self._pull_client = pull_client
+        self._lag = lag
         self._streams: dict[str, Stream] = {}
         """The stream of each listed member that has pushed, by its replica."""
         pull_client.is_expected = self._is_expected
@@ -50,10 +54,12 @@ class ExpectedPushes:
         if self._store.context.seen(replica) < push.sent_through:
             sent = CausalContext([(replica, 1, push.sent_through)])
             self._pull_client.schedule(sender, sent, now)
+            self._lag.on_announced(sender, sent, now)
 
     def on_member_ahead(self, name: str, context: CausalContext, now: int) -> None:
         """Handle the `context` of the member `name`, which has updates that are missing here."""
         self._pull_client.schedule(name, context, now)
+        self._lag.on_announced(name, context, now)
 
     def _is_expected(self, context: CausalContext | None, now: int) -> bool:
         """Return whether pushes will deliver what is missing of `context`, which may be unknown."""

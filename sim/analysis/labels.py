@@ -79,6 +79,7 @@ MESSAGE_LABELS: dict[type, Label] = {
     wire.Delta: Label(Category.DATA, "data updates"),
     wire.Push: Label(Category.DATA, "data updates"),
     wire.ContextReport: Label(Category.DATA, "list of received updates"),
+    wire.LagReport: Label(Category.DATA, "replication lag"),
     wire.BaselineRequest: Label(Category.DATA, "request for a baseline context"),
     wire.BaselineResponse: Label(Category.DATA, "baseline context"),
     wire.RangeHashRequest: Label(Category.DATA, "hashes of key ranges"),

@@ -41,6 +41,8 @@ HEALTHY = {
     "coterie_user_events_lost_total": "0x60",
     "coterie_log_events": "0+10x60",
     "coterie_log_limit_events": "250000x60",
+    # A member falls behind briefly.
+    'coterie_replication_lag_seconds{member="b"}': "0.5x58 29 0",
     "coterie_store_bytes": "700x60",
     "coterie_store_limit_bytes": "1000x60",
     "coterie_disk_bytes": "700x60",
@@ -67,6 +69,7 @@ REASONS = {
     "CoterieUnreadable": {'coterie_dropped_messages_total{reason="unopened"}': "0+1x60"},
     "CoterieForged": {'coterie_dropped_messages_total{reason="forged"}': "0x55 1x4"},
     "CoterieDataLost": {"coterie_data_losses": "0x58 1x1"},
+    "CoterieMemberBehind": {'coterie_replication_lag_seconds{member="b"}': "_x50 29x9"},
     "CoterieDataDiffers": {"coterie_converged": "0x60", "coterie_store_writes_total": "9x60"},
     "CoterieDataRepaired": {"coterie_repaired_entries_total": "0x30 2x29"},
     "CoterieShardsLacking": {'coterie_shards{state="lacking"}': "0x50 300x9"},

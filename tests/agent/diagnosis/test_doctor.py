@@ -6,16 +6,19 @@ import re
 import socket
 import time
 from datetime import datetime
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 from coterie.agent.diagnosis import doctor, findings
 from coterie.agent.diagnosis.doctor import examine
+from coterie.agent.http.metrics import metrics, text_format
 from coterie.agent.process.log_format import LoggedEvent, RecentEvents
 from coterie.gossip import Address
 from coterie.gossip.effects import OperatorWarning, QuorumView
 from coterie.gossip.wire.envelope import MAX_DATAGRAM
+from coterie.gossip.wire.messages import LagReport
 from coterie.node import Node
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
@@ -42,7 +45,7 @@ def serve_stats(node, ahead=0):
 
     def answer(question):
         stats = collect_process_stats(node._runtime.started_peer())
-        return stats | {"clock": stats["clock"] + ahead * SECOND}
+        return stats | {"clock": doctor.time.time_ns() + ahead * SECOND}
 
     node.answer(PROCESS_STATS_TOPIC, answer)
 
@@ -67,7 +70,10 @@ async def test_healthy_cluster_has_no_findings(tmp_path):
     assert content["measured"]["disk_sync"] > 0
 
 
-async def test_clock_skew_is_attributed_to_the_minority():
+async def test_clock_skew_is_attributed_to_the_minority(monkeypatch):
+    # Stop the clock that the check reads, so that a delayed response does not change the offset.
+    now = time.time_ns()
+    monkeypatch.setattr(doctor, "time", Mock(wraps=time, time_ns=lambda: now))
     async with (
         Node(config("one")) as one,
         Node(config("two", join=[str(one.address)])) as two,
@@ -82,6 +88,22 @@ async def test_clock_skew_is_attributed_to_the_minority():
         ]
         serve_stats(two, ahead=30)
         assert await findings_of(one, "clock") == ["this host's clock is 30.0 s behind the others"]
+
+
+async def test_lag_of_another_member_is_reported_and_exported():
+    async with Node(config("one")) as one, Node(config("two", join=[str(one.address)])):
+        await until(lambda: len(one.members()) == 2)
+        peer = one._runtime.started_peer()
+        sender = peer._components.membership.get("two")
+        # A time in the future keeps the report from expiring on a busy host.
+        peer.lag.on_report(LagReport(29_000, 7), sender, clock() + 600 * SECOND)
+        assert await findings_of(one, "data.behind") == [
+            "two is 29 s behind, and is missing 7 updates"
+        ]
+        text = text_format(metrics(one, {})).decode()
+    assert 'coterie_replication_lag_seconds{member="one"} 0' in text
+    assert 'coterie_replication_lag_seconds{member="two"} 29' in text
+    assert 'coterie_missing_updates{member="two"} 7' in text
 
 
 async def test_broken_link_is_reported_with_the_address():
