@@ -77,7 +77,7 @@ MESSAGE_LABELS: dict[type, Label] = {
     wire.IndirectAdmission: Label(Category.JOINS, "relayed readiness response"),
     wire.Pull: Label(Category.DATA, "request for missing updates"),
     wire.Delta: Label(Category.DATA, "data updates"),
-    wire.Push: Label(Category.DATA, "data updates"),
+    wire.Push: Label(Category.DATA, "pushed data updates"),
     wire.ContextReport: Label(Category.DATA, "list of received updates"),
     wire.LagReport: Label(Category.DATA, "replication lag"),
     wire.BaselineRequest: Label(Category.DATA, "request for a baseline context"),
