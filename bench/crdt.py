@@ -8,12 +8,14 @@ encoded.
 from __future__ import annotations
 
 import gc
+import os
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
+from random import Random
 
 from coterie.bench.libraries import Loro, Pair, Pycrdt, library_runs, with_library
 from coterie.bench.measure import (
@@ -26,11 +28,10 @@ from coterie.bench.measure import (
     run_interleaved,
     summarize,
 )
-from coterie.bench.probe_load import new_peer
 from coterie.crdt import Delta, LWWMap, ORSet, PNCounter
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment
-from coterie.gossip import Address, Peer
+from coterie.gossip import Address, Peer, Timing
 
 ENTRIES = 100_000
 
@@ -486,3 +487,18 @@ def prepare_node_writes(make_writer: Callable[[Peer], Write]) -> Write:
             peer.effects()
 
     return write_and_drive
+
+
+def new_peer(name: str, secret: bytes, address: Address) -> Peer:
+    """Return an unstarted peer that uses the real clock and system entropy."""
+    return Peer(
+        name=name,
+        address=address,
+        secret=secret,
+        wall=time.time_ns,
+        random=Random(name),
+        entropy=os.urandom,
+        timing=Timing.lan(),
+        tags={},
+        recovered={},
+    )

@@ -2,18 +2,18 @@
 
 import pytest
 
-from coterie.bench import apps, embed, measure
+from coterie.bench import apps, calls, measure
 
 
 @pytest.mark.long
 def test_apps_topic_reports_every_measurement(monkeypatch):
     monkeypatch.setattr(apps, "CALLS", 10)
-    monkeypatch.setattr(embed, "CALLS", 10)
+    monkeypatch.setattr(calls, "CALLS", 10)
     monkeypatch.setattr(apps, "SESSIONS", 20)
     monkeypatch.setattr(apps, "MEMBERS", 10)
     monkeypatch.setattr(apps, "FAILOVERS", 1)
     monkeypatch.setattr(measure, "RUNS", 1)
-    monkeypatch.setattr(embed, "which", lambda _: None)
+    monkeypatch.setattr(calls, "which", lambda _: None)
     measurements = [*apps.measure(lambda _: None)]
     assert [measurement.unit for measurement in measurements] == ["µs"] * 7 + ["s"] + ["MiB"] * 2
     assert all(measurement.value > 0 for measurement in measurements)

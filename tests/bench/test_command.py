@@ -11,12 +11,9 @@ from importlib import import_module
 
 import pytest
 
-from coterie.bench import against, channel, channel_program, crdt, idle, measure, peers
-from coterie.bench.agents import Agents, release_command
+from coterie.bench import against, crdt, measure, peers
 from coterie.bench.command import TOPICS, add, format_number, format_plain_table
 from coterie.bench.measure import RUNS, Comparison, Measurement, rates, run_interleaved, summarize
-from coterie.bench.probe_load import ProbeGenerator
-from coterie.gossip import Address
 from tests.bench import libraries
 
 
@@ -102,15 +99,15 @@ def test_table_is_plain_text_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     measurements = [
-        summarize("idle", "CPU", [0.1, 0.2, 0.3], "%"),
-        summarize("idle", "size", [7], "MiB"),
+        summarize("crdt", "CPU", [0.1, 0.2, 0.3], "%"),
+        summarize("crdt", "size", [7], "MiB"),
     ]
-    monkeypatch.setattr(idle, "measure", lambda _: iter(measurements))
-    assert bench("idle") == 0
+    monkeypatch.setattr(crdt, "measure", lambda _: iter(measurements))
+    assert bench("crdt") == 0
     assert capsys.readouterr().out.splitlines() == [
         "topic  measurement  median  lowest  highest  unit",
-        "idle   CPU             0.2     0.1      0.3  %",
-        "idle   size              7       7        7  MiB",
+        "crdt   CPU             0.2     0.1      0.3  %",
+        "crdt   size              7       7        7  MiB",
     ]
 
 
@@ -124,20 +121,6 @@ def test_peers_topic_receives_against_option(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(peers, "measure", measured)
     assert bench("peers", "--against", "PYTHON") == 0
     assert calls == [{"full": False, "against": "PYTHON"}]
-
-
-@pytest.mark.slow
-@pytest.mark.long
-def test_channel_topic_measures_encryption_startup_and_garbage(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(channel_program, "DATAGRAMS", 10)
-    monkeypatch.setattr(channel_program, "ENTRIES", 10)
-    assert channel_program.measure_encryption(159)[1] == 200
-    assert channel_program.startup_seconds() > 0
-    with Agents(2, release_command(sys.executable)) as agents:
-        monkeypatch.setattr(channel, "INVALID_DATAGRAMS", 1000)
-        assert channel.invalid_datagram_cost(agents.running[0]) > 0
 
 
 def test_json_keeps_the_field_names_of_earlier_releases() -> None:
@@ -238,11 +221,3 @@ def test_columns_are_aligned() -> None:
         "topic  what   1  20  300  u",
         "t      w     10   2    3  unit",
     ]
-
-
-def test_probe_generator_is_not_ready_before_joining() -> None:
-    generator = ProbeGenerator("asker", b"secret", Address("127.0.0.1", 1))
-    generator.peer.start(0)
-    assert not generator.is_ready
-    with pytest.raises(AssertionError, match="ready"):
-        generator.make_probes(1)

@@ -1,0 +1,125 @@
+"""Measures the replicated write: its rate and CPU cost, and its size as the cluster grows.
+
+The rates come from real processes on loopback, all of which write values of 100 bytes. The sizes
+come from the simulator, in which every member writes once per second.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import trio
+
+from coterie import Node
+from coterie.bench.case_names import select_cases
+from coterie.bench.measure import Measurement, Progress, summarize
+from coterie.bench.store_members import SYNC_TIMEOUT_SECONDS, Members
+from coterie.sim.app import SimulatedCluster, run
+
+MEMBERS = 4
+KEYS_PER_MEMBER = 500
+
+RATES = (100, 1_000, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000)
+"""The writes per second of the whole cluster. They are tried in order until one is too high."""
+
+TRIAL_SECONDS = 5.0
+
+MAX_LAG_SECONDS = 0.5
+"""A rate counts as sustained if every member has every write this long after the trial."""
+
+CLUSTER_SIZES = (5, 50)
+FULL_CLUSTER_SIZES = (*CLUSTER_SIZES, 200)
+
+
+class Trial(NamedTuple):
+    lag_seconds: float
+    cpu_seconds_per_write: float
+
+
+def measure(progress: Progress, *, full: bool = False, only: str = "") -> Iterator[Measurement]:
+    """Run the cases whose name contains `only`."""
+    cases = {
+        "rate in memory": partial(sustained_rate, disks=False),
+        "rate with disks": partial(sustained_rate, disks=True),
+        "cluster size": partial(write_sizes, sizes=FULL_CLUSTER_SIZES if full else CLUSTER_SIZES),
+    }
+    for case in select_cases(cases, only, progress).values():
+        yield from case(progress)
+
+
+# Real processes.
+
+
+def sustained_rate(progress: Progress, *, disks: bool) -> Iterator[Measurement]:
+    """Yield the CPU time of the cluster per write at each sustained rate, and the highest rate."""
+    setup = f"{MEMBERS} members {'with disks' if disks else 'in memory'}"
+    sustained = 0
+    with TemporaryDirectory() as path, Members(MEMBERS, Path(path) if disks else None) as cluster:
+        for rate in RATES:
+            progress(f"{setup}, {rate:,} writes per second")
+            trial = run_trial(cluster, rate)
+            if trial.lag_seconds > MAX_LAG_SECONDS:
+                break
+            sustained = rate
+            label = f"cluster CPU per write at {rate:,}/s, {setup}"
+            yield summarize("replication", label, [trial.cpu_seconds_per_write * 1e6], "µs")
+    yield summarize("replication", f"sustained rate, {setup}", [sustained], "writes/s", "≥ 10,000")
+
+
+def run_trial(cluster: Members, rate: int) -> Trial:
+    members = cluster.running
+    count = round(rate * TRIAL_SECONDS / len(members))
+    cpu_before = sum(member.cpu_seconds for member in members)
+    ends_at = time.perf_counter() + TRIAL_SECONDS
+    for member in members:
+        member.submit(write_evenly, count, TRIAL_SECONDS)
+    for member in members:
+        member.result()
+    lag = time.perf_counter() - ends_at
+    cpu = sum(member.cpu_seconds for member in members) - cpu_before
+    cluster.wait_for_same_data()
+    return Trial(lag, cpu / (count * len(members)))
+
+
+async def write_evenly(node: Node, count: int, seconds: float) -> None:
+    """Make `count` writes within `seconds`, and wait until all members have them."""
+    entries, started_at = node.map("entries"), trio.current_time()
+    for number in range(count):
+        due = started_at + seconds * number / count
+        # A writer that is behind its schedule must still let its node run.
+        if due > trio.current_time() or number % 100 == 0:
+            await trio.sleep_until(due)
+        entries[f"{node.name}:{number % KEYS_PER_MEMBER}"] = f"{number:0100}"
+    await node.sync(acks="all", timeout=SYNC_TIMEOUT_SECONDS)
+
+
+# The simulator.
+
+
+def write_sizes(progress: Progress, *, sizes: tuple[int, ...]) -> Iterator[Measurement]:
+    for size in sizes:
+        progress(f"simulating {size} writers")
+        label = f"traffic per write and recipient, {size} writers"
+        sample = run(bytes_per_recipient, size, seed=1).value
+        yield summarize("replication", label, [sample], "B", "≤ 250")
+
+
+async def bytes_per_recipient(size: int) -> float:
+    """Return all traffic of the second round of writes, including probes, per pair of members."""
+    async with SimulatedCluster(size, data_dir=None) as cluster:
+        nodes = [cluster[name] for name in cluster.names]
+        await cluster.until(lambda: all(node.readiness.ready for node in nodes), 300)
+        # Let the gossip about the joins end.
+        await trio.sleep(10 + size / 10)
+        for number in range(2):
+            before = sum(node.statistics().bytes_sent for node in nodes)
+            for node in nodes:
+                node.map("entries")[node.name] = number
+                await trio.sleep(1 / size)
+        sent = sum(node.statistics().bytes_sent for node in nodes) - before
+    return sent / (size * (size - 1))
