@@ -76,6 +76,10 @@ class ShortContexts:
             if len(self._collected) > MAX_COLLECTED_KEYS:
                 self._collected.popitem(last=False)
 
+    def clear_collected(self) -> None:
+        """Forget the collected keys, which may include erased keys."""
+        self._collected.clear()
+
     def on_truncated(self, key: bytes, entry: Entry, truncated: int) -> None:
         """Forget the dependencies of `key`, unless `entry` has a local write after `truncated`."""
         if not any(name == self._replica and counter > truncated for _, name, counter, _ in entry):

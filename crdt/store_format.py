@@ -147,6 +147,12 @@ def decode_message(data: bytes, baseline: Baseline) -> Fragment:
     return decoder(data, baseline)
 
 
+def clear_decoder_caches() -> None:
+    """Forget the cached keys and messages, which may contain erased data."""
+    for cached in (_decode_cached, parse_key, StoreSchema.check_key):
+        cached.cache_clear()
+
+
 # The first byte of a record's key identifies the type of the record.
 CONTEXT_RECORD = b"c"
 LEAF_RECORD = b"k"

@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from coterie.crdt import CausalContext, Store
+from coterie.crdt.store_format import clear_decoder_caches
 from coterie.node.logs.events import log_event
 from coterie.node.storage.disk import Disk
 
@@ -64,6 +65,8 @@ async def wait_until_erased(
     purge()
     await _until_log_is_truncated(store)
     store.history.clear()
+    store.short_contexts.clear_collected()
+    clear_decoder_caches()
     store.expiries.compact()
     save()
     if disk is not None:

@@ -49,4 +49,6 @@ def kill_with_shards(victim):
         return shards["entries"] and not shards["moving"]
 
     until(has_entries)
+    # This write is acknowledged only once all members also have the announcement of the shards.
+    victim.client.request("PUT", "v1", "maps", "m", "k", body="1", query={"acks": "all"})
     victim.kill()

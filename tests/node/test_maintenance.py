@@ -17,6 +17,7 @@ from coterie.node import ConfigError
 from coterie.node.data.subscriptions import EntryPut, Snapshot
 from coterie.node.storage.checksum import CHECKSUM_KEY
 from coterie.node.storage.disk import DATABASE_FILE, LEGACY_DATABASE_FILE
+from coterie.sim.app import SimulatedCluster, run
 from tests.node.test_node import config
 from tests.node.waiting import until
 
@@ -324,3 +325,15 @@ def test_erase_lists_members_that_left_with_a_disk(two, tmp_path):
         again.sync(acks=2, timeout=20)
         assert a.erase("m", timeout=20).complete
         assert not files_containing(tmp_path, b"secret word")
+
+
+def test_erased_key_is_not_remembered_for_short_contexts():
+    async def main():
+        async with SimulatedCluster(3, data_dir=None) as cluster:
+            cluster["n1"].map("m")["alice"] = 1
+            await cluster.converged(30)
+            assert (await cluster["n0"].erase("m", "alice")).complete
+            stores = [cluster[name]._runtime.peer.store for name in cluster.names]
+            return [key for store in stores for key in store.short_contexts._collected]
+
+    assert [key for key in run(main, seed=1).value if b"alice" in key] == []
