@@ -116,10 +116,15 @@ async def bytes_per_recipient(size: int) -> float:
         await cluster.until(lambda: all(node.readiness.ready for node in nodes), 300)
         # Let the gossip about the joins end.
         await trio.sleep(10 + size / 10)
-        for number in range(2):
-            before = sum(node.statistics().bytes_sent for node in nodes)
-            for node in nodes:
-                node.map("entries")[node.name] = number
-                await trio.sleep(1 / size)
-        sent = sum(node.statistics().bytes_sent for node in nodes) - before
+        await write_once_each(nodes)
+        sent = await write_once_each(nodes)
     return sent / (size * (size - 1))
+
+
+async def write_once_each(nodes: list[Node]) -> int:
+    """Let the nodes write in turn for one second, and return the bytes that they sent."""
+    before = sum(node.statistics().bytes_sent for node in nodes)
+    for node in nodes:
+        node.map("entries")[node.name] = before
+        await trio.sleep(1 / len(nodes))
+    return sum(node.statistics().bytes_sent for node in nodes) - before
