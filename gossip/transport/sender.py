@@ -56,6 +56,9 @@ IDLE_RESTART_NS = 5 * SECOND
 MAX_LOST_RECORDS = 512
 """Maximum number of lost datagrams that are remembered, so that a late ack still counts."""
 
+MAX_FAST_RTT_NS = 100 * MILLISECOND
+"""A path is probed only this soon after an ack, and only if the ack took no longer."""
+
 MAX_NEARBY_RTT_NS = 10 * MILLISECOND
 """A member with a longer RTT gets neither large datagrams nor permission to delay acks."""
 
@@ -168,6 +171,13 @@ class Sender:
         """Start from `window`, now and after each idle period, while large datagrams arrive."""
         self._initial_window = max(INITIAL_WINDOW_BYTES, window)
         self.congestion.raise_initial_window(window)
+
+    def is_known_fast(self, now: int) -> bool:
+        """Return whether the current data shows that a path probe will not congest the path."""
+        is_fresh = (
+            0 < self._latest_rtt <= MAX_FAST_RTT_NS and now - self.acked_at <= MAX_FAST_RTT_NS
+        )
+        return is_fresh and self.is_nearby()
 
     def is_nearby(self) -> bool:
         """Return whether a recent round trip was short. A busy process lengthens many of them."""

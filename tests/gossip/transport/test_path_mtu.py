@@ -42,7 +42,8 @@ class Pair(VirtualNetwork):
 )
 def test_large_value_takes_few_datagrams_within_a_host(hosts):
     pair = Pair(hosts)
-    assert len(pair.replicate()) < 40
+    # The first value takes ordinary datagrams until an ack and the path probes have returned.
+    assert len(pair.replicate()) < 50
     assert len(pair.replicate()) < 12
 
 
