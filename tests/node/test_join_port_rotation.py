@@ -44,6 +44,7 @@ def config(name, *join):
     return Config(name=name, bind="127.0.0.1:0", join=join, secret="s", profile="local")
 
 
+@pytest.mark.slow
 async def test_node_joins_through_a_balancer_that_pinned_it_to_a_dead_member():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as dead:
         # This socket accepts datagrams and never responds.

@@ -97,6 +97,7 @@ def test_dropped_name_can_be_reused_at_all_members(two):
     assert a.names() == {"x": "counter"}
 
 
+@pytest.mark.slow
 def test_erased_data_is_on_no_disk(two, tmp_path):
     a, b = two
     for name, person in (("people", "ann"), ("staff", "ann"), ("people", "bob")):
@@ -141,6 +142,7 @@ def test_erase_waits_for_an_external_database_reader(two, tmp_path, caplog):
     assert not files_containing(tmp_path, b"address of ann")
 
 
+@pytest.mark.slow
 def test_erase_lists_members_that_have_not_confirmed(two):
     a, b = two
     a.map("m")["k"] = 1
@@ -195,6 +197,7 @@ def test_full_node_still_accepts_remote_writes(two):
             c.set("s").add("new")
 
 
+@pytest.mark.slow
 def test_full_node_accepts_writes_again_after_entries_expire():
     with BlockingNode(config("a", memory_limit=20_000)) as node:
         sessions = node.map("sessions")
@@ -270,6 +273,7 @@ def test_pre_upgrade_database_is_retained_until_an_erasure(tmp_path):
     assert not (tmp_path / LEGACY_DATABASE_FILE).exists()
 
 
+@pytest.mark.slow
 def test_drop_cancels_the_expiry_of_a_name(two):
     a, b = two
     a.set("orders").add("old")

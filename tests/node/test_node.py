@@ -124,6 +124,7 @@ async def test_sync_timeout_reports_the_counts_and_keeps_the_write(
     assert last.counter("visits").value == 1
 
 
+@pytest.mark.slow
 async def test_node_that_has_not_joined_is_not_a_majority() -> None:
     async with Node(config("alone", join=["127.0.0.1:9"])) as node:
         node.counter("visits").increment()
@@ -276,6 +277,7 @@ async def test_background_task_failure_interrupts_the_block(
             await trio.sleep_forever()
 
 
+@pytest.mark.slow
 async def test_node_with_another_secret_cannot_join(
     three: tuple[Node, Node, Node],
 ) -> None:
@@ -354,6 +356,7 @@ async def test_unstarted_node_raises_node_closed() -> None:
         node.counter("visits")
 
 
+@pytest.mark.slow
 async def test_unreachable_join_address_does_not_prevent_startup() -> None:
     async with Node(config("hermit", join=["127.0.0.1:9", "no.such.host.invalid:7847"])) as node:
         node.counter("visits").increment()

@@ -124,6 +124,7 @@ def test_disk_error_can_be_caught(tmp_path):
         run(main)
 
 
+@pytest.mark.slow
 def test_cancelled_start_cleans_up(caplog):
     async def main():
         a = AsyncioNode(config("a"))
