@@ -2,6 +2,7 @@
 
 import socket
 
+import pytest
 import trio
 
 from coterie.gossip import Address
