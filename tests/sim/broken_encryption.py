@@ -187,7 +187,7 @@ _TWO_OPERATORS_TEST = _HISTORY_TESTS + "concurrent_keyring_changes_converge"
 
 CAUGHT_BY = {
     accepts_messages_outside_a_session: _TEST_DIR
-    + "test_keyring_sync.py::test_cluster_secret_is_not_enough_to_impersonate_a_member",
+    + "test_keyring_sync.py::test_keyring_outside_a_session_is_dropped",
     accepts_keyring_from_expelled_member: _TEST_DIR
     + "test_keyring.py::test_expelled_member_cannot_list_itself_again",
     both_directions_have_one_key: _TEST_DIR
