@@ -65,7 +65,8 @@ def test_driver_that_never_confirms_gets_all_records_at_once(monkeypatch, reques
 
 def test_bounded_counter_does_not_wait_for_the_scheduled_push(net):
     peer = net.peers["n0"]
-    for number in range(20):
+    # Writes wait only after a burst has used up the unbatched datagrams.
+    for number in range(200):
         peer.map("m")["key"] = number
         peer.flush(net.now)
         net.perform_effects(peer)

@@ -48,13 +48,14 @@ def recorded(net: VirtualNetwork, sender: str, kind: type[Message]) -> list[byte
 
 
 def after_large_write() -> tuple[VirtualNetwork, Peer, Peer]:
-    """Return two peers that have replicated a large write, with the traffic captured."""
+    """Return a writer and a peer that has pulled its large write, with the traffic captured."""
     net = VirtualNetwork()
-    one, other = net.cluster(2)
+    one = net.peer("n0")
     net.capturing = True
     one.map("m")["large"] = LARGE
     for number in range(2000):
         one.map("m")[f"key {number}"] = "value" * 10
+    other = net.peer("n1", join=[one.address])
     net.run(5)
     assert net.has_same_data()
     return net, one, other
