@@ -187,6 +187,11 @@ class Sender:
         return distance is not None and distance <= MAX_NEARBY_RTT_NS
 
     @property
+    def highest_used(self) -> int:
+        """The highest datagram number or stream position. A large datagram uses many positions."""
+        return max(self.number, self._position)
+
+    @property
     def is_idle(self) -> bool:
         """Whether nothing is queued or unacknowledged."""
         queue = self.queue
