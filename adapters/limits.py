@@ -22,7 +22,7 @@ from limits.storage import SlidingWindowCounterSupport, Storage
 
 from coterie.adapters.shared_node import SharedNode, given_node, shared_node
 from coterie.crdt import PNCounter
-from coterie.node import BlockingNode, Limiter, NodeError
+from coterie.node import BlockingNode, Limiter, NodeError, internal_api
 from coterie.node.coordination.rate_limiters import (
     MAX_LIMITER_KEY_BYTES,
     MAX_RATE,
@@ -107,7 +107,8 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
 
     def reset(self) -> None:
         """Reset all counts on all workers."""
-        _resets(shared_node()).increment()
+        node = shared_node()
+        internal_api.write_unlimited(node, _resets(node).increment)
 
     def _expiry(self, key: str) -> int:
         """Return the window length for `key` in seconds, or 0 if it is unknown."""

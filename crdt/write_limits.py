@@ -1,7 +1,7 @@
 """Size limits on local writes.
 
 The limits do not apply to writes received from other replicas, because rejecting such writes would
-prevent convergence.
+prevent convergence. Nor do they apply to tombstones, so that a full store can always be emptied.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from .errors import OverLimit, StoreFull
-from .fragment import PAYLOAD, Entry, NewWrite
-from .values import pack
+from .fragment import PAYLOAD, TOMBSTONE_TYPES, Entry, NewWrite, Payload
+from .paths import leaf_type
+from .shard import encoded_value
+from .values import DELETED, pack
 
 
 @dataclass(kw_only=True)
@@ -29,17 +31,31 @@ class WriteLimits:
         """Raise `OverLimit` if a write exceeds a limit, or `StoreFull` if it grows a full store."""
         full_reason = self.full()
         for key, payload, _ in writes:
-            if self.key is not None and len(key) > self.key:
-                raise OverLimit(
-                    f"a key of {len(key)} bytes exceeds the max_key limit of {self.key}"
-                )
-            if self.value is None and not full_reason:
+            if _is_tombstone(key, payload):
                 continue
-            size = len(pack(payload))
-            if self.value is not None and size > self.value:
-                raise OverLimit(
-                    f"a value of {size} bytes exceeds the max_value limit of {self.value}"
-                )
-            replaced = entries.get(key, ())
-            if full_reason and size > sum(len(pack(write[PAYLOAD])) for write in replaced):
+            self.check_sizes(key, payload)
+            if full_reason and _adds_data(payload, entries.get(key, ())):
                 raise StoreFull(f"{full_reason}: only deletes and smaller values are accepted")
+
+    def check_sizes(self, key: bytes, payload: Payload) -> None:
+        """Raise `OverLimit` if `key` or `payload` is too large."""
+        if self.key is not None and len(key) > self.key:
+            raise OverLimit(f"a key of {len(key)} bytes exceeds the max_key limit of {self.key}")
+        if self.value is not None and (size := len(pack(payload))) > self.value:
+            raise OverLimit(f"a value of {size} bytes exceeds the max_value limit of {self.value}")
+
+
+def _is_tombstone(key: bytes, payload: Payload) -> bool:
+    """Return whether `payload` deletes a map entry or resets a part of a counter."""
+    return type(payload) in TOMBSTONE_TYPES and not leaf_type(key).is_visible(
+        ((0, "", 0, payload),)
+    )
+
+
+def _adds_data(payload: Payload, replaced: Entry) -> bool:
+    """Return whether `payload` is new or larger than before. Adding only a TTL does not count."""
+    sizes = [
+        len(encoded_value(write[PAYLOAD])) for write in replaced if write[PAYLOAD] is not DELETED
+    ]
+    # A set element with a TTL has an empty value, and takes one byte without a TTL.
+    return not sizes or len(encoded_value(payload)) > max(1, sum(sizes))

@@ -102,13 +102,23 @@ class InternalMaps:
         """Whether the store accepts writes. This remains true during the handoff of a leave."""
         return not (self._store.frozen or self._store.in_batch)
 
-    def open(self, name: str, on_changed: KeyCallback, *, is_barrier: bool = False) -> InternalMap:
+    def open(
+        self,
+        name: str,
+        on_changed: KeyCallback,
+        *,
+        is_barrier: bool = False,
+        is_limited: bool = False,
+    ) -> InternalMap:
         """Return the map `name`, and register `on_changed` to be called by `run_callbacks`.
 
-        With `is_barrier`, the entries are pushed with the full context, for `is_caught_up`.
+        With `is_barrier`, the entries are pushed with the full context, for `is_caught_up`. With
+        `is_limited`, the store's write limits apply to the map.
         """
         prefix = section(b"", INTERNAL + name, LWWMap)
         self._changed[prefix] = on_changed
+        if is_limited:
+            self._store.limited_prefixes += (prefix,)
         if is_barrier:
             self._store.short_contexts.barrier_prefixes += (prefix,)
         return InternalMap.view_of(self._store, prefix, (LWWMap.KIND, len(prefix)))

@@ -1,0 +1,65 @@
+"""A node at its `memory_limit` or `disk_limit` accepts every call that discards data."""
+
+import pytest
+
+from coterie import BlockingNode
+from coterie.crdt.errors import StoreFull
+from coterie.node import internal_api
+from tests.node.test_node import config
+
+
+def change_settings(node, **settings):
+    internal_api.call_on_node(node, lambda inner: internal_api.change_settings(inner, settings))
+
+
+@pytest.mark.parametrize("limit", ["memory_limit", "disk_limit"])
+def test_full_node_cleans_up_but_does_not_grow(tmp_path, limit):
+    with BlockingNode(config("a", data_dir=tmp_path)) as node:
+        seen, cache, sharded = node.map("seen"), node.cache("users"), node.sharded("sharded")
+        seen.update(dict.fromkeys("abcd", True))
+        cache[1] = cache[2] = "stale"
+        sharded.put("a", 1)
+        sharded.put("b", 1)
+        node.set("kept").add("a")
+        for name in ("reset", "dropped", "expiring", "erased"):
+            node.counter(name).increment(10**6)
+        node.ormap("nested").counter("a").increment(10**6)
+        node.sync(acks=1, timeout=20)
+        change_settings(node, **{limit: 1})
+
+        del seen["a"]
+        with node.batch():
+            seen.pop("b")
+        seen.put("c", value=True, ttl=60)
+        node.set("kept").add("a", ttl=60)
+        seen.clear()
+        node.counter("reset").reset()
+        del node.ormap("nested")["a"]
+        node.drop("dropped")
+        node.expire("expiring", 60)
+        node.erase("erased")
+        sharded.delete("a")
+        node.erase("sharded")
+        cache.invalidate(1)
+        assert (1 in cache, 2 in cache) == (False, True)
+        cache.clear()
+        assert 2 not in cache
+        assert [*node.names()] == ["expiring", "kept"]
+
+        for grow in (
+            lambda: seen.put("a", 1),
+            lambda: node.set("kept").add("b", ttl=60),
+            lambda: node.counter("new").increment(),
+            lambda: node.presence("room").add("ann"),
+            lambda: sharded.put("c", 1),
+        ):
+            with pytest.raises(StoreFull, match=limit):
+                grow()
+
+
+def test_entry_beyond_max_key_can_be_deleted():
+    with BlockingNode(config("a")) as node:
+        node.map("m")["k" * 100] = 1
+        change_settings(node, max_key=20)
+        del node.map("m")["k" * 100]
+        assert not node.names()
