@@ -79,7 +79,7 @@ def format_row(setting: Field[Any], docstring: str) -> str:
     bare_default = default.strip('`"')
     cells = [
         f"`{setting.name}`",
-        "seconds" if option.metavar == "SECONDS" else format_type(str(setting.type)),
+        "seconds" if "timedelta" in str(setting.type) else format_type(str(setting.type)),
         default,
         f"`{variable}`" if option.has_variable else "",
         f"`{flag}`" if option.has_flag else "",

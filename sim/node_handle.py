@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import astuple
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
@@ -28,7 +29,7 @@ from coterie.sim.driver import Driver, QueryBehavior
 from coterie.sim.environment.byzantine import LIES
 from coterie.sim.environment.clocks import drift
 from coterie.sim.environment.disk import Health, Snapshot, check_record_count
-from coterie.sim.environment.event_queue import SECOND, check_finite, nanoseconds
+from coterie.sim.environment.event_queue import SECOND, check_seconds, nanoseconds
 from coterie.sim.environment.host import DEFAULT_INBOX_CAPACITY, Host
 from coterie.sim.environment.trace import Kind
 from coterie.sim.errors import SimError
@@ -150,10 +151,10 @@ class Handle(NamedValues):
         topic: str,
         payload: Any = None,
         *,
-        timeout: float,
+        timeout: float | timedelta,
         only: Collection[str] = (),
         relays: int = 0,
-        think: float = 0.0,
+        think: float | timedelta = 0.0,
         decline: bool = False,
         zone: str = "",
     ) -> int:
@@ -309,7 +310,9 @@ class Handle(NamedValues):
     def _is_candidate(self, name: str) -> bool:
         return name in self._candidacies() and not self._candidacies()[name].end_reason
 
-    def hit(self, name: str, n: int = 1, *, exact: bool = False, per: float = 2.0) -> bool:
+    def hit(
+        self, name: str, n: int = 1, *, exact: bool = False, per: float | timedelta = 2.0
+    ) -> bool:
         """Count `n` hits against the rate limit `name`, which allows ten hits per `per` seconds.
 
         Returns:
@@ -340,7 +343,7 @@ class Handle(NamedValues):
         self._perform_effects(peer)
         return hit.admitted is True
 
-    def sharded(self, verb: str, key: str, ttl: float | None = None) -> bool:
+    def sharded(self, verb: str, key: str, ttl: float | timedelta | None = None) -> bool:
         """Perform `verb` ("put", "get", "list", "delete" or "increment") on a sharded map.
 
         Each put writes a unique number to `key`, which expires after `ttl` seconds if that is
@@ -348,7 +351,7 @@ class Handle(NamedValues):
         """
         peer = self._unpaused_peer()
         self._record_action(f"{verb} {key}")
-        client = ShardedClient(self._driver, self._host, key, round((ttl or 0) * SECOND))
+        client = ShardedClient(self._driver, self._host, key, nanoseconds(ttl or 0, "ttl"))
         peer.use_shards(partial(client.perform, verb), self._clock)
         self._perform_effects(peer)
         return True
@@ -562,7 +565,7 @@ class Handle(NamedValues):
         if self._host.paused:
             self._driver.resume(self._host)
 
-    def leave(self, handover: float = 0.0) -> None:
+    def leave(self, handover: float | timedelta = 0.0) -> None:
         """Leave the cluster gracefully and exit.
 
         The node stops counting as running immediately, although it still sends its last datagrams.
@@ -592,10 +595,10 @@ class Handle(NamedValues):
         self._host.running = False
         self._perform_effects(peer)
 
-    def skew(self, seconds: float) -> None:
+    def skew(self, seconds: float | timedelta) -> None:
         """Set the wall clock `seconds` ahead of the true time, or behind it if negative."""
         self._require_running()
-        offset = round(check_finite(seconds, "skew must be a number of seconds") * SECOND)
+        offset = round(check_seconds(seconds, "skew") * SECOND)
         self._record_fault(Kind.SKEW, offset)
         self._host.clocks.set_wall(offset)
 
@@ -609,7 +612,7 @@ class Handle(NamedValues):
         # A faster clock reaches the timer's deadline sooner.
         self._driver.set_timer(self._host)
 
-    def jump(self, seconds: float, monotonic: bool = False) -> None:
+    def jump(self, seconds: float | timedelta, monotonic: bool = False) -> None:
         """Move the wall clock forward by `seconds`, or backward if negative.
 
         Args:
@@ -617,7 +620,7 @@ class Handle(NamedValues):
             monotonic: Also move the monotonic clock, as when a host wakes from a suspend that the
                 process did not notice. `seconds` must not be negative.
         """
-        offset = round(check_finite(seconds, "jump must be a number of seconds") * SECOND)
+        offset = round(check_seconds(seconds, "jump") * SECOND)
         if monotonic and offset < 0:
             raise SimError(f"a monotonic clock cannot go backward, got a jump of {seconds!r} s")
         self._record_fault(Kind.JUMP, f"{offset} {monotonic:d}")
@@ -626,7 +629,7 @@ class Handle(NamedValues):
             self._driver.checkers.exemptions.on_suspend(offset)
         self._driver.set_timer(self._host)
 
-    def slow(self, seconds: float, inbox: int = DEFAULT_INBOX_CAPACITY) -> None:
+    def slow(self, seconds: float | timedelta, inbox: int = DEFAULT_INBOX_CAPACITY) -> None:
         """Make the process take `seconds` to handle each datagram and each timer.
 
         Args:
@@ -654,7 +657,7 @@ class Handle(NamedValues):
             raise SimError(f"forwarded must be true or false, got {forwarded!r}")
         self._driver.rebind(self._host, forwarded=forwarded)
 
-    def disk(self, **health: float) -> None:
+    def disk(self, **health: float | timedelta) -> None:
         """Replace the disk's fault settings. Omitted settings revert to their defaults.
 
         A node stops when its disk fails or is full. The settings are:
@@ -671,7 +674,9 @@ class Handle(NamedValues):
         for key in health:
             if key not in known:
                 raise SimError(f"unknown disk setting {key!r}; expected one of {', '.join(known)}")
-        settings = Health(**health)
+        if isinstance(sync := health.get("sync"), timedelta):
+            health["sync"] = sync.total_seconds()
+        settings = Health(**health)  # type: ignore[arg-type]  # `Health` validates the values.
         self._record_fault(Kind.DISK, astuple(settings))
         self._host.disk.health = settings
         self._driver.checkers.data.allow_data_loss(self._host)

@@ -1,9 +1,10 @@
-"""Parses durations such as ``500ms``, ``2s``, ``1.5m`` and ``1h``. A bare number means seconds."""
+"""Converts durations to seconds: a `timedelta`, or a string such as ``500ms`` or ``1.5m``."""
 
 from __future__ import annotations
 
 import math
 import re
+from datetime import timedelta
 
 NS = 1_000_000_000
 """Nanoseconds per second. The protocol uses nanoseconds, and trio uses seconds."""
@@ -21,14 +22,31 @@ def duration_seconds(text: str) -> float:
     return value
 
 
-def check_timeout(timeout: float) -> None:
-    """Raise `TypeError` or `ValueError` unless `timeout` is finite. Call this before any change."""
+def to_seconds(duration: float | timedelta) -> float:
+    """Convert a `timedelta` to seconds, and return a number unchanged."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def setting_seconds(setting: float | str | timedelta) -> float:
+    """Return the value of a duration setting in seconds."""
+    return duration_seconds(setting) if isinstance(setting, str) else float(to_seconds(setting))
+
+
+def check_timeout(timeout: float | timedelta) -> float:
+    """Return `timeout` in seconds. Call this before any change.
+
+    Raises:
+        TypeError: `timeout` is neither a number nor a `timedelta`.
+        ValueError: `timeout` is not finite.
+    """
+    timeout = to_seconds(timeout)
     try:
         is_finite = math.isfinite(timeout)
     except TypeError:
         raise TypeError(f"timeout must be a number of seconds, got {timeout!r}") from None
     if not is_finite:
         raise ValueError(f"timeout must be a finite number of seconds, got {timeout!r}")
+    return timeout
 
 
 def parse_go_duration(text: str) -> float:

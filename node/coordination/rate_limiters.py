@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from hashlib import blake2b
 from typing import Any
 
@@ -12,7 +13,7 @@ from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.values import element_to_key, pack
 from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.node.concurrency.node_lock import reads, uninterrupted
-from coterie.node.configuration.durations import NS
+from coterie.node.configuration.durations import NS, to_seconds
 from coterie.node.coordination.handles import Handle, HandleRuntime
 from coterie.node.driver import clock
 
@@ -42,7 +43,7 @@ class LimiterBase(Handle):
     """The arguments, key hashing and window arithmetic common to both kinds of limiter."""
 
     def __init__(
-        self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float
+        self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float | timedelta
     ) -> None:
         if type(name) is not str:
             raise TypeError(f"the name of a limiter must be a str, got {type(name).__name__}")
@@ -50,6 +51,7 @@ class LimiterBase(Handle):
             raise TypeError(f"rate must be an integer, got {rate!r}")
         if not 1 <= rate <= MAX_RATE:
             raise ValueError(f"rate must be from 1 to {MAX_RATE}, got {rate}")
+        per = to_seconds(per)
         if type(per) not in (int, float):
             raise TypeError(f"per must be a number of seconds, got {per!r}")
         # This form of the comparison also rejects NaN.
@@ -156,7 +158,7 @@ class ExactLimiterBase(LimiterBase):
     """The parts of an exact limiter that all three node classes share."""
 
     def __init__(
-        self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float
+        self, runtime: Callable[[], HandleRuntime], name: str, rate: int, per: float | timedelta
     ) -> None:
         expected = runtime().config.expected
         if expected is None or isinstance(expected, int):
@@ -177,7 +179,7 @@ class ExactLimiterBase(LimiterBase):
             self._record(n, admitted=admitted)
         return admitted
 
-    async def _borrow(self, key: Any, n: int, timeout: float) -> bool:
+    async def _borrow(self, key: Any, n: int, timeout: float | timedelta) -> bool:
         """Try to borrow quota from other members. This must run in the node's thread."""
         runtime = self._runtime()
         decided = trio.Event()
@@ -185,7 +187,7 @@ class ExactLimiterBase(LimiterBase):
         key = self._hash_key(key)
         hit = runtime.apply(shares.hit, key, self._window_ns, self._rate, n, clock(), decided.set)
         try:
-            with trio.move_on_after(timeout):
+            with trio.move_on_after(to_seconds(timeout)):
                 await decided.wait()
         finally:
             shares.cancel(hit)
@@ -205,7 +207,7 @@ class ExactLimiter(ExactLimiterBase):
     Each member has a share of the quota, and borrows from other members when its share runs out.
     """
 
-    async def hit(self, key: Any = "", n: int = 1, *, timeout: float = 1.0) -> bool:
+    async def hit(self, key: Any = "", n: int = 1, *, timeout: float | timedelta = 1.0) -> bool:
         """Try to consume `n` units of the quota for `key`.
 
         Returns:

@@ -8,6 +8,7 @@ integer number of nanoseconds, and only this module advances it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from heapq import heappop, heappush
 from itertools import count
 from math import isfinite
@@ -46,7 +47,7 @@ class EventQueue:
 
 def nanoseconds(seconds: object, label: str) -> int:
     """Convert a duration to nanoseconds. Raise `SimError`, naming `label`, if it is invalid."""
-    value = check_finite(seconds, f"{label} must be a number of seconds")
+    value = check_seconds(seconds, label)
     if value < 0:
         raise SimError(f"{label} must be a non-negative number of seconds, got {seconds!r}")
     return round(value * SECOND)
@@ -54,6 +55,12 @@ def nanoseconds(seconds: object, label: str) -> int:
 
 MAX_SECONDS = 1e9
 """The largest magnitude that `check_finite` accepts. As a duration, this is about thirty years."""
+
+
+def check_seconds(duration: object, label: str) -> float:
+    """Convert a number or a `timedelta`, which may be negative, to seconds, or raise `SimError`."""
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    return check_finite(seconds, f"{label} must be a number of seconds")
 
 
 def check_finite(value: Any, requirement: str) -> float:
