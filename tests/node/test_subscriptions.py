@@ -15,8 +15,8 @@ from coterie.node.data.subscriptions import (
     EventReader,
     Snapshot,
     ThrottledReader,
-    Watcher,
 )
+from coterie.node.data.watches import Watcher
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ from coterie.node.data.subscriptions import (
     EntryDeleted,
     EntryPut,
     Snapshot,
-    Watcher,
 )
+from coterie.node.data.watches import Watcher
 
 
 def test_expiry_is_reported_once_as_a_removal():

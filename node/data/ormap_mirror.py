@@ -1,0 +1,137 @@
+"""Captures the state of a large `ormap` for a watch event, without copying the map.
+
+An event carries the whole value of the map. Building that value under the node's lock would delay
+every writer in proportion to the size of the map. A mirror instead keeps a copy of the map's parts
+and an append-only log of the changes since, so a state is just a position in that log. The
+subscriber assembles the value outside the lock, and only if it reads the value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+from coterie.crdt import ORSet, Store
+from coterie.crdt.keys import decode_key
+from coterie.crdt.paths import walk
+from coterie.crdt.schema import TYPES
+from coterie.crdt.values import detached, key_to_element
+
+MIN_MIRRORED_LEAVES = 16
+"""A smaller map is cheap enough to copy for each event."""
+
+
+class Part(NamedTuple):
+    """An element of a nested set, or the whole of any other nested value."""
+
+    parents: tuple[str | bytes, ...]
+    """The keys of the nested maps that lead to the value."""
+    key: str | bytes
+    value: Any
+    is_element: bool
+
+
+Update = tuple[bytes, Part | None]
+"""The path of a part in the store, and the part's new state. None means that it was removed."""
+
+
+class ORMapMirror:
+    """The mirror of the `ormap` at `section`. The caller holds the node's lock."""
+
+    def __init__(self, store: Store, section: bytes) -> None:
+        self.store = store
+        self._section = section
+        self._base: dict[bytes, Part] = {}
+        """The parts at the start of the log. Events share this dict, so it is never modified."""
+        self._log: list[Update] = []
+        self._changed_keys: set[bytes] | None = None
+        """The changed leaves that are not in the log yet, or None if all must be read again."""
+
+    def notice(self, key: bytes) -> None:
+        """Record that the leaf `key` has changed."""
+        if self._changed_keys is not None:
+            self._changed_keys.add(key)
+            # The set would grow forever if no subscriber were reading.
+            if len(self._changed_keys) > len(self._base) + len(self._log):
+                self._changed_keys = None
+
+    def capture(self) -> Callable[[], dict[Any, Any]]:
+        """Return a function that builds the map's current value at any later time."""
+        changed_keys, self._changed_keys = self._changed_keys, set()
+        try:
+            if changed_keys is None:
+                updates = self._read_parts(list(self.store.keys(self._section)))
+                self._base, self._log = _apply({}, updates), []
+            else:
+                self._log.extend(self._read_parts(changed_keys))
+                if len(self._log) > len(self._base):
+                    self._base, self._log = _apply(self._base, self._log), []
+        except BaseException:
+            self._changed_keys = None
+            raise
+        return partial(_build_value, self._base, self._log, len(self._log))
+
+    def _read_parts(self, keys: Iterable[bytes]) -> Iterator[Update]:
+        store = self.store
+        seen = set()
+        for key in keys:
+            root, *parents, last = walk(key, TYPES)
+            is_element = last.kind is ORSet
+            path = key if is_element else key[: last.end]
+            # A counter has a leaf for each writer.
+            if path in seen:
+                continue
+            seen.add(path)
+            first_leaf = store.key_index.first(path, path)
+            if first_leaf is None or (is_element and first_leaf != key):
+                yield path, None
+                continue
+            if is_element:
+                value = key_to_element(key[last.end :])
+            else:
+                value = TYPES[last.kind.KIND].view_of(store, path, (root.kind.KIND, root.end)).value
+            names = tuple(decode_key(step.name) for step in parents)
+            yield path, Part(names, decode_key(last.name), value, is_element)
+
+
+def _apply(base: dict[bytes, Part], updates: Iterable[Update]) -> dict[bytes, Part]:
+    """Return a copy of `base` with `updates` applied."""
+    parts = base.copy()
+    for path, part in updates:
+        if part is None:
+            parts.pop(path, None)
+        else:
+            parts[path] = part
+    return parts
+
+
+def _build_value(base: dict[bytes, Part], log: list[Update], length: int) -> dict[Any, Any]:
+    """Return what `ORMap.value` returned when `log` had `length` entries."""
+    parts = _apply(base, log[:length])
+    root: dict[Any, Any] = {}
+    # A register can hold a dict too, so nested maps are recognized by identity.
+    map_ids = set()
+    sets = []
+    # If a key has several types, the first type in path order hides the others.
+    for path in sorted(parts):
+        parents, key, value, is_element = parts[path]
+        parent = root
+        for name in parents:
+            if name not in parent:
+                map_ids.add(id(parent.setdefault(name, {})))
+            parent = parent[name]
+            if id(parent) not in map_ids:
+                break
+        else:
+            if key in parent:
+                if is_element and type(parent[key]) is set:
+                    parent[key].add(value)
+            elif is_element:
+                parent[key] = {value}
+                sets.append((parent, key))
+            else:
+                parent[key] = value if type(value) is int else detached(value)
+    for parent, key in sets:
+        parent[key] = frozenset(parent[key])
+    return root

@@ -1,0 +1,353 @@
+"""Watches: subscriptions to the changes of replicated values.
+
+A `Watcher` starts with a snapshot. It then records which keys have changed since the last read, but
+not how often, so a slow subscriber gets the latest value of each key. If more than `MAX_PENDING`
+keys have changed, the subscriber gets `Lagged` and a new `Snapshot` instead.
+"""
+
+from __future__ import annotations
+
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
+from typing import Any
+from weakref import WeakSet, WeakValueDictionary
+
+import trio
+
+from coterie import crdt
+from coterie.crdt import paths
+from coterie.crdt.expiry import latest_value
+from coterie.crdt.keys import decode_key
+from coterie.crdt.store import INTERNAL, parse_key
+from coterie.crdt.values import DELETED, key_to_element
+from coterie.node.data.ormap_mirror import MIN_MIRRORED_LEAVES, ORMapMirror
+from coterie.node.data.subscriptions import (
+    MAX_PENDING,
+    NO_ITEM,
+    Change,
+    CounterChanged,
+    ElementAdded,
+    ElementRemoved,
+    EntryDeleted,
+    EntryPut,
+    Lagged,
+    NoItem,
+    Reader,
+    Snapshot,
+    ThrottledReader,
+    Unfinished,
+    ValueChanged,
+    lazy_value_changed,
+)
+from coterie.node.data.typed_values import Converter
+from coterie.node.errors import NodeClosed
+
+PAUSE_SECONDS_PER_LEAF = 20e-6
+"""How long an agent's stream pauses after an `ormap` event, for each leaf of the map.
+
+The agent has to encode the whole map for its client. Changes during the pause are coalesced, so the
+encoding takes a bounded share of the agent's time instead of slowing down each write.
+"""
+
+
+def is_user_name(name: str) -> bool:
+    return not name.startswith(INTERNAL)
+
+
+class Watchers:
+    """The watchers of a store, indexed by name so that unrelated watchers slow down no write."""
+
+    def __init__(self) -> None:
+        self.unfiltered: set[Any] = set()
+        """Observers that are notified of every key, including the keys of internal names."""
+        self._by_name: dict[str, WeakSet[Watcher]] = {}
+        self._by_prefix: dict[str, WeakSet[Watcher]] = {}
+        self._prefix_lengths: list[int] = []
+        """The distinct lengths of the keys of `_by_prefix`, in ascending order."""
+        self._prune_threshold = 64
+        self._mirrors: WeakValueDictionary[bytes, ORMapMirror] = WeakValueDictionary()
+        """The mirrors by section. A mirror lives as long as a watcher uses it."""
+
+    def add(self, watcher: Watcher) -> None:
+        """Notify `watcher` of changes until it is closed or garbage-collected."""
+        if len(self._by_name) + len(self._by_prefix) > self._prune_threshold:
+            self._prune()
+        watcher._registry = self
+        self._index_for(watcher).setdefault(watcher.prefix, WeakSet()).add(watcher)
+        if not watcher._is_exact and len(watcher.prefix) not in self._prefix_lengths:
+            self._prefix_lengths = sorted([*self._prefix_lengths, len(watcher.prefix)])
+
+    def remove(self, watcher: Watcher) -> None:
+        self._index_for(watcher).get(watcher.prefix, WeakSet()).discard(watcher)
+
+    def _index_for(self, watcher: Watcher) -> dict[str, WeakSet[Watcher]]:
+        return self._by_name if watcher._is_exact else self._by_prefix
+
+    def _prune(self) -> None:
+        """Forget the names and prefixes that have no watchers left."""
+        self._by_name = {name: group for name, group in self._by_name.items() if group}
+        self._by_prefix = {prefix: group for prefix, group in self._by_prefix.items() if group}
+        self._prefix_lengths = sorted(set(map(len, self._by_prefix)))
+        self._prune_threshold = 2 * (len(self._by_name) + len(self._by_prefix)) + 64
+
+    def mirror_of(self, store: crdt.Store, section: bytes) -> ORMapMirror:
+        """Return the mirror of an `ormap`, which all of its watchers share."""
+        mirror = self._mirrors.get(section)
+        if mirror is None or mirror.store is not store:
+            mirror = self._mirrors[section] = ORMapMirror(store, section)
+        return mirror
+
+    def notice(self, key: bytes) -> None:
+        """Notify the matching watchers that the store's `key` has changed."""
+        for observer in self.unfiltered:
+            observer.notice(key)
+        name, kind, section = parse_key(key)
+        if kind is crdt.ORMap:
+            if (mirror := self._mirrors.get(section)) is not None:
+                mirror.notice(key)
+            # An event carries the whole map, so the changes to its leaves are coalesced.
+            key = section
+        matches = [*self._by_name[name]] if name in self._by_name else []
+        name_length = len(name)
+        for length in self._prefix_lengths:
+            if length > name_length:
+                break
+            if name[:length] in self._by_prefix:
+                matches += self._by_prefix[name[:length]]
+        if matches and is_user_name(name):
+            for watcher in matches:
+                watcher.notice(key)
+
+
+class Watcher(Reader[Change]):
+    """A subscription to the changes of replicated values. See `Node.watch`."""
+
+    def __init__(
+        self,
+        store: crdt.Store,
+        prefix: str,
+        since: str | None = None,
+        *,
+        exact: bool = False,
+        converter: Converter | None = None,
+    ) -> None:
+        if not isinstance(prefix, str):
+            raise TypeError(
+                f"the name to watch must be a str, not {type(prefix).__name__};"
+                ' try: pass the name, as in node.watch("flags", exact=True)'
+            )
+        super().__init__()
+        self._store = store
+        # A member of an enum stands for its string value.
+        self.prefix = str.__str__(prefix)
+        self._is_exact = exact
+        self._converter = converter
+        self._registry: Watchers | None = None
+        self._mirrors: dict[bytes, ORMapMirror] = {}
+        """Keeps the mirrors of the watched maps alive between events."""
+        self._is_unsubscribed = False
+        """Whether the subscriber has closed the watch."""
+        self._pending: dict[bytes, None] = {}
+        """The unread changed keys, least recently changed first. At most `MAX_PENDING`."""
+        self._missed = 0
+        """The number of dropped changes. While it is positive, the next item is `Lagged`."""
+        self._needs_snapshot = True
+        self._delivered = crdt.CausalContext()
+        """The store's causal context at the last moment when the subscriber was caught up."""
+        self.ready.set()
+        if since is not None:
+            self._resume(since)
+
+    def _resume(self, since: str) -> None:
+        """Resume from the position `since`, if the store still knows the later changes."""
+        try:
+            position = urlsafe_b64decode(since.encode("ascii"))
+            changed = self._store.keys_changed_since(position, MAX_PENDING)
+            if changed is not None:
+                self._delivered = self._store.decode(position).known
+        except (ValueError, crdt.CrdtError):
+            raise ValueError(f"{since[:40]!r} is not a valid watch position") from None
+        if changed is not None:
+            self._needs_snapshot = False
+            for key in changed:
+                name, kind, section = parse_key(key)
+                if is_user_name(name) and self._matches(name):
+                    self.notice(section if kind is crdt.ORMap else key)
+
+    def _matches(self, name: str) -> bool:
+        return name == self.prefix if self._is_exact else name.startswith(self.prefix)
+
+    def _subject(self) -> str:
+        return f"the {'name' if self._is_exact else 'prefix'} {self.prefix!r}"
+
+    def _unsubscribe(self) -> None:
+        self._is_unsubscribed = True
+        self._mirrors = {}
+        if self._registry is not None:
+            self._registry.remove(self)
+        self._end()
+
+    @property
+    def position(self) -> str:
+        """A token with which `watch(since=…)` resumes from here, even after a restart of the node.
+
+        Changes that were read since the subscriber was last caught up may be delivered again.
+        """
+        return urlsafe_b64encode(self._store.position(self._delivered)).decode("ascii")
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether all changes so far have been read.
+
+        If so, the items read so far add up to a state that this member actually had. Otherwise the
+        subscriber may have seen part of a batch, or an effect before its cause.
+        """
+        return not (self._pending or self._missed or self._needs_snapshot)
+
+    def _advance_position(self) -> None:
+        if not self._pending and not self._missed:
+            self._delivered = self._store.context.copy()
+
+    def notice(self, key: bytes) -> None:
+        """Record that the watched `key` has changed."""
+        if self._needs_snapshot:
+            # The upcoming snapshot will include this change.
+            return
+        self.ready.set()
+        # Move the key to the end: its latest value may depend on the other pending changes.
+        self._pending.pop(key, None)
+        self._pending[key] = None
+        if len(self._pending) > MAX_PENDING:
+            self._missed += len(self._pending)
+            self._pending.clear()
+
+    def poll(self) -> Change | NoItem:
+        """Return the next change, or `NO_ITEM`. Raises `NodeClosed` once the node has left."""
+        item = self._poll_unfinished()
+        return item.finish() if isinstance(item, Unfinished) else item
+
+    def _poll_unfinished(self) -> Change | Unfinished[Change] | NoItem:
+        if self._is_unsubscribed:
+            raise StopAsyncIteration
+        if self._needs_snapshot:
+            return self._snapshot()
+        if self._missed:
+            missed = self._missed + len(self._pending)
+            self._needs_snapshot = True
+            self._missed = 0
+            return Lagged(missed)
+        if self._pending:
+            key = next(iter(self._pending))
+            del self._pending[key]
+            self._advance_position()
+            return self._change(key)
+        if self._closed:
+            raise NodeClosed("the node has left", remedy="watch another node")
+        # Advance past any changes to names that are not watched.
+        self._advance_position()
+        self.ready.clear()
+        return NO_ITEM
+
+    def begin_snapshot(self) -> Iterator[tuple[str, crdt.Replicated]] | None:
+        """Return a lazy iterator over the next snapshot's values, or None if no snapshot is due."""
+        if not self._needs_snapshot:
+            return None
+        self._needs_snapshot = False
+        self._pending.clear()
+        self._advance_position()
+        self._mirrors = {}
+        # A name sorts before the longer names that start with it.
+        types = takewhile(lambda pair: self._matches(pair[0]), self._store.types(self.prefix))
+        return ((name, self._store.open(name, kind)) for name, kind in types)
+
+    def _snapshot(self) -> Unfinished[Change]:
+        values = self.begin_snapshot()
+        assert values is not None, "the caller checks that a snapshot is due"
+        builders = {name: self._capture(name, value) for name, value in values}
+        return Unfinished(lambda: Snapshot({name: build() for name, build in builders.items()}))
+
+    def _capture(self, name: str, value: crdt.Replicated) -> Callable[[], Any]:
+        """Return a function that builds the current contents of `value` outside the node's lock."""
+        if isinstance(value, crdt.ORMap) and (mirror := self._mirror_for(name)) is not None:
+            return mirror.capture()
+        data, converter = value.value, self._converter
+        if converter is not None and isinstance(value, crdt.LWWMap):
+            return lambda: {key: converter.load(entry, name, key) for key, entry in data.items()}
+        if converter is not None and isinstance(value, crdt.LWWRegister) and data is not None:
+            return partial(converter.load, data, name)
+        return lambda: data
+
+    def _mirror_for(self, name: str) -> ORMapMirror | None:
+        """Return the mirror of the `ormap` called `name`, or None if the map is read directly."""
+        # The writes of an open batch may still be rolled back, so they must not enter a mirror.
+        if self._registry is None or self._store.in_batch:
+            return None
+        section = paths.section(b"", name, crdt.ORMap)
+        if self._store.count(section) < MIN_MIRRORED_LEAVES:
+            self._mirrors.pop(section, None)
+            return None
+        mirror = self._mirrors[section] = self._registry.mirror_of(self._store, section)
+        return mirror
+
+    def _change(self, key: bytes) -> Change | Unfinished[Change]:
+        name, kind, section = parse_key(key)
+        leaf = key[len(section) :]
+        if kind is crdt.ORSet:
+            writes = self._store.entries.get(key, ())
+            is_present = latest_value(writes, self._store.clock) is not DELETED
+            return (ElementAdded if is_present else ElementRemoved)(name, key_to_element(leaf))
+        if kind is crdt.LWWMap:
+            entry = decode_key(leaf)
+            try:
+                entries = crdt.LWWMap.view_of(
+                    self._store, section, (crdt.LWWMap.KIND, len(section))
+                )
+                data = entries[entry]
+            except KeyError:
+                return EntryDeleted(name, entry)
+            if (converter := self._converter) is None:
+                return EntryPut(name, entry, data)
+            return Unfinished(lambda: EntryPut(name, entry, converter.load(data, name, entry)))
+        # If the name has changed its type in the meantime, this value is empty.
+        value = kind.view_of(self._store, section, (kind.KIND, len(section)))
+        if issubclass(kind, crdt.GCounter | crdt.PNCounter | crdt.BoundedCounter):
+            return CounterChanged(name, value.value)
+        build_value = self._capture(name, value)
+        if kind is crdt.ORMap:
+            return lazy_value_changed(name, build_value)
+        return Unfinished(lambda: ValueChanged(name, build_value()))
+
+
+@dataclass
+class LazySnapshot:
+    """The values of a `Snapshot`, to be read incrementally.
+
+    Writes that happen during the read are delivered as changes afterwards.
+    """
+
+    values: Iterator[tuple[str, crdt.Replicated]]
+
+
+class IncrementalWatch(ThrottledReader[Change | LazySnapshot]):
+    """A throttled watch that delivers each snapshot incrementally."""
+
+    reader: Watcher
+    _pause_seconds = 0.0
+
+    async def __anext__(self) -> Change | LazySnapshot:
+        pause_seconds, self._pause_seconds = self._pause_seconds, 0.0
+        if pause_seconds:
+            await trio.sleep(pause_seconds)
+        item = await super().__anext__()
+        if isinstance(item, ValueChanged):
+            leaves = self.reader._store.count(paths.section(b"", item.name, crdt.ORMap))
+            if leaves >= MIN_MIRRORED_LEAVES:
+                self._pause_seconds = leaves * PAUSE_SECONDS_PER_LEAF
+        return item
+
+    def poll(self) -> Change | LazySnapshot | NoItem:
+        values = self.reader.begin_snapshot()
+        return self.reader.poll() if values is None else LazySnapshot(values)
