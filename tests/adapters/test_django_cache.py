@@ -267,3 +267,16 @@ def test_concurrent_increments_from_members_are_not_lost(node, monkeypatch):
         mine.put("hits", 1, 60)
         assert mine.get("hits") == 1
         assert not len(node.map("counts (added)"))
+
+
+def test_concurrent_async_increments_all_count_and_keep_the_expiry(cache):
+    async def main():
+        await cache.aset("views", 0, None)
+        # An increment that applied the default timeout would delete the key.
+        cache.default_timeout = 0
+        await asyncio.gather(*[cache.aincr("views", 2) for _ in range(20)], cache.adecr("views"))
+        with pytest.raises(ValueError, match="not found"):
+            await cache.aincr("missing")
+        return await cache.aget("views")
+
+    assert asyncio.run(main()) == 39

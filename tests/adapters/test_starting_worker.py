@@ -185,6 +185,7 @@ def test_django_cache_engine_does_not_log_the_user_out(workers, storage):
     for call in (
         lambda session: session.get("user"), lambda session: "user" in session,
         lambda session: asyncio.run(session.aget("user")), lambda session: session.exists(key),
+        lambda session: asyncio.run(session.aexists(key)),
         SessionStore.save, SessionStore.flush, lambda session: session.clear() or session.save(),
     ):  # fmt: skip
         session = open_session(workers.new, key)
