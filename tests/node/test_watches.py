@@ -193,7 +193,7 @@ def test_ormap_events_keep_the_value_from_when_they_were_read(seed):
         with suppress(CrdtError, KeyError):
             change_randomly(random.choice([ormap, other.open("m", ORMap)]), random)
         if step % 20 == 0:
-            store.join(other.state())
+            store.join(other.fragment_of(other.missing_updates(store.context).keys))
         if random.random() < 0.3 and (event := random.choice(watchers).poll()) is not NO_ITEM:
             history.append((event, ormap.value))
     assert len(history) > 20
