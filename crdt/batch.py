@@ -33,7 +33,7 @@ from .context import MAX_COUNTER, CausalContext, Span
 from .errors import CrdtError
 from .fragment import Entry, NewWrite
 from .pull_plan import PullPlan
-from .values import pack
+from .values import pack, packable
 
 MAX_BATCH_KEYS = 10_000
 """Maximum number of keys in a batch. Merging this many takes a few tenths of a second."""
@@ -127,7 +127,7 @@ class OpenBatch:
         if count > MAX_BATCH_KEYS:
             raise ValueError(f"a batch can change at most {MAX_BATCH_KEYS} elements, got {count}")
         size = sum(map(len, removals))
-        size += sum(len(key) + len(pack(value)) for key, value, _ in writes)
+        size += sum(len(key) + len(pack(packable(value))) for key, value, _ in writes)
         if size > MAX_BATCH_BYTES:
             raise ValueError(f"a batch must not be larger than {MAX_BATCH_BYTES} bytes, got {size}")
         latest = max((stamp for _, _, stamp in writes), default=0)

@@ -57,7 +57,7 @@ from .fragment import (
 )
 from .keys import common_prefix_length
 from .schema import Kind
-from .values import unpack
+from .values import EXPIRING_TYPES, packable, unpack
 
 FORMAT = 2
 """The version byte of this layout. The decoder rejects unknown versions."""
@@ -404,6 +404,8 @@ def pack_payloads(payloads: Sequence[Payload]) -> list[Any]:
         return [_pack_lengths(payloads), "".join(payloads)]
     if kinds == {bytes}:
         return [_pack_lengths(payloads), b"".join(payloads)]
+    if not kinds.isdisjoint(EXPIRING_TYPES):
+        return [[*map(packable, payloads)]]
     return [payloads] if kinds - {type(None)} else []
 
 

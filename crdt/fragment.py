@@ -39,7 +39,7 @@ Entry = tuple[Write, ...]
 """The live writes of one key, greatest first. Multiple writes were made concurrently."""
 
 TOMBSTONE_TYPES = (ExtType, tuple)
-"""The payload types of deletes and of counter parts. No plain value has one of these types."""
+"""The payload types of deletes, counter parts and writes with a TTL, but of no plain value."""
 
 EMPTY_CONTEXT = CausalContext()
 """The shared empty context. Must not be mutated."""

@@ -24,12 +24,11 @@ from .replicated import Delta, Replicated
 from .schema import Kind
 from .values import (
     DELETED,
-    EXPIRY_BYTES,
-    Expiring,
     Value,
     check_element,
     element_to_key,
     key_to_element,
+    parse_expiring,
 )
 
 
@@ -130,11 +129,12 @@ class ORSet(Replicated):
     @classmethod
     def check_payload(cls, payload: Payload) -> Payload:
         """Validate an untrusted payload, which must be None or a bare expiry time."""
-        if payload is not None and not (
-            type(payload) is Expiring and len(payload.data) == EXPIRY_BYTES
-        ):
-            raise CrdtError("malformed set")
-        return payload
+        if payload is None:
+            return None
+        match parse_expiring(payload):
+            case (_, b"") as expiring:
+                return expiring
+        raise CrdtError("malformed set")
 
 
 class EWFlag(Replicated):

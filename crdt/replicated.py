@@ -279,7 +279,7 @@ class Replicated(Schema, ABC):
         """
         expires_at = expiry_time(ttl, self.clock)
         self._kernel.schedule_expiry(full_key, expires_at)
-        return Expiring.build(expires_at, data)
+        return (expires_at, data)
 
     def _write(self, full_key: bytes, payload: Payload, stamp: int = 0) -> Delta:
         """Write `payload` to `full_key`, which includes the prefix, and return the delta."""

@@ -28,7 +28,15 @@ from .expiry import EXPIRY_UNIT_NS
 from .fragment import EMPTY_CONTEXT, PAYLOAD, STAMP, Entry, Fragment, Payload, dot_of, dots, is_seen
 from .registers import LWWMap
 from .replicated import stamps
-from .values import DELETED, EXPIRING_TYPES, EXPIRY_BYTES, Expired, pack, unpack
+from .values import (
+    DELETED,
+    Expired,
+    expiry_of,
+    is_expiring,
+    pack,
+    unpack,
+    value_of,
+)
 
 CONTEXT_RECORD_KEY = b""
 """The key of the record that holds the causal context. The keys of leaves are never empty."""
@@ -83,10 +91,9 @@ class Shard(LWWMap):
         An unknown key yields `(0, DELETED)`.
         """
         stamp, payload = self.latest(key)
-        if type(payload) in EXPIRING_TYPES:
-            return stamp, payload.value if is_visible(
-                payload, self.clock.current_time()
-            ) else DELETED
+        if is_expiring(payload):
+            is_live = is_visible(payload, self.clock.current_time())
+            return stamp, value_of(payload) if is_live else DELETED
         return stamp, payload
 
     def leaves(self, now: int) -> Iterator[tuple[bytes, Payload]]:
@@ -98,8 +105,8 @@ class Shard(LWWMap):
     def write(self, key: bytes, payload: Payload, stamp: int) -> Entry:
         """Write `payload` to `key`, and return the writes that it replaces."""
         kernel = self._kernel
-        if type(payload) in EXPIRING_TYPES:
-            kernel.schedule_expiry(key, payload.expires_at)
+        if is_expiring(payload):
+            kernel.schedule_expiry(key, expiry_of(payload))
         replaced = kernel.entries.get(key, ())
         kernel.write(key, payload, stamp)
         self._track_tombstones([key])
@@ -301,19 +308,15 @@ class Shard(LWWMap):
 
 def is_visible(payload: Payload, now: int) -> bool:
     """Return whether `payload` is a value that has not expired at the time `now`."""
-    if type(payload) in EXPIRING_TYPES:
-        return bool(payload.expires_at * EXPIRY_UNIT_NS > now)
+    if is_expiring(payload):
+        return expiry_of(payload) * EXPIRY_UNIT_NS > now
     return payload is not DELETED
 
 
 def encoded_value(payload: Payload) -> bytes:
     """Return the encoded value in `payload`, without its expiry time."""
-    return bytes(payload.data[EXPIRY_BYTES:]) if type(payload) in EXPIRING_TYPES else pack(payload)
-
-
-def expiry_of(payload: Payload) -> int:
-    """Return the expiry time of `payload` in tenths of a second, or 0 if it has no TTL."""
-    return int(payload.expires_at) if type(payload) in EXPIRING_TYPES else 0
+    content: bytes = payload[1] if is_expiring(payload) else pack(payload)
+    return content
 
 
 def _pack_fragments(*fragments: Fragment) -> bytes:

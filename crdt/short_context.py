@@ -31,7 +31,7 @@ from .context import CausalContext, Dot
 from .expiry import EXPIRY_UNIT_NS, non_expiring
 from .fragment import PAYLOAD, STAMP, Entry, Fragment, dot_of, is_seen
 from .kernel import Kernel
-from .values import EXPIRING_TYPES
+from .values import expiry_of, is_expiring
 
 MAX_REPLACED_DOTS = 64
 """Maximum number of dependencies to track for a key. A key with more needs the full context."""
@@ -135,8 +135,7 @@ def _collectable(receiver: Kernel, key: bytes, remote: Entry) -> Entry:
     expired = tuple(
         write
         for write in local
-        if type(write[PAYLOAD]) in EXPIRING_TYPES
-        and write[PAYLOAD].expires_at * EXPIRY_UNIT_NS <= time
+        if is_expiring(write[PAYLOAD]) and expiry_of(write[PAYLOAD]) * EXPIRY_UNIT_NS <= time
     )
     is_tombstone = permanent and not receiver.schema.leaf_type(key).is_visible(permanent)
     return expired + permanent if is_tombstone else expired

@@ -36,6 +36,7 @@ from .store_format import (
     read_baseline,
     read_records,
 )
+from .values import packable
 
 MIN_SHARING_LEAVES = 8
 """Minimum number of leaves for which a common extra context gets a record of its own."""
@@ -281,7 +282,8 @@ def has_compact_record(store: StoreState, key: bytes) -> bool:
 def leaf_record(store: StoreState, key: bytes) -> bytes | None:
     """Encode the leaf at `key` as a record, or return None if its record should be deleted."""
     if has_compact_record(store, key):
-        return COMPACT_LEAF_TAG + pack_small(store.entries[key][0])
+        stamp, replica, counter, payload = store.entries[key][0]
+        return COMPACT_LEAF_TAG + pack_small((stamp, replica, counter, packable(payload)))
     entry, (_, beyond) = store.leaf(key, ())
     if not entry and not beyond:
         return None

@@ -13,7 +13,7 @@ from .errors import OverLimit, StoreFull
 from .fragment import PAYLOAD, TOMBSTONE_TYPES, Entry, NewWrite, Payload
 from .paths import leaf_type
 from .shard import encoded_value
-from .values import DELETED, pack
+from .values import DELETED, pack, packable
 
 
 @dataclass(kw_only=True)
@@ -41,7 +41,7 @@ class WriteLimits:
         """Raise `OverLimit` if `key` or `payload` is too large."""
         if self.key is not None and len(key) > self.key:
             raise OverLimit(f"a key of {len(key)} bytes exceeds the max_key limit of {self.key}")
-        if self.value is not None and (size := len(pack(payload))) > self.value:
+        if self.value is not None and (size := len(pack(packable(payload)))) > self.value:
             raise OverLimit(f"a value of {size} bytes exceeds the max_value limit of {self.value}")
 
 

@@ -14,7 +14,13 @@ from coterie.crdt.context import Dot
 from coterie.crdt.keys import decode_key, encode_key
 from coterie.crdt.paths import section
 from coterie.crdt.store import INTERNAL, parse_key
-from coterie.crdt.values import DELETED, EXPIRING_TYPES, Expiring, Value, detached
+from coterie.crdt.values import (
+    DELETED,
+    Value,
+    detached,
+    is_expiring,
+    value_of,
+)
 
 KeyCallback = Callable[[str | bytes], None]
 """Receives a key that has changed."""
@@ -26,7 +32,7 @@ NO_WRITES = Writes()
 
 
 def _value_of(payload: Any) -> Value:
-    return payload.value if isinstance(payload, Expiring) else detached(payload)
+    return value_of(payload) if is_expiring(payload) else detached(payload)
 
 
 class InternalMap(LWWMap):
@@ -77,9 +83,7 @@ class InternalMap(LWWMap):
         if entry is None:
             return NO_WRITES
         return frozenset(
-            (replica, number)
-            for _, replica, number, payload in entry
-            if type(payload) in EXPIRING_TYPES
+            (replica, number) for _, replica, number, payload in entry if is_expiring(payload)
         )
 
 

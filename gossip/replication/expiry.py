@@ -20,7 +20,7 @@ from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.context import Dot
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.fragment import Payload
-from coterie.crdt.values import EXPIRING_TYPES, EXPIRY_BYTES, Expiring
+from coterie.crdt.values import is_expiring
 from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
@@ -227,11 +227,11 @@ class EntryExpiry:
                     continue
                 stamp, replica, counter, payload = entry[0]
                 offset = self.correction((replica, counter))
-                if offset and type(payload) in EXPIRING_TYPES:
-                    expires_at = max(0, payload.expires_at + offset // EXPIRY_UNIT_NS)
+                if offset and is_expiring(payload):
+                    expires_at, content = payload
+                    expires_at = max(0, expires_at + offset // EXPIRY_UNIT_NS)
                     store.schedule_expiry(key, expires_at)
-                    corrected = Expiring.build(expires_at, payload.data[EXPIRY_BYTES:])
-                    writes.append((key, corrected, stamp))
+                    writes.append((key, (expires_at, content), stamp))
             del self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]
             if writes:
                 with store.unlimited():

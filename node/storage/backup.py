@@ -35,7 +35,7 @@ from coterie.crdt.fragment import EMPTY_CONTEXT, Entry, Fragment
 from coterie.crdt.range_sync import Range
 from coterie.crdt.store import parse_key
 from coterie.crdt.store_format import STORE
-from coterie.crdt.values import Expiring
+from coterie.crdt.values import value_of
 from coterie.gossip.peer import Peer
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX, registered_name
 from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG
@@ -372,7 +372,7 @@ async def _undelete(
 def _is_unpickled(leaf: bytes, entry: Entry) -> bool:
     """Return whether an adapter would unpickle any of the writes in `entry`."""
     for _, _, _, payload in entry:
-        value = payload.value if type(payload) is Expiring else payload
+        value = value_of(payload)
         if type(value) is bytes and is_unpickled(parse_key(leaf)[0], value):
             return True
     return False

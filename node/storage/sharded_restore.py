@@ -13,8 +13,8 @@ from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.errors import StoreFull
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.fragment import Fragment, Payload
-from coterie.crdt.shard import Shard, encoded_value, expiry_of
-from coterie.crdt.values import EXPIRING_TYPES, unpack
+from coterie.crdt.shard import Shard, encoded_value
+from coterie.crdt.values import expiry_of, unpack, value_of
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.placement import union
@@ -85,7 +85,7 @@ class ShardRestore:
         ]
 
     def _may_be_unpickled(self, key: bytes, payload: Payload) -> bool:
-        value = payload.value if type(payload) in EXPIRING_TYPES else payload
+        value = value_of(payload)
         name = self._names.get(key[:MAP_PREFIX_BYTES])
         # An unnamed map may be a cache, because a forged backup can omit the name.
         return type(value) is bytes if name is None else is_unpickled(name, value)

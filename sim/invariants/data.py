@@ -25,7 +25,7 @@ from coterie.crdt.context import Dot, Span
 from coterie.crdt.expiry import EXPIRY_UNIT_NS, non_expiring
 from coterie.crdt.fragment import Entry, Write, dot_of, union
 from coterie.crdt.store import parse_key
-from coterie.crdt.values import DELETED, EXPIRING_TYPES
+from coterie.crdt.values import DELETED, expiry_of, is_expiring
 from coterie.gossip import Peer
 from coterie.gossip.commit_scheduler import MAX_COMMIT_DELAY_NS
 from coterie.gossip.replication.range_sync_client import MAX_SYNC_ATTEMPTS
@@ -608,7 +608,7 @@ def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:
     entry after learning the cluster time, and the oracle checks the correction.
     """
     payload: Any = None if write is None else write[-1]
-    if type(payload) not in EXPIRING_TYPES:
+    if not is_expiring(payload):
         return None
     wall_at_start = max(store.clock.current_time() - now, WALL_CLOCK_START_NS)
-    return int(payload.expires_at * EXPIRY_UNIT_NS) - wall_at_start
+    return expiry_of(payload) * EXPIRY_UNIT_NS - wall_at_start

@@ -21,8 +21,8 @@ from coterie.crdt import CrdtError, HybridClock
 from coterie.crdt.context import Dot
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.keys import encode_key
-from coterie.crdt.shard import Shard, encoded_value, expiry_of
-from coterie.crdt.values import DELETED, unpack
+from coterie.crdt.shard import Shard, encoded_value
+from coterie.crdt.values import DELETED, expiry_of, unpack
 from coterie.gossip import Peer
 from coterie.gossip.member import ALIVE
 from coterie.gossip.persistence import Persistence

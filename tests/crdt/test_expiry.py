@@ -1,5 +1,6 @@
 """Tests for TTLs: writes expire by each replica's own clock, and leave nothing behind."""
 
+import gc
 import math
 
 import pytest
@@ -10,7 +11,7 @@ from coterie.crdt import Delta, HybridClock, LWWMap, LWWRegister, ORMap, ORSet, 
 from coterie.crdt.clock import MAX_DRIFT_NS
 from coterie.crdt.expiry import EXPIRY_UNIT_NS, MAX_TTL_SECONDS
 from coterie.crdt.store_format import decode_fragment
-from coterie.crdt.values import EXPIRING_TYPES
+from coterie.crdt.values import expiry_of, is_expiring
 from tests.crdt.cluster import KEYS, SIZE, Cluster, keys, leaf_key, replicas, steps_with_truncation
 from tests.crdt.examples import at_least
 from tests.crdt.test_interrupts import every_line
@@ -353,9 +354,7 @@ class ExpiringCluster(Cluster):
             for key in KEYS:
                 live = [write[3] for write in store.entries.get(leaf_key(key), ())]
                 ends = [
-                    payload.expires_at * EXPIRY_UNIT_NS
-                    for payload in live
-                    if type(payload) in EXPIRING_TYPES
+                    expiry_of(payload) * EXPIRY_UNIT_NS for payload in live if is_expiring(payload)
                 ]
                 shown = len(ends) < len(live) or max(ends, default=0) > store.clock.wall()
                 assert (key in there) is shown
@@ -393,3 +392,19 @@ def assert_converges_after_expiry(history):
 )
 def test_stores_with_skewed_clocks_converge(history):
     assert_converges_after_expiry(history)
+
+
+def test_entries_with_a_ttl_add_no_objects_to_the_garbage_collector():
+    def tracked_objects():
+        # Each collection stops tracking one level of nested tuples.
+        for _ in range(3):
+            gc.collect()
+        return len(gc.get_objects())
+
+    writer, reader = LWWMap("a"), LWWMap("b")
+    before = tracked_objects()
+    for number in range(2000):
+        writer.put(str(number), {"cart": [number]}, ttl=1000 + number)
+    reader.merge(LWWMap.from_bytes(writer.to_bytes(), "c"))
+    assert len(reader) == 2000
+    assert tracked_objects() - before < 200
