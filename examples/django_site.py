@@ -2,11 +2,13 @@
 
 pip install django gunicorn
 python examples/django_site.py runserver
+python examples/django_site.py shell
 gunicorn --chdir examples --workers 4 "django_site:get_wsgi_application()"
 curl -X POST http://127.0.0.1:8000/
 
 """
 
+import os
 import sys
 
 from django.apps import AppConfig
@@ -26,7 +28,11 @@ if not settings.configured:  # settings.py
         ROOT_URLCONF="django_site",
     )
 
-node = BlockingNode(Config.local("django-example"), after_fork="rejoin")
+# Neither a shell nor the parent process of the reloader serves requests, so they take no work.
+command = sys.argv[1:2]
+is_reloader = command == ["runserver"] and not (os.getenv("RUN_MAIN") or "--noreload" in sys.argv)
+config = Config.local("django-example", observer=is_reloader or command == ["shell"])
+node = BlockingNode(config, after_fork="rejoin")
 
 
 class Site(AppConfig):
@@ -43,7 +49,7 @@ def requests(request: HttpRequest) -> JsonResponse:
     """Count a POST request, and return the cluster-wide total and the list of workers."""
     if request.method == "POST":
         node.counter("requests").increment()
-    workers = {member.name: member.state for member in node.members()}
+    workers = {member.name: member.state for member in node.members() if not member.observer}
     return JsonResponse({"requests": node.counter("requests").value, "workers": workers})
 
 

@@ -8,6 +8,7 @@ from .effects import MemberEvent
 from .member import Address, Claim
 
 WorkName = Literal[
+    "observer",
     "internal maps",
     "presence",
     "elections",

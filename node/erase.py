@@ -70,7 +70,7 @@ async def _request_confirmations(
     barrier = runtime.apply(write_barrier, runtime.active_peer().store)
     answers = await runtime.query(ERASURE_TOPIC, [*barrier, *target], timeout)
     confirmed = {answer.responder async for answer in answers if answer.payload is True}
-    expected = [member.name for member in runtime.members() if member.state != "left"]
+    expected = runtime.started_peer().roster.with_data_in_memory()
     unconfirmed = [name for name in expected if name not in confirmed]
     roster = runtime.started_peer().roster
     return [*unconfirmed, *roster.left_with_data(), *roster.awaited()]

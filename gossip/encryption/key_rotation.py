@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.gossip.encryption.secure_channel import SecureChannel
-from coterie.gossip.member import encode_session_key
+from coterie.gossip.member import encode_session_key, public_key
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
@@ -42,8 +42,8 @@ class KeyRotation:
             return extensions
         self._next_rotation_allowed_at = now + MIN_ROTATION_INTERVAL_NS
         self._timers.set("rotate", now + self._key_lifetime(), self.rotate)
-        field_size = len(encode_session_key(self._channel.sessions.public))
-        return extensions[:-field_size] + encode_session_key(self._channel.sessions.renew())
+        previous = encode_session_key(public_key(extensions))
+        return extensions.replace(previous, encode_session_key(self._channel.sessions.renew()))
 
     def _key_lifetime(self) -> int:
         """Return a jittered lifetime, so members that start together do not rotate together."""

@@ -69,7 +69,7 @@ class IdentityChanges:
         """Notify the components of a new name or key after a conflict with `rival`, and warn."""
         self._inbox.on_renamed()
         self._persistence.rename(self._membership.me.name)
-        self._quorum.on_renamed()
+        self._quorum.expect_self()
         # Other members may have received events under the previous name. Under the same name,
         # the events are sent again, as after any change of the epoch.
         if has_new_name and (self._shared.readiness.ready or kind == "cloned"):

@@ -102,9 +102,14 @@ class MissingMembers:
         left = [claim for claim in awaited if claim is not None and claim.state is LEFT]
         return sorted((*membership.failed(), *membership.absent(), *left), key=lambda c: c.name)
 
+    def _is_expected(self, claim: Claim) -> bool:
+        # An observer that has outlived its service has no majority that could confirm the exits.
+        has_exited = claim.refused and self._membership.me.is_observer
+        return self._quorum.expects(claim.name) and not has_exited
+
     def hash(self) -> bytes:
         """Return a hash of the list of missing members, or b"" if no member is missing."""
-        entries = [(c.name, c.epoch, self._quorum.expects(c.name)) for c in self._claims()]
+        entries = [(c.name, c.epoch, self._is_expected(c)) for c in self._claims()]
         return blake2b(msgpack.packb(entries), digest_size=HASH_BYTES).digest() if entries else b""
 
     def _on_request(
@@ -113,7 +118,7 @@ class MissingMembers:
         entries = []
         for claim in self._claims():
             expires_at = self._membership.reap_time(claim.name) or self._timers.deadline(claim.name)
-            is_expected = self._quorum.expects(claim.name)
+            is_expected = self._is_expected(claim)
             remaining = max(0, (expires_at or now) - now)
             entries.append((encode_claim(claim), int(is_expected), remaining))
         respond(msgpack.packb(entries), now)

@@ -113,6 +113,7 @@ class SeedWatch:
         self._timers.set("poll", now + delay, self._poll)
 
     def _is_permanent_poller(self, except_for: str = "") -> bool:
-        me = self._membership.me.name
-        others = [claim.name for claim in self._membership.others() if claim.name != except_for]
-        return me in nsmallest(PERMANENT_POLLERS, [me, *others])
+        names = [
+            claim.name for claim in self._membership.full_members() if claim.name != except_for
+        ]
+        return self._membership.me.name in nsmallest(PERMANENT_POLLERS, names)

@@ -85,7 +85,7 @@ class CounterRights:
 
     def hand_off_to_any(self) -> None:
         """Transfer all rights to another member without its consent, and stop inheriting."""
-        self.hand_off(None, self._membership.others(), ())
+        self.hand_off(None, self._membership.full_others(), ())
 
     def hand_off(
         self, successor: Claim | None, others: Sequence[Claim], previous_replicas: Sequence[str]
@@ -232,7 +232,10 @@ class CounterRights:
             with store.unlimited():
                 for counter in counters:
                     if counter is not None:
+                        previous = counter.rights
                         self._inherit(counter)
+                        if self._membership.me.is_observer:
+                            self._pass_on(counter, counter.rights - previous)
             if is_scanned:
                 self._scan = None
                 self._is_taking_unlisted = False
@@ -243,6 +246,15 @@ class CounterRights:
         exited = self._unlisted_in(counter) if self._is_taking_unlisted else ()
         for replica in (*sorted(self._inherited), *exited):
             counter.inherit(replica)
+
+    def _pass_on(self, counter: BoundedCounter, amount: int) -> None:
+        """Give a full member the rights that an operator's command has taken at this observer."""
+        others = self._membership.full_others()
+        if amount > 0 and others:
+            recipient = min(others, key=lambda other: (other.state, other.name))
+            # If the recipient's total would overflow, the rights stay with this replica.
+            with suppress(CrdtError):
+                counter.transfer(amount, replica_name(recipient.extensions))
 
     # Queries.
 

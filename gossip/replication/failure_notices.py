@@ -101,7 +101,7 @@ class FailureNotices:
 
 
 def _needs_notice(claim: Claim) -> bool:
-    return claim.state is FAILED and not has_disk(claim.extensions)
+    return claim.state is FAILED and not has_disk(claim.extensions) and not claim.is_observer
 
 
 def _parse(notice: Value) -> tuple[int, ...]:

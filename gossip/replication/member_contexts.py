@@ -49,9 +49,9 @@ class MemberContexts:
         self._timers.stop(name)
 
     def held_by(self, context: CausalContext) -> tuple[str, ...]:
-        """Return the other live members known to have every update in `context`."""
+        """Return the other live full members known to have every update in `context`."""
         known = self.by_name
-        names = (member.name for member in self._membership.others())
+        names = (member.name for member in self._membership.full_others())
         return tuple(name for name in names if name in known and known[name].covers(context))
 
     def relist_batches_for_unknown_members(self) -> None:

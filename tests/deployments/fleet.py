@@ -73,6 +73,7 @@ class Fleet:
         self._unused_hosts = iter(range(setup.hosts, MAX_HOSTS))
         self.running: list[Process] = []
         """The processes that have been spawned, and were neither stopped nor killed."""
+        self.observers: list[Process] = []
         install_system_factory(lambda config: self._slots[config.bind].boot(config))
         trio.socket.set_custom_hostname_resolver(ServiceResolver(self))
         nursery.start_soon(self._wire.run)
@@ -94,8 +95,10 @@ class Fleet:
 
     # Processes.
 
-    def spawn(self, host: int, worker: int, *, loses_disk: bool = False) -> Process:
-        """Start a process, without waiting for its node."""
+    def spawn(
+        self, host: int, worker: int, *, loses_disk: bool = False, observer: bool = False
+    ) -> Process:
+        """Start a process, without waiting for its node. An observer is not added to `running`."""
         setup, slot = self._setup, self._slot(host, worker)
         self._spawned += 1
         name = f"host{host}-{worker}"
@@ -114,9 +117,10 @@ class Fleet:
             secret=b64encode(derive_bytes(self._run.seed, "secret")),
             data_dir="data" if setup.has_disks else None,
             expected=setup.size if setup.sets_expected else None,
+            observer=observer,
         )
         process = Process(name, host, worker, slot, trio.current_time())
-        self.running.append(process)
+        (self.observers if observer else self.running).append(process)
         self._nursery.start_soon(self._run_process, process, config)
         return process
 
@@ -133,9 +137,12 @@ class Fleet:
         process.slot.system.has_exited = True
         process.exited.set()
 
+    def _remove(self, process: Process) -> None:
+        (self.observers if process in self.observers else self.running).remove(process)
+
     async def stop(self, process: Process) -> None:
         """Ask a process to exit, as `SIGTERM` does, and wait until it has exited."""
-        self.running.remove(process)
+        self._remove(process)
         process.stop_requested.set()
         await process.exited.wait()
 
@@ -143,7 +150,7 @@ class Fleet:
         """Kill `processes` at the same instant."""
         processes = [*processes]
         for process in processes:
-            self.running.remove(process)
+            self._remove(process)
             process.node, process.is_killed = None, True
             process.slot.system.crash()
         for process in processes:

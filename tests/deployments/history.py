@@ -21,6 +21,8 @@ from tests.deployments.setups import Setup
 
 OPERATIONS_PER_HISTORY = (2, 2, 3)
 
+SHELL_PROBABILITY = 0.25
+
 
 @dataclass
 class History:
@@ -63,7 +65,7 @@ async def _main(history: History, random: Random, operations: Sequence[str]) -> 
         fleet = Fleet(history.setup, nursery, clients.run)
         operator = Operator(history.setup, fleet, clients, random)
         await operator.start_cluster()
-        for name in operations or [None] * random.choice(OPERATIONS_PER_HISTORY):
+        for name in operations or _draw_slots(history.seed, random):
             history.operations.append(name or random.choice(operator.available()))
             history.log.append(f"{trio.current_time():8.3f} ===== {history.operations[-1]}")
             await getattr(operator, history.operations[-1])()
@@ -74,6 +76,16 @@ async def _main(history: History, random: Random, operations: Sequence[str]) -> 
         history.counts["virtual seconds"] = round(trio.current_time())
         await fleet.kill(fleet.running)
         nursery.cancel_scope.cancel()
+
+
+def _draw_slots(seed: int, random: Random) -> list[str | None]:
+    """Return the operations of a history, with None for each one that is chosen when it starts."""
+    slots = [None] * random.choice(OPERATIONS_PER_HISTORY)
+    # Shells come last and have their own generator, so they do not change what precedes them.
+    shells = Random(f"shells {seed}")
+    if shells.random() < SHELL_PROBABILITY:
+        slots += ["open_shell", None, shells.choice(["close_shell", "lose_shell"])]
+    return slots
 
 
 def _with_origin(error: BaseException) -> str:

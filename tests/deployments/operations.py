@@ -110,6 +110,31 @@ class Operator:
         await self._stop(self._fleet.running)
         await self._start_staggered(hosts)
 
+    # Observers.
+
+    async def open_shell(self) -> None:
+        """Start an observer with the service's settings. It runs the usual client."""
+        await self.recover()
+        await self._ready([self._fleet.spawn(self._fleet.new_host(), 0, observer=True)])
+
+    async def close_shell(self) -> None:
+        """Stop the observers, which must hand off their writes."""
+        await self._check_shells()
+        await self._stop(self._fleet.observers)
+
+    async def lose_shell(self) -> None:
+        """Let the observers vanish silently. The cluster counts as healthy throughout."""
+        await self._check_shells()
+        self._fleet.isolate(shell.host for shell in self._fleet.observers)
+        await self._fleet.kill(self._fleet.observers)
+        await trio.sleep(15)
+
+    async def _check_shells(self) -> None:
+        await self.recover()
+        for shell in self._fleet.observers:
+            if shell.node.shards().held or shell.node.mine(range(100)):
+                raise ViolationError(f"the observer {shell.name} has taken work")
+
     # Faults.
 
     async def kill_process(self) -> None:
@@ -230,7 +255,7 @@ class Operator:
         await self._remove_lost_members()
         clients.healthy_since = min(clients.healthy_since, current_time() + SHARDED_LAG_SECONDS)
         began, clients.pauses_plain_writes = current_time(), True
-        for process in fleet.running:
+        for process in (*fleet.observers, *fleet.running):
             await process.node.sync(acks="all", timeout=WAIT_TIMEOUT_SECONDS)
             clients.on_safe(process)
         clients.synced_at, clients.pauses_plain_writes = began, False
@@ -255,7 +280,8 @@ class Operator:
         )
 
     def _names(self, process: Process, *states: str) -> set[str]:
-        return {member.name for member in process.node.members() if member.state in states}
+        members = process.node.members()
+        return {each.name for each in members if each.state in states and not each.observer}
 
     async def _remove_lost_members(self) -> None:
         """Run `force-leave` on the newest member, as the manual says for members that are lost."""

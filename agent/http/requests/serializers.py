@@ -17,6 +17,7 @@ STATUS = one_of(*STATUSES)
 CHECK = fields(id=str, name=str, kind=str, status=STATUS, output=str, notes=str)
 
 MEMBER = fields(
+    "observer",
     name=str,
     id=str,
     address=str,
@@ -24,6 +25,7 @@ MEMBER = fields(
     incarnation=COUNT,
     tags=mapping(str),
     rtt={"type": ["number", "null"]},
+    observer=bool,
 )
 
 INSTANCE = fields(
@@ -49,7 +51,10 @@ def pick_fields(source: object, schema: Schema) -> dict[str, Any]:
 
 def member_object(member: Member) -> dict[str, Any]:
     overrides = {"address": str(member.address), "tags": dict(member.tags)}
-    return pick_fields(member, MEMBER) | overrides
+    content = pick_fields(member, MEMBER) | overrides
+    if not member.observer:
+        del content["observer"]
+    return content
 
 
 def event_object(event: MemberEvent) -> dict[str, Any]:

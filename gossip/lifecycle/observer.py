@@ -1,0 +1,109 @@
+"""The state of a member that starts as an observer.
+
+An *observer* replicates data like a *full member*, but no other member depends on it. The flag
+`OBSERVER` in its claim excludes it from `Membership.full_members` and `Membership.full_others`,
+which the components use wherever they count or choose members.
+
+Release 0.4 ignores the flag, and would assign work to an observer. All members must agree on the
+assignment, so an observer that meets such a member drops the flag for the rest of its life.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
+from coterie.gossip.member import ALIVE, LEFT, OBSERVER_PROTOCOL, Claim, has_disk
+from coterie.gossip.members.quorum import Quorum
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.push_pull import Replication
+
+
+class Observer:
+    """Tracks whether an observer's writes are safe, and falls back to full membership."""
+
+    def __init__(
+        self, shared: PeerContext, store: Store, replication: Replication, quorum: Quorum
+    ) -> None:
+        self._membership = shared.membership
+        self._warnings = shared.warnings
+        self._store = store
+        self._replication = replication
+        self._quorum = quorum
+        self._last_write = 0
+        """The counter of the application's latest write, or 0 if no write is at risk."""
+        self._has_synced = False
+        self.has_lost_writes = False
+        """Whether this member has left with writes that no full member is known to have."""
+        if self.is_active:
+            replication.on_unsent_writes = self._scan_unsent_writes
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this member is an observer now."""
+        return self._membership.me.is_observer
+
+    def run_pending(self, now: int) -> None:
+        """Become a full member if a running member does not support observers."""
+        for other in self._membership.others():
+            if other.newest < OBSERVER_PROTOCOL and self._membership.me.state is ALIVE:
+                self._membership.become_full_member()
+                self._quorum.expect_self()
+                self._warnings.warn("observer unsupported", now, other.address, other.name)
+                return
+
+    def on_ready(self) -> None:
+        """Record whether this member has become ready by catching up with a full member."""
+        self._has_synced |= bool(self._membership.full_others())
+
+    def has_synced(self) -> bool:
+        """Return whether this member has ever had all the data that some full member reported."""
+        if not self._has_synced:
+            others = self._membership.full_others()
+            self._has_synced = any(self._has_data_of(other) for other in others)
+        return self._has_synced
+
+    def _has_data_of(self, member: Claim) -> bool:
+        context = self._replication.seen_by(member.name)
+        return context is not None and self._store.context.covers(context)
+
+    # The application's writes.
+
+    def record_write(self) -> None:
+        """Record that the latest local write is a write of the application."""
+        if self.is_active:
+            self._last_write = self._store.context.last(self._store.replica)
+
+    def _scan_unsent_writes(self) -> None:
+        if not all(key.startswith(INTERNAL_KEY_PREFIX) for key in self._store.unsent):
+            self.record_write()
+
+    def has_writes(self) -> bool:
+        """Return whether the application has made writes that need a handoff."""
+        self._scan_unsent_writes()
+        return self._last_write > 0
+
+    def _writes(self) -> CausalContext:
+        return CausalContext([(self._store.replica, 1, self._last_write)])
+
+    def on_member_stopped(self, name: str) -> None:
+        """Record what the member `name` had, before replication forgets its causal context."""
+        member = self._membership.get(name)
+        if not self.is_active or member is None or member.is_observer or member.state.running:
+            return
+        self._has_synced = self._has_synced or self._has_data_of(member)
+        saved = self._replication.stability.committed_contexts.get(name)
+        if member.state is LEFT and not member.accuser:
+            # A member commits everything before it exits.
+            saved = self._replication.seen_by(name)
+        is_on_disk = has_disk(member.extensions)
+        if is_on_disk and saved is not None and self.has_writes() and saved.covers(self._writes()):
+            self._last_write = 0
+
+    def finish(self, remaining: Iterable[Claim]) -> None:
+        """Set `has_lost_writes`, given the `remaining` full members, which are not leaving."""
+        if self.has_writes():
+            durable = (each for each in self._membership.full_others() if has_disk(each.extensions))
+            names = {member.name for member in (*remaining, *durable)}
+            self.has_lost_writes = names.isdisjoint(self._replication.held_by(self._writes()))

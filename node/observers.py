@@ -1,0 +1,46 @@
+"""The settings and errors of a node that runs as an observer.
+
+`gossip/lifecycle/observer.py` describes the role in the protocol.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coterie.gossip.member import MAX_NAME_BYTES
+from coterie.node.configuration.config import Config, HostName
+from coterie.node.errors import NodeError
+
+NAME_SUFFIX = "-observer"
+"""Keeps an automatically named observer from taking the name of a worker that is restarting."""
+
+
+def effective_config(config: Config) -> Config:
+    """Return the settings to run with. An observer may have been given those of its service."""
+    if not config.observer:
+        return config
+    name = config.name
+    if isinstance(name, HostName) and NAME_SUFFIX not in name:
+        host = name.encode()[: MAX_NAME_BYTES - len(NAME_SUFFIX)].decode(errors="ignore")
+        name = HostName(host + NAME_SUFFIX)
+    return replace(config, name=name, data_dir=None, disk_key=None)
+
+
+class LostWritesError(NodeError):
+    """An observer has left without handing off its writes."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the writes of this observer may be lost",
+            why="no full member is known to have them, and an observer has no data directory",
+            remedy="make sure that the service is reachable, then check or repeat the writes",
+        )
+
+
+def unknown_entry_error(subject: str) -> NodeError:
+    """Return the error for a missing entry that may be in the data directory of the service."""
+    return NodeError(
+        f"cannot tell whether {subject} exists",
+        why="this observer has not reached a full member, and does not read `data_dir`",
+        remedy="start the service first, or skip the call if `node.config.observer` is true",
+    )

@@ -1,0 +1,221 @@
+"""Observers take no work, and no full member depends on them. The clusters are simulated."""
+
+from functools import wraps
+
+import pytest
+import trio
+
+from coterie.node import CopiesUnreachable, NodeError, SyncTimeout, internal_api
+from coterie.sim.app import SimulatedCluster, run
+
+KEYS = [f"key {number}" for number in range(50)]
+
+
+def simulated(test):
+    @wraps(test)
+    def run_test(**arguments):
+        async def main():
+            await test(**arguments)
+
+        run(main, seed=1)
+
+    return run_test
+
+
+async def settle(cluster):
+    for name in cluster.names:
+        await cluster[name].wait_ready(timeout=30)
+    await cluster.converged(30)
+
+
+def state_of(name, node):
+    return next((member.state for member in node.members() if member.name == name), None)
+
+
+@simulated
+async def test_observer_uses_all_data_but_takes_no_work(caplog):
+    async with SimulatedCluster(3, observers=["n2"]) as cluster:
+        await settle(cluster)
+        shell = cluster["n2"]
+        await shell.sharded("large").put("key", 1)
+        with trio.move_on_after(20):
+            async with shell.leadership("job"):
+                pytest.fail("an observer was elected")
+        assert "is never elected" in caplog.text
+        assert await shell.sharded("large").get("key") == 1
+        assert (shell.shards().held, shell.config.data_dir) == (0, None)
+        for node in map(cluster.__getitem__, cluster.names):
+            assert [member.observer for member in node.members()] == [False, False, True]
+            assert {node.owner(key).name for key in KEYS} == {"n0", "n1"}
+            assert (node.quorum.present, node.quorum.expected) == (2, 2)
+        shell.counter("c").increment()
+        await cluster.leave("n2")
+        assert cluster["n0"].counter("c").value == 1
+
+
+@pytest.mark.parametrize("expected", [None, 2, ["n0", "n1", "n2"]])
+@simulated
+async def test_observer_is_neither_a_vote_nor_a_copy(expected):
+    async with SimulatedCluster(3, observers=["n2"], expected=expected) as cluster:
+        await settle(cluster)
+        cluster.partition(["n0", "n2"], ["n1"])
+        await trio.sleep(40)
+        for name, acks in [("n0", 2), ("n0", "majority"), ("n2", "majority")]:
+            assert cluster[name].quorum.state == "minority"
+            cluster[name].counter("c").increment()
+            with pytest.raises(SyncTimeout):
+                await cluster[name].sync(acks=acks, timeout=1)
+        await cluster["n2"].sync(acks=2, timeout=1)
+
+
+@simulated
+async def test_observer_does_not_count_toward_min_members():
+    async with SimulatedCluster(2, observers=["n1"], min_members=2) as cluster:
+        await trio.sleep(15)
+        for name in cluster.names:
+            assert "1 of the 2 members" in cluster[name].readiness.reason
+
+
+@simulated
+async def test_unresponsive_observer_delays_nothing():
+    async with SimulatedCluster(3, observers=["n2"]) as cluster:
+        await settle(cluster)
+        cluster.partition(["n0", "n1"], ["n2"])
+        node = cluster["n0"]
+        with trio.fail_after(1):
+            before = internal_api.latest_local_dot(node)
+            node.map("sessions")["key"] = 1
+            await internal_api.wait_for_acks(node, before, 3)
+            await node.sync(acks="all", timeout=3)
+            await cluster.leave("n1")
+            await (await cluster.restart("n1")).wait_ready()
+            async with node.leadership("job"):
+                await node.sharded("large").put("key", 1)
+        assert state_of("n2", node) != "failed"
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+@pytest.mark.parametrize("is_killed", [True, False])
+@simulated
+async def test_failed_observer_does_not_keep_erased_data_on_full_members(nodes, is_killed):
+    async with SimulatedCluster(nodes, observers=["n1"]) as cluster:
+        await settle(cluster)
+        node = cluster["n0"]
+        node.map("users")["key"] = 1
+        await cluster["n1"].sharded("users").put("key", 1)
+        if is_killed:
+            cluster.crash("n1")
+        else:
+            cluster.partition(["n1"], [name for name in cluster.names if name != "n1"])
+        await cluster.until(lambda: state_of("n1", node) == "failed", 60)
+        assert not node.quorum.missing
+        assert not internal_api.peer(node).roster.failed()
+        assert (await node.erase("users", "key")).waiting == (() if is_killed else ("n1",))
+
+
+@simulated
+async def test_returning_observer_keeps_its_role_and_does_not_undo_a_delete():
+    async with SimulatedCluster(3, observers=["n2"]) as cluster:
+        cluster["n0"].map("m")["key"] = 1
+        await settle(cluster)
+        cluster.partition(["n0", "n1"], ["n2"])
+        cluster["n2"].map("m")["key"] = 2
+        await trio.sleep(40)
+        del cluster["n0"].map("m")["key"]
+        for name in ("n0", "n1"):
+            await cluster.leave(name)
+            await (await cluster.restart(name)).wait_ready()
+        await trio.sleep(10)
+        cluster.heal()
+        await cluster.converged(60)
+        assert "key" not in cluster["n0"].map("m")
+        assert not cluster["n2"].mine(KEYS)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda node: node.counter("c").increment(),
+        lambda node: node.map("m").pop("key"),
+        lambda node: node.drop("m"),
+        lambda node: node.expire("m", 100),
+    ],
+    ids=["increment", "delete", "drop", "expire"],
+)
+@simulated
+async def test_leave_raises_if_only_observers_have_a_write(write):
+    async with SimulatedCluster(3, observers=["n1", "n2"]) as cluster:
+        cluster["n0"].map("m")["key"] = 1
+        await settle(cluster)
+        cluster.partition(["n0"], ["n1", "n2"])
+        write(cluster["n1"])
+        cluster["n2"].presence("shells").add("reader")
+        with pytest.raises(NodeError, match="no full member"):
+            await cluster.leave("n1")
+        await cluster.leave("n2")
+
+
+@pytest.mark.parametrize("data_dir", ["data", None])
+@simulated
+async def test_observer_that_outlives_the_service_relies_only_on_its_disk(data_dir, caplog):
+    async with SimulatedCluster(2, observers=["n1"], data_dir=data_dir) as cluster:
+        await settle(cluster)
+        shell = cluster["n1"]
+        shell.map("m")["key"] = 1
+        await shell.sync(acks="all", timeout=1)
+        await cluster.leave("n0")
+        await cluster.until(lambda: shell.owner("key") is None, 1)
+        with pytest.raises(SyncTimeout):
+            await shell.sync(acks="all", timeout=1)
+        with pytest.raises(CopiesUnreachable):
+            await shell.sharded("large").get("key")
+        if data_dir is None:
+            assert "its data is lost" in caplog.text
+            with pytest.raises(NodeError, match="no full member"):
+                await cluster.leave("n1")
+        else:
+            await cluster.leave("n1")
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+@simulated
+async def test_rights_go_to_a_full_member(is_forced):
+    async with SimulatedCluster(3, observers=["n0"], data_dir=None) as cluster:
+        cluster["n1"].bounded("stock").increment(10)
+        await settle(cluster)
+        if is_forced:
+            cluster.crash("n1")
+            await cluster.until(lambda: state_of("n1", cluster["n0"]) == "failed", 30)
+            cluster["n0"].force_leave("n1")
+        else:
+            await cluster.leave("n1")
+        await cluster.until(lambda: cluster["n2"].bounded("stock").rights == 10, 5)
+
+
+@simulated
+async def test_observer_borrows_only_the_hits_that_it_uses():
+    async with SimulatedCluster(3, observers=["n2"], expected=["n0", "n1"]) as cluster:
+        await trio.sleep(21)
+        shell, worker = (cluster[n].exact_limiter("api", rate=20, per=10) for n in ("n2", "n0"))
+        assert await shell.hit("key")
+        assert sum([await worker.hit("key") for _ in range(25)]) == 19
+
+
+@simulated
+async def test_clocks_of_observers_do_not_outvote_a_full_member():
+    async with SimulatedCluster(3, observers=["n1", "n2"]) as cluster:
+        cluster.skew("n1", 3600)
+        cluster.skew("n2", 3600)
+        await trio.sleep(20)
+        clock = internal_api.peer(cluster["n0"]).store.clock
+        assert clock.current_time() == clock.wall()
+
+
+def test_simulated_asyncio_observer_raises_when_it_is_closed_alone():
+    async def main():
+        async with SimulatedCluster(1, observer=True) as cluster:
+            cluster["n0"].counter("c").increment()
+            with pytest.raises(NodeError, match="no full member"):
+                await cluster["n0"].close()
+
+    run(main, seed=1, backend="asyncio")
