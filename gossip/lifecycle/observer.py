@@ -45,6 +45,19 @@ class Observer:
         return self._membership.me.is_observer
 
     def run_pending(self, now: int) -> None:
+        """React to a change in the member table."""
+        if self.is_active:
+            self._fall_back_if_unsupported(now)
+            self._drop_stale_gossip()
+
+    def _drop_stale_gossip(self) -> None:
+        """Keep the next run of a service that was killed from expecting its former members."""
+        if not self._membership.full_others():
+            for claim in self._membership.failed():
+                if claim.refused:
+                    self._membership.rumors.drop(claim.name)
+
+    def _fall_back_if_unsupported(self, now: int) -> None:
         """Become a full member if a running member does not support observers."""
         for other in self._membership.others():
             if other.newest < OBSERVER_PROTOCOL and self._membership.me.state is ALIVE:

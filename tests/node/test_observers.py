@@ -177,6 +177,20 @@ async def test_observer_that_outlives_the_service_relies_only_on_its_disk(data_d
             await cluster.leave("n1")
 
 
+@simulated
+async def test_observer_does_not_make_a_new_service_wait_for_a_killed_service():
+    async with SimulatedCluster(3, observers=["n2"], data_dir=None) as cluster:
+        await settle(cluster)
+        await cluster["n0"].sharded("large").put("key", 1)
+        cluster.crash("n0")
+        cluster.crash("n1")
+        await cluster.until(lambda: cluster["n2"].owner("key") is None, 60)
+        node = await cluster.restart("n0")
+        await trio.sleep(20)
+        assert not node.quorum.missing
+        assert await node.sharded("large").get("key") is None
+
+
 @pytest.mark.parametrize("is_forced", [False, True])
 @simulated
 async def test_rights_go_to_a_full_member(is_forced):
