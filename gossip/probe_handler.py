@@ -67,8 +67,7 @@ class ProbeHandler:
         claim = self._membership.get(origin.name)
         if claim is not None and claim.state.running and claim.epoch == origin.epoch:
             _coordinate, *reading = position
-            if not claim.is_observer:
-                self._clock.on_reading(origin.name, Reading._make(reading))
+            self._clock.on_reading(origin.name, Reading._make(reading))
         request_id = position.request_id
         self._clock_request = ClockRequest(origin.name, request_id) if request_id else None
 

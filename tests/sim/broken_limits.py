@@ -75,8 +75,8 @@ def keeps_lent_quota(patch: Any) -> None:
     """Do not subtract lent quota from the lender's share."""
     original = ExactRateLimits._lend
 
-    def patched(self: ExactRateLimits, message: ShareRequest) -> int:
-        lent = original(self, message)
+    def patched(self: ExactRateLimits, message: ShareRequest, borrower: Any) -> int:
+        lent = original(self, message, borrower)
         if lent:
             self._shares[message.key, message.window].used -= lent
         return lent
