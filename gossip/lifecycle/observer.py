@@ -31,6 +31,8 @@ class Observer:
         self._store = store
         self._replication = replication
         self._quorum = quorum
+        self.is_active = shared.membership.me.is_observer
+        """Whether this member is an observer now. It always matches the member's own claim."""
         self._last_write = 0
         """The counter of the application's latest write, or 0 if no write is at risk."""
         self._has_synced = False
@@ -38,11 +40,6 @@ class Observer:
         """Whether this member has left with writes that no full member is known to have."""
         if self.is_active:
             replication.on_unsent_writes = self._scan_unsent_writes
-
-    @property
-    def is_active(self) -> bool:
-        """Whether this member is an observer now."""
-        return self._membership.me.is_observer
 
     def run_pending(self, now: int) -> None:
         """React to a change in the member table."""
@@ -62,6 +59,7 @@ class Observer:
         for other in self._membership.others():
             if other.newest < OBSERVER_PROTOCOL and self._membership.me.state is ALIVE:
                 self._membership.become_full_member()
+                self.is_active = self._membership.me.is_observer
                 self._quorum.expect_self()
                 self._warnings.warn("observer unsupported", now, other.address, other.name)
                 return
