@@ -58,7 +58,7 @@ class ShardedValues:
         Raises:
             InitialDataMissing: The node is starting, and cannot locate the key yet.
         """
-        if not self._has_caught_up:
+        if not self._has_caught_up and not _is_too_long(key):
             # A replica from the node's disk may have the key.
             with suppress(CopiesUnreachable):
                 if (found := self._node.sharded(self._name).get(key, timeout=0)) is not None:
@@ -70,6 +70,8 @@ class ShardedValues:
 
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None if it is missing or no replica responds."""
+        if _is_too_long(key):
+            return None
         try:
             return self._map.get(key)
         except CopiesUnreachable:
@@ -109,6 +111,8 @@ class ShardedValues:
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Reset the TTL of `key` to `ttl` seconds, and return whether the key exists."""
+        if _is_too_long(key):
+            return False
         if ttl is not None and ttl <= 0:
             return self.delete(key)
         return bool(self._apply("TOUCH", key, None, ttl))
@@ -120,6 +124,8 @@ class ShardedValues:
 
     def delete(self, key: str) -> bool:
         """Delete `key` and return whether it existed."""
+        if _is_too_long(key):
+            return False
         existed = self.get(key) is not None
         self._map.delete(key)
         return existed
@@ -132,3 +138,11 @@ class ShardedValues:
     def replicated_writes(self) -> AbstractContextManager[None]:
         """Do nothing, because every sharded write already waits for enough replicas."""
         return nullcontext()
+
+
+def _is_too_long(key: str) -> bool:
+    """Return whether `key` exceeds the limit of a sharded map, and therefore cannot exist."""
+    from coterie.node.coordination.sharded import MAX_ENCODED_KEY_BYTES
+
+    # The encoding adds one byte.
+    return isinstance(key, str) and len(key.encode()) >= MAX_ENCODED_KEY_BYTES

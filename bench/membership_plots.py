@@ -22,7 +22,7 @@ from coterie.bench.membership_metrics import (
 Pooled = Mapping[str, Mapping[str, Samples]]
 """The samples of all seeds, by case and configuration."""
 
-NO_MATPLOTLIB = "cannot draw plots: matplotlib is not installed (pip install 'coterie[bench]')"
+NO_MATPLOTLIB = "cannot draw plots: matplotlib is not installed (pip install matplotlib)"
 
 CRASH_CASES = ("process crash", "host failure")
 STARVATION, PAUSE_TOLERANCE = "CPU starvation", "pause tolerance"

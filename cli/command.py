@@ -40,11 +40,25 @@ EXIT_OK, EXIT_FAILURE, EXIT_UNREACHABLE = 0, 1, 3
 CLI_VARIABLES = ("COTERIE_AGENT", "COTERIE_TOKEN")
 """The environment variables that the CLI itself reads."""
 
-AGGREGATE_EXTRAS = ("all", "test", "dev")
-"""Extras that bundle the packages of other extras, and are therefore never suggested."""
+CONNECTION_OPTIONS = {
+    "--application": "attached",
+    "--agent": "agent",
+    "--ca": "ca_file",
+    "--cert": "cert_file",
+    "--key": "key_file",
+    "--token-file": "token_file",
+}
+"""The options that select a member and grant access to it, with their argparse destinations."""
 
-DISTRIBUTIONS = {"dns": "dnspython", "google": "protobuf", "opentelemetry": "opentelemetry-sdk"}
-"""Distribution names of optional dependencies, by import name, where the two differ."""
+DISTRIBUTIONS = {
+    "dns": "dnspython",
+    "google": "protobuf",
+    "opentelemetry": "opentelemetry-sdk",
+    "nacl": "pynacl",
+    "attr": "attrs",
+    "_cffi_backend": "cffi",
+}
+"""Distribution names of dependencies, by import name, where the two differ."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -56,6 +70,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         args = parse(arguments)
         output.color_mode = args.color or output.COLOR_MODES[0]
+        output.hint_options = connection_options(args)
         for warning in misspelled_variable_warnings():
             print_error(warning)
         code: int = args.run(args)
@@ -92,6 +107,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise
         print_error(str(error))
         return EXIT_FAILURE
+    finally:
+        output.hint_options = []
 
 
 def misspelled_variable_warnings() -> Iterator[str]:
@@ -131,32 +148,27 @@ def report_missing_module(error: ModuleNotFoundError) -> int:
     package = (error.name or "coterie").partition(".")[0]
     if package == "coterie":
         raise error
-    extra = find_extra(package)
-    if extra is None:
-        what = "coterie is only partly installed"
-        remedy = "run `pip install --force-reinstall coterie`"
-    else:
-        what = f"this subcommand needs the extra {extra!r}"
-        remedy = f"run `pip install 'coterie[{extra}]'`"
-    print_error(f"{what} ({package} is not installed); try: {remedy}")
+    from coterie.node.hints import REQUIREMENTS, install_command
+
+    distribution = DISTRIBUTIONS.get(package, package.replace("_", "-"))
+    what, command = "coterie is only partly installed", f"pip install {distribution}"
+    for extra, requirements in REQUIREMENTS.items():
+        if distribution in re.split(">=| ", requirements):
+            command = install_command(extra)
+            if extra:
+                what = f"this subcommand needs the extra {extra!r}"
+    print_error(f"{what} ({package} is not installed); try: run `{command}`")
     return EXIT_FAILURE
 
 
-def find_extra(package: str) -> str | None:
-    """Return the extra that installs `package`, or None if `package` is not in any extra."""
-    from importlib.metadata import requires
-
-    distribution = DISTRIBUTIONS.get(package, package.replace("_", "-"))
-    for line in requires("coterie") or ():
-        name, _, marker = line.partition(";")
-        extra = marker.replace("'", '"').partition('extra == "')[2].partition('"')[0]
-        if (
-            extra
-            and extra not in AGGREGATE_EXTRAS
-            and re.split(r"[^\w.-]", name)[0] == distribution
-        ):
-            return extra
-    return None
+def connection_options(args: argparse.Namespace) -> list[str]:
+    """Return the options in `args` that another command needs to reach the same member."""
+    return [
+        word
+        for option, name in CONNECTION_OPTIONS.items()
+        if (value := getattr(args, name, None))
+        for word in (option, str(value))
+    ]
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:

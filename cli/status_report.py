@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from coterie.cli import output
 from coterie.cli.output import format_json, natural_sort_key, printable
 
 UNLABELED_HEADING = "Other fields"
@@ -220,7 +221,8 @@ def _member_rows(status: _Fields) -> Iterator[Row]:
     yield Row("quorum", f"{state}, {present} of {expected} expected members present")
     if missing := sorted(quorum.pop("missing", ()), key=natural_sort_key):
         yield Row("missing members", ", ".join(missing))
-        yield Row("if they are gone permanently, run", f"coterie force-leave {shlex.join(missing)}")
+        command = shlex.join(["coterie", "force-leave", *missing, *output.hint_options])
+        yield Row("if they are gone permanently, run", command)
 
 
 def _error_rows(statistics: _Fields) -> Iterator[Row]:

@@ -1,6 +1,6 @@
 """A Django Channels chat that runs across several processes without Redis.
 
-pip install "coterie[channels]" "uvicorn[standard]"
+pip install channels "uvicorn[standard]"
 uvicorn --app-dir examples channels_chat:application --port 9001
 python -m websockets ws://127.0.0.1:9001/tea
 

@@ -237,7 +237,7 @@ except ImportError as error:
 """
     message = run(broken, program, tmp_path)
     assert f"coterie.{missing}" in message
-    assert "pip install --force-reinstall coterie" in message
+    assert "reinstall coterie" in message
 
 
 def test_python_starts_when_only_the_path_file_is_left(site, tmp_path):

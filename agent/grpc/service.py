@@ -17,6 +17,7 @@ from coterie.agent.grpc.framing import GrpcError, GrpcErrorResponse, Status, is_
 from coterie.agent.http.requests.bodies import read_body
 from coterie.agent.http.requests.problems import Problem
 from coterie.agent.http.requests.routing import AuthorizedRoute, Endpoint, RequiredScope
+from coterie.node.hints import install_command
 from coterie.node.node import Node
 
 if TYPE_CHECKING:
@@ -76,7 +77,7 @@ class GrpcRoutes:
             try:
                 from coterie.agent.grpc.dispatch import Dispatcher
             except ModuleNotFoundError as error:
-                text = f"{error} on the agent's host; try: pip install 'coterie[agent,grpc]'"
+                text = f"{error} on the agent's host; try: {install_command('grpc')}"
                 return GrpcErrorResponse(GrpcError(Status.UNIMPLEMENTED, text))
             self._dispatcher = Dispatcher(self.node)
         path = ALIASES.get(path, path)

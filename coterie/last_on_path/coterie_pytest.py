@@ -129,7 +129,7 @@ def _check_name() -> None:
     if not hasattr(coterie, "__path__") or find_spec("coterie.sim") is None:
         raise pytest.UsageError(
             f"{FIXTURE} needs coterie.sim, which {coterie.__file__} does not have; try: another"
-            " name for that file, or if it is not yours: pip install --force-reinstall coterie"
+            " name for that file, or if it is not yours, reinstall coterie"
         )
 
 

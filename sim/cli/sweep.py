@@ -88,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] not in {"dask", "distributed"}:
             raise
-        print("coterie: --dask needs an extra; try: pip install 'coterie[dask]'", file=sys.stderr)
+        print("coterie: --dask needs Dask; try: pip install distributed", file=sys.stderr)
         return 2
     except SimError as error:
         print(f"coterie: {error}; try: coterie sim sweep --help", file=sys.stderr)

@@ -280,3 +280,13 @@ def test_concurrent_async_increments_all_count_and_keep_the_expiry(cache):
         return await cache.aget("views")
 
     assert asyncio.run(main()) == 39
+
+
+@pytest.mark.filterwarnings("ignore:Cache key will cause errors")
+@pytest.mark.parametrize("sharded", [False, True])
+def test_key_above_the_limit_is_a_miss(make, sharded):
+    cache, key = make("long keys", OPTIONS={"SHARDED": sharded}), "k" * 5000
+    assert cache.get(key, "missing") == "missing"
+    assert not cache.has_key(key)
+    assert not cache.touch(key)
+    assert not cache.delete(key)

@@ -239,3 +239,26 @@ def test_doctor_recognizes_a_running_application(node, application):
     assert advice() == f"call coterie.agent.attach(node) in the application, and then {command}"
     attach(node)
     assert advice() == command
+
+
+def test_hint_keeps_the_application_and_works_when_pasted(node, cli, application):
+    attach(node)
+    _, text = cli("keys", "remove", "00000000")
+    program, *arguments = text.partition("try: run ")[2].split()
+    assert [program, *arguments[-2:]] == ["coterie", "--application", application]
+    assert main(arguments) == 0
+
+
+def test_argument_that_is_not_utf8_is_a_usage_error(node, cli):
+    attach(node)
+    code, text = cli("map", "update", "cities", '{"a": "K\udcf6ln"}')
+    assert code == 2
+    assert "use UTF-8" in text
+
+
+def test_attach_warns_about_sockets_that_it_cannot_bind(application, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(embedded, "group_directories", lambda _: [tmp_path / ("x" * 120)])
+    (file := tmp_path / "f").touch()
+    with BlockingNode(Config.local(application)) as node:
+        attach(node, http=f"unix:{file}")
+        until(lambda: "is not a socket" in caplog.text and "set TMPDIR" in caplog.text)

@@ -1,6 +1,7 @@
 """The `rtt`, `tags`, `force-leave`, `why`, `reachability`, `join` and `wait` subcommands."""
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -63,7 +64,8 @@ def test_all_failed_works_on_an_agent_that_started_after_the_failures(capsys: Ou
         late.start(join=[a.gossip])
         until(late.is_ready)
         until(lambda: not main(["wait", "--for", "ready", "--agent", late.http]))
-        remedy = "restart the failed members, or run `coterie force-leave --all-failed`"
+        command = f"coterie force-leave --all-failed --agent {late.http}"
+        remedy = f"restart the failed members, or run `{command}`"
         assert f"failed: b, c; try: {remedy}" in run_text(capsys, late, "doctor")[1]
         assert run_text(capsys, late, "force-leave", "--all-failed") == (
             0,
@@ -243,6 +245,7 @@ def test_wait_timeout_explains_unmet_condition(cluster: Cluster, capsys: Output)
         return run_failing(capsys, 1, *arguments)
 
     assert wait_error("members=2").endswith("3 members are alive; try: use --for members=2+\n")
-    assert wait_error("members=4").endswith("3 members are alive; try: run `coterie members`\n")
+    hint = r"3 members are alive; try: run `coterie members --agent \S+`\n$"
+    assert re.search(hint, wait_error("members=4"))
     assert wait_error("state:b=failed").endswith("b is alive\n")
     assert "unknown member 'bb' (did you mean b?)" in wait_error("state:bb=alive")

@@ -436,3 +436,14 @@ def test_min_members_defaults_to_one_and_loads_from_the_environment() -> None:
 def test_invalid_min_members_is_rejected(value: object) -> None:
     with pytest.raises(ConfigError, match=r"min_members.*must be an integer from 1 to"):
         Config(min_members=value)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [("join = " + "[" * 5000, "nested too deeply"), ('min_members = "2"', "remove the quotes")],
+    ids=["nesting", "quotes"],
+)
+def test_file_error_names_the_mistake(tmp_path, text, message):
+    (path := tmp_path / "coterie.toml").write_text(text)
+    with pytest.raises(ConfigError, match=message):
+        Config.load(path, environ={})

@@ -76,5 +76,5 @@ def test_invalid_srv_name_or_missing_dnspython_is_rejected(monkeypatch):
         with pytest.raises(ConfigError, match="is not a DNS name"):
             Config(join=[text])
     monkeypatch.setattr("coterie.node.network.addresses.find_spec", partial(lambda _: None))
-    with pytest.raises(ConfigError, match="extra dns"):
+    with pytest.raises(ConfigError, match="pip install 'dnspython"):
         Config(join=["dns+srv://a"])

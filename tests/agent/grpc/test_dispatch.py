@@ -178,7 +178,7 @@ async def test_missing_protobuf_error_names_the_extra(monkeypatch):
             monkeypatch.setitem(sys.modules, name, None)
 
     def check(agent):
-        with fails(grpc.StatusCode.UNIMPLEMENTED, "pip install 'coterie[agent,grpc]'"):
+        with fails(grpc.StatusCode.UNIMPLEMENTED, "pip install 'protobuf>="):
             agent.get("x")
 
     await with_agent(check)

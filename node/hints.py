@@ -1,0 +1,40 @@
+"""Builds the commands that error messages suggest, so that they work when they are pasted."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Sequence
+
+REQUIREMENTS = {
+    "": "trio>=0.29 msgpack>=1.1 pynacl>=1.6 sortedcontainers>=2.4",
+    "agent": "starlette>=1.0 httptools>=0.6 h2>=4.1 rich>=13.9 h11>=0.14 psutil>=6",
+    "dns": "dnspython>=2.7",
+    "grpc": "protobuf>=5.29",
+    "otel": "opentelemetry-sdk>=1.30 opentelemetry-exporter-otlp-proto-http>=1.30",
+    "render": "jinja2>=3.1.2",
+    "typed": "pydantic>=2.11",
+    "dask": "distributed>=2024.1",
+}
+"""The packages of each extra, and of the library itself under "", as in `pyproject.toml`."""
+
+CLIENT_COMMAND = r"coterie (?!(?:agent|config|keygen|token|audit|help)\b)[a-z]"
+"""Matches the start of a command that contacts a member."""
+
+HINT_PATTERN = rf"(?<=`){CLIENT_COMMAND}[^`]*?(?=`| -- )|(?<=run ){CLIENT_COMMAND}[^,;]*"
+"""Matches such a command in a message, up to the last position that can take an option."""
+
+
+def install_command(*extras: str) -> str:
+    """Return the command that installs the packages of `extras`.
+
+    coterie is not on PyPI, so pip could not resolve the name of an extra.
+    """
+    packages = [package for extra in extras for package in REQUIREMENTS[extra].split()]
+    return f"pip install {shlex.join(packages)}"
+
+
+def add_options_to_hints(text: str, options: Sequence[str]) -> str:
+    """Append `options`, which select a member, to each command that `text` suggests."""
+    suffix = "".join(f" {shlex.quote(option)}" for option in options)
+    return re.sub(HINT_PATTERN, lambda command: command[0] + suffix, text)
