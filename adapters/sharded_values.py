@@ -140,7 +140,7 @@ class ShardedValues:
         return nullcontext()
 
 
-def _is_too_long(key: str) -> bool:
+def _is_too_long(key: object) -> bool:
     """Return whether `key` exceeds the limit of a sharded map, and therefore cannot exist."""
     from coterie.node.coordination.sharded import MAX_ENCODED_KEY_BYTES
 

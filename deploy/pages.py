@@ -22,7 +22,10 @@ STUB_MARKER = "This page has moved:"
 navigation and the search index."""
 
 API_TOPICS = {
-    "Nodes": {"node": "BlockingNode AsyncioNode Node Config"},
+    "Nodes": {
+        "node": "BlockingNode AsyncioNode Node Config"
+        " Readiness Erasure Keys BlockingKeys AsyncioKeys Secret"
+    },
     "Replicated types": {
         "crdt": "PNCounter GCounter BoundedCounter ORSet LWWMap ORMap LWWRegister MVRegister EWFlag"
     },
@@ -33,18 +36,30 @@ API_TOPICS = {
     "Change notifications": {
         "node": "Snapshot Change CounterChanged ValueChanged ElementAdded ElementRemoved EntryPut"
         " EntryDeleted Lagged"
+        " Watcher BlockingWatch AsyncioWatch Reader BlockingReader AsyncioReader"
     },
     "Members": {
         "node": "Member Address QuorumView MemberEvent MemberJoined MemberSuspected MemberFailed"
         " MemberRecovered MemberLeft MemberUpdated NameConflict"
+        " Tags EventReader QuorumReader"
     },
     "Messaging": {
         "node": "BroadcastReader UserEvent UserEventsLost Question Answers QueryAnswered where"
         " Where"
+        " BlockingAnswers AsyncioAnswers"
     },
-    "Coordination": {"node": "Term OwnerChanged Presence Arrived Departed Limiter ExactLimiter"},
-    "Caches and shards": {"node": "Cache ShardedMap"},
-    "Services": {"node": "Instance CheckState NoSuchService"},
+    "Coordination": {
+        "node": "Term OwnerChanged Presence Arrived Departed Limiter ExactLimiter"
+        " BlockingPresence AsyncioPresence BlockingExactLimiter AsyncioExactLimiter"
+        " PresenceReader OwnerReader"
+    },
+    "Caches and shards": {
+        "node": "Cache ShardedMap BlockingShardedMap AsyncioShardedMap ShardsView"
+    },
+    "Services": {
+        "node": "Instance CheckState NoSuchService"
+        " Services BlockingServices AsyncioServices ServiceReader"
+    },
     "Exceptions": {
         "node": "NodeError ConfigError StartError NodeClosed NodeBusy SyncTimeout CallTimeout"
         " CopiesUnreachable LeadershipLost ForkedError BackupError DiskError",
@@ -61,7 +76,8 @@ API_TOPICS = {
     "Operating an embedded node": {"agent": "attach"},
     "Agent client": {"agent.client": "Client AgentUnreachableError AgentProblemError"},
     "Simulation": {
-        "sim": "Simulation Handle Faults InvariantViolation SimError SimTimeout",
+        "sim": "Simulation Handle Faults InvariantViolation SimError SimTimeout"
+        " Cut Record Snapshot Wiretap",
         "sim.app": "run SimulatedCluster Outcome CrashedError",
     },
     "Protocol core": {

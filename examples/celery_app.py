@@ -44,4 +44,4 @@ def work() -> None:
 
 if __name__ == "__main__":
     for _ in range(10):
-        work.delay()
+        work.delay()  # pyright: ignore[reportFunctionMemberAccess]  # Celery has no types

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery, Task
-from celery.beat import ScheduleEntry, Scheduler
+from celery.beat import Scheduler
 from celery.signals import beat_init
 from run_once import Runs
 
@@ -51,6 +51,8 @@ def report(self: Task) -> None:
 class OneOfUs(Scheduler):  # type: ignore[misc]
     """A scheduler that sends tasks only while this instance is the leader."""
 
+    # Celery has no type annotations for the schedule and its entries.
+    schedule: Any
     term: Term | None = None
     leading = ExitStack()
 
@@ -65,25 +67,25 @@ class OneOfUs(Scheduler):  # type: ignore[misc]
             self._heap = None
         return min(super().tick(*args, **kwargs), 1.0)
 
-    def runs(self, entry: ScheduleEntry) -> Runs:
+    def runs(self, entry: Any) -> Runs:
         """Return the record of started runs for `entry`."""
         assert self.term is not None
         return Runs(node, entry.name, self.term)
 
-    def apply_entry(self, entry: ScheduleEntry, producer: Any = None) -> None:
+    def apply_entry(self, entry: Any, producer: Any = None) -> None:
         """Send the task unless this run has already started."""
         due = scheduled(entry)
         if self.runs(entry).begin(due):
             entry.options["headers"] = {"due": f"{due:%H:%M:%S}", "term": str(self.term)}
             super().apply_entry(entry, producer)
 
-    def reserve(self, entry: ScheduleEntry) -> ScheduleEntry:
+    def reserve(self, entry: Any) -> Any:
         """Schedule the next run relative to this run's scheduled time, not the current time."""
         following = self.schedule[entry.name] = entry.next(last_run_at=scheduled(entry))
         return following
 
 
-def scheduled(entry: ScheduleEntry) -> datetime:
+def scheduled(entry: Any) -> datetime:
     """Return the scheduled time of a due task, rounded to the second."""
     due = datetime.now(UTC) + entry.schedule.remaining_estimate(entry.last_run_at)
     return datetime.fromtimestamp(round(due.timestamp()), UTC)

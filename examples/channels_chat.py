@@ -8,6 +8,7 @@ Start a second server on another port. Clients of both servers share the same ro
 """
 
 import json
+from typing import Any
 
 import django
 from asgiref.sync import async_to_sync
@@ -39,6 +40,7 @@ class ChatConsumer(AsyncJsonWebsocketConsumer):
 
     async def connect(self) -> None:
         """Enter the room."""
+        assert "url_route" in self.scope
         self.room = self.scope["url_route"]["kwargs"]["room"]
         await self.channel_layer.group_add(self.room, self.channel_name)
         await self.accept()
@@ -47,7 +49,7 @@ class ChatConsumer(AsyncJsonWebsocketConsumer):
         """Leave the room."""
         await self.channel_layer.group_discard(self.room, self.channel_name)
 
-    async def receive_json(self, content: object) -> None:
+    async def receive_json(self, content: object, **_: object) -> None:
         """Forward a message from this client to the room."""
         await self.channel_layer.group_send(self.room, {"type": "said", "what": content})
 
@@ -59,14 +61,17 @@ class ChatConsumer(AsyncJsonWebsocketConsumer):
 def announce(request: HttpRequest, room: str) -> JsonResponse:
     """Send the request body to a room. Ordinary views can use the channel layer too."""
     message = json.loads(request.body)
-    async_to_sync(get_channel_layer().group_send)(room, {"type": "said", "what": message})
+    layer = get_channel_layer()
+    assert layer is not None
+    async_to_sync(layer.group_send)(room, {"type": "said", "what": message})
     return JsonResponse({"said": message})
 
 
 urlpatterns = [path("<room>", announce)]
+websocket_routes: list[Any] = [path("<room>", ChatConsumer.as_asgi())]
 application = ProtocolTypeRouter(
     {
         "http": get_asgi_application(),
-        "websocket": URLRouter([path("<room>", ChatConsumer.as_asgi())]),
+        "websocket": URLRouter(websocket_routes),
     }
 )

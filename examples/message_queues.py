@@ -16,18 +16,21 @@ from contextlib import suppress
 from threading import Thread
 from uuid import uuid4
 
-import kombu
+from kombu.connection import Connection
+from kombu.entity import Queue
+from kombu.message import Message
+from kombu.messaging import Producer
 
 from coterie import BlockingNode, Config
 from coterie.node import UserEvent
 
 node = BlockingNode(Config.local("queue-example"))
-broker = kombu.Connection(
+broker = Connection(
     os.environ.get("AMQP_URL", "amqp://localhost"),
     # Make `publish` wait for the broker's confirmation.
     transport_options={"confirm_publish": True},
 )
-to_cluster, from_cluster = kombu.Queue("to-cluster"), kombu.Queue("from-cluster")
+to_cluster, from_cluster = Queue("to-cluster"), Queue("from-cluster")
 
 
 def send(body: str) -> None:
@@ -36,7 +39,7 @@ def send(body: str) -> None:
     node.sync(acks="all", timeout=10)
 
 
-def forward(producer: kombu.Producer) -> None:
+def forward(producer: Producer) -> None:
     """Publish pending messages, oldest first, and remove each one once the broker confirms it."""
     waiting = node.map("to the queue")
     for key, body in sorted(waiting.items()):
@@ -49,7 +52,7 @@ def forward(producer: kombu.Producer) -> None:
             del waiting[key]
 
 
-def broadcast_and_ack(message: kombu.Message) -> None:
+def broadcast_and_ack(message: Message) -> None:
     """Broadcast a message, and acknowledge it once all members have received it.
 
     Members receive the query after the broadcast, so a response proves that the message arrived.

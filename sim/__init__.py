@@ -45,17 +45,36 @@ from typing import TYPE_CHECKING, Any
 from coterie import _import_lazily
 
 if TYPE_CHECKING:
+    from coterie.sim.environment.disk import Snapshot
     from coterie.sim.environment.network import Faults
+    from coterie.sim.environment.trace import Record
+    from coterie.sim.environment.wiretap import Wiretap
     from coterie.sim.errors import InvariantViolation, SimError, SimTimeout
     from coterie.sim.node_handle import Handle
+    from coterie.sim.partitions import Cut
     from coterie.sim.simulation import Simulation
 
-__all__ = ["Faults", "Handle", "InvariantViolation", "SimError", "SimTimeout", "Simulation"]
+__all__ = [
+    "Cut",
+    "Faults",
+    "Handle",
+    "InvariantViolation",
+    "Record",
+    "SimError",
+    "SimTimeout",
+    "Simulation",
+    "Snapshot",
+    "Wiretap",
+]
 
 LAZY_MODULES = {
     "Faults": "environment.network",
     "Handle": "node_handle",
     "Simulation": "simulation",
+    "Cut": "partitions",
+    "Record": "environment.trace",
+    "Snapshot": "environment.disk",
+    "Wiretap": "environment.wiretap",
 }
 
 

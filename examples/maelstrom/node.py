@@ -19,7 +19,7 @@ from typing import Any
 from coterie.crdt import GCounter, ORSet, PNCounter
 from coterie.gossip import Address, Peer, Timing, Transmit
 
-WORKLOADS = {
+WORKLOADS: dict[str, tuple[Any, str]] = {
     "broadcast": (ORSet, "messages"),
     "g-set": (ORSet, "value"),
     "g-counter": (GCounter, "value"),
@@ -96,9 +96,10 @@ class Node:
 
 def main(workload: str) -> None:
     """Drive a node until standard input is closed."""
-    node, timeout, rest = None, None, b""
+    node: Node | None = None
+    timeout, rest = None, b""
     while True:
-        if not select([0], [], [], timeout)[0]:
+        if not select([0], [], [], timeout)[0] and node is not None:
             node.peer.wake(time.monotonic_ns())
         elif part := os.read(0, 65536):
             *lines, rest = (rest + part).split(b"\n")
@@ -113,7 +114,8 @@ def main(workload: str) -> None:
             return
         if node is not None:
             node.perform()
-            timeout = max(0, node.peer.next_wake - time.monotonic_ns()) / 1e9
+            wake_at = node.peer.next_wake
+            timeout = None if wake_at is None else max(0, wake_at - time.monotonic_ns()) / 1e9
 
 
 if __name__ == "__main__":

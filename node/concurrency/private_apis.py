@@ -57,3 +57,8 @@ def forget_idle_worker_threads() -> None:
 def run_asyncio_handle(handle: Any) -> None:
     """Run an `asyncio.Handle` as an event loop does, including the report of any exception."""
     handle._run()
+
+
+def asyncio_handle_context(handle: Any) -> Any:
+    """Return the `Context` of an `asyncio.Handle`. Python 3.12 adds `get_context` for this."""
+    return handle._context
