@@ -77,7 +77,7 @@ API_TOPICS = {
     "Agent client": {"agent.client": "Client AgentUnreachableError AgentProblemError"},
     "Simulation": {
         "sim": "Simulation Handle Faults InvariantViolation SimError SimTimeout"
-        " Cut Record Snapshot Wiretap",
+        " Cut Record Snapshot",
         "sim.app": "run SimulatedCluster Outcome CrashedError",
     },
     "Protocol core": {

@@ -24,7 +24,7 @@ class Runs:
         """Return the scheduled time of the latest run. For a new job, record the current time."""
         if not self._begun:
             self._record(datetime.now(UTC))
-        return datetime.fromisoformat(max(self._begun))
+        return datetime.fromisoformat(str(max(self._begun)))
 
     def begin(self, due: datetime) -> bool:
         """Record the run scheduled for `due`, and return whether it may start.
@@ -44,6 +44,6 @@ class Runs:
     def _record(self, due: datetime) -> None:
         key = due.astimezone(UTC).isoformat(timespec="microseconds")
         with self._node.batch():
-            for earlier in [each for each in self._begun if each < key]:
+            for earlier in [each for each in self._begun if str(each) < key]:
                 del self._begun[earlier]
             self._begun[key] = str(self._term)

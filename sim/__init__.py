@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from coterie.sim.environment.disk import Snapshot
     from coterie.sim.environment.network import Faults
     from coterie.sim.environment.trace import Record
-    from coterie.sim.environment.wiretap import Wiretap
     from coterie.sim.errors import InvariantViolation, SimError, SimTimeout
     from coterie.sim.node_handle import Handle
     from coterie.sim.partitions import Cut
@@ -64,7 +63,6 @@ __all__ = [
     "SimTimeout",
     "Simulation",
     "Snapshot",
-    "Wiretap",
 ]
 
 LAZY_MODULES = {
@@ -74,7 +72,6 @@ LAZY_MODULES = {
     "Cut": "partitions",
     "Record": "environment.trace",
     "Snapshot": "environment.disk",
-    "Wiretap": "environment.wiretap",
 }
 
 

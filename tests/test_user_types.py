@@ -15,8 +15,8 @@ from tests.test_docs import blocks, programs
 
 ROOT = Path(__file__).parent.parent
 
-INTERNAL_METHODS = {"poll", "poll_or_call", "take_off"}
-"""Undocumented methods that have public names only because earlier releases had them."""
+INTERNAL_METHODS = {"poll", "poll_or_call", "take_off", "wiretap"}
+"""Methods with public names that return internal state, and are not meant for applications."""
 
 MISTAKES = """\
 from typing import Literal, assert_type
