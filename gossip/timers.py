@@ -32,6 +32,7 @@ class TimerScope:
         is_moved = key in timers._live
         timers._live[key] = timer = (at, timers._sequence, key, action)
         heappush(timers._heap, timer)
+        timers._new.append(timer)
         if is_moved:
             timers._drop_stale()
         else:
@@ -61,6 +62,8 @@ class Timers(TimerScope):
         self._heap: list[Timer] = []
         self._live: dict[Hashable, Timer] = {}
         """The timers that are set. Each is in `_heap`, whose top entry is never stale."""
+        self._new: list[Timer] = []
+        """The timers that were set since the last call of `clamp_new`."""
         self._sequence = 0
         self.next: int | None = None
         """The deadline of the earliest timer."""
@@ -68,6 +71,17 @@ class Timers(TimerScope):
     def scope(self, owner: type) -> TimerScope:
         """Return the scope of the component whose class is `owner`."""
         return TimerScope(self, owner)
+
+    def clamp_new(self, now: int) -> None:
+        """Move the timers that were just set for a past time to `now`, or they would seem late."""
+        if self.next is not None and self.next < now:
+            for timer in self._new:
+                at, sequence, key, action = timer
+                if at < now and self._live.get(key) is timer:
+                    self._live[key] = moved = (now, sequence, key, action)
+                    heappush(self._heap, moved)
+            self._drop_stale()
+        self._new.clear()
 
     def due(self, now: int) -> Iterator[Action]:
         """Remove and yield the callbacks that are due by `now`, including newly scheduled ones."""

@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.gossip.timers import Timers
+from coterie.sim import Simulation
 
 
 class Recorder:
@@ -108,3 +109,12 @@ def test_equal_keys_in_different_scopes_are_different_timers() -> None:
     for action in timers.due(2):
         action(2)
     assert fired == ["first", "second"]
+
+
+def test_timer_set_for_the_past_does_not_count_as_lag():
+    sim = Simulation(nodes=2)
+    sim.run(100)
+    sim["n1"].crash()
+    sim["n1"].restart()
+    sim.run(10)
+    assert sim["n1"]._peer().timer_lag_histogram.total == 0
