@@ -36,6 +36,9 @@ EXACT = "coterie+exact://"
 RESETS = "limits resets"
 """Name of the reset counter. Its value prefixes every key, so an increment clears all limits."""
 
+ASSUMED_RATE = 100
+"""The rate by which a key is ranked if the key does not contain its limit."""
+
 MAX_CACHED_KEYS = 4096
 """Maximum number of keys whose window length a process caches."""
 
@@ -86,7 +89,7 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
             if len(self._expiries) > MAX_CACHED_KEYS:
                 del self._expiries[next(iter(self._expiries))]
         if hits := _hit_count(amount):
-            return _limiter("fixed", expiry).count(_limiter_key(key), hits)
+            return _limiter("fixed", key, expiry).count(_limiter_key(key), hits)
         return _fixed_window_count(key, expiry)
 
     def get(self, key: str) -> int:
@@ -97,13 +100,15 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
     def get_expiry(self, key: str) -> float:
         """Return the Unix time at which the count resets, or the current time if the count is 0."""
         expiry = self._expiry(key)
-        return _limiter("fixed", expiry).reset_at() if expiry and self.get(key) else time.time()
+        return (
+            _limiter("fixed", key, expiry).reset_at() if expiry and self.get(key) else time.time()
+        )
 
     def clear(self, key: str) -> None:
         """Reset the count for `key` on all workers."""
         expiry = self._expiry(key)
         if expiry:
-            _limiter("fixed", expiry).reset(_limiter_key(key))
+            _limiter("fixed", key, expiry).reset(_limiter_key(key))
 
     def reset(self) -> None:
         """Reset all counts on all workers."""
@@ -130,18 +135,18 @@ class CoterieStorage(SharedStorage, SlidingWindowCounterSupport):
         if capacity < hits:
             return False
         limiter = shared_node().limiter("limits sliding", rate=capacity, per=window)
-        return limiter.hit(_limiter_key(key), hits)
+        return internal_api.as_sliding(limiter).hit(_limiter_key(key), hits)
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """Return the count and TTL of the previous window, and then of the current window."""
-        limiter = _limiter("sliding", expiry)
+        limiter = _limiter("sliding", key, expiry)
         count, previous_count = limiter.counted(_limiter_key(key))
         remaining = max(0.0, limiter.reset_at() - time.time())
         return previous_count, remaining, count, remaining + expiry
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Reset the sliding-window count for `key` on all workers."""
-        _limiter("sliding", expiry).reset(_limiter_key(key))
+        _limiter("sliding", key, expiry).reset(_limiter_key(key))
 
 
 class ExactStorage(SharedStorage):
@@ -207,7 +212,7 @@ def limit_of(key: str) -> _Limit | None:
 
 
 def _fixed_window_count(key: str, expiry: int) -> int:
-    count, _ = _limiter("fixed", expiry).counted(_limiter_key(key))
+    count, _ = _limiter("fixed", key, expiry).counted(_limiter_key(key))
     return count
 
 
@@ -221,13 +226,16 @@ def _window(expiry: int) -> int:
     return min(expiry, MAX_WINDOW_SECONDS)
 
 
-def _limiter(kind: str, expiry: int) -> Limiter:
-    return _limiter_of(shared_node(), kind, _window(expiry))
+def _limiter(kind: str, key: str, expiry: int) -> Limiter:
+    """Return a limiter for `key`. The node ranks keys by their rate when it cannot share all."""
+    limit = limit_of(key)
+    rate = ASSUMED_RATE if limit is None else min(max(1, limit.rate), MAX_RATE)
+    return _limiter_of(shared_node(), kind, rate, _window(expiry))
 
 
 @lru_cache
-def _limiter_of(node: SharedNode, kind: str, expiry: int) -> Limiter:
-    return node.limiter(f"limits {kind}", rate=1, per=expiry)
+def _limiter_of(node: SharedNode, kind: str, rate: int, expiry: int) -> Limiter:
+    return node.limiter(f"limits {kind}", rate=rate, per=expiry)
 
 
 def _limiter_key(key: str) -> str:

@@ -28,11 +28,10 @@ class TimerScope:
     def set(self, key: Hashable, at: int, action: Action) -> None:
         """Schedule `action` for time `at` (ns), replacing any timer with the same `key`."""
         timers, key = self._timers, (self._owner, key)
-        timers._sequence += 1
+        timers.sequence += 1
         is_moved = key in timers._live
-        timers._live[key] = timer = (at, timers._sequence, key, action)
+        timers._live[key] = timer = (at, timers.sequence, key, action)
         heappush(timers._heap, timer)
-        timers._new.append(timer)
         if is_moved:
             timers._drop_stale()
         else:
@@ -62,9 +61,10 @@ class Timers(TimerScope):
         self._heap: list[Timer] = []
         self._live: dict[Hashable, Timer] = {}
         """The timers that are set. Each is in `_heap`, whose top entry is never stale."""
-        self._new: list[Timer] = []
-        """The timers that were set since the last call of `clamp_new`."""
-        self._sequence = 0
+        self.sequence = 0
+        """The sequence number of the latest timer."""
+        self.sequence_before_step = 0
+        """`sequence` at the end of the peer's previous step. Later timers are new."""
         self.next: int | None = None
         """The deadline of the earliest timer."""
 
@@ -74,14 +74,13 @@ class Timers(TimerScope):
 
     def clamp_new(self, now: int) -> None:
         """Move the timers that were just set for a past time to `now`, or they would seem late."""
-        if self.next is not None and self.next < now:
-            for timer in self._new:
-                at, sequence, key, action = timer
-                if at < now and self._live.get(key) is timer:
-                    self._live[key] = moved = (now, sequence, key, action)
-                    heappush(self._heap, moved)
+        while self.next is not None and self.next < now:
+            _, sequence, key, action = self._heap[0]
+            if sequence <= self.sequence_before_step:
+                return
+            self._live[key] = moved = (now, sequence, key, action)
+            heappush(self._heap, moved)
             self._drop_stale()
-        self._new.clear()
 
     def due(self, now: int) -> Iterator[Action]:
         """Remove and yield the callbacks that are due by `now`, including newly scheduled ones."""

@@ -101,6 +101,9 @@ class Limiter(LimiterBase):
     Limiters with the same name and `per` share their counts.
     """
 
+    _is_sliding = False
+    """Whether the caller also applies the previous window's count to the limit."""
+
     # The `_predict_*` methods supply the result of a call that a signal handler makes while the
     # node is locked, and that therefore has to be deferred.
 
@@ -117,8 +120,10 @@ class Limiter(LimiterBase):
         """
         if type(n) is not int or n < 1:
             check_count(n)
-        add = self._peer().rate_counters.add
-        admitted = add(self._hash_key(key), self._window_ns, n, self._rate) is not None
+        total = self._peer().rate_counters.add(
+            self._hash_key(key), self._window_ns, n, self._rate, is_sliding=self._is_sliding
+        )
+        admitted = total is not None
         self._record(n, admitted=admitted)
         return admitted
 
@@ -132,7 +137,9 @@ class Limiter(LimiterBase):
     def count(self, key: Any = "", n: int = 1) -> int:
         """Count `n` hits regardless of the rate, and return the total for the current window."""
         check_count(n)
-        counted = self._peer().rate_counters.add(self._hash_key(key), self._window_ns, n)
+        counted = self._peer().rate_counters.add(
+            self._hash_key(key), self._window_ns, n, rate=self._rate
+        )
         assert counted is not None, "an unlimited add cannot be rejected"
         self._record(n, admitted=True)
         return counted
@@ -150,7 +157,7 @@ class Limiter(LimiterBase):
     @mutator(if_reentrant=None)
     def reset(self, key: Any = "") -> None:
         """Reset the count for `key`, for example after a successful login."""
-        self._peer().rate_counters.reset(self._hash_key(key), self._window_ns)
+        self._peer().rate_counters.reset(self._hash_key(key), self._window_ns, self._rate)
 
 
 @uninterrupted

@@ -169,7 +169,7 @@ class Exemption(StrEnum):
     RENAMED_AFTER_EVENT = "the origin or the receiver was renamed after the event", "COORD-6"
     RECEIVER_DISPLACED = "another process took the receiver's name after the event", "COORD-7"
     REGISTRATION_MOVED = "the registration was copied or moved", "COORD-12"
-    COUNTS_UNPUBLISHED = "a member with a memory limit did not publish its counts", "COORD-15"
+    COUNTS_UNPUBLISHED = "a member had more limiter keys than slots", "COORD-16"
     # Sharded maps.
     HANDOFF_IN_PARTITION = "a member handed off its replicas in a partition", "SHARD-3"
     SHARD_PUT_BEYOND_HORIZON = "a sharded put arrived beyond the horizon", "SHARD-6"

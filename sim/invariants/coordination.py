@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
+from coterie.gossip.coordination import rate_counters
 from coterie.gossip.coordination.elections import Candidacy, Term
 from coterie.gossip.coordination.services import ServiceRecord
 from coterie.gossip.member import replica_name
@@ -303,4 +304,6 @@ class LimitsChecker:
                 detail = f"{hits} hits on {name!r} were admitted after {known} known hits"
                 detail += f", limit {HITS_PER_WINDOW}"
                 self._report(Rule.APPROXIMATE_LIMIT, host.name, now, detail)
-        earlier.append(AdmittedHits(now, process, hits, is_published=not host.memory_limit))
+        # Plans that lower the number of slots leave a single slot for several limits.
+        has_slots = rate_counters.MAX_PUBLISHED_KEYS > 1
+        earlier.append(AdmittedHits(now, process, hits, is_published=has_slots))
