@@ -1,11 +1,15 @@
 """A node at its `memory_limit` or `disk_limit` accepts every call that discards data."""
 
+import sqlite3
+from contextlib import closing
+
 import pytest
 
 from coterie import BlockingNode
 from coterie.crdt.errors import StoreFull
 from coterie.node import internal_api
 from tests.node.test_node import config
+from tests.node.waiting import until
 
 
 def change_settings(node, **settings):
@@ -55,6 +59,28 @@ def test_full_node_cleans_up_but_does_not_grow(tmp_path, limit):
         ):
             with pytest.raises(StoreFull, match=limit):
                 grow()
+
+
+@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+def test_disk_space_is_returned_after_a_large_delete(tmp_path, is_from_earlier_release):
+    def size():
+        return sum(file.stat().st_size for file in tmp_path.glob("state.db*"))
+
+    if is_from_earlier_release:
+        with closing(sqlite3.connect(tmp_path / "state.db")) as database:
+            database.execute(
+                "CREATE TABLE records (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
+            )
+    settings = config("a", data_dir=tmp_path, disk_limit="3 MiB")
+    with BlockingNode(settings) as node:
+        node.map("m").update({f"{number}": "x" * 10_000 for number in range(400)})
+        node.sync(acks=1, timeout=20)
+        assert size() > 4_000_000
+        node.map("m").clear()
+        until(lambda: size() < 500_000)
+        node.map("m")["new"] = 1
+    with BlockingNode(settings) as node:
+        assert node.map("m").value == {"new": 1}
 
 
 def test_entry_beyond_max_key_can_be_deleted():
