@@ -35,7 +35,7 @@ SECOND = 1_000_000_000
 def relaxed_thresholds(monkeypatch):
     """Prevent findings that are caused by a busy host or by the log output of other tests."""
     monkeypatch.setattr(doctor, "RECENT_EVENTS", RecentEvents())
-    for name in ("MAX_LOOP_LAG_SECONDS", "MAX_FSYNC_SECONDS"):
+    for name in ("MAX_LOOP_LAG_SECONDS", "MAX_FSYNC_SECONDS", "MEMORY_USAGE_THRESHOLD"):
         monkeypatch.setattr(doctor, name, math.inf)
     monkeypatch.setattr(doctor, "QUERY_TIMEOUT_SECONDS", 0.5)
 
@@ -68,6 +68,18 @@ async def test_healthy_cluster_has_no_findings(tmp_path):
     assert content["findings"] == []
     assert abs(content["measured"]["clock_offsets"]["two"]) < 1
     assert content["measured"]["disk_sync"] > 0
+
+
+async def test_container_near_its_memory_limit_is_reported(monkeypatch):
+    monkeypatch.setattr(doctor, "MEMORY_USAGE_THRESHOLD", 0.8)
+    memory = [70 * 2**20, 100 * 2**20]
+    monkeypatch.setattr("coterie.node.diagnosis.process_stats.container_memory", lambda: memory)
+    async with Node(config("one")) as one:
+        assert await findings_of(one, "memory") == []
+        memory[0] = 90 * 2**20
+        assert await findings_of(one, "memory") == [
+            "the container of one uses 90% of its memory limit of 100 MiB"
+        ]
 
 
 async def test_clock_skew_is_attributed_to_the_minority(monkeypatch):
