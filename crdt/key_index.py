@@ -242,6 +242,13 @@ class KeyIndex:
         key = next(self.range(low, None), None)
         return key if key is not None and key.startswith(prefix) else None
 
+    def sample(self, prefix: bytes, max_keys: int) -> list[bytes]:
+        """Return up to `max_keys` evenly spaced keys that start with `prefix`."""
+        count = self.count(prefix)
+        keys = self._current().keys
+        start = keys.bisect_left(prefix)
+        return list(keys[start : start + count : max(1, -(-count // max_keys))])
+
     def bounds(self, size: int, max_ranges: int) -> list[bytes]:
         """Return short boundaries that split the keys into ranges of about `size` keys.
 

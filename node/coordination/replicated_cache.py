@@ -11,21 +11,35 @@ overwriting the integer with a new token also discards them.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from hashlib import blake2b
 from secrets import token_bytes
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
-from coterie.crdt import LWWMap
+from coterie.crdt import LWWMap, Store
 from coterie.crdt.expiry import clamp_ttl
 from coterie.crdt.locks import RLock
+from coterie.crdt.paths import section
+from coterie.crdt.write_order import WriteOrder
+from coterie.node.concurrency.node_lock import SharedNodeLock
 from coterie.node.configuration.durations import NS
+from coterie.node.coordination.handles import HandleRuntime, runtime_of
 from coterie.node.unix import register_at_fork
 
 MISSING: Final = object()
 """The sentinel for a missing key."""
 
 DEFAULT_MAX_ENTRIES = 10_000
+
+MAX_EVICTIONS = 50
+"""Maximum number of entries that one insertion evicts. This takes a few milliseconds."""
+
+SCAN_THRESHOLD = 0.75
+"""The fraction of its size from which a cache prepares for eviction."""
+
+_write_orders: WeakKeyDictionary[Store, dict[str, WriteOrder]] = WeakKeyDictionary()
+"""The write order of each cache. It outlives the cache objects, which may serve one request."""
 
 MIN_TTL_SECONDS = 0.1
 """The shortest TTL. Expiry times are stored in tenths of a second."""
@@ -52,7 +66,7 @@ class ReplicatedCache:
     """A named replicated cache, on a node of any of the three classes.
 
     When the cache has `size` entries, the next insertion evicts the least recently written `1 /
-    cull` of them, or all of them if `cull` is 0.
+    cull` of them, or all of them if `cull` is 0, but at most `MAX_EVICTIONS`.
     """
 
     def __init__(
@@ -62,6 +76,7 @@ class ReplicatedCache:
         self._name = name
         self._size = size
         self._cull = cull
+        self.map_names = name, f"{name} (added)"
 
     @property
     def _values(self) -> LWWMap:
@@ -97,8 +112,8 @@ class ReplicatedCache:
                 return
             values = self._values
             stored = values.get(key, MISSING)
-            if stored is MISSING and len(values) >= self._size:
-                self._evict(values)
+            if stored is MISSING:
+                self._evict_if_full(values)
             values.put(key, _encode(value), ttl=clamp_ttl(ttl))
             self._delete_increments(stored)
 
@@ -144,6 +159,7 @@ class ReplicatedCache:
         with _Process.lock:
             if self.has(key):
                 return False
+            self._evict_if_full(self._values)
             # Derive the token from the key, so that concurrent creators agree on it.
             token = blake2b(key.encode(), digest_size=8, person=b"begun").digest()
             self._values.put(key, [0, token], ttl=clamp_ttl(ttl))
@@ -178,16 +194,36 @@ class ReplicatedCache:
     def clear(self) -> None:
         """Delete all entries that this member has seen."""
         with _Process.lock:
-            for name in (self._name, f"{self._name} (added)"):
+            for name in self.map_names:
                 with suppress(KeyError):
                     self._node().drop(name)
 
-    def _evict(self, values: LWWMap) -> None:
-        if self._cull == 0:
-            self.clear()
-        else:
-            for key in values.oldest(max(1, len(values) // self._cull)):
-                self.delete(str(key))
+    def _evict_if_full(self, values: LWWMap) -> None:
+        """Prepare for the insertion of a new key."""
+        count = len(values)
+        if count >= SCAN_THRESHOLD * self._size:
+            runtime = runtime_of(self._node())
+            # Holding the lock throughout avoids a switch to the node's thread after each delete.
+            with runtime.lock.held() if isinstance(runtime.lock, SharedNodeLock) else nullcontext():
+                for key in runtime.lock.read(self._select_victims, runtime, (count,)):
+                    stored = values.get(key)
+                    # The entry may have expired since it was selected.
+                    with suppress(KeyError):
+                        values.delete(key)
+                    self._delete_increments(stored)
+
+    def _select_victims(self, runtime: HandleRuntime, count: int) -> list[str | bytes]:
+        store = runtime.active_peer().store
+        orders = _write_orders.setdefault(store, {})
+        if self._name not in orders:
+            orders[self._name] = WriteOrder(section(b"", self._name, LWWMap))
+        order = orders[self._name]
+        order.advance(store)
+        if count < self._size:
+            return []
+        # A cache that exceeds its size, for example after a partition, must shrink.
+        wanted = max(count - self._size + 1, count // max(1, self._cull))
+        return order.take_oldest(store, min(wanted, MAX_EVICTIONS))
 
     def _delete_increments(self, stored: Any) -> None:
         """Delete the increments of an integer that has been replaced or deleted."""

@@ -86,6 +86,34 @@ def test_timeouts_names_and_threshold_are_honored(node):
     assert [key for key in "abcd" if two.has(key)] == ["b", "c", "d"]
 
 
+@pytest.mark.parametrize("method", ["set", "add", "inc", "dec"])
+def test_every_way_to_create_an_entry_obeys_the_threshold(node, method):
+    cache = CoterieCache(method, threshold=10)
+    for number in range(50):
+        getattr(cache, method)(f"{number}", 1)
+    assert 7 <= len(node.map(f"cachelib {method}")) <= 10
+    assert len(node.map(f"cachelib {method} (added)")) <= 10
+
+
+def test_large_cache_evicts_a_few_of_the_oldest_entries_at_a_time(node):
+    cache, entries = CoterieCache("large", threshold=1500), node.map("cachelib large")
+    for number in range(3500):
+        cache.set(f"{number}", "data")
+        if number % 1000 == 400:
+            cache.set("0", "rewritten")
+        assert min(number, 1450) < len(entries) <= 1500
+    assert sorted(map(int, entries)) == [0, *range(3501 - len(entries), 3500)]
+
+
+def test_cache_that_another_process_filled_evicts_old_entries_without_a_scan(node):
+    entries = node.map("cachelib filled")
+    entries.update({f"{number:04}": b"" for number in reversed(range(5000))})
+    CoterieCache("filled", threshold=5000).set("new", "data")
+    evicted = [number for number in range(5000) if f"{number:04}" not in entries]
+    assert len(evicted) == 50
+    assert min(evicted) > 4500
+
+
 def test_writes_wait_for_replication_only_when_configured(monkeypatch):
     passed = []
     monkeypatch.setattr("coterie.node.internal_api.block_for_acks", lambda *_: passed.append(1))

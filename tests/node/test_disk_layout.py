@@ -71,7 +71,9 @@ def test_values_of_1_kb_are_stored_compactly(tmp_path, secrets, is_old):
         assert disk.recovered == RECORDS | overwrites
 
 
-@pytest.mark.parametrize("statement", ["INSERT INTO", "COMMIT", "VACUUM", "DROP TABLE needs"])
+@pytest.mark.parametrize(
+    "statement", ["INSERT INTO", "COMMIT", "VACUUM", "DROP TABLE IF EXISTS needs"]
+)
 def test_killed_migration_is_finished_by_the_next_start(tmp_path, statement):
     create_old_database(tmp_path)
     command = [sys.executable, "-c", KILLED_START, tmp_path, statement]
