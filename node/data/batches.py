@@ -71,13 +71,19 @@ def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iter
     with lock.held():
         store = get_store()
         loop = _running_loop()
-        abort_handle = None if loop is None or store.in_batch else loop.call_soon(abort)
+        is_nested = store.in_batch and not store.has_batch_exited
+        abort_handle = None if loop is None or is_nested else loop.call_soon(abort)
         try:
             batch = store.batch(current_asyncio_task)
             with Batch(lock, batch):
                 yield
         finally:
+            if not is_nested:
+                # Unlike a call, an assignment cannot be interrupted.
+                store.has_batch_exited = True
             if is_aborted:
                 lock.mutex.acquire()
             elif abort_handle is not None:
                 abort_handle.cancel()
+            if not is_nested and store.has_batch_exited:
+                store.abort_open_batch()
