@@ -33,8 +33,8 @@ class Example:
         shutil.copy(EXAMPLES / "run_once.py", self.file.parent)
         source = (EXAMPLES / self.file.name).read_text("utf-8")
         self._lines = [line.strip() for line in ast.get_docstring(ast.parse(source)).splitlines()]
-        application = f'Config.local("{observer.config.application}")'
-        source, times = re.subn(r'Config\.local\("[a-z-]+"\)', application, source)
+        application = f'Config.local("{observer.config.application}"'
+        source, times = re.subn(r'Config\.local\("[a-z-]+"', application, source)
         assert times == 1
         self.file.write_text(source, "utf-8")
 

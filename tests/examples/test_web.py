@@ -132,12 +132,15 @@ def test_django_counter_survives_gunicorn_reload(example, port):
 @pytest.mark.long
 def test_django_counter_survives_reloader_and_management_command(example, port):
     site = example("django_site")
-    server = site.start("python examples/django_site.py", str(port))
+    server = site.start("python examples/django_site.py runserver", str(port))
     # One process is the reloader, and the other serves requests.
     site.wait_for_members(2)
     until(lambda: is_served(port), WAIT_TIMEOUT_SECONDS)
     request(port, 10)
     subprocess.run([sys.executable, site.file, "check"], check=True, capture_output=True)
+    # Only the server and this test's own node own keys.
+    code = "from django_site import node; assert len(node.owners('key', 9)) == 2"
+    subprocess.run([sys.executable, site.file, "shell", "-c", code], check=True)
     site.wait_for_count("requests", 10)
     with site.replacing():
         os.utime(site.file, (time.time() + 9,) * 2)
