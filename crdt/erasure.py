@@ -14,6 +14,7 @@ from .keys import encode_component, encode_key, escape
 from .lanes import lane_of
 from .ormap import ORMap
 from .orset import EWFlag, ORSet
+from .part_archive import ARCHIVED_PARTS
 from .paths import kinds, section
 from .registers import LWWMap
 from .store import INTERNAL, Store, counter_part
@@ -24,7 +25,7 @@ ERASED_PARTS = "erased parts"
 
 PROTOCOL_STATE = tuple(
     section(b"", INTERNAL + name, LWWMap)
-    for name in (ERASED_PARTS, "lanes", "heirs", "absent", "failed")
+    for name in (ARCHIVED_PARTS, ERASED_PARTS, "lanes", "heirs", "absent", "failed")
 )
 """The sections of the internal maps that keep the data exact. They contain no application data, so
 an empty prefix does not erase them.

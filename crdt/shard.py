@@ -22,7 +22,7 @@ import msgpack
 
 from .clock import HybridClock
 from .codec import decode, encode
-from .context import CausalContext, Dot
+from .context import NO_BASELINE, CausalContext, Dot
 from .errors import CrdtError
 from .expiry import EXPIRY_UNIT_NS
 from .fragment import EMPTY_CONTEXT, PAYLOAD, STAMP, Entry, Fragment, Payload, dot_of, dots, is_seen
@@ -102,15 +102,24 @@ class Shard(LWWMap):
             if is_visible(entry[0][PAYLOAD], now):
                 yield key, entry[0][PAYLOAD]
 
-    def write(self, key: bytes, payload: Payload, stamp: int) -> Entry:
-        """Write `payload` to `key`, and return the writes that it replaces."""
+    def write(self, key: bytes, payload: Payload, stamp: int, dot: Dot | None = None) -> Entry:
+        """Write `payload` to `key`, and return the writes that it replaces.
+
+        `dot` must be unused. The default is the next dot of this replica's own ID.
+        """
         kernel = self._kernel
         if is_expiring(payload):
             kernel.schedule_expiry(key, expiry_of(payload))
         replaced = kernel.entries.get(key, ())
-        kernel.write(key, payload, stamp)
+        writer, counter = dot or self._next_dot()
+        kernel.context.add_span(writer, counter, counter)
+        kernel.entries[key] = ((stamp, writer, counter, payload),)
+        kernel.key_index.mark_changed(key)
         self._track_tombstones([key])
         return replaced
+
+    def _next_dot(self) -> Dot:
+        return self.replica, self.seen.last(self.replica) + 1
 
     def leaf(self, key: bytes, replaced: Entry = ()) -> bytes:
         """Encode the live writes of `key`, and the dots of `replaced`, for other replicas to merge.
@@ -268,7 +277,7 @@ class Shard(LWWMap):
                 self.purge(key)
         kernel.expiries.compact()
         if erased:
-            self.add_marker((kernel.replica, kernel.context.last(kernel.replica) + 1))
+            self.add_marker(self._next_dot())
         return erased
 
     # Persistence.
@@ -280,7 +289,11 @@ class Shard(LWWMap):
         run of writes by one replica does not have to rewrite the record of the context.
         """
         if key == CONTEXT_RECORD_KEY:
-            return self.summary() or None
+            if self.seen.baseline is NO_BASELINE:
+                return self.summary() or None
+            # The flag `complete` marks a record that omits the saved dots. Release 0.4.0 ignores
+            # the flag, and clears it whenever the record may come to describe another replica.
+            return encode(self.KIND, Fragment({}, self.seen.without_baseline(), complete=True))
         entry = self._kernel.entries.get(key)
         if not entry:
             return None
@@ -290,14 +303,24 @@ class Shard(LWWMap):
                 known.add_span(replica, 1, seen)
         return encode(self.KIND, Fragment({key: entry}, known))
 
-    def load(self, records: Mapping[bytes, bytes]) -> None:
-        """Restore the records of an earlier process. Raises `CrdtError` if they are malformed."""
+    def omit_from_record(self, saved: CausalContext) -> None:
+        """Leave the dots `saved` out of the record of the context. The caller saves them."""
+        self.seen.use_baseline(saved.as_baseline() if saved else NO_BASELINE)
+
+    def load(self, records: Mapping[bytes, bytes], saved: CausalContext = EMPTY_CONTEXT) -> None:
+        """Restore the records of an earlier process, and the dots `saved` if a record omits them.
+
+        Raises:
+            CrdtError: The records are malformed.
+        """
         seen = CausalContext()
         entries: dict[bytes, Entry] = {}
         for record in records.values():
             fragment = decode_fragment(record)
             entries.update(fragment.entries)
             seen.merge(fragment.known)
+            if fragment.complete:
+                seen.merge(saved)
         self.load_state(entries, seen)
 
     def load_state(self, entries: Mapping[bytes, Entry], seen: CausalContext) -> None:

@@ -8,8 +8,8 @@ following rules ensure this without a timeout, a failure detector or an operator
 2. **Handoff.** Only the owner transfers a lane. The owner writes the recipient's replica ID into
    the lane's record, and stops using the lane.
 3. **Catch-up.** The recipient waits until it has seen everything the previous owner had seen.
-4. **Collection.** Only the owner removes a part that was reset completely. `erase` cannot wait
-   for the owner, and leaves an anonymous record instead (`erased_parts.py`).
+4. **Collection.** Only the owner removes a completely reset part without a trace. Other members
+   must record its totals (`archived_parts.py`), and so must `erase` (`erased_parts.py`).
 5. **Fresh keys.** The key of a completely reset part is never used again.
 6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the
    record: the data directories of all recent members. A later process claims the lane by adding its
@@ -18,7 +18,8 @@ following rules ensure this without a timeout, a failure detector or an operator
    that was never cloned is enough to prevent two owners.
 
 The records are multi-value registers in an internal map, and are never deleted. A record with
-concurrent versions has no owner.
+concurrent versions has no owner. A handoff also passes on the ID under which the owner wrote to
+sharded maps (`coterie.crdt.shard_writer`).
 
 Everything else is policy, and affects only space. A starting process requests a lane from the
 *keeper* of a lane that appears to be available. The keeper is the member that inherited the lane,
@@ -38,11 +39,13 @@ from typing import NamedTuple
 from coterie.crdt import Store
 from coterie.crdt.context import Dot
 from coterie.crdt.lanes import LaneWriter
+from coterie.crdt.shard_writer import parse_writer_id
 from coterie.crdt.values import Value, pack
 from coterie.gossip.identity import directory_id
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.archived_parts import ArchivedParts
 from coterie.gossip.replication.erased_parts import ErasedParts
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND, SECOND
@@ -74,6 +77,8 @@ class LaneRecord(NamedTuple):
     """The directories that must confirm a claim, keeper first. Empty after a handoff."""
     is_spare: bool
     """Whether the owner inherited the lane without requesting it, and so may give it away."""
+    writer_id: Value = None
+    """The encoded ID for sharded writes, from a handoff until the owner has taken the ID."""
 
 
 @dataclass(slots=True)
@@ -115,8 +120,9 @@ class Lanes:
         self._when_saved = when_saved
         rpc.handlers[REQUEST_RPC] = self._on_lane_request
         rpc.handlers[CONFIRM_RPC] = self._on_confirm_request
-        self._writer = store.lanes = LaneWriter(store.replica)
-        self._erased_parts = ErasedParts(shared, store, maps, self._writer)
+        self.writer = store.lanes = LaneWriter(store.replica)
+        self._erased_parts = ErasedParts(shared, store, maps, self.writer)
+        self.archive = ArchivedParts(shared, store, maps, self.writer, self._unowned_lanes)
         self._created = store.replica
         """The lane that this process created, and uses by default. It never has a record."""
         self._created_count = 0
@@ -146,17 +152,17 @@ class Lanes:
     @property
     def has_lane(self) -> bool:
         """Whether this process has a lane worth handing off."""
-        return bool(self._owned) or self._writer.last_used_lane == self._created
+        return bool(self._owned) or self.writer.last_used_lane == self._created
 
     @property
     def is_busy(self) -> bool:
         """Whether a lane is being transferred to this process."""
-        is_granted = "granted" in self._timers and self._writer.lane == self._created
+        is_granted = "granted" in self._timers and self.writer.lane == self._created
         return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
 
     @property
     def _needs_lane(self) -> bool:
-        return self._wants_lane and self._writer.lane == self._created
+        return self._wants_lane and self.writer.lane == self._created
 
     # Ownership.
 
@@ -193,25 +199,30 @@ class Lanes:
                 self._work.add("lanes")
                 continue
             del self._unchecked[lane]
-        writer = self._writer
+        writer = self.writer
         if self._owned and writer.lane == self._created and writer.last_used_lane != self._created:
             writer.lane = next(iter(self._owned))
 
     def _take(self, lane: str, record: LaneRecord) -> None:
         self._owned[lane] = None
+        if writer_id := parse_writer_id(record.writer_id):
+            self.writer.writer_ids.setdefault(lane, writer_id)
         self._claims.pop(lane, None)
         if self._wants_lane and not record.is_spare:
             # This abandons a lane that an early increment has created.
-            self._writer.lane = lane
+            self.writer.lane = lane
             self._wants_lane = False
 
     def _disown(self, lane: str) -> None:
         self._owned.pop(lane, None)
-        if self._writer.lane == lane:
-            self._writer.lane = self._created
+        if self.writer.lane == lane:
+            self.writer.lane = self._created
 
     def _write(self, lane: str, record: LaneRecord) -> None:
-        self._map.put_essential(lane, [record.owner, [*record.acceptors], record.is_spare])
+        optional = [record.writer_id] if record.writer_id else []
+        self._map.put_essential(
+            lane, [record.owner, [*record.acceptors], record.is_spare, *optional]
+        )
         self._records[lane] = record
 
     def _hand_off(self, lane: str, record: LaneRecord) -> None:
@@ -220,6 +231,9 @@ class Lanes:
             self._created_count += 1
             self._created = f"{self._store.replica}{self._created_count}"
         self._disown(lane)
+        writer_id = self.writer.writer_ids.pop(lane, None)
+        if writer_id is not None and not record.acceptors:
+            record = record._replace(writer_id=writer_id.encode())
         self._write(lane, record)
 
     def run_pending(self, now: int) -> None:
@@ -234,10 +248,27 @@ class Lanes:
         self._request_lane(now)
         self._collect_tombstones(now)
         self._erased_parts.run_pending((self._created, *self._owned), now)
+        self.archive.run_pending(now)
+        for lane in self._owned:
+            # After a crash, the counters of the ID would stay in the record forever.
+            if self._records[lane].writer_id:
+                self._write(lane, self._records[lane]._replace(writer_id=None))
+
+    def _unowned_lanes(self) -> list[str]:
+        """Return the lanes that have stable tombstones, and appear to have no running owner."""
+        members = (self._membership.me, *self._membership.others())
+        running = tuple(replica_name(member.extensions) for member in members)
+
+        def has_owner(lane: str) -> bool:
+            if lane in self._records:
+                return self._records[lane].owner in running
+            return lane.startswith(running) and not self._map.versions(lane)
+
+        return [lane for lane in self.writer.tombstones if lane and not has_owner(lane)]
 
     def _collect_tombstones(self, now: int) -> None:
         """Remove the tombstones in the lanes that this process owns."""
-        tombstones = self._writer.tombstones
+        tombstones = self.writer.tombstones
         for lane in (self._created, *self._owned):
             if lane not in tombstones:
                 continue
@@ -349,19 +380,19 @@ class Lanes:
                 return
             else:
                 respond(NO, now)
-                record = self._records.get(self._writer.lane)
+                record = self._records.get(self.writer.lane)
                 # Stop advertising the lane as spare, so that no further requests are wasted.
                 if record is not None and record.is_spare:
-                    self._write(self._writer.lane, record._replace(is_spare=False))
+                    self._write(self.writer.lane, record._replace(is_spare=False))
             self._requests.popleft()
 
     def _spare_lane(self) -> str | None:
         """Return a lane that this process does not need."""
-        current = self._writer.lane
+        current = self.writer.lane
         for lane in self._owned:
             if lane != current:
                 return lane
-        is_idle = current in self._owned and self._writer.last_used_lane != current
+        is_idle = current in self._owned and self.writer.last_used_lane != current
         return current if is_idle and self._records[current].is_spare else None
 
     def _claim_for_requests(self, now: int) -> bool:
@@ -381,7 +412,7 @@ class Lanes:
         """
         self._check_ownership()
         me, lanes = self._membership.me, [*self._owned]
-        if self._writer.lane == self._created and self._writer.last_used_lane == self._created:
+        if self.writer.lane == self._created and self.writer.last_used_lane == self._created:
             lanes.append(self._created)
         own = [directory_id(me.key)] if has_disk(me.extensions) else []
         # A lane that goes to a member without a disk is lost when the whole cluster stops.
@@ -459,6 +490,7 @@ def _encode_claim(lane: str, dot: Dot, acceptor: str) -> bytes:
 def _parse(value: Value) -> LaneRecord | None:
     """Return the record that a map value encodes, or None if it is malformed."""
     match value:
-        case [str(owner), [*acceptors], bool(is_spare), *_] if owner or acceptors:
-            return LaneRecord(owner, tuple(map(str, acceptors)), is_spare)
+        case [str(owner), [*acceptors], bool(is_spare), *optional] if owner or acceptors:
+            writer_id = optional[0] if optional and not acceptors else None
+            return LaneRecord(owner, tuple(map(str, acceptors)), is_spare, writer_id)
     return None

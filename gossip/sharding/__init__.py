@@ -3,6 +3,7 @@
 * `announcements`: what each member publishes about its replicas, and which members are absent.
 * `placement` and `host_spreading`: which members should store each shard.
 * `replicas`: the replicas on this member, in memory and on disk.
+* `writer_table`: the compact form of their causal contexts.
 * `requests` and `fields`: the RPCs between members, and the parsers for their fields.
 * `rebalancing` and `comparison`: catch-up, repair and handoff.
 * `census`: which members a new holder need not compare with.

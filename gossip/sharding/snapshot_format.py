@@ -1,26 +1,38 @@
 """The encoding of a shard's snapshot as a chunk of a backup file.
 
 A chunk is `SNAPSHOT_TAG`, the shard number in two bytes, and the full state of the shard.
+
+In a file, the causal contexts omit most writers that have no live write in the shard. These writers
+follow the snapshots, as chunks of a `WriterTable`. Such a chunk poses as an empty fragment of the
+store, so release 0.4.0 can still restore all entries.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from base64 import b85decode, b85encode
+from collections.abc import Collection, Iterator
 
 from coterie.crdt import CausalContext, CrdtError, HybridClock
 from coterie.crdt.codec import decode, encode
 from coterie.crdt.fragment import Fragment, dots, is_seen
 from coterie.crdt.keys import decode_key
 from coterie.crdt.shard import Shard
+from coterie.crdt.store_format import STORE, decode_fragment
 
 from . import shard_numbers
 from .names import MAP_PREFIX_BYTES
 from .shard_numbers import shard_of
+from .writer_table import WriterTable, encode_writers
 
 SNAPSHOT_TAG = b"S"
 """Distinguishes a snapshot from a chunk of the store, which starts with the codec's version."""
 
 HEADER_BYTES = len(SNAPSHOT_TAG) + 2
+
+TABLE_PREFIX = "writers "
+"""Starts the replica name that holds the data in a chunk of the writer table."""
+
+WRITERS_PER_CHUNK = 16
 
 
 def empty_snapshot() -> Shard:
@@ -28,11 +40,50 @@ def empty_snapshot() -> Shard:
     return Shard("snapshot", HybridClock(lambda: 0))
 
 
-def encode_snapshot(shard_id: int, snapshot: Shard) -> bytes:
-    """Return the chunk for `snapshot`."""
-    entries = {key: snapshot.writes(key) for key in snapshot.all_keys()}
-    state = encode(Shard.KIND, Fragment(entries, snapshot.seen, complete=True))
-    return SNAPSHOT_TAG + shard_id.to_bytes(2, "big") + state
+class SnapshotEncoder:
+    """Encodes the snapshots of one backup, and moves the dots of `writers` into a table."""
+
+    def __init__(self, writers: set[str]) -> None:
+        self._writers = writers
+        self._table = WriterTable()
+
+    def encode(self, shard_id: int, snapshot: Shard) -> bytes:
+        """Return the chunk for `snapshot`."""
+        entries = {key: snapshot.writes(key) for key in snapshot.all_keys()}
+        live_writers = {writer for entry in entries.values() for _, writer, _, _ in entry}
+        self._table.add(shard_id, snapshot.seen, self._writers - live_writers)
+        remaining = CausalContext(snapshot.seen.beyond(self._table.context(shard_id)))
+        return _encode_state(shard_id, Fragment(entries, remaining, complete=True))
+
+    def table_chunks(self) -> Iterator[bytes]:
+        """Yield the chunks that follow the last snapshot."""
+        writers = [*self._table.writers.values()]
+        for start in range(0, len(writers), WRITERS_PER_CHUNK):
+            rows = b85encode(encode_writers(writers[start : start + WRITERS_PER_CHUNK])).decode()
+            yield encode(STORE, Fragment({}, CausalContext([(TABLE_PREFIX + rows, 1, 1)])))
+
+
+def _encode_state(shard_id: int, state: Fragment) -> bytes:
+    return SNAPSHOT_TAG + shard_id.to_bytes(2, "big") + encode(Shard.KIND, state)
+
+
+def load_table_chunk(chunk: bytes, table: WriterTable) -> None:
+    """Add the rows in `chunk`, if any, to `table`. Raises `CrdtError` if they are malformed."""
+    for name, _, _ in decode_fragment(chunk).known.spans():
+        if name.startswith(TABLE_PREFIX):
+            try:
+                table.load(b85decode(name.removeprefix(TABLE_PREFIX)))
+            except ValueError as error:
+                raise CrdtError(f"malformed backup: invalid writer table: {error}") from None
+
+
+def with_full_context(chunk: bytes, table: WriterTable) -> bytes:
+    """Return the snapshot `chunk` with the dots that were moved into `table`."""
+    if not table.writers:
+        return chunk
+    shard_id, state = decode_snapshot(chunk)
+    state.known.merge(table.context(shard_id))
+    return _encode_state(shard_id, state)
 
 
 def decode_snapshot(chunk: bytes) -> tuple[int, Fragment]:

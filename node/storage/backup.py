@@ -2,7 +2,7 @@
 
     header     "coterie backup VERSION" and a newline
     chunks     the output of `coterie.crdt.backup`, each chunk prefixed with its length
-    snapshots  in format 2, one further chunk for each shard that has data
+    snapshots  in format 2, one further chunk for each shard that has data, then the writer table
     trailer    a length of 0, then a hash of all preceding bytes
 
 A restore verifies the whole file first, so a corrupt backup changes nothing. A backup contains only
@@ -38,8 +38,13 @@ from coterie.crdt.store_format import STORE
 from coterie.crdt.values import value_of
 from coterie.gossip.peer import Peer
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX, registered_name
-from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG
+from coterie.gossip.sharding.snapshot_format import (
+    SNAPSHOT_TAG,
+    load_table_chunk,
+    with_full_context,
+)
 from coterie.gossip.sharding.snapshots import excluded_sections
+from coterie.gossip.sharding.writer_table import WriterTable
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.data.pickle_policy import is_unpickled
 from coterie.node.errors import BackupError, CallTimeout
@@ -164,13 +169,27 @@ def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
 
 def read_chunks(file: BinaryIO, *, snapshots: bool = False) -> Iterator[bytes]:
     """Yield the store's chunks, or the snapshots, of a file that has passed `verify`."""
+    table = WriterTable()
+    if snapshots:
+        has_passed_store = False
+        for is_snapshot, size in _seek_chunks(file):
+            has_passed_store |= is_snapshot
+            if has_passed_store and not is_snapshot:
+                load_table_chunk(file.read(size), table)
+    for is_snapshot, size in _seek_chunks(file):
+        if is_snapshot == snapshots:
+            yield with_full_context(file.read(size), table)
+
+
+def _seek_chunks(file: BinaryIO) -> Iterator[tuple[bool, int]]:
+    """Seek to each chunk in turn, and yield whether it is a snapshot, and its size."""
     file.seek(len(HEADER))
     while size := LENGTH.unpack(file.read(LENGTH.size))[0]:
         start = file.tell()
-        is_wanted = (file.read(len(SNAPSHOT_TAG)) == SNAPSHOT_TAG) == snapshots
-        file.seek(start if is_wanted else start + size)
-        if is_wanted:
-            yield file.read(size)
+        is_snapshot = file.read(len(SNAPSHOT_TAG)) == SNAPSHOT_TAG
+        file.seek(start)
+        yield is_snapshot, size
+        file.seek(start + size)
 
 
 def _damaged(why: str) -> BackupError:

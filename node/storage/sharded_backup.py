@@ -20,9 +20,10 @@ import trio
 from coterie.crdt import CausalContext
 from coterie.crdt.shard import Shard
 from coterie.gossip.sharding import shard_numbers
-from coterie.gossip.sharding.snapshot_format import empty_snapshot, encode_snapshot
+from coterie.gossip.sharding.snapshot_format import SnapshotEncoder, empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_SHARDS
+from coterie.gossip.sharding.writer_table import common_writers
 from coterie.node.errors import CopiesUnreachable
 from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
 
@@ -138,6 +139,8 @@ class SnapshotReader:
             CopiesUnreachable: A shard has become unreachable since the survey.
         """
         self._progressed_at = trio.current_time()
+        contexts = (sources[0].seen for sources in self._sources.values() if sources)
+        encoder = SnapshotEncoder(common_writers(contexts))
         while self._sources:
             # Finish the started snapshots first, so that only a few are in memory.
             shard_id = next(iter(self._started or self._sources))
@@ -152,8 +155,10 @@ class SnapshotReader:
             else:
                 del self._sources[shard_id]
                 if shard_id in self._started:
-                    yield encode_snapshot(shard_id, self._started.pop(shard_id))
+                    yield encoder.encode(shard_id, self._started.pop(shard_id))
                     self._progressed_at = trio.current_time()
+        for chunk in encoder.table_chunks():
+            yield chunk
 
     async def _fetch(self, first: int) -> None:
         """Fetch the shard `first`, and the further shards of its source that fit in a response."""

@@ -11,6 +11,7 @@ from coterie.crdt import PNCounter, Store
 from coterie.crdt.counter import MAX_COUNTER_TOTAL
 from coterie.crdt.fragment import Write
 from coterie.crdt.lanes import lane_of
+from coterie.crdt.part_archive import locate
 from coterie.crdt.store import counter_part
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
@@ -39,9 +40,10 @@ class LanesChecker:
             return
         lane = lane_of(counter_part(key))
         self._report.checked(Rule.ONE_LANE_OWNER)
-        detail = "" if self.is_purging else self._describe_other_owner(lane, store)
-        # The owner may not have seen an erased tombstone, and then continues the part.
-        if write is None and not self.is_purging:
+        is_recorded = self.is_purging or (write is None and _is_archived(origin.process.peer, key))
+        detail = "" if is_recorded else self._describe_other_owner(lane, store)
+        # The owner may not have seen an erased or archived tombstone, and then continues the part.
+        if write is None and not is_recorded:
             self._totals[key] = MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL
         elif write is not None:
             detail = self._describe_unseen_increment(lane, store) or detail
@@ -79,3 +81,8 @@ class LanesChecker:
             return False
         last_up, last_down = self._totals[key]
         return (last_up, last_down) == (up_reset, down_reset) or up < last_up or down < last_down
+
+
+def _is_archived(peer: Peer, key: bytes) -> bool:
+    location, archive = locate(counter_part(key)), peer._components.lanes.archive
+    return location is not None and location.offset in archive.totals_of(location.block)

@@ -25,7 +25,7 @@ from coterie.crdt.shard import Shard, encoded_value
 from coterie.crdt.values import DELETED, expiry_of, unpack
 from coterie.gossip import Peer
 from coterie.gossip.member import ALIVE
-from coterie.gossip.persistence import Persistence
+from coterie.gossip.persistence import WRITER_TABLE_KEY, Persistence
 from coterie.gossip.sharding import expiry, reads, shard_numbers
 from coterie.gossip.sharding.executor import MAX_WRITE_AGE_NS
 from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES, ShardKey, ShardReadResult
@@ -75,6 +75,8 @@ class Write:
     known_hosts: frozenset[int] = frozenset()
     """The hosts whose members the writer knew as participants when the write was acknowledged."""
     acked_at: int | None = None
+    shard: int = 0
+    """The shard, once `dot` is known. A dot is unique only within its shard."""
     dot: Dot = "", 0
     holders: Sequence[tuple[Host, Peer]] = ()
     """The processes that had the write when it was acknowledged."""
@@ -238,6 +240,7 @@ class ShardingChecker:
         earliest = min(write.timestamp.low, self._exemptions.lowest_wall(write.started_at))
         write.timestamp = Bounds(earliest, latest)
         self._report.checked(Rule.SHARD_DURABILITY)
+        write.shard = _shard_number(key)
         write.dot = _own_dot(peer, key) or self._find_dot(key, write)
         write.holders = [(h, h.process) for h in self._hosts if _has_write(h.peer, key, write)]
         if write.is_delete:
@@ -434,11 +437,10 @@ class ShardingChecker:
             return True
         if exemptions.half_of_the_clocks_were_wrong(write.started_at):
             return True
-        executor, _ = write.dot
         has_executor = any(
-            replica.shard.replica == executor
+            write.dot in replica.own_dots
             for peer in current_peers(host for host in self._hosts if not host.clocks.error)
-            for replica in peer.rebalancer.replicas.by_shard.values()
+            if (replica := peer.rebalancer.replicas.by_shard.get(write.shard))
         )
         return self._report.exempt(Exemption.EXPIRY_NOT_CORRECTED, when=not has_executor)
 
@@ -673,7 +675,9 @@ def _is_on_disk(host: Host, key: str, write: Write) -> bool:
     replicas = ShardReplicas("checker", HybridClock(lambda: 0), None)
     # The records on the disk may be corrupt.
     with suppress(CrdtError):
-        replicas.load({k: v for k, v in records if k.startswith(shard.to_bytes(2, "big"))})
+        replicas.load(
+            {k: v for k, v in records if k[:2] in (shard.to_bytes(2, "big"), WRITER_TABLE_KEY)}
+        )
         return write.dot in replicas.get_or_create(shard).shard.seen
     return False
 
