@@ -173,6 +173,7 @@ def with_old_names(cls: Class) -> Class:
     """Add the released names in `RENAMED_MEMBERS` and `RENAMED_PARAMETERS` to the class `cls`."""
     for old_name, target in RENAMED_MEMBERS.get(cls.__name__, {}).items():
         setattr(cls, old_name, _alias(cls, target))
+    cls.__dir__ = _current_names  # type: ignore[method-assign, assignment]
     for path, renamed in RENAMED_PARAMETERS.items():
         class_name, _, name = path.partition(".")
         if class_name == cls.__name__:
@@ -182,6 +183,13 @@ def with_old_names(cls: Class) -> Class:
             else:
                 setattr(cls, name, _accept_old_keywords(method, renamed))
     return cls
+
+
+def _current_names(instance: object) -> set[str]:
+    """List the attributes of `instance` without the old names, for completion in a REPL."""
+    classes = [cls for cls in type(instance).__mro__ if vars(cls).get("__dir__") is _current_names]
+    old_names = (RENAMED_MEMBERS.get(cls.__name__, ()) for cls in classes)
+    return set(object.__dir__(instance)).difference(*old_names)
 
 
 def _alias(cls: type, target: str) -> object:

@@ -93,7 +93,7 @@ def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) 
     """
     start = _key_prefix(name, is_prefix=prefix)
     if key is not None:
-        if type(key) not in (str, bytes):
+        if not isinstance(key, str | bytes):
             # Only set elements have other types, and sets contain no counters.
             return
         start += bytes([ORMap.KIND]) + encode_component(encode_key(key))

@@ -17,7 +17,9 @@ from weakref import WeakValueDictionary
 
 from coterie.old_names import with_old_names
 
+from . import builtin_methods
 from .errors import CrdtError
+from .ormap import ORMap
 from .replicated import Replicated
 from .store import INTERNAL, Store
 
@@ -33,9 +35,18 @@ ITERATOR_METHODS = frozenset({"__iter__", "prefix", "range", "walk"})
 """Methods that return an iterator over the live value."""
 
 SPECIAL_READ_METHODS = frozenset(
-    {"__bool__", "__contains__", "__eq__", "__getitem__", "__iter__", "__len__", "__repr__"}
+    {
+        "__bool__",
+        "__contains__",
+        "__eq__",
+        "__getitem__",
+        "__iter__",
+        "__len__",
+        "__repr__",
+        "_last_key",
+    }
 )
-"""Special methods that only read. The remaining special methods call a mutator, which locks."""
+"""Methods with an underscore that must take the lock. The rest rely on a caller or a callee."""
 
 CONSTANT_PROPERTIES = frozenset({"clock", "replica"})
 """Properties that never change while the value is in a store, and so need no lock."""
@@ -77,7 +88,7 @@ class Guarded:
         """Perform `open` on the slow path, which reads several leaves and so needs the lock."""
         if cached is not None and cached._kernel is store and cached._cache_visible_leaf():
             return cached  # type: ignore[no-any-return]
-        if type(name) is str and name.startswith(INTERNAL):
+        if isinstance(name, str) and name.startswith(INTERNAL):  # type: ignore[redundant-expr]
             raise CrdtError(f"names that start with {INTERNAL!r} are reserved for internal use")
         opened = store.open(name, kind)
         opened._lock = self.lock
@@ -114,6 +125,9 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
         # The `mutator` decorator sets this attribute, and takes the lock itself.
         if is_private or name in CONSTANT_PROPERTIES or hasattr(member, "if_reentrant"):
             continue
+        # These methods call other methods, which take the lock.
+        if getattr(member, "__module__", None) == builtin_methods.__name__:
+            continue
         if isinstance(member, property) and member.fget is not None:
             methods[name] = property(_locked(member.fget), doc=member.__doc__)
         elif isinstance(member, FunctionType) and member.__module__.startswith("coterie."):
@@ -141,7 +155,7 @@ def _locked_subclass(kind: type[Replicated]) -> Any:
 
 def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a read method so that other threads and mutations cannot interleave with it."""
-    is_single_lookup = method.__name__ in SINGLE_LOOKUP_METHODS
+    is_single_lookup = method.__name__ in SINGLE_LOOKUP_METHODS and method is not ORMap.__getitem__
 
     @wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:

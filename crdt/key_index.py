@@ -237,6 +237,11 @@ class KeyIndex:
             yield from page
             low = page[-1] + b"\0"
 
+    def descending(self, prefix: bytes) -> Iterator[bytes]:
+        """Iterate over the keys that start with `prefix`, in reverse order."""
+        keys = self._current().keys
+        return iter(keys.irange(prefix, after_prefix(prefix), (True, False), reverse=True))
+
     def first(self, low: bytes, prefix: bytes = b"") -> bytes | None:
         """Return the first key at or after `low` if it starts with `prefix`, and None otherwise."""
         key = next(self.range(low, None), None)

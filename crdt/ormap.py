@@ -13,9 +13,10 @@ Reference: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018),
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, ClassVar, TypeVar
 
+from .builtin_methods import StoredKey
 from .counter import PNCounter
 from .keys import decode_key, encode_component, encode_key
 from .mutation_lock import mutator
@@ -29,11 +30,11 @@ Key = str | bytes
 T = TypeVar("T", bound=Replicated)
 
 
-class ORMap(Replicated):
+class ORMap(Replicated, Mapping[StoredKey, Any]):
     """A map from `str` or `bytes` to nested CRDTs. An entry is created by its first update.
 
     The accessors, such as `counter` and `set`, return live views. They raise `CrdtError` if the key
-    already holds a different type.
+    already holds a different type. Reading the map like a `dict` returns copies, as in `value`.
 
     >>> a = ORMap("a")
     >>> delta = a.map("cart").counter("milk").increment(2)
@@ -91,6 +92,28 @@ class ORMap(Replicated):
     def __delitem__(self, key: Key) -> None:
         self.delete(key)
 
+    def __getitem__(self, key: Key) -> Any:
+        if key in self:
+            path = self._prefix + encode_component(encode_key(key))
+            if (leaf := self._kernel.key_index.first(path, path)) is not None:
+                kind = TYPES[leaf[len(path)]]
+                return kind.view_of(self._kernel, leaf[: len(path) + 1], self._root).value
+        raise KeyError(key)
+
+    def items(self) -> ItemsView[StoredKey, Any]:
+        """Return a snapshot of the entries."""
+        return self.value.items()
+
+    def values(self) -> ValuesView[Any]:
+        """Return a snapshot of the values."""
+        return self.value.values()
+
+    def __copy__(self) -> dict[StoredKey, Any]:
+        return self.value
+
+    def _equals_builtin(self, other: object) -> Any:
+        return self.value == other if isinstance(other, dict) else NotImplemented
+
     def __contains__(self, key: object) -> bool:
         try:
             path = self._prefix + encode_component(encode_key(key))  # type: ignore[arg-type]
@@ -102,13 +125,13 @@ class ORMap(Replicated):
     def __len__(self) -> int:
         return self._kernel.key_index.names(self._prefix)
 
-    def __iter__(self) -> Iterator[Key]:
+    def __iter__(self) -> Iterator[StoredKey]:
         """Iterate over a snapshot of the keys, in order."""
         names = [name for name, _ in sections(self._kernel.key_index, self._prefix)]
         return map(decode_key, dict.fromkeys(names))
 
     @property
-    def value(self) -> dict[Key, Any]:
+    def value(self) -> dict[StoredKey, Any]:
         """The contents as plain nested dicts, in key order.
 
         If a key was created concurrently with several types, the first type in this list is shown:

@@ -13,13 +13,16 @@ Baquero, "Delta state replicated data types" (2018), section 7.3.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from collections.abc import Set as AbstractSet
 from datetime import timedelta
+from typing import Any
 
+from .builtin_methods import ElementKeys, SetMethods
 from .errors import CrdtError
 from .expiry import latest_value
 from .fragment import Payload
 from .keys import after_prefix
-from .mutation_lock import mutator
+from .mutation_lock import REJECT_IF_REENTRANT, mutator
 from .replicated import Delta, Replicated
 from .schema import Kind
 from .values import (
@@ -31,8 +34,16 @@ from .values import (
     parse_expiring,
 )
 
+BUILTIN_SETS: tuple[type[AbstractSet[Any]], ...] = (
+    set,
+    frozenset,
+    type({}.keys()),
+    type({}.items()),
+)
+"""Other kinds of set compare themselves with an `ORSet`, outside the lock of its node."""
 
-class ORSet(Replicated):
+
+class ORSet(Replicated, SetMethods):
     """An observed-remove set, in which an add wins over a concurrent remove.
 
     Elements are plain values and are compared by type and value. Lists become tuples, and dicts are
@@ -52,7 +63,7 @@ class ORSet(Replicated):
     __slots__ = ()
 
     @mutator()
-    def add(self, element: Value, ttl: float | timedelta | None = None) -> Delta:
+    def add(self, element: Value, ttl: float | timedelta | None = None) -> Delta:  # type: ignore[override]
         """Add `element`, and return the delta.
 
         Args:
@@ -67,7 +78,7 @@ class ORSet(Replicated):
         return self._write(key, None if ttl is None else self._expiring_payload(key, b"", ttl))
 
     @mutator()
-    def remove(self, element: Value) -> Delta:
+    def remove(self, element: Value) -> Delta:  # type: ignore[override]
         """Remove `element`, and return the delta.
 
         Raises:
@@ -79,15 +90,52 @@ class ORSet(Replicated):
         return self._change([], [self._prefix + key])
 
     @mutator()
-    def discard(self, element: Value) -> Delta:
+    def discard(self, element: Value) -> Delta:  # type: ignore[override]
         """Remove `element` if it is present, and return the delta."""
         key = element_to_key(element)
         return self._change([], [self._prefix + key] if self._has(key) else [])
 
     @mutator()
-    def clear(self) -> Delta:
+    def clear(self) -> Delta:  # type: ignore[override]
         """Remove every element that this replica has seen, and return the delta."""
         return self._change([], [self._prefix + key for key in self._keys()])
+
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def pop(self) -> Value:
+        """Remove an element and return it. Several replicas can pop the same element.
+
+        Raises:
+            KeyError: The set is empty.
+        """
+        for full_key in self._kernel.key_index.descending(self._prefix):
+            if self._has(key := full_key[len(self._prefix) :]):
+                self._change([], [full_key])
+                return key_to_element(key)
+        raise KeyError("cannot pop from an empty set")
+
+    @mutator()
+    def _add_all(self, keys: ElementKeys) -> Delta:
+        return self._change([(self._prefix + key, None, 0) for key in keys])
+
+    @mutator()
+    def _discard_all(self, keys: ElementKeys) -> Delta:
+        return self._change([], [self._prefix + key for key in keys if self._has(key)])
+
+    @mutator()
+    def _keep_common(self, others: list[ElementKeys]) -> Delta:
+        removed = [key for key in self._keys() if any(key not in other for other in others)]
+        return self._change([], [self._prefix + key for key in removed])
+
+    @mutator()
+    def _toggle_all(self, keys: ElementKeys) -> Delta:
+        is_present = {self._prefix + key: self._has(key) for key in keys}
+        writes = [(key, None, 0) for key in is_present if not is_present[key]]
+        return self._change(writes, [key for key in is_present if is_present[key]])
+
+    def _equals_builtin(self, other: object) -> Any:
+        if not isinstance(other, BUILTIN_SETS):
+            return NotImplemented
+        return len(self) == len(other) and self.issuperset(other)
 
     def __contains__(self, element: Value) -> bool:
         try:

@@ -257,8 +257,9 @@ class Replicated(Schema, ABC):
         return self._kernel.collect(stable)
 
     def __eq__(self, other: object) -> bool:
+        """Compare the states of two replicas, or the contents with a `dict` or a `set`."""
         if not self._is_same_type(other):
-            return NotImplemented
+            return self._equals_builtin(other)  # type: ignore[no-any-return]
         # Compare encodings instead of payloads, because NaN is not equal to itself.
         return self.to_bytes() == other.to_bytes()
 
@@ -271,6 +272,10 @@ class Replicated(Schema, ABC):
             return f"<{type(self).__name__}, nested too deeply to display>"
 
     # Helpers for subclasses.
+
+    def _equals_builtin(self, other: object) -> Any:  # noqa: ARG002
+        """Return whether the collection `other` has the same contents, or `NotImplemented`."""
+        return NotImplemented
 
     def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float | timedelta) -> Expiring:
         """Return a payload that expires in `ttl` seconds, for the next write to `full_key`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from enum import IntEnum
+from enum import Enum
 from typing import Any, NamedTuple
 
 import msgpack
@@ -47,7 +47,7 @@ values = st.recursive(
 elements = st.recursive(scalars, lambda inner: st.lists(inner, max_size=3).map(tuple), max_leaves=8)
 
 
-class Colour(IntEnum):
+class Colour(Enum):
     RED = 1
 
 

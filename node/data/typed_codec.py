@@ -1,0 +1,157 @@
+"""Converts typed values to their stored form and back. Importing this module imports pydantic.
+
+The stored form is pydantic's default dump in JSON mode, on which untyped readers rely. Each write
+is read back and compared with the original. Only if that fails does the codec try other forms.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+from pydantic import BaseModel, TypeAdapter
+from pydantic_core import to_json, to_jsonable_python
+
+from coterie.crdt.values import SCALARS
+from coterie.node.data.typed_comparison import Comparison, Differences
+from coterie.node.data.typed_schema import SchemaFacts
+
+Encoded = tuple[Any, Sequence[str]]
+"""A stored form, and the paths of the parts that would be read back differently."""
+
+COLLECTIONS = (list, tuple, set, frozenset, deque)
+
+
+class Codec:
+    """Encodes and decodes the values of one type. Its methods raise whatever validators raise."""
+
+    def __init__(self, kind: Any) -> None:
+        adapter = TypeAdapter[Any](kind)
+        adapter.rebuild()
+        self._dump = adapter.serializer.to_python
+        self._validator = adapter.validator
+        self._facts = SchemaFacts(adapter.core_schema)
+        self._comparison = Comparison(self._facts)
+
+    def encode(self, value: Any) -> Encoded:
+        """Return the stored form of `value`, and what that form loses."""
+        try:
+            data = self._dump(value, mode="json", warnings="error")
+            # Decoding also checks constraints and required keys, which serialization ignores.
+            differences = self._comparison.differences(value, self.decode(data))
+        except Exception:
+            if encoded := self._encode_otherwise(value) or self._encode_with_raw_defaults(value):
+                return encoded
+            raise
+        if not differences:
+            return data, ()
+        losses = self._losses(differences)
+        other = self._encode_otherwise(value)
+        return other if other and set(other[1]) < set(losses) else (data, losses)
+
+    def _losses(self, differences: Differences) -> list[str]:
+        """Return the paths of the changed values. Raise `ValueError` if one has the wrong type."""
+        paths: dict[str, None] = {}
+        for path, written, read in differences:
+            if self._comparison.has_wrong_class(written, read):
+                place = f" at {path.removeprefix('.')}" if path else ""
+                raise ValueError(
+                    f"expected {type(read).__name__}{place}, got {type(written).__name__}"
+                )
+            paths[path] = None
+        return [*paths]
+
+    def _encode_otherwise(self, value: Any) -> Encoded | None:
+        """Return the readable alternative to the default form that loses least, if there is any."""
+        # `round_trip` keeps `Json` fields as text, and omits computed fields.
+        forms: list[dict[str, Any]] = [{"mode": "json", "round_trip": True}]
+        if self._facts.aliases:
+            forms += [forms[0] | {"by_alias": by_alias} for by_alias in (False, True)]
+        if self._facts.has_bytes and not self._facts.has_json_serializers:
+            forms.append({"mode": "python", "round_trip": True})
+        readable: list[Encoded] = []
+        for form in forms:
+            with suppress(Exception):
+                data = self._dump(value, warnings="error", **form)
+                if form["mode"] == "python":
+                    data = _to_json_with_bytes(data)
+                losses = self._losses(self._comparison.differences(value, self.decode(data)))
+                readable.append((data, losses))
+                if not losses:
+                    break
+        return min(readable, key=lambda encoded: len(encoded[1]), default=None)
+
+    def _encode_with_raw_defaults(self, value: Any) -> Encoded | None:
+        """Encode `value` if only its defaults have the wrong type, as in `price: Decimal = 0`."""
+        with suppress(Exception):
+            # This raises if any other field has the wrong type.
+            self._dump(value, mode="json", warnings="error", exclude_defaults=True)
+            data = self._dump(value, mode="json", warnings=False)
+            return data, self._losses(self._comparison.differences(value, self.decode(data)))
+        return None
+
+    def decode(self, data: Any) -> Any:
+        """Return the value that the plain `data` represents."""
+        facts, validator = self._facts, self._validator
+        # Fields are normally stored by name, but aliases take precedence unless they are disabled.
+        by_alias = False if facts.has_crossed_aliases and not self._has_alias(data) else None
+        if facts.needs_json_mode:
+            try:
+                value = validator.validate_json(to_json(data), by_name=True, by_alias=by_alias)
+            except ValueError:
+                # JSON cannot represent binary data.
+                value = validator.validate_python(deepcopy(data), by_name=True, by_alias=by_alias)
+        else:
+            try:
+                value = validator.validate_python(data, by_name=True, by_alias=by_alias)
+            except ValueError:
+                # A strict type accepts the JSON form of a datetime, for example, only in JSON mode.
+                value = validator.validate_json(to_json(data), by_name=True, by_alias=by_alias)
+        if facts.computed_extras:
+            self._drop_computed_extras(value)
+        return value
+
+    def _has_alias(self, data: Any) -> bool:
+        """Return whether any part of `data` is evidently stored by alias."""
+        aliases = self._facts.aliases
+        return any(type(part) is dict and not aliases.isdisjoint(part) for part in _parts(data))
+
+    def _drop_computed_extras(self, value: Any) -> None:
+        """Remove stored computed fields that were read as extra fields, and would become stale."""
+        for part in _parts(value):
+            for key in self._facts.computed_extras.get(type(part), ()):
+                part.__pydantic_extra__.pop(key, None)
+                part.__pydantic_fields_set__.discard(key)
+
+
+def _parts(value: Any) -> Iterator[Any]:
+    """Yield `value` and everything that it contains, apart from scalars."""
+    pending, seen = [value], set()
+    while pending:
+        part = pending.pop()
+        if type(part) in SCALARS or id(part) in seen:
+            continue
+        seen.add(id(part))
+        yield part
+        if isinstance(part, dict):
+            pending += part.values()
+        elif isinstance(part, COLLECTIONS):
+            pending += part
+        elif isinstance(part, BaseModel):
+            pending += vars(part).values()
+        elif dataclasses.is_dataclass(part):
+            pending += (getattr(part, field.name, None) for field in dataclasses.fields(part))
+
+
+def _to_json_with_bytes(dumped: Any) -> Any:
+    """Convert a dump in Python mode to the JSON form, but keep `bytes`, which the store accepts."""
+    if isinstance(dumped, Mapping):
+        keys = to_jsonable_python(dict.fromkeys(dumped))
+        return dict(zip(keys, map(_to_json_with_bytes, dumped.values()), strict=True))
+    if isinstance(dumped, COLLECTIONS):
+        return [*map(_to_json_with_bytes, dumped)]
+    return dumped if type(dumped) in SCALARS else to_jsonable_python(dumped)

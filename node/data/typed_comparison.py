@@ -1,0 +1,222 @@
+"""Finds the places at which a typed value differs from what a reader would get.
+
+`==` is not enough. It does not say which field differs, NaN is not equal to itself, and a class may
+compare by identity, by only some of its fields, or by private attributes.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from pydantic import BaseModel
+from pydantic_core import to_jsonable_python
+
+from coterie.crdt.values import SCALARS
+from coterie.node.data.typed_schema import SchemaFacts, origin_of
+
+ABSENT: Any = object()
+
+LEAVES = SCALARS | {date, time, timedelta, Decimal, UUID}
+"""Common types for which `==` proves that nothing was lost."""
+
+SEQUENCES = (list, tuple, deque)
+
+ANY_ITEM = "[*]"
+"""Stands for an index or key in a path. A key is data, and may be secret."""
+
+
+class Difference(NamedTuple):
+    """A part of a value that is read back differently."""
+
+    path: str
+    """The place within the value, such as `.hooks[*].token`."""
+    written: Any
+    read: Any
+
+
+Differences = Sequence[Difference]
+
+
+def _inside(step: str, differences: Differences) -> Differences:
+    return [Difference(step + path, written, read) for path, written, read in differences]
+
+
+class Comparison:
+    """Compares the values of one type. Private attributes and excluded fields are ignored."""
+
+    def __init__(self, facts: SchemaFacts) -> None:
+        self._facts = facts
+        self._leaves = LEAVES | {cls for cls in facts.classes if issubclass(cls, Enum)}
+        self._comparers: dict[type, Callable[[Any, Any], Differences]] = {}
+
+    def differences(self, written: Any, read: Any) -> Differences:
+        """Return the innermost parts of `written` that differ in `read`."""
+        cls = type(read)
+        compare = self._comparers.get(cls)
+        if compare is None:
+            compare = self._comparers[cls] = self._comparer_for(cls)
+        if type(written) is cls:
+            return compare(written, read)
+        if cls in SCALARS:
+            return _compare_leaves(written, read)
+        if origin_of(type(written)) is origin_of(cls):
+            return compare(written, read)
+        if isinstance(written, Mapping) and isinstance(read, Mapping):
+            return compare(written, read)
+        if self.has_wrong_class(written, read):
+            return [Difference("", written, read)]
+        if isinstance(written, cls) and (dropped := _fields(type(written)) - _fields(cls)):
+            return [Difference(f".{name}", written, ABSENT) for name in sorted(dropped)]
+        retyped = _compare_leaves(written, read)
+        # A tuple that was written as a `Sequence`, for example, may also contain a wrong class.
+        if isinstance(written, SEQUENCES) and isinstance(read, SEQUENCES):
+            return [*retyped, *self._compare_sequences(written, read)]
+        return retyped
+
+    def has_wrong_class(self, written: Any, read: Any) -> bool:
+        """Return whether `written` is an instance of a class that its place does not allow.
+
+        pydantic serializes any object that has attributes as if it were the declared class.
+        """
+        cls = origin_of(type(read))
+        if cls not in self._facts.classes or isinstance(written, cls):
+            return False
+        # pydantic itself checks plain data.
+        if type(written) in (*SCALARS, dict, list, tuple):
+            return False
+        return not any(cls in union and _may_be_in(union, written) for union in self._facts.unions)
+
+    def _comparer_for(self, cls: type) -> Callable[[Any, Any], Differences]:
+        names = sorted(_fields(cls) - self._facts.excluded.get(cls, set()))
+        if issubclass(cls, BaseModel):
+            return partial(self._compare_models, names)
+        if dataclasses.is_dataclass(cls) or names:
+            return partial(self._compare_attributes, names)
+        if cls is datetime:
+            return _compare_datetimes
+        if issubclass(cls, Mapping):
+            return self._compare_mappings
+        if issubclass(cls, SEQUENCES):
+            return self._compare_sequences
+        return self._compare_sets if issubclass(cls, set | frozenset) else _compare_leaves
+
+    # The loops below run for every write, so they handle equal leaves without a call.
+
+    def _compare_models(self, names: list[str], written: Any, read: Any) -> Differences:
+        found: list[Difference] = []
+        # Reading a deprecated field as an attribute would issue a warning.
+        ours, theirs = written.__dict__, read.__dict__
+        for name in names:
+            a, b = ours.get(name, ABSENT), theirs.get(name, ABSENT)
+            if a is b or (type(a) is type(b) in LEAVES and a == b):
+                continue
+            if inner := self.differences(a, b):
+                found += _inside(f".{name}", inner)
+        if extras := written.__pydantic_extra__:
+            computed = self._facts.computed_extras.get(type(read), ())
+            theirs = read.__pydantic_extra__ or {}
+            for name, a in extras.items():
+                if name not in computed and (
+                    inner := self.differences(a, theirs.get(name, ABSENT))
+                ):
+                    found += _inside(f".{name}", inner)
+        return found
+
+    def _compare_attributes(self, names: list[str], written: Any, read: Any) -> Differences:
+        found: list[Difference] = []
+        for name in names:
+            a, b = getattr(written, name, ABSENT), getattr(read, name, ABSENT)
+            if a is b or (type(a) is type(b) in LEAVES and a == b):
+                continue
+            if inner := self.differences(a, b):
+                found += _inside(f".{name}", inner)
+        return found
+
+    def _compare_mappings(self, written: Any, read: Any) -> Differences:
+        found: list[Difference] = []
+        for key, a in written.items():
+            b = read.get(key, ABSENT)
+            if a is b or (type(a) is type(b) in LEAVES and a == b):
+                continue
+            if inner := self.differences(a, b):
+                found += _inside(f".{key}" if key in self._facts.field_names else ANY_ITEM, inner)
+        if len(read) > len(written) or (isinstance(written, OrderedDict) and _is_unsorted(written)):
+            found.append(Difference("", written, read))
+        return found
+
+    def _compare_sequences(self, written: Collection[Any], read: Collection[Any]) -> Differences:
+        if len(written) != len(read):
+            return [Difference("", written, read)]
+        found: list[Difference] = []
+        for a, b in zip(written, read):  # noqa: B905  # The lengths are equal.
+            if a is b or (type(a) is type(b) in LEAVES and a == b):
+                continue
+            if inner := self.differences(a, b):
+                found += _inside(ANY_ITEM, inner)
+        return found
+
+    def _compare_sets(self, written: set[Any], read: set[Any]) -> Differences:
+        if written == read and self._leaves.issuperset(map(type, written)):
+            return ()
+        # Pair equal elements. Sorting pairs the rest, unless they have changed.
+        partners = {element: element for element in read}
+        kept = [element for element in written if element in partners]
+        changed, results = sorted(written - read, key=repr), sorted(read - written, key=repr)
+        # Several elements may have collapsed into one.
+        results += [next(iter(read), ABSENT)] * (len(changed) - len(results))
+        return self._compare_sequences(kept + changed, [*map(partners.get, kept), *results])
+
+
+def _fields(cls: type) -> set[str]:
+    """Return the field names of a model, a dataclass or a named tuple. Other classes have none."""
+    if issubclass(cls, BaseModel):
+        return set(cls.model_fields)
+    if issubclass(cls, tuple):
+        return set(getattr(cls, "_fields", ()))
+    return (
+        {each.name for each in dataclasses.fields(cls)} if dataclasses.is_dataclass(cls) else set()
+    )
+
+
+def _may_be_in(union: tuple[type, ...], value: object) -> bool:
+    """Return whether `value` is one of the classes in `union`, or no record, such as a date."""
+    return isinstance(value, union) or not _fields(type(value))
+
+
+def _is_unsorted(mapping: Mapping[Any, Any]) -> bool:
+    """Return whether the store, which sorts keys, would change the order of `mapping`."""
+    keys = [*to_jsonable_python(dict.fromkeys(mapping), serialize_unknown=True)]
+    return keys != sorted(keys)
+
+
+def _compare_datetimes(written: datetime, read: datetime) -> Differences:
+    # `==` is slower, and false across zones in the hour that daylight saving time repeats.
+    is_same = (written.tzinfo is None) is (read.tzinfo is None) and not written - read
+    return () if is_same else [Difference("", written, read)]
+
+
+def _compare_leaves(written: Any, read: Any) -> Differences:
+    return () if _is_equal(written, read) else [Difference("", written, read)]
+
+
+def _is_equal(written: Any, read: Any) -> bool:
+    try:
+        if written == read:
+            return True
+        if type(written) is not type(read):
+            return False
+        if type(written).__eq__ is object.__eq__:  # type: ignore[comparison-overlap]
+            return bool(written.__reduce_ex__(2) == read.__reduce_ex__(2))
+        return bool(written != written and read != read)  # noqa: PLR0124  # Both are NaN.
+    except Exception:  # noqa: BLE001
+        # Arrays compare element by element, and the result has no truth value.
+        are_arrays = type(written) is type(read) and hasattr(read, "tolist")
+        return are_arrays and written.tolist() == read.tolist()

@@ -1,0 +1,128 @@
+"""Extracts from a pydantic core schema the facts that decide how typed values are converted."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+Schema = dict[str, Any]
+
+JSON_MODE_SCHEMAS = (
+    "union",
+    "function-before",
+    "function-after",
+    "function-wrap",
+    "function-plain",
+)
+"""The kinds of schema for which Python mode, although faster, is not safe. It reads the JSON form
+of a `Decimal` in `float | Decimal` as a float, and lets validators modify their input.
+"""
+
+RECORD_SCHEMAS = ("model", "dataclass", "typed-dict")
+
+DATA_KEYS = ("default", "metadata", "expected", "custom_error_context")
+"""The keys of a schema that hold application data, which may look like a schema."""
+
+
+def origin_of(cls: type) -> type:
+    """Return `Box` for the generic model `Box[int]`, and any other class unchanged."""
+    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+
+
+class SchemaFacts:
+    """What a type declares, at any depth."""
+
+    def __init__(self, schema: Any) -> None:
+        self._definitions: dict[str, Schema] = {}
+        parts = [*self._walk(schema, into_records=True)]
+        self._definitions = {part["ref"]: part for part in parts if "ref" in part}
+        self.needs_json_mode = any(part["type"] in JSON_MODE_SCHEMAS for part in parts)
+        self.has_bytes = any(part["type"] == "bytes" for part in parts)
+        self.has_json_serializers = any("json" in part.get("when_used", "") for part in parts)
+        """Whether a dump in Python mode would skip a serializer."""
+        self.classes = _classes(parts)
+        """The models, dataclasses, named tuples and enums."""
+        self.unions = [
+            _classes([*self._walk(part["choices"], into_records=False)])
+            for part in parts
+            if part["type"] in ("union", "tagged-union")
+        ]
+        """For each union, the classes among which pydantic chooses."""
+        self.field_names: set[str] = set()
+        self.aliases: set[str] = set()
+        """The keys that are an alias, and not also the name of a field."""
+        self.has_crossed_aliases = False
+        """Whether a field that is stored by name would be mistaken for another field's alias."""
+        self.excluded: dict[type, set[str]] = {}
+        """The fields with `exclude=True`, by class."""
+        self.computed_extras: dict[type, set[str]] = {}
+        """The keys of the computed fields of each model that would read them as extra fields."""
+        for part in parts:
+            if part["type"] in RECORD_SCHEMAS:
+                self._add_record(part)
+        self.aliases -= self.field_names
+
+    def _walk(self, schema: Any, *, into_records: bool) -> Iterator[Schema]:
+        """Yield `schema` and the schemas that it contains or refers to."""
+        pending, seen = [schema], set()
+        while pending:
+            part = pending.pop()
+            if not isinstance(part, dict | list | tuple) or id(part) in seen:
+                continue
+            seen.add(id(part))
+            if not isinstance(part, dict):
+                pending += part
+            elif not isinstance(part.get("type"), str):
+                pending += part.values()
+            else:
+                yield part
+                if into_records or part["type"] not in ("model", "dataclass"):
+                    pending.append(self._definitions.get(part.get("schema_ref", "")))
+                    pending += (part[key] for key in part if key not in DATA_KEYS)
+
+    def _add_record(self, record: Schema) -> None:
+        # Validators wrap the schema that has the fields.
+        body = record
+        while "fields" not in body or body["type"] == "dataclass":
+            if "schema" not in body or record.get("root_model"):
+                return
+            body = body["schema"]
+        fields = body["fields"]
+        if isinstance(fields, list):
+            fields = {field["name"]: field for field in fields}
+        cls, config = record.get("cls", dict), record.get("config", {})
+        computed = {
+            field["property_name"]: field.get("alias", field["property_name"])
+            for field in body.get("computed_fields", ())
+        }
+        if (
+            computed
+            and record["type"] == "model"
+            and config.get("extra_fields_behavior") == "allow"
+        ):
+            self.computed_extras[cls] = {*computed, *computed.values()}
+        self.field_names.update(fields, computed)
+        for name, field in fields.items():
+            if field.get("serialization_exclude"):
+                self.excluded.setdefault(cls, set()).add(name)
+            for path in _alias_paths(field.get("validation_alias", name)):
+                self.aliases.add(path[0])
+                if path != [name] and (path[0] in fields or path[0] in computed):
+                    self.has_crossed_aliases |= not config.get("serialize_by_alias")
+
+
+def _alias_paths(alias: Any) -> list[list[Any]]:
+    """Convert the schema of a plain alias, an `AliasPath` or `AliasChoices` to a list of paths."""
+    if isinstance(alias, str):
+        return [[alias]]
+    return [*alias] if isinstance(alias[0], list) else [alias]
+
+
+def _classes(parts: list[Schema]) -> tuple[type, ...]:
+    # Older versions of pydantic describe a named tuple as a call of its class.
+    found = (
+        part.get("cls", part.get("function"))
+        for part in parts
+        if part["type"] in ("model", "dataclass", "enum", "named-tuple", "call")
+    )
+    return tuple(origin_of(cls) for cls in found if isinstance(cls, type))
