@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from operator import sub
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -152,9 +153,11 @@ class Comparison:
             found.append(Difference("", written, read))
         return found
 
-    def _compare_sequences(self, written: Collection[Any], read: Collection[Any]) -> Differences:
+    def _compare_sequences(self, written: Sequence[Any], read: Sequence[Any]) -> Differences:
         if len(written) != len(read):
             return [Difference("", written, read)]
+        if read and type(read[0]) is datetime and _are_same_instants(written, read):
+            return ()
         found: list[Difference] = []
         for a, b in zip(written, read):  # noqa: B905  # The lengths are equal.
             if a is b or (type(a) is type(b) in LEAVES and a == b):
@@ -201,6 +204,14 @@ def _compare_datetimes(written: datetime, read: datetime) -> Differences:
     # `==` is slower, and false across zones in the hour that daylight saving time repeats.
     is_same = (written.tzinfo is None) is (read.tzinfo is None) and not written - read
     return () if is_same else [Difference("", written, read)]
+
+
+def _are_same_instants(written: Sequence[Any], read: Sequence[Any]) -> bool:
+    """Compare sequences of datetimes in bulk, which takes half as long."""
+    try:
+        return {*map(type, read)} == {datetime} and not any(map(sub, written, read))
+    except TypeError:
+        return False
 
 
 def _compare_leaves(written: Any, read: Any) -> Differences:

@@ -191,6 +191,7 @@ DEFAULT_FORM = [
     (RootModel[list[Rollout]], RootModel[list[Rollout]]([Rollout()])),
     (set[Rollout], {Rollout(), Rollout(percent=1)}),
     (float, 1),
+    (list[datetime], [NOON, NOON]),
     (int, Level.LOW),
     (Point, Point(1)),
     (deque[Path], deque([Path("a")])),
@@ -293,6 +294,7 @@ def test_instance_of_the_wrong_type_is_refused(node, kind, value):
         (Box[Any], Box(item=Quota()), ".item"),
         (OpenLine, OpenLine(count=1, at=NOON), "OpenLine.at"),
         (OrderedDict[str, int], OrderedDict(b=1, a=2), "OrderedDict[str, int]"),
+        (list[Annotated[datetime, AfterValidator(lambda at: at + timedelta(1))]], [NOON], "[*]"),
         (Site, Site(), "Site.url"),
     ],
 )
