@@ -5,6 +5,8 @@ A counter has one leaf per writer, a *part*. A *lane* is a member's exclusive ri
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from .batch import MAX_BATCH_KEYS
@@ -58,6 +60,22 @@ def keys_to_erase(store: Store, name: str, key: Any, *, prefix: bool) -> list[by
     return found
 
 
+def leaf_filter(name: str, key: Any, *, prefix: bool) -> Callable[[bytes], bool]:
+    """Return a predicate for the keys of all leaves that an erasure covers, visible or not."""
+    if key is None:
+        start = _key_prefix(name, is_prefix=prefix)
+        return lambda leaf: leaf.startswith(start) and not leaf.startswith(PROTOCOL_STATE)
+    leaves: set[bytes] = set()
+    nested: tuple[bytes, ...] = ()
+    # Not every set element is a valid map key, and vice versa.
+    with suppress(TypeError, ValueError):
+        leaves.add(section(b"", name, ORSet) + element_to_key(key))
+    with suppress(TypeError, ValueError):
+        leaves.add(section(b"", name, LWWMap) + encode_key(key))
+        nested = (section(b"", name, ORMap) + encode_component(encode_key(key)),)
+    return lambda leaf: leaf in leaves or leaf.startswith(nested)
+
+
 def _key_prefix(name: str, *, is_prefix: bool) -> bytes:
     """Return the prefix of all keys of the value `name`, or of the values that start with it."""
     return escape(encode_key(name)) if is_prefix else encode_component(encode_key(name))
@@ -81,6 +99,28 @@ def delete_map_key(store: Store, name: str, key: Any) -> bool:
     with store.unlimited():
         store.write_many([(leaf, DELETED, store.clock.tick(entry[0][STAMP] if entry else 0))], ())
     return True
+
+
+def remove_hidden_values(store: Store, name: str, key: Any, *, prefix: bool) -> None:
+    """Remove the values from the invisible leaves of an erased value, and keep the tombstones.
+
+    Such a value has expired, or has lost against a concurrent delete.
+    """
+    expired: list[bytes] = []
+    tombstones: list[NewWrite] = []
+    for leaf in [*filter(leaf_filter(name, key, prefix=prefix), store.entries)]:
+        if store.is_visible(leaf):
+            continue
+        entry = store.entries[leaf]
+        deletes = [write[STAMP] for write in entry if write[PAYLOAD] is DELETED]
+        if 0 < len(deletes) < len(entry):
+            # With the same timestamp, the new tombstone wins against the same puts.
+            tombstones.append((leaf, DELETED, max(deletes)))
+        elif not deletes and leaf in store.expiries.hidden:
+            expired.append(leaf)
+    if tombstones or expired:
+        with store.unlimited():
+            store.write_many(tombstones, expired)
 
 
 def remove_invisible_leaves(store: Store, name: str, key: Any, *, prefix: bool) -> None:

@@ -1,6 +1,9 @@
 """Implements `Node.erase` at the member that the application calls.
 
-`storage/erasure.py` has each member's part, and `storage/sharded_erasure.py` covers sharded maps.
+`local_erasure.py` has each member's part, and `storage/sharded_erasure.py` covers sharded maps.
+
+An erasure usually takes one round of confirmations. It takes further rounds if members start or
+stop in the meantime, or if members had to keep tombstones that no absent member needs any longer.
 """
 
 from __future__ import annotations
@@ -11,11 +14,23 @@ from coterie.crdt.erasure import delete_map_key, keys_to_erase, write_barrier
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip import Peer
 from coterie.gossip.lifecycle.readiness import SEED_WAIT_NS
+from coterie.gossip.roster import Process
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.node.configuration.durations import NS
 from coterie.node.runtime import POLL_SECONDS, Runtime
-from coterie.node.storage.erasure import ERASURE_TOPIC, Erasure
-from coterie.node.storage.sharded_erasure import ErasureTarget, ShardedErasure
+from coterie.node.storage.erasure import (
+    DIRECT_ERASURE_TOPIC,
+    ERASURE_TOPIC,
+    MAX_REPORTED_DIRECTORIES,
+    Confirmation,
+    Erasure,
+)
+from coterie.node.storage.sharded_erasure import ErasureTarget, ShardedErasure, collect_responses
+
+FIRST_RETRY_DELAY_SECONDS = 0.1
+"""The delay before the second round. It doubles, because every round rewrites all databases."""
+
+Confirmations = dict[Process, Confirmation]
 
 
 async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: float) -> Erasure:
@@ -25,14 +40,27 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
     deadline = trio.current_time() + timeout
     sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
     await _remove_from_store(runtime, target)
-    pending = [] if sharded.is_needed() else await _request_confirmations(runtime, target, timeout)
-    # The confirmations may have revealed that another member has just begun to use shards.
-    if sharded.is_needed():
-        # Leave a third of the time for the members to wipe their files.
-        await sharded.run((deadline - trio.current_time()) * 2 / 3)
-        remaining = max(deadline - trio.current_time(), POLL_SECONDS)
-        pending = [*await _request_confirmations(runtime, target, remaining), *sharded.waiting()]
-    return Erasure(complete=not pending, waiting=tuple(dict.fromkeys(pending)))
+    roster = runtime.active_peer().roster
+    confirmations: Confirmations = {}
+    delay = FIRST_RETRY_DELAY_SECONDS
+    while True:
+        processes = roster.processes()
+        if sharded.is_needed():
+            # Leave a third of the time for the members to wipe their files.
+            await sharded.run((deadline - trio.current_time()) * 2 / 3)
+            # The passes may have found more entries, so earlier confirmations are not final.
+            for process in confirmations.keys() & processes.values():
+                confirmations[process] = confirmations[process]._replace(has_tombstones=True)
+        confirmations |= await _request_confirmations(runtime, target, deadline)
+
+        missing = _missing_members(runtime, confirmations, sharded)
+        waiting = missing or _blocking_collection(runtime.active_peer(), confirmations)
+        # The confirmations may have revealed that another member has just begun to use shards.
+        may_progress = not missing or roster.processes() != processes or sharded.is_needed()
+        if not waiting or not may_progress or trio.current_time() + delay >= deadline:
+            return Erasure(complete=not waiting, waiting=tuple(sorted(waiting)))
+        await trio.sleep(delay)
+        delay *= 2
 
 
 async def _remove_from_store(runtime: Runtime, target: ErasureTarget) -> None:
@@ -64,13 +92,55 @@ def _store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
 
 
 async def _request_confirmations(
-    runtime: Runtime, target: ErasureTarget, timeout: float
-) -> list[str]:
-    """Make all members wipe their logs and files, and return the members that did not confirm."""
-    barrier = runtime.apply(write_barrier, runtime.active_peer().store)
-    answers = await runtime.query(ERASURE_TOPIC, [*barrier, *target], timeout)
-    confirmed = {answer.responder async for answer in answers if answer.payload is True}
-    expected = runtime.started_peer().roster.with_data_in_memory()
-    unconfirmed = [name for name in expected if name not in confirmed]
-    roster = runtime.started_peer().roster
-    return [*unconfirmed, *roster.left_with_data(), *roster.awaited()]
+    runtime: Runtime, target: ErasureTarget, deadline: float
+) -> Confirmations:
+    """Make all members wipe their logs and files, and return their confirmations."""
+    peer = runtime.active_peer()
+    barrier = runtime.apply(write_barrier, peer.store)
+    confirmations: Confirmations = {}
+
+    async def ask(topic: str, names: list[str] | None) -> None:
+        timeout = max(deadline - trio.current_time(), POLL_SECONDS)
+        answers = await runtime.query(topic, [*barrier, *target], timeout, where=names)
+        for process, payload in (await collect_responses(peer, answers, names)).items():
+            if (confirmation := Confirmation.from_payload(payload)) is not None:
+                confirmations[process] = confirmation
+
+    await ask(ERASURE_TOPIC, None)
+    for process, confirmation in [*confirmations.items()]:
+        if len(confirmation.directories) == MAX_REPORTED_DIRECTORIES:
+            await ask(DIRECT_ERASURE_TOPIC, [process.name])
+    return confirmations
+
+
+def _missing_members(
+    runtime: Runtime, confirmations: Confirmations, sharded: ShardedErasure
+) -> set[str]:
+    """Return the names of the running and absent members that may still have the values."""
+    peer = runtime.active_peer()
+    roster = peer.roster
+    running, directories = roster.processes(), roster.absent_directories()
+    wiped: set[str] = set()
+    for process, confirmation in confirmations.items():
+        wiped.update(confirmation.directories)
+        if not confirmation.has_tombstones:
+            # The member may have stopped since it confirmed.
+            wiped.add(process.directory_id)
+    uncleared = {*sharded.waiting()}
+    names = {*roster.with_data_in_memory(), *peer.stability.awaited(runtime.now()), *uncleared}
+    names -= running.keys()
+    # For an absent member with a directory, only the state of that directory matters.
+    names -= {directory.name for directory in directories}
+    names.update(directory.name for directory in directories if directory.id not in wiped)
+    names.update(name for name, process in running.items() if process not in confirmations)
+    names.update(sharded.unnamed)
+    # A member cannot finish a pass while its requests to a missing member are in flight. It has
+    # executed an order before it confirmed, so it is named only if no other member is to blame.
+    return names or uncleared.intersection(running)
+
+
+def _blocking_collection(peer: Peer, confirmations: Confirmations) -> set[str]:
+    """Return the members for which tombstones remain, or else the members that have tombstones."""
+    running = {name: confirmations[process] for name, process in peer.roster.processes().items()}
+    awaited = {name for confirmation in running.values() for name in confirmation.awaited}
+    return awaited or {name for name in running if running[name].has_tombstones}

@@ -57,6 +57,21 @@ def purge(node: Handle, name: str) -> bool:
     return True
 
 
+def declare_disk_gone(node: Handle, other: str) -> bool:
+    """Declare the earlier disks of `other` destroyed. Return False unless it runs on a new disk."""
+    peer, driver = node._unpaused_peer(), node._driver
+    name, successor = driver.member_of(other), driver.hosts_by_name[other].peer
+    listed = peer.member(name)
+    if successor is None or listed is None or (listed.state, listed.id) != ("alive", successor.id):
+        return False
+    is_declared = peer.force_leave(name, node._clock, disk_gone=True)
+    if is_declared:
+        driver.checkers.on_forced_leave(name)
+        node._record_action(f"declares the earlier disks of {name} gone")
+    node._perform_effects(peer)
+    return is_declared
+
+
 def verify(node: Handle, other: str) -> bool:
     """Start a range sync with `other`. Return False if the node cannot start one now."""
     peer = node._unpaused_peer()

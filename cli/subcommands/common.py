@@ -207,6 +207,7 @@ def write(
     method: str,
     *path: str,
     body: str | None = None,
+    query: Mapping[str, Any] = {},
     headers: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """Send a write request to the agent and return the decoded response.
@@ -215,10 +216,10 @@ def write(
     """
     acks, ttl = getattr(args, "acks", None), getattr(args, "ttl", None)
     if acks is not None:
-        query = {"acks": acks, "ttl": ttl}
+        query = {**query, "acks": acks, "ttl": ttl}
         return blocking_request(args, method, *path, body=body, query=query, headers=headers)
     with client(args) as agent:
-        return agent.request(method, *path, body=body, query={"ttl": ttl}, headers=headers)
+        return agent.request(method, *path, body=body, query={**query, "ttl": ttl}, headers=headers)
 
 
 def blocking_request(

@@ -3,7 +3,8 @@
 A table sync covers only running members. A new member must also know the members that failed before
 it joined: they count toward a majority, shards wait for them, and an operator must be able to force
 them to leave. An `Admission` therefore has a hash of the responder's list of missing members, and
-the new member fetches each distinct list once, before it is ready.
+the new member fetches each distinct list once, before it is ready. The list includes the members
+that left with a data directory, because an erasure must wait for them.
 
 The new member treats these members like the members that it remembers from an earlier run. They are
 not added to the member table, so a stale list never gets a running member declared failed.
@@ -24,6 +25,7 @@ from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.members.quorum import Quorum
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
+from coterie.gossip.replication.absences import Absences
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.claims import decode_claim, encode_claim
@@ -64,6 +66,7 @@ class MissingMembers:
         quorum: Quorum,
         persistence: Persistence,
         awaited_by_shards: Callable[[], Collection[str]],
+        absences: Absences,
         drops: Counter[str],
     ) -> None:
         self._shared = shared
@@ -73,6 +76,7 @@ class MissingMembers:
         self._quorum = quorum
         self._persistence = persistence
         self._awaited_by_shards = awaited_by_shards
+        self._absences = absences
         self._drops = drops
         self._fetched: set[bytes] = set()
         """The hashes of the lists that have arrived."""
@@ -98,7 +102,8 @@ class MissingMembers:
 
     def _claims(self) -> list[Claim]:
         membership = self._membership
-        awaited = (membership.last_claim(name) for name in self._awaited_by_shards())
+        with_disk = (directory.name for directory in self._absences.directories())
+        awaited = map(membership.last_claim, sorted({*self._awaited_by_shards(), *with_disk}))
         left = [claim for claim in awaited if claim is not None and claim.state is LEFT]
         return sorted((*membership.failed(), *membership.absent(), *left), key=lambda c: c.name)
 

@@ -101,13 +101,10 @@ class ShardEraser:
     def erase(self, shard_id: int, selection: Selection, max_stamp: int) -> ErasedWrites:
         """Erase the selected writes with a timestamp up to `max_stamp` from the local replica."""
         replicas = self._rebalancer.replicas
-        replica = replicas.by_shard.get(shard_id)
-        if replica is None:
+        if shard_id not in replicas.by_shard:
             return ErasedWrites(0, 0)
-        keys = filter(selection.has, replica.shard.mentioned_keys())
-        erased = replica.shard.erase(keys, max_stamp)
+        erased = replicas.erase(shard_id, selection.has, max_stamp)
         if erased:
-            replicas.mark_changed(shard_id, erased)
             self._rebalancer.expiry.garbage.pop(shard_id, None)
         return ErasedWrites(len(erased), max(erased.values(), default=0))
 

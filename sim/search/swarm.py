@@ -407,13 +407,15 @@ def rate_limit_hits(random: Random, names: list[str], seconds: float) -> list[St
 
 
 def force_leaves(random: Random, steps: list[Step], names: list[str], seconds: float) -> list[Step]:
-    """Generate `force_leave` steps for members that crashed earlier."""
+    """Generate `force_leave` steps after crashes, and `disk_gone` steps after lost disks."""
+    causes = [(step, "force_leave") for step in steps if step.do == "crash"]
+    causes += [(step, "disk_gone") for step in steps if step.arguments.get("lose_disk")]
     added: list[Step] = []
-    for step in steps:
-        if step.do == "crash" and random.random() < FORCE_LEAVE_PROBABILITY:
+    for step, action in causes:
+        if random.random() < FORCE_LEAVE_PROBABILITY:
             at = step.at + log_uniform(random, 1.0, 12.0)
             node = step.arguments["node"]
             operator = random.choice([name for name in names if name != node])
             if at < seconds:
-                added.append(Step(round(at, 3), "force_leave", {"node": operator, "who": node}))
+                added.append(Step(round(at, 3), action, {"node": operator, "who": node}))
     return added

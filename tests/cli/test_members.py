@@ -40,6 +40,28 @@ def test_force_leave_fails_for_unknown_member(agent: Agent, capsys: Output) -> N
     assert "no member 'x'" in run_failing(capsys, 1, "force-leave", "x")
 
 
+def test_doctor_lists_an_absent_directory_until_it_is_declared_gone(capsys: Output) -> None:
+    cluster = Cluster(["a", "b"])
+    a, b = cluster.agents
+    try:
+        a.start(join=[])
+        until(a.is_ready)
+        b.start(join=[a.gossip])
+        until(b.is_ready)
+        b.terminate()
+        until(lambda: states(cluster)["b"] == "left")
+        assert run_text(capsys, a, "erase", "people") == (1, "not yet confirmed by b\n")
+        assert "`coterie force-leave b --disk-gone`" in run_text(capsys, a, "doctor")[1]
+        assert run_text(capsys, a, "force-leave", "a", "b", "--disk-gone") == (
+            1,
+            "b marked as left; its data directory is declared gone\n",
+        )
+        assert run_json(capsys, a, "doctor")[1]["measured"]["absent_directories"] == []
+        assert run_text(capsys, a, "erase", "people") == (0, "erased on all members\n")
+    finally:
+        cluster.close(keep_logs=False)
+
+
 def test_force_leave_requires_either_names_or_all_failed(agent: Agent, capsys: Output) -> None:
     assert "pass a NAME, or --all-failed" in run_failing(capsys, 2, "force-leave")
     assert "cannot be combined" in run_failing(capsys, 2, "force-leave", "--all-failed", "x")
@@ -91,7 +113,7 @@ def test_all_failed_skips_members_that_are_not_failed_at_their_turn(
             raise AgentProblemError(404, {})
         return {"state": current[path[2]]}
 
-    def write(_, __, *path):
+    def write(_, __, *path, query=None):
         name = path[2]
         forced.append(name)
         if name == "gone":

@@ -74,6 +74,8 @@ class Fleet:
         self.running: list[Process] = []
         """The processes that have been spawned, and were neither stopped nor killed."""
         self.observers: list[Process] = []
+        self._names: set[str] = set()
+        self._lost_disks: set[str] = set()
         install_system_factory(lambda config: self._slots[config.bind].boot(config))
         trio.socket.set_custom_hostname_resolver(ServiceResolver(self))
         nursery.start_soon(self._wire.run)
@@ -85,6 +87,11 @@ class Fleet:
     def on(self, *hosts: int) -> list[Process]:
         """Return the running processes on `hosts`."""
         return [process for process in self.running if process.host in hosts]
+
+    def lost_names(self) -> set[str]:
+        """Return the names of the members that no longer run, or that have lost a disk."""
+        running = {process.name for process in (*self.running, *self.observers)}
+        return (self._names - running) | self._lost_disks
 
     def new_host(self) -> int:
         """Return a host that has never been used."""
@@ -104,6 +111,9 @@ class Fleet:
         name = f"host{host}-{worker}"
         if not setup.has_fixed_names:
             name = "pod-" + derive_bytes(self._run.seed, "name", self._spawned, size=3).hex()
+        self._names.add(name)
+        if loses_disk:
+            self._lost_disks.add(name)
         if loses_disk or not setup.has_fixed_names:
             slot.files.clear()
         slot.flush_seconds = setup.commit_seconds

@@ -1,4 +1,4 @@
-"""Runs one seeded history: a setup, and a series of operations under client traffic."""
+"""Runs one seeded history: a setup, a series of operations under client traffic, and an erasure."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import trio
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app import run
 from tests.deployments.clients import Clients, ViolationError
+from tests.deployments.erasure import erase_personal_data, write_personal_data
 from tests.deployments.fleet import Fleet, current_process
 from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
@@ -65,11 +66,13 @@ async def _main(history: History, random: Random, operations: Sequence[str]) -> 
         fleet = Fleet(history.setup, nursery, clients.run)
         operator = Operator(history.setup, fleet, clients, random)
         await operator.start_cluster()
+        await write_personal_data(history.setup, fleet)
         for name in operations or _draw_slots(history.seed, random):
             history.operations.append(name or random.choice(operator.available()))
             history.log.append(f"{trio.current_time():8.3f} ===== {history.operations[-1]}")
             await getattr(operator, history.operations[-1])()
         await operator.recover()
+        await erase_personal_data(history.setup, fleet, random)
         for process in fleet.running:
             if count := process.node.statistics().dropped.get("malformed"):
                 raise ViolationError(f"{process.name} dropped {count} malformed messages")

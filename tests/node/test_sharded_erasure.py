@@ -5,6 +5,7 @@ from threading import Event, Thread
 from types import FunctionType, ModuleType
 
 import pytest
+import trio
 
 from coterie.crdt.values import pack
 from coterie.gossip.sharding.names import map_prefix
@@ -129,6 +130,18 @@ def test_prefix_erasure_is_incomplete_while_a_map_has_no_name(caplog):
         assert b.sharded("tenant-1").get("k") == 1
         assert a.erase("tenant-", prefix=True).complete
         assert b.sharded("tenant-1").get("k") is None
+
+
+def test_unnamed_map_is_reported_even_if_no_pass_finishes_in_time(caplog):
+    async def never_respond(_):
+        await trio.sleep_forever()
+
+    with cluster("a") as (a,):
+        fill((a,), "tenant-1", {"k": 1})
+        forget_name(a, "tenant-1")
+        internal_api.call_on_node(a, lambda node: node.answer(SHARDED_ERASURE_TOPIC, never_respond))
+        assert a.erase("tenant-", prefix=True, timeout=0.3).waiting == ("a",)
+        assert "sharded maps whose names are unknown" in caplog.text
 
 
 @pytest.mark.parametrize("copies", [1, 2])

@@ -1,0 +1,55 @@
+"""Shows other programs that a database is open, even after the process has lost its POSIX locks.
+
+An SQLite connection announces itself with two shared POSIX locks. The OS drops such a lock when the
+process closes any descriptor of the file, as an application does that archives its data directory.
+The next program to open the database, such as an online backup, then believes that it is alone. It
+resets the WAL index that the node has mapped into memory, and deletes the WAL when it exits.
+
+Linux has *open file description locks*, which conflict with POSIX locks but belong to a single
+descriptor. This module uses them to lock the same bytes a second time.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.node.unix import fcntl
+
+DATABASE_LOCK_BYTES = range(2**30 + 2, 2**30 + 512)
+"""The bytes of the database file that a connection must lock exclusively to delete the WAL."""
+
+WAL_INDEX_LOCK_BYTES = range(128, 129)
+"""The byte of the `-shm` file that a connection must lock exclusively to reset the WAL index."""
+
+F_OFD_SETLK = 37
+"""Linux's command for such a lock. A Python that was built with old headers lacks the constant."""
+
+FLOCK = struct.Struct("hhqqi0q")
+"""Linux's `struct flock`: type, whence, start, length and process ID."""
+
+
+class ConnectionLock:
+    """A shared lock on the bytes `span` of `path`, if the system supports such a lock."""
+
+    def __init__(self, path: Path, span: range) -> None:
+        self._span = span
+        self._file = open(path, "rb", buffering=0)  # noqa: SIM115
+        self._set(fcntl.F_RDLCK)
+
+    def release(self) -> None:
+        """Release the lock. The file stays open, because closing it drops SQLite's own locks."""
+        self._set(fcntl.F_UNLCK)
+
+    def close(self) -> None:
+        """Close the file. In a forked child, this leaves the parent's lock in place."""
+        self._file.close()
+
+    def _set(self, lock_type: int) -> None:
+        if sys.platform == "linux":
+            request = FLOCK.pack(lock_type, os.SEEK_SET, self._span.start, len(self._span), 0)
+            with suppress(OSError):
+                fcntl.fcntl(self._file, F_OFD_SETLK, request)
