@@ -7,7 +7,7 @@ import { Component, StatusIcon, allOf, pluralize, html, formatList } from "./pag
 export function Convergence({ live, agreement, history }) {
   const { holding, lacking } = agreement ?? { holding: [live.name], lacking: [] };
   const running = holding.length + lacking.length;
-  const summary = !agreement ? "…" : lacking.length
+  const summary = !agreement ? "Loading…" : lacking.length
     ? `${formatList(lacking)} ${lacking.length === 1 ? "does" : "do"} not have all data yet.`
     : running === 1
       ? "There are no other members to replicate to."
@@ -82,7 +82,7 @@ export class Events extends Component {
     }
   }
 
-  render({ events }, { filter, frozen, problem }) {
+  render({ events }, { filter, frozen, problem }, { canWrite }) {
     const shown = frozen ?? events;
     const newer = frozen ? events.filter((event) => event.number > (frozen[0]?.number ?? 0)).length : 0;
     const needle = filter.toLowerCase();
@@ -107,11 +107,11 @@ export class Events extends Component {
           </li>`,
         )}
       </ul>
-      <form class="line" onSubmit=${(event) => this.broadcast(event)}>
+      ${canWrite && html`<form class="line" onSubmit=${(event) => this.broadcast(event)}>
         <input name="topic" required placeholder="topic" aria-label="Broadcast topic" />
         <input name="payload" placeholder="message" aria-label="Broadcast message" />
         <button>Broadcast</button>
-      </form>
+      </form>`}
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
     </section>`;
   }

@@ -9,8 +9,9 @@ import { Header, LossNotice } from "./header.js";
 import { Help, handleShortcut } from "./shortcuts.js";
 import { Login } from "./login.js";
 import { MemberDialog, Members, Suspicions } from "./members.js";
-import { Component, html, focusFirstRow, render } from "./page.js";
+import { Component, Loading, html, focusFirstRow, render } from "./page.js";
 import { ServiceDialog, Services } from "./services.js";
+import { ShardHealth } from "./sharded.js";
 
 const MAX_EVENTS = 500;
 const HISTORY_LENGTH = 60; // The number of polls in the convergence chart.
@@ -19,10 +20,16 @@ const POLL_INTERVAL_MS = 5000; // For data that the agent must fetch from other 
 class App extends Component {
   state = {
     live: null, lost: false, login: null, dialog: "", member: "", service: "", topic: null,
-    agreement: null, history: [], cases: [], unreached: [], events: [], services: [],
+    agreement: null, history: [], cases: null, unreached: [], events: [], services: [],
     coordination: { presence: [], leaders: [], limits: [] },
   };
   number = 0;
+
+  /** Tells all components what the user may do, so that they offer no action that would be rejected. */
+  getChildContext() {
+    const scope = this.state.live?.scope;
+    return { canWrite: scope === "write" || scope === "admin", isAdmin: scope === "admin" };
+  }
 
   componentDidMount() {
     this.live = new LiveStream((event) => this.onEvent(event), (problem) => this.onProblem(problem));
@@ -91,18 +98,19 @@ class App extends Component {
 
   render(_, { live, lost, login, dialog, member, service, topic, agreement, coordination, history, cases, unreached, events, services }) {
     if (login !== null) return html`<${Login} reason=${login} onDone=${() => this.live.start()} />`;
-    if (!live) return html`<main class="login"><p class="soft">${lost ? "The agent is not responding." : "…"}</p></main>`;
+    if (!live) return html`<main class="login">${lost ? html`<p class="soft">The agent is not responding.</p>` : html`<${Loading} />`}</main>`;
     const onOpen = (name) => this.setState({ member: name });
     const onClose = () => this.setState({ member: "", service: "", topic: null, dialog: "" });
     const selected = live.members.find((each) => each.name === member);
     return html`<div class="page ${lost ? "lost" : ""}">
       <${Header} live=${live} agreement=${agreement} unreached=${unreached} services=${services} lost=${lost}
         onKey=${this.handleShortcut} onLogOut=${() => logOut().then(() => this.live.start())} />
-      <${LossNotice} losses=${live.losses} />
+      <${LossNotice} losses=${live.losses} application=${live.application} />
       <main>
         <${Members} live=${live} unreached=${unreached} onOpen=${onOpen} />
         <div class="column">
           <${Convergence} live=${live} agreement=${agreement} history=${history} />
+          ${live.shards && html`<${ShardHealth} ...${live.shards} />`}
           <${Suspicions} cases=${cases} onOpen=${onOpen} />
         </div>
         <${Events} events=${events} />
@@ -119,4 +127,5 @@ class App extends Component {
   }
 }
 
+document.querySelector("#placeholder").remove();
 render(html`<${App} />`, document.body);

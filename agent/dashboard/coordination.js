@@ -1,7 +1,7 @@
 // The panel for presence, leader elections and rate limits. It is hidden if none is in use.
 
 import { read } from "./agent.js";
-import { Component, Dialog, Label, StatusIcon, pluralize, formatDuration, html, formatList, moveFocus, tabStop } from "./page.js";
+import { Component, Dialog, Label, Loading, StatusIcon, pluralize, formatDuration, html, formatList, moveFocus, tabStop } from "./page.js";
 
 const MAX_ROWS = 100; // Per list. The agent applies the same limit.
 
@@ -57,6 +57,7 @@ export class PresenceDialog extends Component {
   render({ topic, onClose }, { entries, problem }) {
     return html`<${Dialog} title=${topic} onClose=${onClose}>
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
+      ${!entries && !problem && html`<${Loading} />`}
       ${entries?.length === 0 && html`<p class="soft">This topic has no entries.</p>`}
       <ul class="plain">
         ${entries?.slice(0, MAX_ROWS).map(({ entry, member }) => html`<li>

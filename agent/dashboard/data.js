@@ -2,7 +2,7 @@
 
 import { buildUrl, read, request } from "./agent.js";
 import { Operations } from "./operations.js";
-import { Component, Label, compareNames, html } from "./page.js";
+import { Component, Label, Loading, compareNames, formatCommand, html } from "./page.js";
 import { ShardedMaps } from "./sharded.js";
 import { Values } from "./values.js";
 
@@ -11,20 +11,24 @@ const RELOAD_DELAY_MS = 400; // Debounces reloads after the data or the filter c
 
 /** Base class that loads the rows of `selection` page by page, and reloads when the data changes. */
 class PagedList extends Component {
-  state = { page: null, problem: "", find: "", starts: [""] };
-  latestRequest = 0;
+  state = { page: null, problem: "", find: "", starts: [""], isLoading: true };
+  /** The request in flight, as `{ isOutdated }`. Only its response is shown. */
+  pending = null;
 
   componentDidMount() {
     this.load();
   }
 
   componentDidUpdate(previous) {
-    if (previous.version !== this.props.version) this.loadSoon();
+    if (previous.version === this.props.version) return;
+    // Let the request finish. If each change replaced the request, a busy agent's list would stay empty.
+    if (this.pending) this.pending.isOutdated = true;
+    else this.loadSoon();
   }
 
   componentWillUnmount() {
     clearTimeout(this.timer);
-    this.latestRequest = -1;
+    this.pending = null;
   }
 
   loadSoon() {
@@ -34,7 +38,8 @@ class PagedList extends Component {
   async load() {
     clearTimeout(this.timer);
     this.timer = null;
-    const number = ++this.latestRequest;
+    const pending = { isOutdated: false };
+    this.pending = pending;
     const { find, starts } = this.state;
     let update;
     try {
@@ -43,22 +48,25 @@ class PagedList extends Component {
     } catch (problem) {
       update = { problem: problem.message };
     }
-    // Discard the response if a newer request has been sent.
-    if (number === this.latestRequest) this.setState(update);
+    if (pending !== this.pending) return;
+    this.pending = null;
+    this.setState({ ...update, isLoading: false });
+    if (pending.isOutdated) this.loadSoon();
   }
 
   find(text) {
-    this.setState({ find: text, starts: [""] });
+    this.pending = null;
+    this.setState({ find: text, starts: [""], isLoading: true });
     this.loadSoon();
   }
 
   goToPage(starts) {
-    this.setState({ starts }, () => this.load());
+    this.setState({ starts, isLoading: true }, () => this.load());
   }
 
   /** Renders the search field and the pagination buttons. */
   filter(what) {
-    const { page, find, starts } = this.state;
+    const { page, find, starts, isLoading } = this.state;
     const first = (starts.length - 1) * PAGE_ROWS + 1;
     const rows = page?.rows.length ?? 0;
     return html`<div class="line">
@@ -67,8 +75,9 @@ class PagedList extends Component {
       ${(starts.length > 1 || page?.next) && html`
         <button aria-label="Previous page" disabled=${starts.length === 1} onClick=${() => this.goToPage(starts.slice(0, -1))}>‹</button>
         <span class="soft">${first.toLocaleString("en")}–${(first + rows - 1).toLocaleString("en")}
-          ${page?.type && !find && ` of ${page.entries.toLocaleString("en")}`}</span>
-        <button aria-label="Next page" disabled=${!page?.next} onClick=${() => this.goToPage([...starts, page.next])}>›</button>`}
+          ${page?.type && !page.has_more && !find && ` of ${page.entries.toLocaleString("en")}`}</span>
+        <button aria-label="Next page" disabled=${isLoading || !page?.next} onClick=${() => this.goToPage([...starts, page.next])}>›</button>`}
+      ${isLoading && html`<${Loading} />`}
     </div>`;
   }
 }
@@ -115,9 +124,9 @@ class Value extends PagedList {
     if (done) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
   }
 
-  render({ onOpen, others }, { page, problem, sent, failed, confirming }) {
+  render({ onOpen, others }, { page, problem, sent, failed, confirming }, { canWrite }) {
     if (problem) return html`<div class="value-pane"><p class="problem" role="alert">${problem}</p></div>`;
-    if (!page) return html`<div class="value-pane" />`;
+    if (!page) return html`<div class="value-pane"><${Loading} /></div>`;
     const { path, type } = page;
     return html`<div class="value-pane">
       <header>
@@ -126,7 +135,7 @@ class Value extends PagedList {
             ? html`<button class="link" onClick=${() => onOpen({ place: step.place })}><bdi><${Label} text=${step.key} /></bdi></button> › `
             : html`<bdi><${Label} text=${step.key} /></bdi>`)}
           <span class="soft"> ${type}</span></h3>
-        ${page.entries > 0 && html`<button class="quiet danger"
+        ${canWrite && page.entries > 0 && html`<button class="quiet danger"
           onClick=${() => this.drop(path)} onBlur=${() => this.setState({ confirming: false })}>
           ${confirming ? "Yes, delete everything here" : "Delete"}</button>`}
       </header>
@@ -158,12 +167,18 @@ function NewName({ onNew }) {
 /** The shell line that points the CLI at this agent. Empty if the agent has the default address. */
 const agentExport = location.host === "127.0.0.1:7848" ? "" : `export COTERIE_AGENT=${location.origin}\n`;
 
-function Empty({ live }) {
+const WRITE_SAMPLES = ["counter increment visits 5", "set add online alice", "map put config theme dark"];
+const READ_SAMPLES = ["names", "members"];
+
+function Empty({ live: { application, token } }, { canWrite }) {
+  const exports = application ? "" : `${agentExport}${token ? "export COTERIE_TOKEN=…\n" : ""}`;
+  const commands = (canWrite ? WRITE_SAMPLES : READ_SAMPLES).map((line) => formatCommand(application, line.split(" ")));
+  const advice = canWrite
+    ? "Select a name to view and edit its value. To create a name, use the form above or"
+    : "Select a name to view its value, or";
   return html`<div class="value-pane hint">
-    <p>Select a name to view and edit its value. To create a name, use the form above or run in a shell:</p>
-    <pre>${agentExport}${live.token ? "export COTERIE_TOKEN=…\n" : ""}coterie counter increment visits 5
-coterie set add online alice
-coterie map put config theme dark</pre>
+    <p>${advice} run in a shell${application && " on the application's host"}:</p>
+    <pre>${exports}${commands.join("\n")}</pre>
   </div>`;
 }
 
@@ -181,13 +196,13 @@ export class Data extends Component {
     location.hash = new URLSearchParams(selection).toString();
   };
 
-  render({ live }, { selection }) {
+  render({ live }, { selection }, { canWrite }) {
     const isOpen = selection.place || selection.type;
     const others = live.members
       .filter((each) => each.state === "alive" && each.name !== live.name)
       .map((each) => each.name).sort(compareNames);
     return html`<section class="panel data" id="data">
-      <header><h2>Data</h2><${NewName} onNew=${this.open} /></header>
+      <header><h2>Data</h2>${canWrite && html`<${NewName} onNew=${this.open} />`}</header>
       <div class="halves">
         <${Names} selection=${{}} version=${live.version} open=${selection.place} onOpen=${this.open} />
         ${isOpen

@@ -1,11 +1,11 @@
 // The page header, whose headline shows the most urgent problem, and the notice of lost data.
 
-import { StatusIcon, allOf, html, formatList, formatBytes } from "./page.js";
+import { StatusIcon, allOf, html, formatCommand, formatList, formatBytes, pluralize } from "./page.js";
 
 const MAX_LISTED_LOSSES = 8;
 
 /** Returns an icon and a one-sentence summary of the cluster's state. */
-function headline({ members, name, phase, ready, reason, losses }, agreement, unreached, services, lost) {
+function headline({ members, name, phase, ready, reason, losses, shards }, agreement, unreached, services, lost) {
   if (lost) return ["failed", `${name} is not responding: showing its last known state`];
   if (phase !== "running") return ["suspect", `${name} is leaving the cluster`];
   const namesIn = (state) => members.filter((member) => member.state === state).map((member) => member.name);
@@ -18,6 +18,7 @@ function headline({ members, name, phase, ready, reason, losses }, agreement, un
   if (suspect.length) return ["suspect", `${formatList(suspect)} ${suspect.length === 1 ? "is" : "are"} not responding`];
   if (!ready) return ["suspect", `${name} is not ready: ${reason}`];
   if (losses.length) return ["failed", `${alive.length === 1 ? `${name} is` : `${allOf(alive.length, "member")} are`} alive, but data was lost`];
+  if (shards?.unreachable) return ["failed", `${pluralize(shards.unreachable, "shard is", "shards are")} unreachable`];
   if (alive.length === 1) return [serviceWarning ? "suspect" : "alive", `${name} is the only member${serviceWarning && `, and ${serviceWarning}`}`];
   if (unreached.length) {
     const [{ from, to }, ...more] = unreached;
@@ -25,13 +26,14 @@ function headline({ members, name, phase, ready, reason, losses }, agreement, un
     return ["suspect", `${allOf(alive.length, "member")} are alive, but ${linkWarning}`];
   }
   if (serviceWarning) return ["suspect", `${allOf(alive.length, "member")} are alive, but ${serviceWarning}`];
+  if (shards?.problems.length) return ["suspect", `${allOf(alive.length, "member")} are alive, but some shards are under-replicated`];
   if (!agreement) return ["alive", `${allOf(alive.length, "member")} are alive`];
   const { lacking } = agreement;
   if (lacking.length) return ["suspect", `${allOf(alive.length, "member")} are alive, ${lacking.length} still catching up`];
   return ["alive", `${allOf(alive.length, "member")} are alive and have all data`];
 }
 
-export function Header({ live, agreement, unreached, services, lost, onKey, onLogOut }) {
+export function Header({ live, agreement, unreached, services, lost, onKey, onLogOut }, { canWrite }) {
   const [icon, text] = headline(live, agreement, unreached, services, lost);
   const states = ["alive", "suspect", "failed", "left"].map((state) => [
     state,
@@ -45,6 +47,7 @@ export function Header({ live, agreement, unreached, services, lost, onKey, onLo
       <span>quorum: <b>${live.quorum}</b></span>
       <span>data: <b>${formatBytes(live.bytes)}</b></span>
       <span>seen from <b>${live.name}</b> <span class="mono">${live.address}</span></span>
+      ${!canWrite && html`<b>read-only</b>`}
       <span class="buttons">
         <button onClick=${() => onKey("c")}>Diagnostics</button>
         ${live.token && html`<button class="quiet" onClick=${onLogOut}>Log out (${live.token})</button>`}
@@ -54,13 +57,10 @@ export function Header({ live, agreement, unreached, services, lost, onKey, onLo
   </header>`;
 }
 
-/** Quotes a member name for a POSIX shell, if necessary. */
-const shellQuote = (name) => (/^[\w@%+=:,./-]+$/.test(name) ? name : `'${name.replaceAll("'", `'"'"'`)}'`);
-
 /** Names the members with which data was lost, and gives the remedy. */
-export function LossNotice({ losses }) {
+export function LossNotice({ losses, application }) {
   if (!losses.length) return null;
-  const command = `coterie force-leave ${losses.slice(0, MAX_LISTED_LOSSES).map(shellQuote).join(" ")}`;
+  const command = formatCommand(application, ["force-leave", ...losses.slice(0, MAX_LISTED_LOSSES)]);
   return html`<section class="notice" role="alert">
     <h2>Data was lost with ${formatList(losses, MAX_LISTED_LOSSES)}</h2>
     <p>Entries may be missing. Restore a backup, then dismiss this report with <code>${command}</code></p>

@@ -2,7 +2,7 @@
 
 import { read, request } from "./agent.js";
 import { Graph } from "./graph.js";
-import { Component, Dialog, StatusIcon, compareNames, pluralize, formatDuration, html, formatRtt, moveFocus, tabStop } from "./page.js";
+import { Component, Dialog, Loading, StatusIcon, compareNames, pluralize, formatDuration, html, formatRtt, moveFocus, tabStop } from "./page.js";
 
 const MAX_GRAPH_MEMBERS = 60; // Larger clusters default to the table.
 const MAX_TABLE_ROWS = 500;
@@ -41,8 +41,9 @@ function Table({ me, members, onOpen }) {
   </div>`;
 }
 
-/** Shows the command that starts a second agent and joins it to this agent. */
-function JoinHint({ address }) {
+/** Explains how to add a second member. */
+function JoinHint({ address, application }) {
+  if (application) return html`<p class="hint">This process is the only member. Other processes of ${application} on this host join when they start.</p>`;
   return html`<div class="hint">
     <p>This agent is the only member. Start a second agent, using the same secret if there is one:</p>
     <pre>coterie agent --name b --bind 127.0.0.1:0 --http 127.0.0.1:0 --join ${address}</pre>
@@ -69,7 +70,7 @@ export class Members extends Component {
       ${shown === "graph"
         ? html`<${Graph} me=${me} members=${matching} unreached=${unreached} onOpen=${onOpen} />`
         : html`<${Table} me=${me} members=${matching} onOpen=${onOpen} />`}
-      ${members.length === 1 && html`<${JoinHint} address=${live.address} />`}
+      ${members.length === 1 && html`<${JoinHint} address=${live.address} application=${live.application} />`}
     </section>`;
   }
 }
@@ -98,8 +99,8 @@ export class MemberDialog extends Component {
     }
   }
 
-  render({ member, onClose }, { cases, problem, confirming }) {
-    const canForceLeave = member.state === "suspect" || member.state === "failed";
+  render({ member, onClose }, { cases, problem, confirming }, { isAdmin }) {
+    const canForceLeave = isAdmin && (member.state === "suspect" || member.state === "failed");
     const facts = [
       ["state", html`<${StatusIcon} state=${member.state} /> ${member.state}`],
       ["address", member.address],
@@ -111,6 +112,7 @@ export class MemberDialog extends Component {
     return html`<${Dialog} title=${member.name} onClose=${onClose}>
       <dl>${facts.map(([term, fact]) => html`<dt key=${term}>${term}</dt><dd>${fact}</dd>`)}</dl>
       <h3>Suspicions</h3>
+      ${!cases && html`<${Loading} />`}
       ${cases?.length === 0 && html`<p class="soft">No suspicions recorded.</p>`}
       <ul class="plain">${cases?.map((each) => html`<li>${each.words}</li>`)}</ul>
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
@@ -133,9 +135,10 @@ export function Suspicions({ cases, onOpen }) {
   const outcomeIcons = { open: "suspect", failed: "failed", left: "left" };
   return html`<section class="panel suspicions">
     <header><h2>Suspicions</h2></header>
-    ${!cases.length && html`<p class="soft">No member has been suspected.</p>`}
+    ${!cases && html`<${Loading} />`}
+    ${cases?.length === 0 && html`<p class="soft">No member has been suspected.</p>`}
     <ul class="rows scroll" onKeyDown=${moveFocus}>
-      ${cases.map((each, index) => {
+      ${cases?.map((each, index) => {
         const outcome = each.outcome === "open" ? "still suspected" : each.outcome;
         const took = each.ended_ago === null ? "" : ` within ${formatDuration(each.began_ago - each.ended_ago)}`;
         const accusers = each.accusers.map((accuser) => accuser.name).join(", ");

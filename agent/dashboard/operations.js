@@ -1,7 +1,7 @@
 // An editor for each CRDT type.
 
 import { read } from "./agent.js";
-import { Component, Label, html } from "./page.js";
+import { Component, Label, Loading, html } from "./page.js";
 import { Values } from "./values.js";
 
 /** Converts user input to JSON. A string needs no quotes unless it starts like JSON. */
@@ -16,7 +16,11 @@ function asJson(text) {
   }
 }
 
-/** A form that submits a write. `onSend` receives the fields and returns whether it succeeded. */
+/** A button that performs a write. It is omitted if the user may not write. */
+const EditButton = (props, { canWrite }) => canWrite && html`<button ...${props} />`;
+
+/** A form that submits a write. It is omitted if the user may not write.
+ * `onSend` receives the fields and returns whether it succeeded. */
 class EditForm extends Component {
   state = { problem: "" };
 
@@ -36,7 +40,8 @@ class EditForm extends Component {
     }
   }
 
-  render({ children }, { problem }) {
+  render({ children }, { problem }, { canWrite }) {
+    if (!canWrite) return null;
     return html`<form class="line" onSubmit=${(event) => this.submit(event)}>
       ${children}
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
@@ -75,7 +80,7 @@ function buildRequest({ path, type }, operation, json) {
 const Amount = () => html`<input name="amount" required inputmode="numeric" pattern="[0-9]+"
   defaultValue="1" size="8" aria-label="Amount" title="a non-negative integer" />`;
 
-function Counter({ page, name, change, send, others }) {
+function Counter({ page, name, change, send, others }, { canWrite }) {
   const transfer = ({ amount, to }) =>
     send("POST", "v1/bounded/transfer", { name }, `{"amount": ${BigInt(amount)}, "to": ${JSON.stringify(to)}}`);
   return html`<output class="large">${page.text}</output>
@@ -86,7 +91,7 @@ function Counter({ page, name, change, send, others }) {
       ${page.type === "counter" && html`<button type="button" onClick=${() => change("reset", "true")}>Reset</button>`}
     <//>
     ${page.type === "bounded" && html`
-      <p class="soft">This member holds the rights to subtract ${page.rights}.${others.length > 0 && " Transfer rights to another member:"}</p>
+      <p class="soft">This member holds the rights to subtract ${page.rights}.${canWrite && others.length > 0 && " Transfer rights to another member:"}</p>
       ${others.length > 0 && html`<${EditForm} keepInput onSend=${transfer}>
         <${Amount} />
         <select name="to" aria-label="To">${others.map((name) => html`<option>${name}</option>`)}</select>
@@ -97,7 +102,7 @@ function Counter({ page, name, change, send, others }) {
 function Flag({ page, change }) {
   const on = page.text === "true";
   return html`<output class="large">${on ? "on" : "off"}</output>
-    <div class="line"><button onClick=${() => change("flag", `${!on}`)}>Turn ${on ? "off" : "on"}</button></div>`;
+    <div class="line"><${EditButton} onClick=${() => change("flag", `${!on}`)}>Turn ${on ? "off" : "on"}<//></div>`;
 }
 
 function Register({ page, change }) {
@@ -113,12 +118,12 @@ function Register({ page, change }) {
     <//>`;
 }
 
-function MvRegister({ page, change }) {
+function MvRegister({ page, change }, { canWrite }) {
   const hasConflict = page.rows.length > 1;
-  return html`${hasConflict && html`<p>These values were written concurrently. Keep one, or set a new value:</p>`}
+  return html`${hasConflict && html`<p>These values were written concurrently.${canWrite && " Keep one, or set a new value:"}</p>`}
     <ul class="rows">
       ${page.rows.map((row) => html`<li key=${row.text}><pre class="text">${row.text}</pre>
-        ${hasConflict && !row.cut_from && html`<button onClick=${() => change("mvregister", row.text)}>Keep</button>`}</li>`)}
+        ${hasConflict && !row.cut_from && html`<${EditButton} onClick=${() => change("mvregister", row.text)}>Keep<//>`}</li>`)}
     </ul>
     <${EditForm} onSend=${({ value }) => change("mvregister", asJson(value))}><${JsonInput} /><button>Set</button><//>`;
 }
@@ -131,8 +136,8 @@ function SetEditor({ page, change, filter }) {
     <ul class="rows scroll">
       ${page.rows.map((row) => html`<li key=${row.key}>
         <bdi class="text"><${Label} text=${row.key} /></bdi>
-        ${row.is_text && html`<button class="quiet" aria-label="Remove ${row.key}"
-          onClick=${() => change("remove", JSON.stringify(row.key))}>Remove</button>`}
+        ${row.is_text && html`<${EditButton} class="quiet" aria-label="Remove ${row.key}"
+          onClick=${() => change("remove", JSON.stringify(row.key))}>Remove<//>`}
       </li>`)}
     </ul>`;
 }
@@ -151,17 +156,21 @@ function OrMapEditor({ page, filter, onOpen }) {
     <${Values} rows=${page.rows} onOpen=${onOpen} />`;
 }
 
+const Line = ({ children }) => html`<div class="line">${children}</div>`;
+
 /** A map entry, which can be expanded to view and edit its full value. */
 class Entry extends Component {
-  state = { expanded: null, problem: "" };
+  state = { expanded: null, problem: "", isLoading: false };
 
   async open() {
     const { row, place } = this.props;
+    this.setState({ isLoading: true });
     try {
       this.setState({ expanded: await read("v1/dashboard/text", { place, start: row.start }), problem: "" });
     } catch (problem) {
       this.setState({ problem: problem.message });
     }
+    this.setState({ isLoading: false });
   }
 
   async put({ value }) {
@@ -171,22 +180,23 @@ class Entry extends Component {
     return done;
   }
 
-  render({ row, name, send }, { expanded, problem }) {
+  render({ row, name, send }, { expanded, problem, isLoading }, { canWrite }) {
     const fullLength = expanded?.cut_from;
     const close = () => this.setState({ expanded: null });
     return html`<li class="entry">
       <bdi class="key"><${Label} text=${row.key} /></bdi>
       ${expanded
-        ? html`<${EditForm} keepInput onSend=${(fields) => this.put(fields)}>
-            <${JsonInput} rows=${Math.min(12, 1 + expanded.text.length / 60)} defaultValue=${expanded.text} readonly=${fullLength || !row.is_text} />
+        ? html`<${canWrite ? EditForm : Line} keepInput onSend=${(fields) => this.put(fields)}>
+            <${JsonInput} rows=${Math.min(12, 1 + expanded.text.length / 60)} defaultValue=${expanded.text} readonly=${!canWrite || fullLength || !row.is_text} />
             ${fullLength ? html`<span class="soft">Truncated from ${fullLength.toLocaleString("en")} characters</span>`
-              : row.is_text && html`<button>Put</button>`}
+              : row.is_text && html`<${EditButton}>Put<//>`}
             <button type="button" class="quiet" onClick=${close}>Close</button>
           <//>`
-        : html`<button class="text value" title="View and edit" onClick=${() => this.open()}>
+        : html`<button class="text value" title=${canWrite ? "View and edit" : "View"} onClick=${() => this.open()}>
             ${row.text}${row.cut_from && "…"}</button>
-          ${row.is_text && html`<button class="quiet" aria-label="Delete ${row.key}"
-            onClick=${() => send("DELETE", "v1/maps", { name, key: row.key })}>Delete</button>`}`}
+          ${row.is_text && html`<${EditButton} class="quiet" aria-label="Delete ${row.key}"
+            onClick=${() => send("DELETE", "v1/maps", { name, key: row.key })}>Delete<//>`}`}
+      ${isLoading && html`<${Loading} />`}
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
     </li>`;
   }

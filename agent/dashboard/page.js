@@ -58,6 +58,16 @@ export function StatusIcon({ state }) {
   </svg>`;
 }
 
+/** The placeholder for content that has been requested and has not arrived. */
+export const Loading = () => html`<p class="soft loading" role="status">Loading…</p>`;
+
+/** Quotes a word for a POSIX shell, if necessary. */
+const shellQuote = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'"'"'`)}'`);
+
+/** Formats a `coterie` command that addresses `application`, or the agent if `application` is null. */
+export const formatCommand = (application, words) =>
+  ["coterie", ...(application ? ["--application", application] : []), ...words].map(shellQuote).join(" ");
+
 /** The shape of a status icon, centered on the origin, for use inside another SVG. */
 export function Shape({ state }) {
   if (state === "suspect") return html`<path d="M0-7 7 6H-7z" />`;

@@ -1,7 +1,7 @@
 // The services panel, which is hidden if there are no services, and the service details dialog.
 
 import { read } from "./agent.js";
-import { Component, Dialog, StatusIcon, html, moveFocus, tabStop } from "./page.js";
+import { Component, Dialog, Loading, StatusIcon, html, moveFocus, tabStop } from "./page.js";
 
 const STATUS_ICONS = { passing: "alive", warning: "suspect", critical: "failed" };
 
@@ -49,6 +49,7 @@ export class ServiceDialog extends Component {
   render({ name, onClose }, { instances, problem }) {
     return html`<${Dialog} title=${name} onClose=${onClose}>
       ${problem && html`<p class="problem" role="alert">${problem}</p>`}
+      ${!instances && !problem && html`<${Loading} />`}
       <ul class="plain">
         ${instances?.map(
           (each) => html`<li key=${each.member + each.id}>

@@ -1,10 +1,21 @@
-// The names of the sharded maps. Their entries are spread over the members and are not browsed.
+// The health and names of the sharded maps. Their entries are spread over the members and are not browsed.
 
 import { read } from "./agent.js";
-import { Component, Label, html } from "./page.js";
+import { Component, Label, StatusIcon, formatBytes, html, pluralize } from "./page.js";
 
 const RELOAD_DELAY_MS = 2000; // Limits reloads while the data keeps changing.
 const MAX_NAMES = 100;
+
+/** Shows whether the cluster's shards have their replicas, and how much this member stores. */
+export function ShardHealth({ problems, unreachable, copies, held, bytes, moving }) {
+  return html`<section class="panel shards">
+    <header><h2>Shards</h2><span class="soft">replication factor ${copies}</span></header>
+    ${problems.length
+      ? html`<p><${StatusIcon} state=${unreachable ? "failed" : "suspect"} /> ${problems.join(". ")}.</p>`
+      : html`<p><${StatusIcon} state="alive" /> All shards are available.</p>`}
+    <p class="soft">This member holds ${pluralize(held, "shard")} (${formatBytes(bytes)})${moving > 0 && `, with ${pluralize(moving, "transfer")} pending`}.</p>
+  </section>`;
+}
 
 export class ShardedMaps extends Component {
   state = { names: [] };

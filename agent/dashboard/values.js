@@ -2,7 +2,7 @@
 
 import { Label, pluralize, html, moveFocus, tabStop } from "./page.js";
 
-const preview = (row) => (row.text === undefined ? pluralize(row.entries, "entry", "entries") : row.text);
+const preview = (row) => row.text ?? `${row.has_more ? "over " : ""}${pluralize(row.entries, "entry", "entries")}`;
 
 export function Values({ rows, open, onOpen }) {
   return html`<ul class="rows scroll values" onKeyDown=${moveFocus}>

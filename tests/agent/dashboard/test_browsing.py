@@ -96,3 +96,14 @@ async def test_invalid_cursors_and_names_are_rejected(fetch):
     ):
         status, problem = await fetch("GET", "/v1/dashboard/data", **query)
         assert (status, bool(problem["detail"])) == (400, True), query
+
+
+async def test_ormap_counts_its_keys_and_not_the_entries_of_its_values(fetch, monkeypatch):
+    for key in ("a", "b"):
+        await fetch("POST", "/v1/ormaps/o", json.dumps({"path": [key], "add": ["x", "y", "z"]}))
+    ((row,),) = await all_pages(fetch)
+    _, page = await fetch("GET", "/v1/dashboard/data", place=row["place"])
+    assert (row["entries"], page["entries"], "has_more" in row) == (2, 2, False)
+    monkeypatch.setattr(browsing, "MAX_COUNTED_KEYS", 1)
+    ((row,),) = await all_pages(fetch)
+    assert (row["entries"], row["has_more"]) == (1, True)

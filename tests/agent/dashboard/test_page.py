@@ -81,6 +81,19 @@ def test_dashboard_reports_lost_data_until_it_is_dismissed(chromium, console_err
     assert console_errors == []
 
 
+def test_dashboard_shows_shard_health(chromium, console_errors):
+    with lossy_cluster("web-1", "web-2") as (survivor, victim):
+        tab = chromium.open(survivor.http)
+        tab.wait_for_text("Both members are alive", "h1")
+        assert tab.text(".shards") == ""
+        survivor.client.request("PUT", "v1", "sharded", "carts", "k", body="1")
+        tab.wait_for_text("All shards are available", ".shards")
+        kill_with_shards(victim)
+        tab.wait_for_text("shards are unreachable and are waiting for web-2", ".shards")
+        tab.close()
+    assert console_errors == []
+
+
 def test_edits_replicate_to_other_agents(tab, agents):
     other = agents[1].client
     open_new(tab, "visits", "counter")

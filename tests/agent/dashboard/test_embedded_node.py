@@ -1,0 +1,115 @@
+"""The dashboard of an embedded node: permitted actions, sample commands and loading."""
+
+from dataclasses import replace
+from uuid import uuid4
+
+import pytest
+
+from coterie import BlockingNode, Config
+from coterie.agent import attach
+from coterie.agent.access.tokens import generate_token
+from coterie.node.node import Node
+from tests.agent.dashboard.browser import needs_browser
+from tests.node.waiting import until
+from tests.node.workers import clean_up
+from tests.ports import reserve_port
+
+pytestmark = needs_browser
+
+HOLD_RESPONSES = """{
+    const send = window.fetch;
+    window.held = [];
+    window.fetch = async (url, options) => {
+        const response = await send(url, options);
+        if (url.includes("dashboard/data")) await new Promise((release) => held.push(release));
+        return response;
+    };
+}"""
+"""Delays each response to the data browser until the test releases it."""
+
+
+@pytest.fixture
+def node():
+    application = f"test-{uuid4().hex[:12]}"
+    with BlockingNode(Config.local(application, name="web-1")) as node:
+        yield node
+    clean_up(application)
+
+
+@pytest.fixture
+def tab(chromium, node):
+    tab = chromium.open("about:blank")
+    yield tab
+    tab.close()
+
+
+def visit(tab, node, **options):
+    address = f"127.0.0.1:{reserve_port()}"
+    attach(node, http=address, **options)
+    tab.command("Page.navigate", url=f"http://{address}")
+
+
+def controls(tab, selector):
+    found = f"document.querySelectorAll('{selector} :is(button, form, textarea:read-write)')"
+    return tab.value(f"[...{found}].map((each) => each.innerText.trim())")
+
+
+def test_read_only_address_offers_no_editing(tab, node, console_errors):
+    node.counter("visits").increment()
+    node.flag("beta").enable()
+    node.register("title").set("Hello")
+    node.mvregister("vote").set(1)
+    node.set("admins").add("alice")
+    node.map("config")["theme"] = "dark"
+    visit(tab, node)
+    tab.wait_for_text("read-only", ".facts")
+    tab.wait_for_text(f"coterie --application {node.config.application} names", ".value-pane")
+    assert controls(tab, "#events") == ["Pause"]
+    assert controls(tab, "#data > header") == []
+    for name in ("visits", "beta", "title", "vote", "admins", "config"):
+        tab.click(".names button", name)
+        tab.wait_for_text(name, ".value-pane h3")
+        assert controls(tab, ".value-pane") == (['"dark"'] if name == "config" else [])
+    tab.click(".entry .value")
+    until(lambda: controls(tab, ".value-pane") == ["Close"])
+    assert tab.value("document.querySelector('.entry textarea').value") == '"dark"'
+    assert console_errors == []
+
+
+@pytest.mark.parametrize("scope", ["read", "write", "admin"])
+def test_page_offers_the_actions_that_the_token_allows(tab, node, scope, tmp_path, monkeypatch):
+    (own,) = node.members()
+    failed = replace(own, name="web-2", id="2" * 32, state="failed")
+    monkeypatch.setattr(Node, "members", lambda _: (own, failed))
+    monkeypatch.setattr(Node, "why", lambda *_: [])
+    secret, token = generate_token(scope)
+    (tmp_path / "tokens").write_text(token.line())
+    visit(tab, node, http_tokens=tmp_path / "tokens")
+    tab.click("#token")
+    tab.write(secret)
+    tab.press("Enter", 13)
+    tab.click(".graph .member text", "web-2")
+    tab.wait_for_text("failed", "dialog")
+    assert ("Force leave" in controls(tab, "dialog")) == (scope == "admin")
+    assert ("Broadcast" in controls(tab, "#events")) == (scope != "read")
+    for command in tab.text(".value-pane pre").split("\n"):
+        assert command.startswith(f"coterie --application {node.config.application} ")
+
+
+def test_slow_response_is_shown_although_the_data_keeps_changing(tab, node):
+    node.counter("visits").increment()
+    tab.command("Page.addScriptToEvaluateOnNewDocument", source=HOLD_RESPONSES)
+    visit(tab, node)
+    tab.wait_for_text("Loading…", ".names")
+    until(lambda: tab.value("held.length"))
+    for name in ("later", "latest"):
+        node.counter(name).increment()
+        tab.wait_for_text(node.digest()[:12], ".convergence")
+    assert tab.value("held.length") == 1
+    for name in ("visits", "latest"):
+        until(lambda: tab.value("held.length"))
+        tab.value("held.shift()()")
+        tab.wait_for_text(name, ".names")
+    assert "Loading…" not in tab.text(".names")
+    tab.click(".names button", "visits")
+    tab.wait_for_text("Loading…", ".value-pane")
