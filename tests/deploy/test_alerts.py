@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -18,6 +19,8 @@ AGENT = 'job="coterie",instance="a"'
 HEALTHY = {
     "up": "1x60",
     "coterie_ready": "1x60",
+    'coterie_members{state="alive"}': "3x60",
+    'coterie_members{state="failed"}': "0x60",
     'coterie_quorum{state="majority"}': "1x60",
     'coterie_quorum{state="minority"}': "0x60",
     "coterie_converged": "1x60",
@@ -57,8 +60,10 @@ HEALTHY = {
 """One hour of metrics of a healthy cluster, with one sample per minute."""
 
 REASONS = {
+    "CoterieNoTargets": {"up": "1x50 stale"},
     "CoterieAgentDown": {"up": "1x50 0x9"},
     "CoterieMemberMissing": {'coterie_missing_member{member="b"}': "_x50 1x9"},
+    "CoterieAlone": {'coterie_members{state="alive"}': "1x60"},
     "CoterieMinority": {'coterie_quorum{state="minority"}': "0x50 1x9"},
     "CoterieNotReady": {"coterie_ready": "1x50 0x9"},
     "CoterieNameConflict": {"coterie_name_conflicts_total": "0+2x60"},
@@ -110,7 +115,11 @@ def test_each_alert_fires_only_for_its_own_cause(tmp_path):
     cases = [firing(None, {}), *(firing(alert, REASONS[alert]) for alert in REASONS)]
     # A cluster never converges while all members write.
     constant = firing(None, {"coterie_converged": "0x60"})
-    test = {"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": [*cases, constant]}
+    run_promtool(tmp_path, [*cases, constant])
+
+
+def run_promtool(tmp_path, cases):
+    test = {"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": cases}
     # JSON is valid YAML.
     (tmp_path / "test.yml").write_text(json.dumps(test), "utf-8")
     done = subprocess.run(
@@ -118,6 +127,87 @@ def test_each_alert_fires_only_for_its_own_cause(tmp_path):
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+class Phase(NamedTuple):
+    """A period in which an agent's view is constant."""
+
+    minutes: int
+    alive: int
+    failed: str = ""
+    """The failed members, each named by one letter."""
+    alerts: tuple[str, ...] = ()
+    """The alerts that fire at the end of the period."""
+    expected: int | None = None
+    """The setting `expected`."""
+
+    def metrics(self):
+        expected = self.expected or self.alive + len(self.failed)
+        return {
+            "up": 1,
+            'coterie_members{state="alive"}': self.alive,
+            'coterie_members{state="failed"}': len(self.failed),
+            "coterie_present_members": self.alive,
+            "coterie_expected_members": expected,
+            'coterie_quorum{state="minority"}': int(2 * self.alive <= expected),
+        } | {f'coterie_missing_member{{member="{name}"}}': 1 for name in self.failed}
+
+
+MISSING, MINORITY, ALONE = "CoterieMemberMissing", "CoterieMinority", "CoterieAlone"
+ONE_REPLACED = [Phase(20, 3), Phase(2, 2, "b"), Phase(20, 3, "b")]
+THREE_REPLACED = [*ONE_REPLACED, Phase(20, 3, "bc"), Phase(20, 3, "bcd")]
+
+HISTORIES = {
+    "never replaced": [Phase(20, 3), Phase(10, 2, "b", (MISSING,)), Phase(180, 2, "b", (MISSING,))],
+    "replaced late": [Phase(20, 3), Phase(60, 2, "b", (MISSING,)), Phase(1, 3, "b")],
+    "replaced, then scaled": [*ONE_REPLACED, Phase(30, 6, "b"), Phase(10, 2, "b")],
+    "killed during a rollout": [Phase(20, 3), Phase(4, 4), Phase(10, 3, "b")],
+    "killed after a scale-in": [Phase(20, 6), Phase(3, 3), Phase(1, 2, "b"), Phase(10, 3, "b")],
+    "second failure": [*ONE_REPLACED, Phase(10, 2, "bc", (MISSING,))],
+    "same member fails again": [*ONE_REPLACED, Phase(20, 3), Phase(10, 2, "b", (MISSING,))],
+    "partition": [*THREE_REPLACED, Phase(10, 1, "bcdef", (MISSING, MINORITY, ALONE))],
+    "fewer than configured": [*ONE_REPLACED, Phase(10, 3, "b", (MINORITY,), expected=6)],
+}
+
+
+def expect_firing(minute, label, values):
+    """Return a promtool check that the firing alerts have exactly these values of `label`."""
+    return {
+        "expr": f'group by ({label}) (ALERTS{{alertstate="firing"}})',
+        "eval_time": f"{minute}m",
+        "exp_samples": [{"labels": f'{{{label}="{value}"}}', "value": 1} for value in values],
+    }
+
+
+@needs_promtool
+@pytest.mark.parametrize("history", HISTORIES)
+def test_failed_member_alerts_only_until_it_is_replaced(tmp_path, history):
+    scrapes, checks = [], []
+    for phase in HISTORIES[history]:
+        scrapes += [phase.metrics()] * phase.minutes
+        checks.append(expect_firing(len(scrapes) - 1, "alertname", phase.alerts))
+    inputs = [
+        series(name, " ".join(str(scrape.get(name, "stale")) for scrape in scrapes))
+        for name in set().union(*scrapes)
+    ]
+    run_promtool(tmp_path, [{"interval": "1m", "input_series": inputs, "promql_expr_test": checks}])
+
+
+@needs_promtool
+def test_job_without_targets_alerts_but_replaced_target_does_not(tmp_path):
+    targets = [
+        {"series": 'up{job="coterie/shop",instance="old"}', "values": "1x10 stale"},
+        {"series": 'up{job="coterie/shop",instance="new"}', "values": "_x10 1x20"},
+        {"series": 'up{job="coterie/mail",instance="a"}', "values": "1x10 stale"},
+        {"series": 'up{job="unrelated",instance="a"}', "values": "1x10 stale"},
+    ]
+    vanished = expect_firing(20, "job", ["coterie/mail"])
+    never_found = expect_firing(5, "alertname", ["CoterieNoTargets"])
+    cases = [
+        {"interval": "1m", "input_series": targets, "promql_expr_test": [vanished]},
+        {"interval": "1m", "input_series": [], "promql_expr_test": [never_found]},
+    ]
+    run_promtool(tmp_path, cases)
 
 
 def test_manual_has_a_remedy_for_each_alert():
