@@ -25,18 +25,22 @@ class Flag(BaseModel, extra="allow"):
     enabled: bool
 
 
-def create_app(node: AsyncioNode) -> FastAPI:
+def create_app(node: AsyncioNode, acks: int = 1) -> FastAPI:
     """Build the application. Tests pass a simulated node."""
     app = FastAPI()
 
     @app.put("/flags/{name}")
     async def put_flag(name: str, flag: Flag) -> None:
         node.map("flags", type=Flag)[name] = flag
-        await node.sync(acks=1, timeout=5)
+        await node.sync(acks=acks, timeout=5)
 
     @app.get("/flags/{name}")
     async def get_flag(name: str) -> Flag:
         return node.map("flags", type=Flag).get(name, Flag(enabled=False))
+
+    @app.get("/readyz")
+    async def ready() -> None:
+        """Respond to a probe. A worker accepts requests only once its node is ready."""
 
     return app
 
@@ -49,8 +53,9 @@ def main() -> FastAPI:
         join=os.environ["SHOP_HOSTS"].split(","),
         ports="21000-21015",
         secret_file=os.environ["SHOP_SECRET_FILE"],
-        data_dir=os.environ["SHOP_DATA_DIR"],
-        tags={"zone": socket.gethostname()},
+        data_dir=os.environ.get("SHOP_DATA_DIR"),
+        min_members=int(os.environ.get("SHOP_MIN_MEMBERS", "1")),
+        tags={"zone": os.environ.get("SHOP_ZONE", socket.gethostname())},
     )
     node = AsyncioNode(config)
 
@@ -61,6 +66,6 @@ def main() -> FastAPI:
             await node.wait_ready(timeout=300)
             yield
 
-    app = create_app(node)
+    app = create_app(node, acks=int(os.environ.get("SHOP_ACKS", "1")))
     app.router.lifespan_context = lifespan
     return app

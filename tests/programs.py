@@ -8,6 +8,7 @@ import pytest
 DEBIAN = {
     "dig": "bind9-dnsutils",
     "grpc_ruby_plugin": "protobuf-compiler-grpc",
+    "ip": "iproute2",
     "promtool": "prometheus",
     "protoc": "protobuf-compiler",
     "ruby": "ruby-grpc",
@@ -15,8 +16,15 @@ DEBIAN = {
 }
 """The Debian packages whose names differ from the names of their programs."""
 
-CONDA_FORGE = {"consul", "traefik"}
-"""The programs that Debian does not package."""
+CONDA_FORGE = {
+    "consul": "consul",
+    "etcd": "etcd",
+    "kube-apiserver": "kubernetes-server",
+    "kube-controller-manager": "kubernetes-server",
+    "kubectl": "kubernetes-client",
+    "traefik": "traefik",
+}
+"""The packages of the programs that come from conda-forge."""
 
 
 def need(program: str) -> None:
@@ -25,7 +33,7 @@ def need(program: str) -> None:
         return
     source = f"on Debian: apt-get install {DEBIAN.get(program, program)}"
     if program in CONDA_FORGE:
-        source = f"micromamba install -c conda-forge {program}"
+        source = f"micromamba install -c conda-forge {CONDA_FORGE[program]}"
     reason = f"no {program} here; {source}"
     if program in os.environ.get("COTERIE_PROGRAMS", "").split():
         pytest.fail(reason)

@@ -121,7 +121,7 @@ class App extends Component {
       ${selected && html`<${MemberDialog} key=${selected.id} member=${selected} onClose=${onClose} />`}
       ${service && html`<${ServiceDialog} key=${service} name=${service} onClose=${onClose} />`}
       ${topic !== null && html`<${PresenceDialog} key=${topic} topic=${topic} onClose=${onClose} />`}
-      ${dialog === "diagnostics" && html`<${DiagnosticsDialog} onClose=${onClose} />`}
+      ${dialog === "diagnostics" && html`<${DiagnosticsDialog} application=${live.application} onClose=${onClose} />`}
       ${dialog === "help" && html`<${Help} onClose=${onClose} />`}
     </div>`;
   }

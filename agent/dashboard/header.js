@@ -8,7 +8,9 @@ const MAX_LISTED_LOSSES = 8;
 function headline({ members, name, phase, ready, reason, losses, shards }, agreement, unreached, services, lost) {
   if (lost) return ["failed", `${name} is not responding: showing its last known state`];
   if (phase !== "running") return ["suspect", `${name} is leaving the cluster`];
-  const namesIn = (state) => members.filter((member) => member.state === state).map((member) => member.name);
+  // Other observers are scripts and shells, whose failure does not affect the cluster.
+  const relevant = members.filter((member) => !member.observer || member.name === name);
+  const namesIn = (state) => relevant.filter((member) => member.state === state).map((member) => member.name);
   const [alive, suspect, failed] = ["alive", "suspect", "failed"].map(namesIn);
   const unhealthy = services.filter(({ healthy }) => !healthy).map((service) => service.name);
   const serviceWarning = unhealthy.length ? `${formatList(unhealthy)} ${unhealthy.length === 1 ? "has" : "have"} no healthy instance` : "";

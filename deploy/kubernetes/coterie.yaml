@@ -1,4 +1,5 @@
 # Three members with a volume each. See docs/how-to/kubernetes.md for the secret and the image.
+# By itself, this file serves the API only inside each pod; kustomization.yaml opens it to clients.
 apiVersion: v1
 kind: Service
 metadata:
@@ -29,14 +30,17 @@ metadata:
 spec:
   serviceName: coterie
   replicas: 3
-  podManagementPolicy: Parallel    # affects only the first start; updates are still sequential
+  # The first pod is not ready until a second pod runs. With this policy, scaling starts and stops
+  # pods at the same time, but an update still replaces one pod at a time.
+  podManagementPolicy: Parallel
   selector:
     matchLabels: { app.kubernetes.io/name: coterie }
   template:
     metadata:
       labels: { app.kubernetes.io/name: coterie }
+      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "7849" }
     spec:
-      # This must exceed COTERIE_HANDOVER by more than ten seconds.
+      # A leave can take 30 s. If you set COTERIE_HANDOVER, add its value.
       terminationGracePeriodSeconds: 45
       automountServiceAccountToken: false
       enableServiceLinks: false    # these variables would have the prefix of the settings
@@ -60,7 +64,6 @@ spec:
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
             - { name: COTERIE_JOIN, value: coterie }
             - { name: COTERIE_SECRET_FILE, value: /etc/coterie/secret }
-            - { name: COTERIE_HANDOVER, value: "30" }
             # A new pod without a network must not pass for a new, empty cluster.
             - { name: COTERIE_MIN_MEMBERS, value: "2" }
           ports:
@@ -77,7 +80,7 @@ spec:
             httpGet: { path: /healthz, port: health }
             timeoutSeconds: 5
           resources:
-            requests: { cpu: 50m, memory: 64Mi }
+            requests: { cpu: 100m, memory: 256Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

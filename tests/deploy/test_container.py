@@ -16,10 +16,9 @@ DOCKERFILE = (ROOT / "Dockerfile").read_text()
 HADOLINT = Path(sys.executable).with_name("hadolint")
 
 
-def test_dockerfile_passes_hadolint():
-    done = subprocess.run(
-        [HADOLINT, ROOT / "Dockerfile"], capture_output=True, text=True, check=False
-    )
+@pytest.mark.parametrize("path", ["Dockerfile", "deploy/kubernetes/embedded/Dockerfile"])
+def test_dockerfile_passes_hadolint(path):
+    done = subprocess.run([HADOLINT, ROOT / path], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "")
 
 

@@ -1,11 +1,13 @@
 """The manifests are valid, match the agent's settings, and support a rolling upgrade."""
 
 import json
+import re
 import subprocess
 import sys
 
 import kubernetes_validate
 import pytest
+import yaml
 
 from coterie import __version__
 from coterie.node import Config
@@ -16,12 +18,46 @@ from tests.deploy.pods import manifests
 from tests.node.test_udp import UNSHARE, networks
 
 RELEASES = ["1.30", kubernetes_validate.latest_version()]
+DIRECTORY = ROOT / "deploy" / "kubernetes"
+
+
+def load(path):
+    return [*yaml.safe_load_all((DIRECTORY / path).read_text())]
 
 
 @pytest.mark.parametrize("release", RELEASES)
-@pytest.mark.parametrize("kind", ["Service", "PodDisruptionBudget", "StatefulSet"])
-def test_manifests_match_the_kubernetes_schemas(kind, release):
-    kubernetes_validate.validate(manifests()[kind], release, strict=True)
+def test_manifests_match_the_kubernetes_schemas(release):
+    (agents,) = load("kustomization.yaml")
+    for path in (*agents["resources"], "agents/restore.yaml", "embedded/shop.yaml"):
+        for resource in load(path):
+            kubernetes_validate.validate(resource, release, strict=True)
+
+
+def test_manifests_use_the_image_of_this_version():
+    text = "".join(path.read_text() for path in DIRECTORY.rglob("*") if path.is_file())
+    assert {*re.findall(r"coterie(?::|, newTag: )([\w.]+)", text)} == {__version__}
+
+
+def test_network_policy_admits_each_pod_to_its_port_only():
+    (policy,), (restore,) = load("agents/network-policy.yaml"), load("agents/restore.yaml")
+    _, backup = load("agents/backup.yaml")
+    agent = manifests()["StatefulSet"]["spec"]["template"]
+
+    def open_ports(pod):
+        return {
+            (port["protocol"], port["port"])
+            for rule in policy["spec"]["ingress"]
+            for peer in rule["from"]
+            if "podSelector" in peer
+            and peer["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
+            for port in rule["ports"]
+        }
+
+    assert policy["spec"]["podSelector"]["matchLabels"] == agent["metadata"]["labels"]
+    assert open_ports(agent) == {("UDP", 7847)}
+    assert open_ports(backup["spec"]["jobTemplate"]["spec"]["template"]) == {("TCP", 7848)}
+    assert open_ports(restore) == {("TCP", 7848)}
+    assert open_ports({"metadata": {"labels": {}}}) == set()
 
 
 def test_manifests_are_consistent_with_each_other():
@@ -51,7 +87,7 @@ def test_agent_accepts_the_settings_of_the_manifests(tmp_path):
     (tmp_path / "secret").write_text("s")
     config = Config.load(environ=given | {"COTERIE_SECRET_FILE": str(tmp_path / "secret")})
     pod = manifests()["StatefulSet"]["spec"]["template"]["spec"]
-    assert pod["terminationGracePeriodSeconds"] > config.handover + 10
+    assert pod["terminationGracePeriodSeconds"] > max(config.handover, 25) + 10
 
 
 @networks

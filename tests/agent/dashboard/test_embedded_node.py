@@ -8,6 +8,8 @@ import pytest
 from coterie import BlockingNode, Config
 from coterie.agent import attach
 from coterie.agent.access.tokens import generate_token
+from coterie.agent.diagnosis import shard_checks
+from coterie.agent.diagnosis.findings import Finding
 from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
 from tests.node.waiting import until
@@ -94,6 +96,24 @@ def test_page_offers_the_actions_that_the_token_allows(tab, node, scope, tmp_pat
     assert ("Broadcast" in controls(tab, "#events")) == (scope != "read")
     for command in tab.text(".value-pane pre").split("\n"):
         assert command.startswith(f"coterie --application {node.config.application} ")
+
+
+def test_diagnostics_suggest_commands_for_the_application(tab, node, monkeypatch):
+    finding = Finding("shards", "a problem", "run `coterie shards`, or `coterie keygen`")
+    monkeypatch.setattr(shard_checks, "check_hosts", lambda _: ([finding], []))
+    visit(tab, node)
+    tab.click("button", "Diagnostics")
+    command = f"coterie --application {node.config.application} shards"
+    tab.wait_for_text(f"run `{command}`, or `coterie keygen`", "dialog")
+
+
+def test_observer_does_not_count_as_catching_up(tab, node):
+    node.counter("visits").increment()
+    with BlockingNode(Config.local(node.config.application, observer=True)):
+        until(lambda: len(node.members()) == 2)
+        visit(tab, node)
+        tab.wait_for_text("There are no other members to replicate to", ".convergence")
+        tab.wait_for_text("web-1 is the only member", "h1")
 
 
 def test_slow_response_is_shown_although_the_data_keeps_changing(tab, node):
