@@ -71,7 +71,9 @@ class Backup:
         if store.key_index.advance() or store.hashes.advance():
             return True
         if self._cursor is not None:
-            keys = list(islice(store.key_index.range(self._cursor, None), SNAPSHOT_SLICE_KEYS))
+            keys = list(
+                islice(store.key_index.range_with_overdue(self._cursor, None), SNAPSHOT_SLICE_KEYS)
+            )
             if keys:
                 self._copy(keys)
                 self._sorted_runs[0] += keys

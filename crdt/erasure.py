@@ -83,6 +83,7 @@ def _key_prefix(name: str, *, is_prefix: bool) -> bytes:
 
 def _expired_keys(store: Store, start: bytes) -> list[bytes]:
     """Return the keys that begin with `start`, and have expired writes that are not dropped yet."""
+    store.expiries.hide_prefix(start)
     return [key for key in store.expiries.hidden if key.startswith(start) and key in store.entries]
 
 

@@ -146,7 +146,7 @@ class Kernel:
         """The dots seen only for one key. Keys share these objects, so they are never mutated."""
         self.expiries = ExpiryIndex(self.entries, clock, self._on_expiry_change)
         self.key_index = KeyIndex(
-            self.is_visible, self.entries.keys, self._path_steps, self.expiries.hide
+            self.is_visible, self.entries.keys, self._path_steps, self.expiries
         )
         self.replica_of: Callable[[str], str] = lambda name: name
         """Resolves a name to a replica. In a cluster, applications refer to members by name."""

@@ -16,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 
 from sortedcontainers import SortedList
 
+from .expiry import ExpiryIndex
 from .keys import after_prefix, shortest_separator
 
 V = TypeVar("V")
@@ -97,22 +98,22 @@ class KeyIndex:
         all_keys: Returns all keys, visible or not.
         steps: Splits a key that is a path. For each step it yields three offsets: the start of the
             name, the end of the name, and the end of the step.
-        refresh: Called before each read to report the keys that have expired.
+        expiries: Knows the keys that have expired, which reads must omit.
     """
 
-    __slots__ = ("_all_keys", "_index_slot", "_is_visible", "_refresh", "_steps", "changed_keys")
+    __slots__ = ("_all_keys", "_expiries", "_index_slot", "_is_visible", "_steps", "changed_keys")
 
     def __init__(
         self,
         is_visible: Callable[[bytes], bool],
         all_keys: Callable[[], Collection[bytes]],
         steps: Callable[[bytes], Iterable[tuple[int, int, int]]],
-        refresh: Callable[[], None] = lambda: None,
+        expiries: ExpiryIndex,
     ) -> None:
         self._is_visible = is_visible
         self._all_keys = all_keys
         self._steps = steps
-        self._refresh = refresh
+        self._expiries = expiries
         self._index_slot: list[Index] = []
         """Holds the index, and is empty while a reader has the index checked out."""
         self.changed_keys: dict[bytes, None] | None = None
@@ -159,15 +160,21 @@ class KeyIndex:
 
     def count(self, prefix: bytes = b"") -> int:
         """Count the keys that start with `prefix`, in logarithmic time."""
-        keys = self._current().keys
-        if not prefix:
-            return len(keys)
         stop = after_prefix(prefix)
+        now = self._prepare_read(prefix, stop)
+        keys = self._current().keys
         end = len(keys) if stop is None else keys.bisect_left(stop)
-        return int(end - keys.bisect_left(prefix))
+        start = keys.bisect_left(prefix) if prefix else 0
+        if not now:
+            return int(end - start)
+        if end - start <= WALK_PAGE_KEYS:
+            return len([*self._expiries.without_overdue(keys.islice(start, end), now)])
+        return max(0, int(end - start) - self._expiries.count_overdue(prefix, now))
 
     def names(self, prefix: bytes) -> int:
         """Count the names directly under `prefix`, using an incrementally maintained tree."""
+        if self._prepare_read(prefix, after_prefix(prefix)):
+            self._expiries.hide_prefix(prefix)
         index = self._current()
         names = index.names
         if names is None:
@@ -208,6 +215,12 @@ class KeyIndex:
 
     def range(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """Iterate over the keys in `[low, high)`, in order. A `high` of None means unbounded."""
+        now = self._prepare_read(low, high)
+        keys = self.range_with_overdue(low, high)
+        return self._expiries.without_overdue(keys, now) if now else keys
+
+    def range_with_overdue(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
+        """Iterate like `range`, but include the expired keys that are not hidden yet."""
         keys = self._current().keys
         if not low and high is None:
             # Copy the keys, because a signal handler may modify the index during the iteration.
@@ -218,6 +231,7 @@ class KeyIndex:
     def list_range(self, low: bytes, high: bytes | None) -> list[bytes]:
         """List the keys in `[low, high)`. Retries if a signal handler modifies the index."""
         while True:
+            now = self._prepare_read(low, high)
             index = self._current()
             checkouts = index.checkouts
             try:
@@ -226,7 +240,7 @@ class KeyIndex:
                 # Keys were removed during the iteration.
                 continue
             if index.checkouts == checkouts:
-                return keys
+                return [*self._expiries.without_overdue(keys, now)] if now else keys
 
     def walk(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """Yield the keys in `[low, high)` page by page, tolerating writes between pages.
@@ -244,15 +258,23 @@ class KeyIndex:
 
     def first(self, low: bytes, prefix: bytes = b"") -> bytes | None:
         """Return the first key at or after `low` if it starts with `prefix`, and None otherwise."""
-        key = next(self.range(low, None), None)
+        key = next(self.range(low, after_prefix(prefix)), None)
         return key if key is not None and key.startswith(prefix) else None
 
     def sample(self, prefix: bytes, max_keys: int) -> list[bytes]:
         """Return up to `max_keys` evenly spaced keys that start with `prefix`."""
-        count = self.count(prefix)
+        stop = after_prefix(prefix)
+        now = self._prepare_read(prefix, stop)
         keys = self._current().keys
-        start = keys.bisect_left(prefix)
-        return list(keys[start : start + count : max(1, -(-count // max_keys))])
+        start, end = keys.bisect_left(prefix), len(keys) if stop is None else keys.bisect_left(stop)
+        sample = keys[start : end : max(1, -((start - end) // max_keys))]
+        return [*(self._expiries.without_overdue(sample, now) if now else sample)]
+
+    def guess_first(self, low: bytes) -> bytes:
+        """Return the first key at or after `low` without updating the index, or b"" if none."""
+        for index in self._index_slot:
+            return next(index.keys.irange(low), b"")
+        return b""
 
     def bounds(self, size: int, max_ranges: int) -> list[bytes]:
         """Return short boundaries that split the keys into ranges of about `size` keys.
@@ -266,10 +288,17 @@ class KeyIndex:
             for position in range(size, len(keys), size)
         ]
 
+    def _prepare_read(self, low: bytes, high: bytes | None) -> int:
+        """Return the result of `ExpiryIndex.prepare_read`."""
+        if not (self._expiries.deadlines or self._expiries.hidden):
+            return 0
+        # This call rejects a reader in the wrong thread, before the reader modifies anything.
+        self._all_keys()
+        return self._expiries.prepare_read(low, high)
+
     def _current(self) -> Index:
         """Bring the index up to date and return it."""
         all_keys = self._all_keys()
-        self._refresh()
         for index in self._index_slot:
             if (
                 index.changed_keys is self.changed_keys

@@ -240,13 +240,9 @@ class Shard(LWWMap):
         kernel = self._kernel
         if not kernel.context.covers(kernel.extra_context_of(key)):
             return False
-        for table in (
-            kernel.entries,
-            kernel.extra_contexts,
-            kernel.expiries.deadlines,
-            kernel.expiries.hidden,
-        ):
-            table.pop(key, None)
+        kernel.entries.pop(key, None)
+        kernel.extra_contexts.pop(key, None)
+        kernel.expiries.forget(key)
         self.tombstones.pop(key, None)
         return True
 

@@ -24,7 +24,7 @@ rules cover that case:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from .clock import MAX_TIMESTAMP
 from .context import CausalContext, Dot
@@ -55,6 +55,8 @@ class ShortContexts:
         self._collected: OrderedDict[bytes, tuple[Dot, ...]] = OrderedDict()
         self.barrier_prefixes: tuple[bytes, ...] = ()
         """The prefixes of the keys whose readers wait for everything that the writer had seen."""
+        self.is_barrier: Callable[[bytes], bool] | None = None
+        """Selects further keys that need the full context."""
 
     def before_write(self, key: bytes, entry: Entry) -> None:
         """Record that a local update is about to replace the writes `entry` of `key`."""
@@ -92,6 +94,8 @@ class ShortContexts:
         for key, entry, key_context in fragment.leaves():
             replaced = self.replaced.get(key, ())
             if replaced is None or not entry or key.startswith(self.barrier_prefixes):
+                return None
+            if self.is_barrier is not None and self.is_barrier(key):
                 return None
             if replaced or key in self._collected:
                 for dot in replaced + self._collected.get(key, ()):

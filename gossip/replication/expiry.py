@@ -25,7 +25,7 @@ from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-MAX_EXPIRED_KEYS_PER_SLICE = 500
+MAX_EXPIRED_KEYS_PER_SLICE = 200
 """Maximum number of keys to process in one slice, which takes a few milliseconds."""
 
 EXPIRED_RETENTION_NS = 60 * SECOND
@@ -97,7 +97,6 @@ class EntryExpiry:
             self._clock.refresh()
             if self._needs_confirmation and self._clock.is_confirmed:
                 self._timers.set("correct", now, self.correct_writes)
-                self._announced_steps = ()
             if self._clock.steps is not self._announced_steps:
                 self._announced_steps = self._clock.steps
                 self.on_clock_change(now)
@@ -145,6 +144,8 @@ class EntryExpiry:
             return
         store = self._store
         store.expiries.hide(MAX_EXPIRED_KEYS_PER_SLICE)
+        # Keep the index up to date, or the next read would have to process all hidden keys.
+        store.key_index.advance()
         # Drop nothing until the writer of an entry has had time to correct its expiry.
         bounds = NOTHING_EXPIRED if "correct" in self._timers else self._bounds()
         new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
@@ -161,10 +162,10 @@ class EntryExpiry:
     def has_expired(self, expires_at: int, write: Dot) -> bool:
         """Return whether the time `expires_at`, which was set by `write`, has certainly passed."""
         bounds = self._bounds()
-        bound = bounds.own if self._is_own(write) else bounds.foreign
+        bound = bounds.own if self.is_own(write) else bounds.foreign
         return expires_at <= bound and write not in self._untrusted_writes
 
-    def _is_own(self, write: Dot) -> bool:
+    def is_own(self, write: Dot) -> bool:
         """Return whether this process made `write`, and its uptime has been reliable since."""
         replica, counter = write
         if replica != self._store.replica or counter <= self._slept_after:
@@ -181,7 +182,7 @@ class EntryExpiry:
     def _drop(self, key: bytes, bounds: ExpiryBounds, now: int, *, at_once: bool) -> None:
         store = self._store
         writes = store.entries.get(key, ())
-        is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
+        is_own = all(self.is_own((replica, counter)) for _, replica, counter, _ in writes)
         certain = bounds.own if is_own else bounds.foreign
         if not store.drop_expired(
             key, include_unstable=at_once, confirmed_ns=certain, exempt=self._untrusted_writes
@@ -190,10 +191,15 @@ class EntryExpiry:
 
     # Correcting local writes made under a wrong clock.
 
+    @property
+    def has_clock_steps(self) -> bool:
+        return bool(self._clock.steps)
+
     def correct_writes(self, now: int) -> None:
         """Start correcting the expiry of the writes that this process made before a clock step."""
         self._needs_confirmation = False
         if self._clock.steps:
+            self.on_clock_change(now)
             self._keys_to_correct = list(
                 {**self._store.expiries.deadlines, **self._store.expiries.hidden}
             )

@@ -104,6 +104,10 @@ class LagMonitor:
                 lags[name] = report.lag
         return lags
 
+    def is_behind(self, now: int) -> bool:
+        """Return whether an announced update has been missing here for a sampling interval."""
+        return self._measure(now).age_ns >= SAMPLE_INTERVAL_NS
+
     def _is_running(self, name: str) -> bool:
         member = self._membership.get(name)
         return member is not None and member.state.running

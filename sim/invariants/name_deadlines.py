@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from coterie.crdt import CausalContext, LWWMap
+from coterie.crdt import CausalContext
 from coterie.crdt.context import Dot
+from coterie.crdt.fragment import dot_of
 from coterie.crdt.keys import encode_key
-from coterie.crdt.paths import section
-from coterie.crdt.values import DELETED
-from coterie.gossip.replication.name_expiry import DEADLINES_MAP
+from coterie.gossip.replication.deadlines import MARKERS_SECTION, Deadlines, data_prefix
 from coterie.sim.invariants.exemptions import Exemptions, Process
-
-DEADLINES_SECTION = section(b"", DEADLINES_MAP, LWWMap)
 
 
 @dataclass(slots=True)
@@ -51,11 +48,15 @@ class NameDeadlines:
         """Yield the name and the dot of each new drop by `process` that a deadline allows."""
         store = process.peer.store
         for name, deadlines in self._deadlines.items():
-            # A member deletes the deadline in the same step in which it drops the name.
-            writes = store.entries.get(DEADLINES_SECTION + encode_key(name), ())
-            for _, replica, counter, payload in writes:
-                dot = replica, counter
-                is_new = payload is DELETED and replica == store.replica and dot not in self._drops
+            # A drop ends with a marker. The earlier slices of a large drop leave the deadline.
+            dots = [*map(dot_of, store.entries.get(MARKERS_SECTION + encode_key(name), ()))]
+            last = store.context.last(store.replica)
+            key = store.log.get(store.replica, {}).get(last, b"")
+            is_removal = key.startswith(data_prefix(name)) and not store.is_visible(key)
+            if is_removal and Deadlines(store).current(name):
+                dots.append((store.replica, last))
+            for dot in dots:
+                is_new = dot[0] == store.replica and dot not in self._drops
                 if is_new and any(self._is_due(d, store.context, now) for d in deadlines):
                     self._drops.add(dot)
                     yield name, dot

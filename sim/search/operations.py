@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from random import Random
 from typing import Any
 
@@ -56,7 +56,19 @@ def operations(random: Random, names: Sequence[str], seconds: float) -> list[Ste
         if random.random() < OPERATION_PROBABILITY:
             at = random.uniform(0.5, seconds / 2)
             generate(random, add)
+    for expiry in [step for step in steps if step.do == "expire"]:
+        steps += [step for step in _writes_around_deadline(expiry, names) if step.at < seconds]
     return steps
+
+
+def _writes_around_deadline(expiry: Step, names: Sequence[str]) -> Iterator[Step]:
+    """Generate writes that race with the drop of the name that `expiry` schedules."""
+    random, name = Random(expiry.at), expiry.arguments["name"]
+    deadline = expiry.at + expiry.arguments.get("seconds", 1.0)
+    for number in range(8):
+        at = round(deadline + random.choice((-1, 1, 6)) * log_uniform(random, 0.001, 1.0), 3)
+        element = f"late-{number}"
+        yield Step(at, "add", {"node": random.choice(names), "name": name, "element": element})
 
 
 def chunked_writes(random: Random, names: Sequence[str], seconds: float) -> list[Step]:

@@ -253,7 +253,7 @@ def test_expired_sessions_leave_no_state_behind(time):
     held = (store.entries, store.log, store.newly_expired, store.expiries.deadlines)
     assert [len(each) for each in held] == [0] * 4
     assert len(store.hashes.changed) <= 50  # Only the deleted keys remain.
-    assert len(store.expiries._expiry_heap) <= 64
+    assert len(store.expiries._queue) == 0
 
 
 def test_expiring_entries_count_toward_size_until_dropped(time):

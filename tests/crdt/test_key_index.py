@@ -11,7 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.crdt import HybridClock
 from coterie.crdt import key_index as order
+from coterie.crdt.expiry import ExpiryIndex
 from coterie.crdt.key_index import REBUILD_RATIO, SORT_SLICE_KEYS, WALK_PAGE_KEYS, KeyIndex
 from tests.crdt.examples import at_least
 
@@ -62,7 +64,8 @@ class Model:
     def __init__(self) -> None:
         self.visibility: dict[bytes, bool] = {}
         self.full_scans = 0
-        self.key_index = KeyIndex(self._is_shown, self._all_keys, slashes)
+        expiries = ExpiryIndex({}, HybridClock(), lambda _: None)
+        self.key_index = KeyIndex(self._is_shown, self._all_keys, slashes, expiries)
 
     def _is_shown(self, key: bytes) -> bool:
         return self.visibility.get(key, False)

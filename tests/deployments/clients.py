@@ -17,6 +17,7 @@ from trio import current_time
 from coterie.node import CopiesUnreachable, NodeError, SyncTimeout
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import CALL_TIMEOUT_SECONDS, Ledger, Write
+from tests.deployments.quotas import Quotas
 from tests.deployments.setups import Setup
 
 CALLS_PER_SECOND = 3.0
@@ -59,6 +60,7 @@ class Clients:
     def __init__(self, setup: Setup, random: Random) -> None:
         self._setup, self._random = setup, random
         self.plain, self.sharded = Ledger(), Ledger()
+        self.quotas = Quotas()
         self._increments: list[Write] = []
         """The increments of the counter since `check_counter` last ran."""
         self._checked_total = 0
@@ -168,6 +170,7 @@ class Clients:
         elif key in process.node.map("plain"):
             del process.node.map("plain")[key]
             self.plain.record(key, Write(process, None, current_time()))
+        self.quotas.count_request(process)
         process.node.counter("total").increment()
         self._increments.append(Write(process, 1, current_time()))
         await self.sync(process, self._random.choice(["majority", self._setup.workers + 1]))
@@ -198,7 +201,7 @@ class Clients:
                 )
 
     def _acknowledge(self, process: Process, until: float) -> None:
-        for writes in (*self.plain.writes.values(), self._increments):
+        for writes in (*self.plain.writes.values(), self._increments, self.quotas.increments):
             for write in writes:
                 if write.writer is process and write.began <= until:
                     write.acknowledged_at = min(write.acknowledged_at, current_time())
@@ -231,6 +234,9 @@ class Clients:
         totals = {process.name: self._check_total(process, current_time()) for process in processes}
         if len({*totals.values()}) > 1:
             raise ViolationError(f"the counter differs between members that have synced: {totals}")
+        for process in processes:
+            if problem := self.quotas.find_problem(process):
+                raise ViolationError(f"{problem} at {process.name}")
         self._checked_total, self._increments = max(totals.values()), []
 
     def _check(self, ledger, key, found, process, call, known_until, reader, began) -> None:

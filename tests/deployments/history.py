@@ -73,6 +73,7 @@ async def _main(history: History, random: Random, operations: Sequence[str]) -> 
             await getattr(operator, history.operations[-1])()
         await operator.recover()
         await erase_personal_data(history.setup, fleet, random)
+        await operator.await_expired_names()
         for process in fleet.running:
             if count := process.node.statistics().dropped.get("malformed"):
                 raise ViolationError(f"{process.name} dropped {count} malformed messages")

@@ -272,6 +272,13 @@ class Operator:
         reader = self._random.choice(fleet.running)
         await clients.check_sharded(reader, [*clients.sharded.writes], WAIT_TIMEOUT_SECONDS)
 
+    async def await_expired_names(self) -> None:
+        """Check that every name whose deadline has passed disappears from all members."""
+        quotas, running = self._clients.quotas, self._fleet.running
+        await self._until(
+            lambda: not any(map(quotas.overdue_names, running)), "expired names are gone"
+        )
+
     def _is_membership_settled(self) -> bool:
         names = {process.name for process in self._fleet.running}
         return all(

@@ -1,0 +1,72 @@
+"""Recognizes a call to `expire` that has lost a race against the previous deadline of its name.
+
+An application writes to a name, and calls `expire` if `ttl` returns None. With a threaded node, the
+name can expire between the write and `ttl`. The write has then expired with its deadline, so
+`expire` has nothing to do, and must not fail the application's request with a `KeyError`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from itertools import chain
+
+from coterie.crdt import Store
+from coterie.gossip.timers import Timers
+from coterie.gossip.timing import SECOND
+
+from .deadlines import data_prefix
+
+RACE_WINDOW_NS = 2 * SECOND
+"""How long an expired name is remembered."""
+
+MAX_RACING_UPDATES = 1000
+"""Number of local updates before an expiry that are searched for a write to the name."""
+
+
+class ExpiryRaces:
+    """Remembers the names that have just expired."""
+
+    def __init__(self, timers: Timers, store: Store) -> None:
+        self._timers = timers.scope(ExpiryRaces)
+        self._store = store
+        self._expired: OrderedDict[str, tuple[int, range]] = OrderedDict()
+        """When to forget each name, and the counters of the local updates under its deadline."""
+        self._queried: set[str] = set()
+        """The names in `_expired` for which `ttl` has returned None."""
+
+    def on_expired(self, name: str, known_after: int, now: int) -> None:
+        """Record an expiry. The deadline arrived after the local update `known_after`."""
+        counters = range(known_after + 1, self._store.context.last(self._store.replica) + 1)
+        self._expired[name] = now + RACE_WINDOW_NS, counters[-MAX_RACING_UPDATES:]
+        self._expired.move_to_end(name)
+        if "forget" not in self._timers:
+            self._forget(now)
+
+    def on_no_deadline(self, name: str) -> None:
+        """Record that `ttl` has returned None for `name`."""
+        if name in self._expired:
+            self._queried.add(name)
+
+    def is_race(self, name: str) -> bool:
+        """Return whether `name` has just expired between a local write and a call to `ttl`."""
+        if name not in self._queried:
+            return False
+        store, prefix = self._store, data_prefix(name)
+        _, counters = self._expired[name]
+        log = store.log.get(store.replica, {})
+        logged = (log[counter] for counter in counters if counter in log)
+        truncated = (
+            key
+            for replica, counter, key in store.history
+            if replica == store.replica and counter in counters
+        )
+        return any(key.startswith(prefix) for key in chain(logged, truncated))
+
+    def _forget(self, now: int) -> None:
+        while self._expired:
+            name, (forget_at, _) = next(iter(self._expired.items()))
+            if forget_at > now:
+                self._timers.set("forget", forget_at, self._forget)
+                return
+            self._queried.discard(name)
+            del self._expired[name]

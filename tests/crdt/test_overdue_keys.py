@@ -1,0 +1,63 @@
+"""Tests for reads while more keys have expired than a read hides."""
+
+from unittest.mock import patch
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coterie.crdt import HybridClock, LWWMap, Store
+from coterie.crdt.expiry_queue import ExpiryQueue
+
+SECOND = 10**9
+
+pairs = st.tuples(st.integers(0, 3), st.text("ab", max_size=3).map(str.encode))
+
+
+@given(st.lists(st.tuples(st.booleans(), pairs), max_size=60), pairs)
+def test_queue_behaves_like_a_sorted_set(calls, query):
+    queue, model = ExpiryQueue(), set()
+    with patch("coterie.crdt.expiry_queue.MAX_CHUNK_ITEMS", 2):
+        for is_add, pair in calls:
+            (queue.add if is_add else queue.discard)(*pair)
+            (model.add if is_add else model.discard)(pair)
+    now, prefix = query
+    due = [key for time, key in sorted(model) if time <= now and key.startswith(prefix)]
+    assert (len(queue), queue.first()) == (len(model), min(model, default=None))
+    assert (queue.due_keys(prefix, now), queue.count_due(prefix, now)) == (due, len(due))
+    assert queue.has_more_due(2, now) == (sum(time <= now for time, _ in model) > 2)
+
+
+puts = st.tuples(
+    st.booleans(), st.sampled_from("mn"), st.sampled_from("abcd"), st.sampled_from([1, 2, 5, None])
+)
+
+
+@given(st.lists(puts, max_size=20), st.sampled_from([0, 256]))
+def test_reads_omit_exactly_the_expired_entries(calls, page_keys):
+    now = 10**18
+    store, other = (Store(name, HybridClock(lambda: now)) for name in "ab")
+    for is_local, name, key, ttl in calls:
+        (store if is_local else other).open(name, LWWMap).put(key, 1, ttl)
+    store.join(other.fragment_of(other.take_unsent()))
+    now += 3 * SECOND
+    with (
+        patch("coterie.crdt.expiry.MAX_KEYS_HIDDEN_BY_READ", 0),
+        patch("coterie.crdt.key_index.WALK_PAGE_KEYS", page_keys),
+    ):
+        for name in "mn":
+            table = store.open(name, LWWMap)
+            live = [key for key in "abcd" if key in table]
+            assert (len(table), list(table)) == (len(live), live)
+            assert store.has_name(name) == (name in dict(store.types())) == bool(live)
+        assert [*store.hashes.range_keys(b"", None)] == sorted(store.entries)
+
+
+def test_calls_leave_a_mass_expiry_to_the_driver():
+    now = 10**18
+    store = Store("a", HybridClock(lambda: now))
+    store.open("m", LWWMap).update(dict.fromkeys(map(str, range(2000))), ttl=1)
+    now += 2 * SECOND
+    table = store.open("m", LWWMap)
+    table.put("new", 1, ttl=1)
+    assert (len(table), list(table)) == (1, ["new"])
+    assert not store.expiries.hidden
