@@ -542,13 +542,17 @@ class Kernel:
         start = len(prefix)
         entries = self.entries
         if prefix:
-            entries = {key[start:]: entries[key] for key in entries if key.startswith(prefix)}
+            entries = {key[start:]: entries[key] for key in self._stored_keys(prefix)}
         key_contexts = {}
         for key, extra in self.extra_contexts.items():
             if key.startswith(prefix) and (beyond := extra.ahead_of(self.context)):
                 key_contexts[key[start:]] = KeyContext(beyond=beyond)
         state = Fragment(entries, self.context, key_contexts, complete=True)
         return with_scoped_replicas(state, prefix) if prefix else state
+
+    def _stored_keys(self, prefix: bytes) -> list[bytes]:
+        """Return the keys of all leaves under `prefix`, including tombstones."""
+        return [key for key in self.entries if key.startswith(prefix)]
 
     # Tombstones: invisible leaves that the join still needs.
 

@@ -196,7 +196,7 @@ def test_expired_names_are_dropped_in_slices(names, entries):
         peer.map(name).update(dict.fromkeys(map(str, range(entries))))
         expire(net, peer, name, 1)
     sizes = [peer.store.count()]
-    while peer.names():
+    while sizes[-1]:
         net.step()
         sizes.append(peer.store.count())
     assert max(a - b for a, b in pairwise(sizes)) <= MAX_DROPPED_KEYS_PER_SLICE + 1
