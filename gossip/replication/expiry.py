@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from enum import IntEnum, auto
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
@@ -60,6 +61,15 @@ class ExpiryBounds(NamedTuple):
 
 
 NOTHING_EXPIRED = ExpiryBounds(0, 0)
+
+
+class Proof(IntEnum):
+    """What shows that the expiry time of a write has passed."""
+
+    OWN_CLOCK = auto()
+    MAJORITY = auto()
+    TRUSTED_MAJORITY = auto()
+    """The write precedes the last start or host sleep, so the clock must also be trusted."""
 
 
 class EntryExpiry:
@@ -162,10 +172,16 @@ class EntryExpiry:
     def has_expired(self, expires_at: int, write: Dot) -> bool:
         """Return whether the time `expires_at`, which was set by `write`, has certainly passed."""
         bounds = self._bounds()
-        bound = bounds.own if self.is_own(write) else bounds.foreign
+        bound = bounds.own if self._is_own(write) else bounds.foreign
         return expires_at <= bound and write not in self._untrusted_writes
 
-    def is_own(self, write: Dot) -> bool:
+    def required_proof(self, write: Dot) -> Proof:
+        """Return what `has_expired` requires for `write`."""
+        if write in self._untrusted_writes:
+            return Proof.TRUSTED_MAJORITY
+        return Proof.OWN_CLOCK if self._is_own(write) else Proof.MAJORITY
+
+    def _is_own(self, write: Dot) -> bool:
         """Return whether this process made `write`, and its uptime has been reliable since."""
         replica, counter = write
         if replica != self._store.replica or counter <= self._slept_after:
@@ -182,7 +198,7 @@ class EntryExpiry:
     def _drop(self, key: bytes, bounds: ExpiryBounds, now: int, *, at_once: bool) -> None:
         store = self._store
         writes = store.entries.get(key, ())
-        is_own = all(self.is_own((replica, counter)) for _, replica, counter, _ in writes)
+        is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
         certain = bounds.own if is_own else bounds.foreign
         if not store.drop_expired(
             key, include_unstable=at_once, confirmed_ns=certain, exempt=self._untrusted_writes

@@ -75,6 +75,7 @@ class Clients:
         """When the members lost contact with each other, if they have not synced since."""
         self.partition: Partition | None = None
         self.pauses_plain_writes = False
+        self.is_idle = False
 
     async def run(self, process: Process) -> None:
         """Serve requests until the process is asked to stop, and then make some last writes."""
@@ -91,6 +92,8 @@ class Clients:
     async def _repeat(self, request, process: Process) -> None:
         while True:
             await trio.sleep(self._random.expovariate(CALLS_PER_SECOND / self._setup.size))
+            if self.is_idle:
+                return
             if process.node is not None:
                 await request(process)
 

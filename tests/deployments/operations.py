@@ -273,11 +273,15 @@ class Operator:
         await clients.check_sharded(reader, [*clients.sharded.writes], WAIT_TIMEOUT_SECONDS)
 
     async def await_expired_names(self) -> None:
-        """Check that every name whose deadline has passed disappears from all members."""
-        quotas, running = self._clients.quotas, self._fleet.running
-        await self._until(
-            lambda: not any(map(quotas.overdue_names, running)), "expired names are gone"
-        )
+        """Stop the clients, and check that every name with a deadline disappears everywhere."""
+        running = self._fleet.running
+        self._clients.is_idle = True
+        # A deadline from a data directory waits until a clock has been stable for ten minutes.
+        for _ in range(630 if self._setup.has_disks else 30):
+            await trio.sleep(1)
+            if not (names := [name for each in running for name in each.node.names("quota/")]):
+                return
+        raise ViolationError(f"names have outlived their deadlines: {sorted({*names})}")
 
     def _is_membership_settled(self) -> bool:
         names = {process.name for process in self._fleet.running}

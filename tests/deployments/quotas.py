@@ -40,12 +40,6 @@ class Quotas:
                 return f"{name} has lost increments before its deadline"
         return ""
 
-    def overdue_names(self, process: Process) -> list[str]:
-        """Return the names that `process` still has, although their last deadline has passed."""
-        writes, expired_before = self._by_name(), current_time() - QUOTA_TTL_SECONDS
-        names = process.node.names("quota/")
-        return [name for name in names if writes[name][-1].began < expired_before]
-
     def _by_name(self) -> dict[str, list[Write]]:
         writes = {}
         for write in self.increments:

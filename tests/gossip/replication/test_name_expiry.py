@@ -116,6 +116,18 @@ def test_unsent_increment_survives_a_cancelled_or_extended_deadline(seconds):
     assert values(net) == {101}
 
 
+def test_stored_deadline_that_waits_for_a_trusted_clock_blocks_no_new_deadline():
+    net, _ = nearly_expired(2)
+    a, b = (net.peer(n, join=[address_of("n0")], recovered={**net.disks[n]}) for n in ("n0", "n1"))
+    net.run(20)
+    b.counter("new").increment()
+    expire(net, b, "new", 1)
+    net.run(3)
+    assert [*a.names()] == ["quota"]
+    net.run(600)
+    assert not a.names()
+
+
 def test_late_increment_of_a_killed_member_expires():
     net, peers = nearly_expired(5)
     net.cut(["n0", "n1", "n2"], ["n3", "n4"])
