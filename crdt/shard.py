@@ -211,10 +211,12 @@ class Shard(LWWMap):
             elif self.tombstones:
                 self.tombstones.pop(key, None)
 
-    def may_have_garbage(self) -> bool:
-        """Return whether any key is deleted or may have a write with a TTL."""
+    def may_have_garbage(self, now: int) -> bool:
+        """Return whether any key is deleted or may have expired by the time `now`."""
         expiries = self._kernel.expiries
-        return bool(self.tombstones or expiries.deadlines or expiries.hidden)
+        if self.tombstones or expiries.hidden:
+            return True
+        return bool(expiries.deadlines) and expiries.has_due(now)
 
     def expiring_keys(self) -> list[bytes]:
         """Return the keys that may have a write with a TTL, whether or not it has expired."""
