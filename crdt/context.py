@@ -103,7 +103,7 @@ class CausalContext:
         if not isinstance(other, CausalContext):
             return NotImplemented
         if self._baseline is not other._baseline or self._baseline is not NO_BASELINE:
-            return [*self.spans()] == [*other.spans()]
+            return self.covers(other) and other.covers(self)
         return self._vector == other._vector and self._early == other._early
 
     __hash__ = None  # type: ignore[assignment]  # mutable
@@ -263,6 +263,13 @@ class CausalContext:
             left, right = self.without_baseline(), other.without_baseline()
             return CausalContext(left.beyond(CausalContext(left.beyond(right))), self._baseline)
         return CausalContext(self.beyond(CausalContext(self.beyond(other))))
+
+    def count_dots(self) -> int:
+        """Return the size of the set. The cost does not depend on the size of the baseline."""
+        base = self._baseline.vector
+        ordered = sum([seen - base.get(replica, 0) for replica, seen in self._vector.items()])
+        early = sum([high - low + 1 for ranges in self._early.values() for low, high in ranges])
+        return self._baseline.dot_count + ordered + early
 
     def without_baseline(self) -> CausalContext:
         """Return a copy without the baseline, omitting replicas that have no dots beyond it."""

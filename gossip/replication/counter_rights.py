@@ -244,7 +244,11 @@ class CounterRights:
 
     def _inherit(self, counter: BoundedCounter) -> None:
         exited = self._unlisted_in(counter) if self._is_taking_unlisted else ()
-        for replica in (*sorted(self._inherited), *exited):
+        # Both this set and the counter can grow with each restart, so visit the smaller of the two.
+        inherited = self._inherited
+        if self._store.count(counter._prefix) < len(inherited):
+            inherited = inherited.intersection(counter.replicas())
+        for replica in (*sorted(inherited), *exited):
             counter.inherit(replica)
 
     def _pass_on(self, counter: BoundedCounter, amount: int) -> None:
