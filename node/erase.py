@@ -14,6 +14,7 @@ from coterie.crdt.erasure import delete_map_key, keys_to_erase, write_barrier
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip import Peer
 from coterie.gossip.lifecycle.readiness import SEED_WAIT_NS
+from coterie.gossip.replication.deadlines import deadline_key
 from coterie.gossip.roster import Process
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.node.configuration.durations import NS
@@ -87,6 +88,10 @@ def _store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
         if target.is_prefix or not _is_sharded(peer, target.name):
             raise
         return []
+    if target.key is None:
+        # A deadline contains its name, and would also apply to later writes.
+        deadline = deadline_key(target.name)
+        keys += peer.store.keys(deadline) if target.is_prefix else [deadline]
     # An empty prefix matches internal names too, but shards need their state to be erased.
     return [key for key in keys if not key.startswith(SHARDING_STATE_PREFIX)]
 

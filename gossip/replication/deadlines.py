@@ -38,6 +38,12 @@ def deadline_key(name: str) -> bytes:
     return DEADLINES_SECTION + encode_key(name)
 
 
+def is_deadline_or_marker(key: bytes, name: str, *, is_prefix: bool) -> bool:
+    """Return whether the store key `key` belongs to `name`, or to a name with that prefix."""
+    keys = deadline_key(name), MARKERS_SECTION + encode_key(name)
+    return key.startswith(keys) if is_prefix else key in keys
+
+
 def due_at(deadline: Write) -> int:
     """Return the time of `deadline`, in nanoseconds since the Unix epoch."""
     milliseconds: int = deadline[PAYLOAD]

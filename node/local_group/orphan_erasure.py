@@ -16,6 +16,7 @@ from coterie.crdt.fragment import dots
 from coterie.crdt.saved_erasure import erase_saved_leaves
 from coterie.gossip.member import REPLICA_BYTES
 from coterie.gossip.persistence import DATA_PREFIX, Persistence
+from coterie.gossip.replication.deadlines import is_deadline_or_marker
 from coterie.gossip.sharding.erasure import Selection
 from coterie.gossip.sharding.names import NAMES_SECTION, SHARDING_STATE_PREFIX, registered_name
 from coterie.gossip.sharding.replicas import ShardReplicas
@@ -54,6 +55,8 @@ def _leaf_filter(target: ErasureTarget) -> Callable[[bytes], bool]:
     is_data = leaf_filter(target.name, target.key, prefix=target.is_prefix)
 
     def is_selected(key: bytes) -> bool:
+        if is_deadline_or_marker(key, target.name, is_prefix=target.is_prefix):
+            return target.key is None
         if not key.startswith(SHARDING_STATE_PREFIX):
             return is_data(key)
         name = registered_name(key)

@@ -252,6 +252,19 @@ def test_name_expires_at_all_members(two):
         a.expire("long", 0)
 
 
+@pytest.mark.parametrize(("name", "prefix"), [("visits/ann", False), ("visits/a", True)])
+def test_erasure_of_a_name_removes_its_deadline(tmp_path, name, prefix):
+    settings = Config(name="n", bind="127.0.0.1:0", profile="local", data_dir=tmp_path)
+    with BlockingNode(settings) as node:
+        for user in ("ann", "bob"):
+            node.counter(f"visits/{user}").increment()
+            node.expire(f"visits/{user}", 3600)
+        assert node.erase(name, prefix=prefix).complete
+        assert node.ttl("visits/ann") is None
+        assert node.ttl("visits/bob") > 3000
+    assert b"visits/ann" not in (tmp_path / DATABASE_FILE).read_bytes()
+
+
 def test_pre_upgrade_database_is_retained_until_an_erasure(tmp_path):
     settings = Config(name="n", bind="127.0.0.1:0", profile="local", data_dir=tmp_path)
     with BlockingNode(settings) as node:
