@@ -1,4 +1,4 @@
-"""Takes incremental snapshots of a store, and restores them.
+"""Takes incremental snapshots of a store, and decodes them.
 
 Copying a million leaves in one go would stall the member. `Backup` therefore copies the leaves in
 slices, tracks the keys that change in the meantime, and copies those keys again at the end. The
@@ -9,28 +9,23 @@ chunk holds the next keys in sorted order. A backup can thus be merged range by 
 the state of a peer in a range sync (see `range_sync.py`).
 
 Merging a backup does not bring back data that was deleted later, because the store has already seen
-those writes. `Undelete` restores such data by writing it again.
+those writes. `rewrite.py` restores such data by writing it again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import islice
 
 from .codec import encode
 from .context import CausalContext
-from .counter import PNCounter
 from .errors import CrdtError
-from .expiry import is_expired
-from .fragment import EMPTY_CONTEXT, PAYLOAD, STAMP, Entry, Fragment, KeyContext, is_seen
-from .paths import require_type, walk
+from .fragment import EMPTY_CONTEXT, Entry, Fragment, KeyContext, is_seen
 from .range_sync import Range
-from .schema import TYPES
+from .rewrite import content_of, entry_key
 from .store import Store
 from .store_format import INTERNAL_KEY_PREFIX, STORE, decode_fragment
-from .values import REMOVED
 
 SNAPSHOT_SLICE_KEYS = 1000
 """Number of keys copied per slice. Takes about a millisecond."""
@@ -59,6 +54,9 @@ class Backup:
         self._sorted_runs: list[list[bytes]] = [[]]
         """All copied keys, as sorted runs."""
         self._context = EMPTY_CONTEXT
+        self.entry_count = 0
+        """The number of the application's entries in the chunks that have been yielded."""
+        self._last_counted = b""
 
     def notice(self, key: bytes) -> None:
         """Record that `key` has changed and must be copied again."""
@@ -121,7 +119,16 @@ class Backup:
             # Include only the live dots. The first chunk has the full context, which may be large.
             live = sorted((name, n) for entry in entries.values() for _, name, n, _ in entry)
             seen = CausalContext((replica, counter, counter) for replica, counter in live)
+            self._count(entries)
             yield encode(STORE, Fragment(entries, seen, key_contexts))
+
+    def _count(self, leaves: dict[bytes, Entry]) -> None:
+        for leaf, writes in leaves.items():
+            key = entry_key(leaf)
+            is_uncounted = key != self._last_counted and not key.startswith(INTERNAL_KEY_PREFIX)
+            if is_uncounted and content_of(key, {leaf: writes}, self._store.clock):
+                self.entry_count += 1
+                self._last_counted = key
 
 
 def ranges(chunks: Iterable[bytes]) -> Iterator[tuple[Range, Fragment]]:
@@ -148,115 +155,3 @@ def ranges(chunks: Iterable[bytes]) -> Iterator[tuple[Range, Fragment]]:
     if known is None:
         raise CrdtError("malformed backup: the causal context is missing")
     yield (low, None), Fragment({}, known)
-
-
-def exclude_leaves(
-    parts: Iterable[tuple[Range, Fragment]],
-    is_excluded: Callable[[bytes, Entry], bool],
-    dots: CausalContext,
-    store: Store,
-) -> Iterator[tuple[Range, Fragment]]:
-    """Filter leaves out of a backup's ranges, so that `store` keeps its own state for their keys.
-
-    The caller must merge each range before it requests the next.
-
-    Args:
-        parts: The output of `ranges`.
-        is_excluded: Returns whether to exclude a leaf, given its key and its writes.
-        dots: The dots of excluded writes that other replicas may still have. They are removed from
-            the context, because a dot without its leaf would signal that the write was removed.
-        store: The store that the ranges are merged into.
-    """
-    known: CausalContext | None = None
-    for span, fragment in parts:
-        # All ranges of a backup share one context.
-        if known is None:
-            known = CausalContext(fragment.known.beyond(dots))
-        entries, key_contexts = {**fragment.entries}, {**fragment.key_contexts}
-        for key, entry in fragment.entries.items():
-            if is_excluded(key, entry):
-                del entries[key]
-                key_contexts.pop(key, None)
-                if local := store._writes_of(key):
-                    entries[key] = local
-        yield span, Fragment(entries, known, key_contexts)
-
-
-UNDELETE_SLICE_COUNTERS = 100
-"""Maximum number of counters restored per slice."""
-
-
-class Undelete:
-    """Recovers accidentally deleted data by rewriting what a backup has and the store does not.
-
-    After merging the backup, the caller restores the leaves of each range, and then the counters.
-    Each missing leaf becomes a new write. A counter's parts belong to the replicas that wrote them,
-    so a counter is restored as a single total, and only if none of it remains.
-    """
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._deleted_counters = Store("backup", store.clock)
-        """A scratch store with the backup's counters that no longer exist."""
-        self._is_deleted: dict[bytes, bool] = {}
-        """Whether each counter has no visible parts left, by section."""
-        self.written = 0
-        """The number of entries and counters restored."""
-
-    def restore_leaves(self, fragment: Fragment) -> None:
-        """Rewrite the leaves of `fragment` that are missing from the store."""
-        store = self._store
-        writes = []
-        for key, saved in fragment.entries.items():
-            entry = tuple(write for write in saved if write[PAYLOAD] is not REMOVED)
-            kind = TYPES[store.schema.leaf_type(key).KIND]
-            if (
-                not entry
-                or not kind.is_visible(entry)
-                or is_expired(entry[0][PAYLOAD], store.clock)
-            ):
-                continue
-            if key.startswith(INTERNAL_KEY_PREFIX):
-                # The members delete internal data, such as presence and expiry times, on purpose.
-                continue
-            if issubclass(kind, PNCounter):
-                self._save_counter_part(key, entry)
-            elif not store.is_visible(key) and self._has_same_types(key):
-                current = store.entries.get(key)
-                stamp = store.clock.tick(current[0][STAMP] if current else 0) if kind.STAMPED else 0
-                writes.append((key, entry[0][PAYLOAD], stamp))
-        if writes:
-            store.write_many(writes, ())
-            self.written += len(writes)
-
-    def restore_counters(self) -> bool:
-        """Restore the next slice of counters. Return False once all are done."""
-        for _ in range(UNDELETE_SLICE_COUNTERS):
-            if not self._is_deleted:
-                return False
-            section, is_deleted = self._is_deleted.popitem()
-            root = PNCounter.KIND, len(section)
-            amount = (
-                PNCounter.view_of(self._deleted_counters, section, root).value if is_deleted else 0
-            )
-            if amount and self._has_same_types(section):
-                counter = PNCounter.view_of(self._store, section, root)
-                update = counter.increment if amount > 0 else counter.decrement
-                update(abs(amount))
-                self.written += 1
-        return True
-
-    def _save_counter_part(self, key: bytes, entry: Entry) -> None:
-        """Save a part of a deleted counter, whose value is known only after all its parts."""
-        section = key[: max(step.end for step in walk(key, TYPES))]
-        if section not in self._is_deleted:
-            self._is_deleted[section] = not self._store.count(section)
-        if self._is_deleted[section]:
-            self._deleted_counters.entries[key] = entry
-
-    def _has_same_types(self, key: bytes) -> bool:
-        """Return whether no name in the path `key` has since been reused with a different type."""
-        with suppress(CrdtError):
-            require_type(self._store.key_index, key, TYPES)
-            return True
-        return False

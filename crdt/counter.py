@@ -402,6 +402,12 @@ def is_missing_reset(entry: Entry, up: int, down: int) -> bool:
     return bool((total_up > up or total_down > down) and (up_reset < up or down_reset < down))
 
 
+def reset_total(entry: Entry) -> int:
+    """Return the sum of a part's increments and decrements that resets have undone."""
+    part = _merge_parts(entry)
+    return int(part[UP_RESET] + part[DOWN_RESET])
+
+
 def _is_marked(entry: Entry) -> bool:
     """Return whether the part has a takeover mark."""
     return any(len(write[PAYLOAD]) > UNMARKED_LENGTH for write in entry)

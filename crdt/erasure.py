@@ -25,9 +25,12 @@ from .values import DELETED, Value, element_to_key
 ERASED_PARTS = "erased parts"
 """The internal map with the totals of each counter part whose tombstone was erased."""
 
+IMPORTS_MAP = "imports"
+"""The internal map of the replicas that were imported from the backups of other clusters."""
+
 PROTOCOL_STATE = tuple(
     section(b"", INTERNAL + name, LWWMap)
-    for name in (ARCHIVED_PARTS, ERASED_PARTS, "lanes", "heirs", "absent", "failed")
+    for name in (ARCHIVED_PARTS, ERASED_PARTS, IMPORTS_MAP, "lanes", "heirs", "absent", "failed")
 )
 """The sections of the internal maps that keep the data exact. They contain no application data, so
 an empty prefix does not erase them.

@@ -248,6 +248,10 @@ class Shard(LWWMap):
         self.tombstones.pop(key, None)
         return True
 
+    def release(self) -> None:
+        """Free the entries of a scratch replica, without waiting for Python's cycle collector."""
+        self._kernel.entries.clear()
+
     def mentioned_keys(self) -> list[bytes]:
         """Return the keys that have writes, or of which only a causal context is left."""
         kernel = self._kernel

@@ -5,19 +5,24 @@ Each function mirrors the corresponding `Node` method, without the file I/O and 
 
 from __future__ import annotations
 
-from coterie.crdt import CausalContext, LWWMap
-from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
+from itertools import chain
+
+from coterie.crdt import LWWMap
+from coterie.crdt.backup import Backup, ranges
 from coterie.crdt.erasure import (
     delete_map_key,
     keys_to_erase,
     remove_invisible_leaves,
     write_barrier,
 )
-from coterie.crdt.fragment import Entry
 from coterie.crdt.keys import encode_key
 from coterie.crdt.paths import section
 from coterie.gossip.coordination.services import provider_of
-from coterie.gossip.sharding.snapshots import excluded_sections
+from coterie.gossip.restore.manifest import encode_manifest
+from coterie.gossip.restore.options import RestoreOptions
+from coterie.gossip.restore.provenance import known_members
+from coterie.gossip.restore.replicated import StoreRestore
+from coterie.gossip.restore.report import Tally
 from coterie.sim.driver import LatestErasure
 from coterie.sim.environment import byzantine
 from coterie.sim.environment.event_queue import nanoseconds
@@ -134,32 +139,34 @@ def back_up(node: Handle) -> list[bytes]:
     backup = Backup(node._unpaused_peer().store)
     while backup.advance():
         pass
-    return list(backup.chunks())
+    return [*backup.chunks(), encode_manifest(node._unpaused_peer(), backup.entry_count)]
+
+
+def _previewed(node: Handle, chunks: list[bytes], options: RestoreOptions) -> StoreRestore:
+    peer = node._unpaused_peer()
+    restoration = StoreRestore(peer.store, lambda: chunks, options, lambda *_: False)
+    for _ in chain(restoration.scan(), restoration.preview(known_members(peer), Tally())):
+        pass
+    return restoration
 
 
 def restore(node: Handle, chunks: list[bytes]) -> bool:
-    """Merge a backup. Return False if the node is busy with a range sync."""
-    peer = node._unpaused_peer()
-    _, first_fragment = next(ranges(chunks))
-    context = first_fragment.known
-    announcements = peer.rebalancer.placement.announcements
-    sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
-    checkers = node._driver.checkers
-
-    def is_excluded(key: bytes, _: Entry) -> bool:
-        if key.startswith(sections):
-            checkers.data.damaged_keys[key] = Exemption.FOREIGN_SHARD_STATE
-        return key.startswith(sections)
-
-    backup_ranges = exclude_leaves(ranges(chunks), is_excluded, CausalContext(), peer.store)
-    restoration = peer.begin_restore()
-    if not restoration.begin():
+    """Merge a backup. Return False if a real node would have to wait."""
+    peer, checkers = node._unpaused_peer(), node._driver.checkers
+    restoration = _previewed(node, chunks, RestoreOptions())
+    merge, merged_ranges = peer.begin_restore(), restoration.merged_ranges()
+    if not (restoration.provenance.is_own or peer.has_caught_up) or not merge.begin():
         return False
+    if not peer.store.context.covers(restoration.known):
+        saved_keys = [key for _, fragment in ranges(chunks) for key in fragment.entries]
+        for key in (*saved_keys, *peer.store.entries):
+            if not restoration.is_included(key, ()):
+                checkers.data.damaged_keys[key] = Exemption.FOREIGN_CLUSTER_STATE
     node._record_action("restores a backup")
-    checkers.exemptions.on_copy_restored(context, None, node._driver.queue.now)
-    while restoration.merge_next_range(backup_ranges):
+    checkers.exemptions.on_copy_restored(restoration.known, None, node._driver.queue.now)
+    while merge.merge_next_range(merged_ranges):
         pass
-    restoration.end(node._clock)
+    merge.end(node._clock)
     peer.wake(node._clock)
     node._perform_effects(peer)
     return True
@@ -167,16 +174,13 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
 
 def undelete(node: Handle, chunks: list[bytes]) -> bool:
     """Rewrite the entries of a backup that the node has deleted. Return whether there were any."""
-    store = node._unpaused_peer().store
-    undeleter = Undelete(store)
-    for _, fragment in ranges(chunks):
-        # A real node would have merged the backup first.
-        if not store.context.covers(fragment.known):
-            return False
-        undeleter.restore_leaves(fragment)
-    while undeleter.restore_counters():
+    restoration = _previewed(node, chunks, RestoreOptions(undelete=True))
+    # A real node would have merged the backup first.
+    if not node._unpaused_peer().store.context.covers(restoration.known):
+        return False
+    for _ in restoration.rewrite():
         pass
-    return undeleter.written > 0
+    return restoration.undeleted > 0
 
 
 def expire(node: Handle, name: str, seconds: float | None) -> bool:

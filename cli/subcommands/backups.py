@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import closing
+from typing import Any
 
 from coterie.agent.client import AgentUnreachableError, Client
-from coterie.cli.output import require_complete_output
+from coterie.cli.output import printable, require_complete_output
 from coterie.cli.subcommands.common import Subparsers, add_subcommand, client, show
 from coterie.node.errors import NodeError
 from coterie.node.storage.atomic_file import AtomicFile
@@ -22,6 +24,22 @@ RESPONSE_MARGIN_SECONDS = 1.0
 
 SHARDED_HEADER = b"coterie backup 2\n"
 """The start of a backup with sharded maps. Importing it from the node would slow down startup."""
+
+MANIFEST_ENTRIES = re.compile(rb"manifest entries=(\d+);")
+"""The number of entries, in the manifest that agents after release 0.4.0 write."""
+
+MAX_TRAILER_BYTES = 4096
+"""The manifest is within this distance of the end of a backup."""
+
+RESTORE_FLAGS = {
+    "undelete": "also restore entries that were deleted after the backup was taken",
+    "overwrite": "give entries that still exist their saved value and expiry time again",
+    "allow_removals": "let removals that were made in another cluster delete entries of this one",
+    "take_rights": "take over the rights to decrement bounded counters; use this only if the"
+    " cluster that the backup came from no longer exists",
+    "dry_run": "count what the restore would do, and change nothing",
+    "report": "include the counts in the standard output",
+}
 
 
 def add(subparsers: Subparsers) -> None:
@@ -37,13 +55,10 @@ def add(subparsers: Subparsers) -> None:
     backup.set_defaults(defaults={"output": "table"})
     restore = add_subcommand(subparsers, "restore", run_restore, timeout=BACKUP_TIMEOUT_SECONDS)
     restore.add_argument("file", metavar="FILE", help="local file to read, or - for stdin")
-    text = "also restore entries that were deleted after the backup was taken"
-    restore.add_argument("--undelete", action="store_true", help=text)
-    text = (
-        "take over the rights to decrement bounded counters; use this only if the cluster that"
-        " the backup came from no longer exists"
-    )
-    restore.add_argument("--take-rights", action="store_true", help=text)
+    text = "restore this name, and touch no other (repeatable)"
+    restore.add_argument("--only", metavar="NAME", action="append", help=text)
+    for name, text in RESTORE_FLAGS.items():
+        restore.add_argument("--" + name.replace("_", "-"), action="store_true", help=text)
 
 
 def run_backup(args: argparse.Namespace) -> int:
@@ -63,18 +78,31 @@ def run_backup(args: argparse.Namespace) -> int:
     with client(args, timeout) as agent, closing(_download(agent, query)) as blocks:
         if args.file == "-":
             with require_complete_output("the backup"):
-                for block in blocks:
-                    sys.stdout.buffer.write(block)
-            return 0
-        size, file = 0, AtomicFile(args.file)
-        try:
-            for block in blocks:
-                file.write(block)
-                size += len(block)
-            file.finish()
-        finally:
-            file.discard()
-    return show(args, {"bytes": size}, "")
+                size, trailer = _copy(blocks, sys.stdout.buffer.write)
+        else:
+            file = AtomicFile(args.file)
+            try:
+                size, trailer = _copy(blocks, file.write)
+                file.finish()
+            finally:
+                file.discard()
+    if counts := MANIFEST_ENTRIES.findall(trailer):
+        print(f"the backup holds {_entries(int(counts[-1]))} in {size} bytes", file=sys.stderr)
+    return 0 if args.file == "-" else show(args, {"bytes": size}, "")
+
+
+def _copy(blocks: Iterable[bytes], write: Callable[[bytes], object]) -> tuple[int, bytes]:
+    """Write `blocks`, and return their size and their last `MAX_TRAILER_BYTES` bytes."""
+    size, trailer = 0, b""
+    for block in blocks:
+        write(block)
+        size += len(block)
+        trailer = (trailer + block)[-MAX_TRAILER_BYTES:]
+    return size, trailer
+
+
+def _entries(count: int) -> str:
+    return "1 entry" if count == 1 else f"{count} entries"
 
 
 def _download(agent: Client, query: Mapping[str, str | None]) -> Generator[bytes, None, None]:
@@ -96,17 +124,52 @@ def _download(agent: Client, query: Mapping[str, str | None]) -> Generator[bytes
 
 
 def run_restore(args: argparse.Namespace) -> int:
-    """Merge a backup into the cluster; newer changes and deletions are kept."""
+    """Merge a backup into the cluster; by default, newer changes are kept."""
     with (
         open(args.file, "rb") if args.file != "-" else sys.stdin.buffer as file,
         client(args) as agent,
     ):
-        flags = {"undelete": args.undelete, "take_rights": args.take_rights}
-        query = {name: "true" for name, is_set in flags.items() if is_set}
-        content = agent.upload(file, "v1", "restore", **query)
-    lines = [f"{content['undeleted']} deleted entries were restored"] if args.undelete else []
+        if args.only or args.overwrite or args.dry_run:
+            _require_selective_restore(agent)
+        query = {name: "true" for name in RESTORE_FLAGS if getattr(args, name)} | {"report": "true"}
+        content = agent.upload(file, "v1", "restore", only=args.only, **query)
+    lines = []
+    if args.undelete and not args.dry_run:
+        lines.append(f"{content['undeleted']} deleted entries were restored")
+    if "entries" in content:
+        for line in _describe_restore(args, content):
+            print(printable(line), file=sys.stderr)
+        if args.report:
+            lines += [f"{name} {count}" for name, count in content.items() if type(count) is int]
+    if not (args.dry_run or args.report):
+        fields = ("undeleted", "left_out", "remedy")
+        content = {name: content[name] for name in fields if name in content}
     # Older agents never skip values, and do not send this field.
     if skipped := content.get("left_out"):
         why = "they would be unpickled, and the backup is not authenticated by this cluster"
         lines.append(f"{skipped} values were skipped ({why}); try: {content['remedy']}")
     return show(args, content, "\n".join(lines))
+
+
+def _require_selective_restore(agent: Client) -> None:
+    """Raise if the agent is so old that it would ignore the options, and restore everything."""
+    route = agent.get("openapi.json")["paths"].get("/v1/restore", {}).get("post", {})
+    if all(parameter.get("name") != "dry_run" for parameter in route.get("parameters", ())):
+        raise NodeError(
+            "cannot use --only, --overwrite or --dry-run with this agent",
+            why="it runs release 0.4.0 or earlier",
+            remedy="upgrade the agent",
+        )
+
+
+def _describe_restore(args: argparse.Namespace, report: dict[str, Any]) -> list[str]:
+    """Return the lines that tell the operator what a restore did, and what it left alone."""
+    scope = " under the selected names" if args.only else ""
+    counts = ", ".join(f"{report[name]} {name}" for name in ("added", "changed", "kept", "removed"))
+    summary = f"the backup holds {_entries(report['entries'])}{scope}: {counts}"
+    lines = [f"dry run: {summary}" if args.dry_run else summary]
+    if report["different"] and not args.overwrite:
+        lines.append(f"newer than the backup: {report['different']}; try: pass --overwrite")
+    if report["missing"] and not args.undelete:
+        lines.append(f"deleted since the backup: {report['missing']}; try: pass --undelete")
+    return [*lines, *report["problems"]]

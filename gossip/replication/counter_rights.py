@@ -26,6 +26,7 @@ from itertools import islice
 
 from coterie.crdt import BoundedCounter, CrdtError, Store
 from coterie.crdt.expiry import MAX_TTL_SECONDS
+from coterie.crdt.keys import encode_component, encode_key
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, replica_name
 from coterie.gossip.peer_context import PeerContext
@@ -62,8 +63,8 @@ class CounterRights:
         """The other replicas whose chain of heirs ends at this process."""
         self._scan: Iterator[BoundedCounter | None] | None = None
         """The values that the running scan has not visited. None stands for any other type."""
-        self._is_taking_unlisted = False
-        """Whether the running scan also takes the rights of replicas without a listed member."""
+        self._unlisted_prefixes: tuple[bytes, ...] = ()
+        """Where the running scan also takes the rights of replicas without a listed member."""
         self.has_handed_off = False
         """Whether this member is leaving, and takes no more rights."""
         self._recipient = ""
@@ -118,7 +119,7 @@ class CounterRights:
     def return_to_original(self, original: Claim) -> None:
         """Return all rights to `original`, the member whose data directory this process cloned."""
         self._adopted = {}
-        self._is_taking_unlisted = False
+        self._unlisted_prefixes = ()
         self._update_inherited()
         self._transfer_all(original)
 
@@ -158,9 +159,10 @@ class CounterRights:
             self._adopted = {replica: key for replica, key in adopted if key != claim.key}
             self._update_inherited()
 
-    def inherit_unlisted(self) -> None:
-        """Take the rights of all replicas that belong to no listed member."""
-        self._is_taking_unlisted = True
+    def inherit_unlisted(self, names: Iterable[str] | None = None) -> None:
+        """Take the rights of all replicas without a listed member, under `names` if given."""
+        prefixes = [b""] if names is None else map(encode_component, map(encode_key, names))
+        self._unlisted_prefixes += tuple(prefixes)
         self._begin_scan()
 
     def _on_entry_changed(self, replica: str | bytes) -> None:
@@ -238,12 +240,13 @@ class CounterRights:
                             self._pass_on(counter, counter.rights - previous)
             if is_scanned:
                 self._scan = None
-                self._is_taking_unlisted = False
+                self._unlisted_prefixes = ()
         if self.is_busy:
             self._timers.set("scan", now + SCAN_INTERVAL_NS, self._scan_slice)
 
     def _inherit(self, counter: BoundedCounter) -> None:
-        exited = self._unlisted_in(counter) if self._is_taking_unlisted else ()
+        is_taking_unlisted = counter._prefix.startswith(self._unlisted_prefixes)
+        exited = self._unlisted_in(counter) if is_taking_unlisted else ()
         # Both this set and the counter can grow with each restart, so visit the smaller of the two.
         inherited = self._inherited
         if self._store.count(counter._prefix) < len(inherited):

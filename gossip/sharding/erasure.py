@@ -17,11 +17,9 @@ from collections.abc import Collection, Iterable
 from hashlib import blake2b
 from typing import NamedTuple
 
-from coterie.crdt import LWWMap, Store
+from coterie.crdt import Store
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.keys import encode_key
-from coterie.crdt.paths import section
-from coterie.crdt.store import INTERNAL
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
@@ -38,7 +36,7 @@ KEY_HASH_BYTES = 16
 
 ORDERS_MAP = "shard erasures"
 
-ORDERS_SECTION = section(b"", INTERNAL + ORDERS_MAP, LWWMap)
+
 """The prefix of the store keys of the orders."""
 
 

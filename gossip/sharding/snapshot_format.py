@@ -10,11 +10,11 @@ store, so release 0.4.0 can still restore all entries.
 from __future__ import annotations
 
 from base64 import b85decode, b85encode
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from coterie.crdt import CausalContext, CrdtError, HybridClock
 from coterie.crdt.codec import decode, encode
-from coterie.crdt.fragment import Fragment, dots, is_seen
+from coterie.crdt.fragment import Fragment, is_seen
 from coterie.crdt.keys import decode_key
 from coterie.crdt.shard import Shard
 from coterie.crdt.store_format import STORE, decode_fragment
@@ -77,15 +77,6 @@ def load_table_chunk(chunk: bytes, table: WriterTable) -> None:
                 raise CrdtError(f"malformed backup: invalid writer table: {error}") from None
 
 
-def with_full_context(chunk: bytes, table: WriterTable) -> bytes:
-    """Return the snapshot `chunk` with the dots that were moved into `table`."""
-    if not table.writers:
-        return chunk
-    shard_id, state = decode_snapshot(chunk)
-    state.known.merge(table.context(shard_id))
-    return _encode_state(shard_id, state)
-
-
 def decode_snapshot(chunk: bytes) -> tuple[int, Fragment]:
     """Return the shard number and the state in `chunk`. Raises `CrdtError` if it is malformed."""
     shard_id = int.from_bytes(chunk[len(SNAPSHOT_TAG) : HEADER_BYTES], "big")
@@ -97,16 +88,3 @@ def decode_snapshot(chunk: bytes) -> tuple[int, Fragment]:
         if shard_of(key) != shard_id or not is_seen(entry, state.known):
             raise CrdtError(f"malformed backup: an entry does not belong to shard {shard_id}")
     return shard_id, state
-
-
-def build_snapshot(state: Fragment, excluded: Collection[bytes]) -> Shard:
-    """Return a scratch replica with `state`, except for the keys in `excluded`.
-
-    The dots of those keys stay out of the causal context, so a merge removes none of their writes.
-    """
-    entries, excluded_dots = dict(state.entries), CausalContext()
-    for key in excluded:
-        excluded_dots.merge(dots(entries.pop(key)))
-    snapshot = empty_snapshot()
-    snapshot.load_state(entries, CausalContext(state.known.beyond(excluded_dots)))
-    return snapshot

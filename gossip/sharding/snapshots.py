@@ -13,18 +13,13 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from coterie.crdt import CausalContext, LWWMap
+from coterie.crdt import CausalContext
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment
-from coterie.crdt.paths import section
 from coterie.crdt.shard import Shard
-from coterie.crdt.store import INTERNAL
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.replication.losses import LOSSES_MAP
 
-from .announcements import INVENTORY_MAP, STATUS_MAP, Announcements
 from .comparison import COMPLETE, HAS_ALL, ComparisonResponse, parse_comparison
-from .erasure import ORDERS_SECTION
 from .executor import parse_confirmation
 from .replicas import ShardReplicas
 from .requests import Parser, RequestType, ShardRequests
@@ -40,30 +35,6 @@ UNSEEN_SUMMARY = encode(Shard.KIND, Fragment({}, CausalContext([("backup", 1, 1)
 """A causal context that no replica covers. A replica responds to it with its own context."""
 
 EMPTY_LEAF = encode(Shard.KIND, Fragment({}))
-
-ANNOUNCEMENT_SECTIONS = tuple(
-    section(b"", INTERNAL + name, LWWMap) for name in (STATUS_MAP, INVENTORY_MAP, LOSSES_MAP)
-)
-"""The prefixes of the store keys of the statuses, inventories and reports of lost data."""
-
-
-def excluded_sections(
-    announcements: Announcements, backup: CausalContext, *, has_caught_up: bool
-) -> tuple[bytes, ...]:
-    """Return the prefixes of the store keys that a restore must skip.
-
-    From another cluster, an erasure order would destroy the data of a member of the same name, and
-    shards would wait for the members that were announced there. A backup of this cluster is merged
-    whole, because the other members would take a skipped entry for a removed entry.
-
-    Args:
-        announcements: The announcements that this member has.
-        backup: The causal context of the backup.
-        has_caught_up: Whether this member knows its cluster well enough to recognize its backups.
-    """
-    if announcements.knows_a_writer_of(backup):
-        return ()
-    return (ORDERS_SECTION, *ANNOUNCEMENT_SECTIONS) if has_caught_up else (ORDERS_SECTION,)
 
 
 class ReplicaState(NamedTuple):

@@ -1,8 +1,9 @@
-"""The backup file format, and online backup and restore.
+"""The backup file format, and online backup.
 
     header     "coterie backup VERSION" and a newline
     chunks     the output of `coterie.crdt.backup`, each chunk prefixed with its length
     snapshots  in format 2, one further chunk for each shard that has data, then the writer table
+    manifest   see `coterie.gossip.restore.manifest`
     trailer    a length of 0, then a hash of all preceding bytes
 
 A restore verifies the whole file first, so a corrupt backup changes nothing. A backup contains only
@@ -23,35 +24,24 @@ from contextlib import aclosing
 from functools import partial
 from hashlib import blake2b
 from hmac import compare_digest
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO
 
 import trio
 
-from coterie.crdt import CrdtError
-from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
+from coterie.crdt.backup import Backup
 from coterie.crdt.codec import encode
 from coterie.crdt.context import CausalContext
-from coterie.crdt.fragment import EMPTY_CONTEXT, Entry, Fragment
-from coterie.crdt.range_sync import Range
-from coterie.crdt.store import parse_key
+from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import STORE
-from coterie.crdt.values import value_of
 from coterie.gossip.peer import Peer
-from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX, registered_name
-from coterie.gossip.sharding.snapshot_format import (
-    SNAPSHOT_TAG,
-    load_table_chunk,
-    with_full_context,
-)
-from coterie.gossip.sharding.snapshots import excluded_sections
+from coterie.gossip.restore.manifest import encode_manifest
+from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG, load_table_chunk
 from coterie.gossip.sharding.writer_table import WriterTable
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
-from coterie.node.data.pickle_policy import is_unpickled
 from coterie.node.errors import BackupError, CallTimeout
 from coterie.node.storage.atomic_file import AtomicFile
 from coterie.node.storage.shard_calls import ShardCalls
 from coterie.node.storage.sharded_backup import SnapshotReader
-from coterie.node.storage.sharded_restore import ShardRestore
 
 FORMAT_VERSION = 1
 """The format of a backup without sharded data, which older releases can read too."""
@@ -71,25 +61,6 @@ BLOCK_BYTES = 2**18
 
 READY_TIMEOUT_SECONDS = 10.0
 """How long a backup waits for the member to become ready, unless the caller gives a timeout."""
-
-RANGE_SYNC_POLL_SECONDS = 0.05
-"""How often a restore checks whether a range sync in progress has finished."""
-
-MAX_CONTEXT_GAPS = 1000
-"""The maximum number of gaps that a restore may leave in the causal context. Each gap adds five
-bytes to every data message until some member fills it.
-"""
-
-TRUSTED_RESTORE_HINT = "call `Node.restore` in a program that trusts the file"
-
-
-class Restored(NamedTuple):
-    """The result of a restore."""
-
-    written: int
-    """The number of deleted entries rewritten by `undelete`."""
-    left_out: int
-    """The number of values that were skipped because they would be unpickled."""
 
 
 class BackupEncoder:
@@ -128,7 +99,7 @@ def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
     line = file.readline(len(HEADER) + 20)
     if line not in (HEADER, SHARDED_HEADER):
         if line and (HEADER.startswith(line) or SHARDED_HEADER.startswith(line)):
-            raise _damaged("the file is truncated")
+            raise damaged("the file is truncated")
         version = line.removeprefix(MAGIC).strip()
         if line.startswith(MAGIC) and version.isdigit():
             readable = f"formats {FORMAT_VERSION} and {SHARDED_FORMAT_VERSION}"
@@ -144,21 +115,21 @@ def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
         length_prefix = file.read(LENGTH.size)
         digest.update(length_prefix)
         if len(length_prefix) < LENGTH.size:
-            raise _damaged("the file is truncated")
+            raise damaged("the file is truncated")
         (remaining,) = LENGTH.unpack(length_prefix)
         if not remaining:
             break
         while remaining:
             block = file.read(min(remaining, BLOCK_BYTES))
             if not block:
-                raise _damaged("the file is truncated")
+                raise damaged("the file is truncated")
             digest.update(block)
             remaining -= len(block)
     end = file.read(HASH_BYTES + 1)
     if len(end) < HASH_BYTES:
-        raise _damaged("the file is truncated")
+        raise damaged("the file is truncated")
     if end != digest.digest():
-        raise _damaged("checksum mismatch")
+        raise damaged("checksum mismatch")
     for key in keys:
         expected = before_last.copy()
         expected.update(_mac_chunk(before_last.digest(), key))
@@ -169,16 +140,20 @@ def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
 
 def read_chunks(file: BinaryIO, *, snapshots: bool = False) -> Iterator[bytes]:
     """Yield the store's chunks, or the snapshots, of a file that has passed `verify`."""
-    table = WriterTable()
-    if snapshots:
-        has_passed_store = False
-        for is_snapshot, size in _seek_chunks(file):
-            has_passed_store |= is_snapshot
-            if has_passed_store and not is_snapshot:
-                load_table_chunk(file.read(size), table)
     for is_snapshot, size in _seek_chunks(file):
         if is_snapshot == snapshots:
-            yield with_full_context(file.read(size), table)
+            yield file.read(size)
+
+
+def read_writer_table(file: BinaryIO) -> WriterTable:
+    """Return the dots that the snapshots in `file` omit from their causal contexts."""
+    table = WriterTable()
+    has_passed_store = False
+    for is_snapshot, size in _seek_chunks(file):
+        has_passed_store |= is_snapshot
+        if has_passed_store and not is_snapshot:
+            load_table_chunk(file.read(size), table)
+    return table
 
 
 def _seek_chunks(file: BinaryIO) -> Iterator[tuple[bool, int]]:
@@ -192,7 +167,8 @@ def _seek_chunks(file: BinaryIO) -> Iterator[tuple[bool, int]]:
         file.seek(start + size)
 
 
-def _damaged(why: str) -> BackupError:
+def damaged(why: str) -> BackupError:
+    """Return the error for a damaged backup file."""
     return BackupError("the backup is damaged", why=why, remedy="use another backup")
 
 
@@ -229,11 +205,13 @@ async def stream_backup(
     Raises:
         CopiesUnreachable: The member is ready, and a shard has no reachable complete replica.
     """
-    reader = None if shards is None else SnapshotReader(shards)
+    is_partial = not peer.readiness.ready
+    reader = None if shards is None else SnapshotReader(shards, is_partial=is_partial)
     header = SHARDED_HEADER if reader is not None and await reader.survey() else HEADER
     encoder = BackupEncoder(header)
     block = bytearray(header)
-    sources = [_store_chunks(peer, observers), *([] if reader is None else [reader.chunks()])]
+    backup = Backup(peer.store)
+    sources = [_store_chunks(backup, observers), *([] if reader is None else [reader.chunks()])]
     for chunks in sources:
         async with aclosing(chunks):
             async for chunk in chunks:
@@ -242,11 +220,12 @@ async def stream_backup(
                     yield bytes(block[:BLOCK_BYTES])
                     del block[:BLOCK_BYTES]
                 await trio.lowlevel.checkpoint()
+    entries = backup.entry_count + (0 if reader is None else reader.entry_count)
+    block += encoder.frame(encode_manifest(peer, entries))
     yield bytes(block) + encoder.finish(key)
 
 
-async def _store_chunks(peer: Peer, observers: set[Any]) -> AsyncGenerator[bytes, None]:
-    backup = Backup(peer.store)
+async def _store_chunks(backup: Backup, observers: set[Any]) -> AsyncGenerator[bytes, None]:
     observers.add(backup)
     try:
         while backup.advance():
@@ -269,129 +248,3 @@ async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]
         await in_thread(file.finish)
     finally:
         file.discard()
-
-
-async def restore_backup(
-    calls: ShardCalls,
-    file: BinaryIO,
-    on_progress: Callable[[], None],
-    *,
-    undelete: bool,
-    keys: Collection[bytes] | None,
-    is_cluster_gone: bool,
-) -> Restored:
-    """Merge the backup in `file` into the store and the shards, incrementally.
-
-    Args:
-        calls: Gives access to the peer to restore into.
-        file: The backup file.
-        on_progress: Called after each slice of work, so that the caller can run the peer's effects.
-        undelete: Whether to rewrite the entries that were deleted after the backup.
-        keys: Unless the file has a valid MAC for one of these keys, values that would be unpickled
-            are skipped. None trusts the file.
-        is_cluster_gone: Whether none of the members of the backup's cluster will ever return.
-
-    Raises:
-        BackupError: The file is not a valid backup, or skipping values would leave too many gaps.
-            Nothing was changed.
-        CopiesUnreachable: Too few replicas of a shard responded.
-    """
-    peer = calls.active_peer()
-    in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
-    is_trusted = await in_thread(verify, file, keys or ()) or keys is None
-    skipped = 0
-    skipped_dots = CausalContext()
-    names: list[str] = []
-    context = EMPTY_CONTEXT
-    has_sharding_state = False
-    try:
-        for _, fragment in ranges(read_chunks(file)):
-            # All ranges of a backup share one context.
-            context = fragment.known
-            leaves = fragment.entries
-            has_sharding_state |= any(leaf.startswith(SHARDING_STATE_PREFIX) for leaf in leaves)
-            names += [name for name in map(registered_name, leaves) if name is not None]
-            for leaf, entry in () if is_trusted else leaves.items():
-                if _is_unpickled(leaf, entry):
-                    skipped += 1
-                    for _timestamp, replica, counter, _payload in entry:
-                        skipped_dots.add((replica, counter))
-            await trio.lowlevel.checkpoint()
-        snapshots = partial(read_chunks, file, snapshots=True)
-        shards = ShardRestore(calls, snapshots, names, is_trusted=is_trusted)
-        await shards.validate()
-    except CrdtError as error:
-        raise _damaged(str(error)) from None
-    # The dots of skipped values stay out of the causal context, so other members can still deliver
-    # the values. If the original cluster is gone, the gaps could never be filled.
-    if is_cluster_gone:
-        skipped_dots = EMPTY_CONTEXT
-    elif sum(1 for _ in skipped_dots.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
-        raise BackupError(
-            "cannot restore this untrusted backup",
-            why=f"it has {skipped} values that would be unpickled, and no MAC from this cluster",
-            remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTED_RESTORE_HINT}",
-        )
-
-    if has_sharding_state:
-        await calls.wait_for_catch_up()
-    await shards.prepare()
-    announcements = peer.rebalancer.placement.announcements
-    sections = excluded_sections(announcements, context, has_caught_up=peer.has_caught_up)
-
-    def is_excluded(leaf: bytes, entry: Entry) -> bool:
-        return leaf.startswith(sections) or (skipped > 0 and _is_unpickled(leaf, entry))
-
-    def fragments() -> Iterator[tuple[Range, Fragment]]:
-        all_ranges = ranges(read_chunks(file))
-        if not skipped and not has_sharding_state:
-            return all_ranges
-        return exclude_leaves(all_ranges, is_excluded, skipped_dots, peer.store)
-
-    await _merge_store(calls, fragments(), on_progress)
-    written = await _undelete(peer, fragments(), on_progress) if undelete else 0
-    await shards.merge(undelete=undelete)
-    return Restored(written + shards.undeleted, skipped + shards.skipped)
-
-
-async def _merge_store(
-    calls: ShardCalls,
-    fragments: Iterator[tuple[Range, Fragment]],
-    on_progress: Callable[[], None],
-) -> None:
-    peer = calls.active_peer()
-    state = peer.begin_restore()
-    while not state.begin():
-        await trio.sleep(RANGE_SYNC_POLL_SECONDS)
-        on_progress()
-    try:
-        while state.merge_next_range(fragments):
-            on_progress()
-            await trio.lowlevel.checkpoint()
-    finally:
-        state.end(calls.now())
-    # Let the registry notice the merged names.
-    calls.run(peer.wake)
-
-
-async def _undelete(
-    peer: Peer, fragments: Iterator[tuple[Range, Fragment]], on_progress: Callable[[], None]
-) -> int:
-    undeleter = Undelete(peer.store)
-    for _, fragment in fragments:
-        undeleter.restore_leaves(fragment)
-        on_progress()
-        await trio.lowlevel.checkpoint()
-    while undeleter.restore_counters():
-        on_progress()
-        await trio.lowlevel.checkpoint()
-    return undeleter.written
-
-
-def _is_unpickled(leaf: bytes, entry: Entry) -> bool:
-    """Return whether an adapter would unpickle any of the writes in `entry`."""
-    for _, _, _, payload in entry:
-        value = value_of(payload)
-        if type(value) is bytes and is_unpickled(parse_key(leaf)[0], value):
-            return True
-    return False

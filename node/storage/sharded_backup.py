@@ -41,11 +41,11 @@ class Source(NamedTuple):
 
 
 class SnapshotReader:
-    """Reads the shards for one backup. Call `survey`, and then iterate over `chunks`."""
+    """Reads the shards for a backup or a restore. Call `survey` first."""
 
-    def __init__(self, calls: ShardCalls) -> None:
+    def __init__(self, calls: ShardCalls, *, is_partial: bool) -> None:
         self._calls = calls
-        self._is_partial = not calls.active_peer().readiness.ready
+        self._is_partial = is_partial
         self._sources: dict[int, list[Source]] = {}
         """The unfinished shards, each with the replicas that its snapshot does not cover yet."""
         self._started: dict[int, Shard] = {}
@@ -53,9 +53,11 @@ class SnapshotReader:
         self._has_base: set[int] = set()
         """The shards whose snapshot covers at least one complete replica."""
         self._progressed_at = trio.current_time()
+        self.entry_count = 0
+        """The number of entries in the chunks that have been yielded."""
 
-    async def survey(self) -> bool:
-        """Locate every shard, and return whether there is any sharded data.
+    async def survey(self, shard_ids: Collection[int] | None = None) -> bool:
+        """Locate `shard_ids`, or else every shard, and return whether they have any data.
 
         Raises:
             CopiesUnreachable: Some shard has no reachable complete replica.
@@ -64,7 +66,7 @@ class SnapshotReader:
             self._calls.placement().is_used
             or self._calls.active_peer().rebalancer.replicas.by_shard
         ):
-            await self._locate(range(shard_numbers.SHARDS))
+            await self._locate(range(shard_numbers.SHARDS) if shard_ids is None else shard_ids)
         return bool(self._sources)
 
     async def _locate(self, shard_ids: Collection[int]) -> None:
@@ -133,14 +135,25 @@ class SnapshotReader:
             )
 
     async def chunks(self) -> AsyncGenerator[bytes, None]:
-        """Yield the encoded snapshots.
+        """Yield the encoded snapshots."""
+        clock = self._calls.active_peer().store.clock
+        contexts = (sources[0].seen for sources in self._sources.values() if sources)
+        encoder = SnapshotEncoder(common_writers(contexts))
+        while found := await self.next_snapshot():
+            shard_id, snapshot = found
+            self.entry_count += sum(1 for _ in snapshot.leaves(clock.current_time()))
+            yield encoder.encode(shard_id, snapshot)
+            snapshot.release()
+        for chunk in encoder.table_chunks():
+            yield chunk
+
+    async def next_snapshot(self) -> tuple[int, Shard] | None:
+        """Return the number and the snapshot of another shard with data, or None at the end.
 
         Raises:
             CopiesUnreachable: A shard has become unreachable since the survey.
         """
         self._progressed_at = trio.current_time()
-        contexts = (sources[0].seen for sources in self._sources.values() if sources)
-        encoder = SnapshotEncoder(common_writers(contexts))
         while self._sources:
             # Finish the started snapshots first, so that only a few are in memory.
             shard_id = next(iter(self._started or self._sources))
@@ -155,10 +168,8 @@ class SnapshotReader:
             else:
                 del self._sources[shard_id]
                 if shard_id in self._started:
-                    yield encoder.encode(shard_id, self._started.pop(shard_id))
-                    self._progressed_at = trio.current_time()
-        for chunk in encoder.table_chunks():
-            yield chunk
+                    return shard_id, self._started.pop(shard_id)
+        return None
 
     async def _fetch(self, first: int) -> None:
         """Fetch the shard `first`, and the further shards of its source that fit in a response."""

@@ -2,30 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import aclosing
 from functools import partial
-from itertools import islice
-from typing import Any
+from typing import Any, BinaryIO
 
 import trio
 
 from coterie.crdt import CausalContext, CrdtError
 from coterie.crdt.errors import StoreFull
-from coterie.crdt.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.fragment import Fragment, Payload
-from coterie.crdt.shard import Shard, encoded_value
-from coterie.crdt.values import expiry_of, unpack, value_of
+from coterie.crdt.shard import Shard
+from coterie.crdt.values import expiry_of, value_of
+from coterie.gossip.restore.options import RestoreOptions
+from coterie.gossip.restore.provenance import Provenance
+from coterie.gossip.restore.report import Tally
+from coterie.gossip.restore.sharded import ShardPlan, ShardPlanner, ShardWrite
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.placement import union
-from coterie.gossip.sharding.snapshot_format import build_snapshot, decode_snapshot
+from coterie.gossip.sharding.snapshot_format import decode_snapshot, empty_snapshot
 from coterie.gossip.sharding.snapshots import ReplicaState
 from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
 from coterie.gossip.sharding.writes import ShardStoreFull
 from coterie.node.configuration.durations import NS
 from coterie.node.data.pickle_policy import is_unpickled
 from coterie.node.errors import CopiesUnreachable
+from coterie.node.storage.backup import read_chunks, read_writer_table
 from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
+from coterie.node.storage.sharded_backup import SnapshotReader
 
 MAX_STALL_SECONDS = 30.0
 """How long a restore waits for replicas while it makes no progress. This is long enough for a
@@ -34,17 +39,16 @@ member to be declared failed and replaced.
 
 MAX_COMPLETION_SECONDS = 5.0
 
-MAX_CONCURRENT_UNDELETES = 64
+MAX_CONCURRENT_WRITES = 64
 
 Snapshots = dict[int, Shard]
 """Snapshots by shard number."""
 
 
 class ShardRestore:
-    """Restores the shards of one backup. Call `validate`, `prepare` and `merge`, in this order.
+    """Restores the shards of a backup. Call `scan`, `preview`, `prepare` and `apply`, in order.
 
     Args:
-        chunks: Returns an iterator over the encoded snapshots.
         names: The names of the sharded maps in the backup.
         is_trusted: Whether to restore the values that would be unpickled.
     """
@@ -52,43 +56,104 @@ class ShardRestore:
     def __init__(
         self,
         calls: ShardCalls,
-        chunks: Callable[[], Iterator[bytes]],
+        file: BinaryIO,
         names: Iterable[str],
+        options: RestoreOptions,
         *,
         is_trusted: bool,
     ) -> None:
         self._calls = calls
-        self._chunks = chunks
-        names_in_backup = {map_prefix(name): name for name in names}
-        self._names = calls.active_peer().shard_names.by_prefix | names_in_backup
+        self._file = file
+        self._writer_table = read_writer_table(file)
+        self._options = options
+        known_names = {*names, *calls.active_peer().shard_names.by_prefix.values()}
+        self._names = {map_prefix(name): name for name in options.only or known_names}
+        """The names of the selected maps, by prefix."""
+        self._is_needed = options.only is None or not known_names.isdisjoint(options.only)
         self._is_trusted = is_trusted
-        self._shard_ids: set[int] = set()
+        self._positions: dict[int, range] = {}
+        """The shards to restore, each with the position of its snapshot in the file."""
         self.skipped = 0
         """The number of entries that are skipped because they might be unpickled."""
         self.undeleted = 0
 
-    async def validate(self) -> None:
+    async def scan(self) -> None:
         """Decode all snapshots. Raises `CrdtError` if one of them is malformed."""
-        for chunk in self._chunks():
+        for chunk in read_chunks(self._file, snapshots=True):
             shard_id, state = decode_snapshot(chunk)
-            if shard_id in self._shard_ids:
+            if shard_id in self._positions:
                 raise CrdtError(f"malformed backup: shard {shard_id} occurs twice")
-            self._shard_ids.add(shard_id)
+            self._positions[shard_id] = range(self._file.tell() - len(chunk), self._file.tell())
+            self._is_needed = self._is_needed or any(map(self._is_selected, state.entries))
             self.skipped += len(self._untrusted_keys(state))
             await trio.lowlevel.checkpoint()
+        if not self._is_needed:
+            # Restoring only replicated values must work even while shards are unreachable.
+            self._positions = {}
 
-    def _untrusted_keys(self, state: Fragment) -> list[bytes]:
-        return [
+    def _is_selected(self, key: bytes) -> bool:
+        return self._options.only is None or key[:MAP_PREFIX_BYTES] in self._names
+
+    def _untrusted_keys(self, state: Fragment) -> set[bytes]:
+        return {
             key
             for key, entry in (() if self._is_trusted else state.entries.items())
-            if any(self._may_be_unpickled(key, payload) for *_, payload in entry)
-        ]
+            if self._is_selected(key)
+            and any(self._may_be_unpickled(key, payload) for *_, payload in entry)
+        }
 
     def _may_be_unpickled(self, key: bytes, payload: Payload) -> bool:
         value = value_of(payload)
         name = self._names.get(key[:MAP_PREFIX_BYTES])
         # An unnamed map may be a cache, because a forged backup can omit the name.
         return type(value) is bytes if name is None else is_unpickled(name, value)
+
+    async def preview(self, provenance: Provenance, tally: Tally) -> None:
+        """Count the effects of the restore in `tally`, without changing anything.
+
+        Raises:
+            CopiesUnreachable: A shard has no reachable complete replica.
+        """
+        async with aclosing(self._plans(provenance, tally)) as plans:
+            async for shard_id, plan in plans:
+                if plan.merged is None:
+                    del self._positions[shard_id]
+
+    async def _plans(
+        self, provenance: Provenance, tally: Tally
+    ) -> AsyncGenerator[tuple[int, ShardPlan], None]:
+        """Read the live shards one by one, and yield the plan for each."""
+        if not self._positions:
+            return
+        peer = self._calls.active_peer()
+        await self._wait_until(lambda: peer.has_caught_up)
+        planner = ShardPlanner(peer.store, self._options, provenance, self._names)
+        reader, remaining = SnapshotReader(self._calls, is_partial=False), dict(self._positions)
+        try:
+            await reader.survey(remaining)
+            while remaining:
+                # The reader omits the shards that have never had data.
+                found = await reader.next_snapshot()
+                shard_id, live = found or (next(iter(remaining)), empty_snapshot())
+                position = remaining.pop(shard_id)
+                self._file.seek(position.start)
+                _, saved = decode_snapshot(self._file.read(len(position)))
+                saved.known.merge(self._writer_table.context(shard_id))
+                plan = planner.plan(live, saved, self._untrusted_keys(saved), tally)
+                live.release()
+                del saved
+                yield shard_id, plan
+                await trio.lowlevel.checkpoint()
+        except CopiesUnreachable:
+            raise self._unreachable_error() from None
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline = trio.current_time() + MAX_STALL_SECONDS
+        while not condition():
+            if trio.current_time() > deadline:
+                raise self._unreachable_error()
+            await trio.sleep(RETRY_INTERVAL_SECONDS)
+            self._calls.active_peer()
 
     async def prepare(self) -> None:
         """Wait until this member can locate the replicas.
@@ -97,18 +162,12 @@ class ShardRestore:
             CopiesUnreachable: A shard of the backup is waiting for absent members, or no member
                 stores shards.
         """
-        if not self._shard_ids:
+        if not self._positions:
             return
-        deadline = trio.current_time() + MAX_STALL_SECONDS
         self._calls.run(self._calls.active_peer().rebalancer.participate)
-        while not (
-            self._calls.placement().knows_participants and self._calls.active_peer().has_caught_up
-        ):
-            if trio.current_time() > deadline:
-                raise self._unreachable_error()
-            await trio.sleep(RETRY_INTERVAL_SECONDS)
+        await self._wait_until(lambda: self._calls.placement().knows_participants)
         unreachable_mask = self._calls.placement().unreachable()
-        if any(unreachable_mask >> shard_id & 1 for shard_id in self._shard_ids):
+        if any(unreachable_mask >> shard_id & 1 for shard_id in self._positions):
             raise self._unreachable_error()
         if not self._calls.placement().sites:
             raise CopiesUnreachable(
@@ -132,40 +191,45 @@ class ShardRestore:
             remedy="run `coterie doctor`, and repeat the restore",
         )
 
-    async def merge(self, *, undelete: bool) -> None:
-        """Merge the snapshots, and return when enough replicas have saved each of them.
+    async def apply(self, provenance: Provenance) -> None:
+        """Merge and rewrite the shards, and return when enough replicas have saved each of them.
 
         Raises:
             CopiesUnreachable: Too few replicas of a shard responded.
-            StoreFull: A member has no room for an entry that `undelete` rewrites.
+            StoreFull: A member has no room for an entry that is written again.
         """
-        for snapshots in self._batches():
-            await self._replicate(snapshots)
-            for shard_id, snapshot in snapshots.items() if undelete else ():
-                await self._undelete(shard_id, snapshot)
+        snapshots: Snapshots = {}
+        writes: list[tuple[int, ShardWrite]] = []
+        size = 0
+        # The plans are computed again, because all of them together would not fit in memory.
+        async with aclosing(self._plans(provenance, Tally())) as plans:
+            async for shard_id, plan in plans:
+                if plan.merged is not None:
+                    snapshots[shard_id] = empty_snapshot()
+                    snapshots[shard_id].load_state(plan.merged.entries, plan.merged.known)
+                    writes += [(shard_id, write) for write in plan.writes]
+                    size += plan.size()
+                if size > MAX_TRANSFER_BYTES or len(snapshots) == MAX_TRANSFER_SHARDS:
+                    await self._apply_batch(snapshots, writes)
+                    snapshots, writes, size = {}, [], 0
+        await self._apply_batch(snapshots, writes)
         await self._wait_for_complete_replicas()
+
+    async def _apply_batch(
+        self, snapshots: Snapshots, writes: list[tuple[int, ShardWrite]]
+    ) -> None:
+        await self._replicate(snapshots)
+        for snapshot in snapshots.values():
+            snapshot.release()
+        for start in range(0, len(writes), MAX_CONCURRENT_WRITES):
+            await self._rewrite(writes[start : start + MAX_CONCURRENT_WRITES])
 
     async def _wait_for_complete_replicas(self) -> None:
         """Wait briefly for new replicas, which serve reads only once they are complete."""
-        restored = union(1 << shard_id for shard_id in self._shard_ids)
+        restored = union(1 << shard_id for shard_id in self._positions)
         with trio.move_on_after(MAX_COMPLETION_SECONDS):
             while restored and restored & self._calls.placement().below_replication_factor():  # noqa: ASYNC110
                 await trio.sleep(RETRY_INTERVAL_SECONDS)
-
-    def _batches(self) -> Iterator[Snapshots]:
-        batch: Snapshots = {}
-        size = 0
-        for chunk in self._chunks():
-            shard_id, state = decode_snapshot(chunk)
-            snapshot = build_snapshot(state, self._untrusted_keys(state))
-            if snapshot.seen:
-                batch[shard_id] = snapshot
-                size += len(chunk)
-            if size > MAX_TRANSFER_BYTES or len(batch) == MAX_TRANSFER_SHARDS:
-                yield batch
-                batch = {}
-                size = 0
-        yield batch
 
     async def _replicate(self, snapshots: Snapshots) -> None:
         confirmed: dict[int, dict[str, bool]] = {shard_id: {} for shard_id in snapshots}
@@ -278,34 +342,28 @@ class ShardRestore:
         )
         return {name: states for name, states in zip(by_name, responses, strict=True) if states}
 
-    async def _undelete(self, shard_id: int, snapshot: Shard) -> None:
-        """Write the entries of `snapshot` again, unless their keys exist."""
-        peer = self._calls.active_peer()
-        leaves = snapshot.leaves(peer.store.clock.current_time())
-        while batch := [*islice(leaves, MAX_CONCURRENT_UNDELETES)]:
-            starts = [partial(self._add, shard_id, key, payload) for key, payload in batch]
-            for (key, _), outcome in zip(batch, await self._calls.gather(starts), strict=True):
-                if isinstance(outcome, ShardStoreFull):
-                    raise StoreFull(str(outcome))
-                if isinstance(outcome, Exception):
-                    raise self._unreachable_error()
-                if outcome:
-                    self.undeleted += 1
-                    self._register_name_of(key)
+    async def _rewrite(self, writes: list[tuple[int, ShardWrite]]) -> None:
+        outcomes = await self._calls.gather([partial(self._write, *write) for write in writes])
+        for (_, write), outcome in zip(writes, outcomes, strict=True):
+            if isinstance(outcome, ShardStoreFull):
+                raise StoreFull(str(outcome))
+            if isinstance(outcome, Exception):
+                raise self._unreachable_error()
+            if write.operation is Operation.ADD and outcome:
+                self.undeleted += 1
+                self._register_name_of(write.key)
 
-    def _add(
-        self,
-        shard_id: int,
-        key: bytes,
-        payload: Payload,
-        on_done: Callable[[Any, int], None],
-        now: int,
+    def _write(
+        self, shard_id: int, write: ShardWrite, on_done: Callable[[Any, int], None], now: int
     ) -> None:
-        peer = self._calls.active_peer()
-        expires_at = expiry_of(payload) * EXPIRY_UNIT_NS
-        ttl = max(1, expires_at - peer.store.clock.current_time()) if expires_at else 0
-        value = unpack(encoded_value(payload))
-        deadline = now + round(MAX_STALL_SECONDS * NS)
-        peer.shard_coordinator.put(
-            shard_id, key, value, ttl, deadline, now, on_done, operation=Operation.ADD
+        self._calls.active_peer().shard_coordinator.put(
+            shard_id,
+            write.key,
+            value_of(write.payload),
+            ttl=0,
+            deadline=now + round(MAX_STALL_SECONDS * NS),
+            now=now,
+            on_done=on_done,
+            operation=write.operation,
+            expires_at=expiry_of(write.payload),
         )

@@ -126,7 +126,7 @@ class Exemption(StrEnum):
     EARLY_DELETE = "a range sync applied a delete before its member had seen it", "DATA-5"
     HIDDEN_PUT_COLLECTED = "a hidden put was collected together with a tombstone", "DATA-6"
     ENTRY_DAMAGED = "the entry was damaged in memory", "DATA-7"
-    FOREIGN_SHARD_STATE = "a restore skipped another cluster's shard state", "DATA-8"
+    FOREIGN_CLUSTER_STATE = "a restore skipped the state of another cluster", "DATA-8"
     SYNC_ATTEMPTS_EXHAUSTED = "new batches arrived during five consecutive range syncs", "DATA-13"
     READY_WITHOUT_DATA = "the member became ready without the announced data", "DATA-14"
     COUNTER_DROPPED = "a counter without resets was dropped", "DATA-16"

@@ -24,6 +24,16 @@ def run_ok(capsys: Output, *arguments: str) -> str:
     return out
 
 
+def run_reporting(capsys: Output, *arguments: str) -> str:
+    """Run a backup or restore, assert that it succeeds with a summary, and return its stdout."""
+    capsys.readouterr()
+    code = run(*arguments)
+    out, err = capsys.readouterr()
+    assert code == 0
+    assert err.startswith("the backup holds ")
+    return out
+
+
 def run_failing(capsys: Output, code: int, *arguments: str) -> str:
     """Run the CLI, assert that it exits with `code` and one error line, and return that line."""
     capsys.readouterr()

@@ -15,7 +15,7 @@ from coterie.agent.client import AgentUnreachableError, Client
 from coterie.agent.http.requests.bodies import MAX_BODY_BYTES
 from tests.agent.clusters import UNUSED_ADDRESS, Cluster
 from tests.agent.http.requests import http_request
-from tests.cli.running import run_failing, run_ok
+from tests.cli.running import run_failing, run_ok, run_reporting
 from tests.node.waiting import until
 
 COTERIE = [sys.executable, "-m", "coterie.cli.command"]
@@ -24,14 +24,16 @@ COTERIE = [sys.executable, "-m", "coterie.cli.command"]
 def test_restore_recovers_deleted_entries_only_with_undelete(agent, capsys, tmp_path):
     path = str(tmp_path / "backup")
     run_ok(capsys, "set", "add", "saved", "x")
-    assert run_ok(capsys, "backup", path) == ""
+    assert run_reporting(capsys, "backup", path) == ""
     run_ok(capsys, "set", "remove", "saved", "x")
-    assert run_ok(capsys, "restore", path) == ""
+    assert run_reporting(capsys, "restore", path) == ""
     assert run_ok(capsys, "set", "get", "saved").strip() == ""
-    assert run_ok(capsys, "restore", path, "--undelete") == ("1 deleted entries were restored\n")
+    assert run_reporting(capsys, "restore", path, "--undelete") == (
+        "1 deleted entries were restored\n"
+    )
     assert run_ok(capsys, "set", "get", "saved") == "x\n"
     size = (tmp_path / "backup").stat().st_size
-    assert json.loads(run_ok(capsys, "backup", path, "-o", "json")) == {"bytes": size}
+    assert json.loads(run_reporting(capsys, "backup", path, "-o", "json")) == {"bytes": size}
 
 
 def test_backup_and_restore_work_through_pipes(agent, tmp_path):
@@ -40,7 +42,8 @@ def test_backup_and_restore_work_through_pipes(agent, tmp_path):
     restored = subprocess.run(
         [*COTERIE, "restore", "-"], input=saved, capture_output=True, check=False
     )
-    assert (restored.returncode, restored.stdout, restored.stderr) == (0, b"", b"")
+    assert (restored.returncode, restored.stdout) == (0, b"")
+    assert restored.stderr.startswith(b"the backup holds ")
 
 
 @pytest.mark.parametrize("subcommand", ["backup", "debug"])
@@ -74,10 +77,10 @@ def test_restore_is_exempt_from_request_body_limit(agent, capsys, tmp_path):
     for part in range(3):
         batch = {key: text for key, text in values.items() if int(key) % 3 == part}
         assert http_request(agent, "PUT", "/v1/maps/large", json.dumps(batch))[0] == 200
-    run_ok(capsys, "backup", str(path))
+    run_reporting(capsys, "backup", str(path))
     assert path.stat().st_size > MAX_BODY_BYTES
     assert http_request(agent, "DELETE", "/v1/maps/large/1")[0] == 200
-    assert "1 deleted" in run_ok(capsys, "restore", "--undelete", str(path))
+    assert "1 deleted" in run_reporting(capsys, "restore", "--undelete", str(path))
     assert http_request(agent, "GET", "/v1/maps/large")[2] == {"value": values}
 
 
@@ -118,3 +121,21 @@ def test_interrupted_backup_download_raises():
             list(blocks)
     finally:
         cluster.close(keep_logs=False)
+
+
+def test_restore_outputs_the_counts_only_on_request(agent, capsys, tmp_path):
+    path = str(tmp_path / "backup")
+    for name in ("first", "second", "third"):
+        run_ok(capsys, "set", "add", name, "x")
+    run_reporting(capsys, "backup", path)
+    command = ["restore", path, "--only", "first", "--only", "second", "-o", "json"]
+    assert json.loads(run_reporting(capsys, *command)) == {"undeleted": 0}
+    assert json.loads(run_reporting(capsys, *command, "--report"))["kept"] == 2
+    with open(path, "rb") as file:
+        assert agent.client.upload(file, "v1", "restore") == {"undeleted": 0}
+
+
+def test_dry_run_is_not_sent_to_an_agent_that_would_ignore_it(agent, capsys, monkeypatch):
+    old_route = {"post": {"parameters": [{"name": "undelete"}]}}
+    monkeypatch.setattr(Client, "get", lambda *_: {"paths": {"/v1/restore": old_route}})
+    assert "upgrade the agent" in run_failing(capsys, 1, "restore", os.devnull, "--dry-run")

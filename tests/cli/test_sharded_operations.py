@@ -13,7 +13,7 @@ from coterie.node import internal_api
 from coterie.node.diagnosis.reachability import REACHABILITY_TOPIC
 from coterie.node.storage.backup import HEADER, SHARDED_HEADER
 from coterie.node.storage.sharded_backup import SnapshotReader
-from tests.cli.running import run, run_failing, run_ok
+from tests.cli.running import run, run_failing, run_ok, run_reporting
 from tests.node.sharded_cluster import cluster, fill, leave_without_handoff
 
 
@@ -44,7 +44,7 @@ def test_member_that_left_with_shards_is_reported_until_it_is_forced_to_leave(
 ):
     path = tmp_path / "backup"
     run_ok(capsys, "wait", "--for", "shards")
-    run_ok(capsys, "backup", str(path))
+    run_reporting(capsys, "backup", str(path))
     assert path.read_bytes().startswith(backups.SHARDED_HEADER)
     assert backups.SHARDED_HEADER == SHARDED_HEADER
     leave_without_handoff(attached[1])
@@ -56,12 +56,12 @@ def test_member_that_left_with_shards_is_reported_until_it_is_forced_to_leave(
     )
     assert "--skip-sharded" in run_failing(capsys, 1, "backup", str(tmp_path / "partial"))
     assert not [*tmp_path.glob("*partial*")]
-    run_ok(capsys, "backup", "--skip-sharded", str(tmp_path / "partial"))
+    run_reporting(capsys, "backup", "--skip-sharded", str(tmp_path / "partial"))
     assert (tmp_path / "partial").read_bytes().startswith(HEADER)
     assert "force-leave b" in run_failing(capsys, 1, "restore", str(path))
     assert run_ok(capsys, "force-leave", "b") == "b marked as left\n"
     run_ok(capsys, "wait", "--for", "shards")
-    run_ok(capsys, "restore", str(path))
+    run_reporting(capsys, "restore", str(path))
     assert attached[0].shards().entries == 60
 
 

@@ -7,7 +7,7 @@ from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.applications import find_socket
 from coterie.cli.subcommands import coordination
 from coterie.node.storage import backup
-from tests.cli.running import run_failing, run_ok
+from tests.cli.running import run_failing, run_ok, run_reporting
 from tests.node.sharded_cluster import member
 from tests.node.waiting import until
 
@@ -34,7 +34,7 @@ def test_backup_fails_with_the_reason_and_keeps_the_file(capsys, tmp_path, monke
     monkeypatch.setattr(backup, "READY_TIMEOUT_SECONDS", 0.05)
     assert "after 0.05 s" in run_failing(capsys, 1, "backup", str(path), "--skip-sharded")
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"good"]
-    run_ok(capsys, "backup", str(path), "--allow-unready")
+    run_reporting(capsys, "backup", str(path), "--allow-unready")
     assert path.read_bytes().startswith(backup.HEADER)
 
 

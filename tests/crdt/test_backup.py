@@ -9,8 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, LWWMap, ORMap, ORSet, PNCounter
-from coterie.crdt.backup import Backup, Undelete, exclude_leaves, ranges
-from coterie.crdt.context import CausalContext
+from coterie.crdt.backup import Backup, ranges
+from coterie.gossip.restore.options import RestoreOptions
+from coterie.gossip.restore.replicated import StoreRestore
+from coterie.gossip.restore.report import Tally
 from tests.crdt.cluster import (
     Cluster,
     leaf_key,
@@ -42,6 +44,15 @@ def restore(pieces, store):
     assert store.range_merger.progress is None
     store.prune()
     store.check()
+
+
+def previewed(pieces, store, is_untrusted=lambda *_: False, **options):
+    restoration = StoreRestore(store, lambda: pieces, RestoreOptions(**options), is_untrusted)
+    list(restoration.scan())
+    list(restoration.preview([], Tally()))
+    # The model of the cluster does not expect the write of an import record.
+    restoration.provenance.record_imports = lambda: None
+    return restoration
 
 
 class WithBackups(Cluster):
@@ -83,8 +94,8 @@ class WithBackups(Cluster):
         del self.restoring[j]
         self.stores[j].prune()
 
-    def parts(self, pieces, _):
-        return ranges(pieces)
+    def parts(self, pieces, store):
+        return previewed(pieces, store).merged_ranges()
 
     def range_sync(self, i, j, seed):
         if j not in self.restoring:
@@ -120,17 +131,11 @@ class WithExcludedKeys(WithBackups):
     """A cluster that excludes two keys from every backup it restores."""
 
     def parts(self, pieces, store):
-        return exclude_leaves(ranges(pieces), is_excluded, excluded_dots(pieces), store)
+        return previewed(pieces, store, is_excluded).merged_ranges()
 
 
 def is_excluded(key, _):
     return key in (leaf_key("k1"), leaf_key("k2"))
-
-
-def excluded_dots(pieces):
-    entries = [leaf for _, part in ranges(pieces) for leaf in part.entries.items()]
-    writes = [write for leaf in entries if is_excluded(*leaf) for write in leaf[1]]
-    return CausalContext((replica, at, at) for _, replica, at, _ in writes)
 
 
 @pytest.mark.slow
@@ -189,12 +194,9 @@ def test_restore_keeps_later_updates_and_deletes_after_log_truncation():
 
 def undelete(pieces, store):
     restore(pieces, store)
-    recovery = Undelete(store)
-    for _, fragment in ranges(pieces):
-        recovery.restore_leaves(fragment)
-    while recovery.restore_counters():
-        pass
-    return recovery.written
+    restoration = previewed(pieces, store, undelete=True)
+    list(restoration.rewrite())
+    return restoration.undeleted
 
 
 def test_undelete_rewrites_deleted_data_and_replicates_it():

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie import AsyncioNode, BlockingNode, Node
+from coterie.gossip.restore.options import RestoreOptions
 from coterie.node import BackupError
 from coterie.node.storage.backup import HEADER, BackupEncoder, read_chunks, verify
 from tests.crdt.corruption import mutated
@@ -227,7 +228,9 @@ def without_mac(path):
 
 
 async def restore_untrusted(node, file, *, take_rights=False):
-    return await node._runtime.restore(file, True, take_rights, is_trusted=False)
+    options = RestoreOptions(undelete=True, take_rights=take_rights)
+    restored = await node._runtime.restore(file, options, is_trusted=False)
+    return restored.written, restored.left_out
 
 
 def test_mac_requires_the_key_and_covers_all_preceding_chunks():
@@ -306,7 +309,7 @@ async def test_older_value_survives_when_its_replacement_is_skipped(tmp_path):
 
 async def test_skipping_many_values_requires_take_rights(tmp_path, monkeypatch):
     """Each skipped value leaves a gap in the causal context, so a member can still deliver it."""
-    monkeypatch.setattr("coterie.node.storage.backup.MAX_CONTEXT_GAPS", 2)
+    monkeypatch.setattr("coterie.node.storage.restore.MAX_CONTEXT_GAPS", 2)
     async with Node(config("old")) as old:
         for number in range(3):
             old.map("cachelib")[str(number)] = b"pickled"
@@ -319,6 +322,5 @@ async def test_skipping_many_values_requires_take_rights(tmp_path, monkeypatch):
         assert new.names() == {}
         done = await restore_untrusted(new, without_mac(tmp_path / "backup"), take_rights=True)
         assert (done, new.names()) == ((0, 3), {"m": "map"})
-        assert len([*new._runtime.active_peer().store.context.spans()]) == 1, (
-            "the context must have no gaps"
-        )
+        spans = new._runtime.active_peer().store.context.spans()
+        assert {first for _, first, _ in spans} == {1}, "the context must have no gaps"

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from coterie import AsyncioNode, Node
+from coterie.gossip.restore.options import RestoreOptions
 from coterie.node import BackupError, CopiesUnreachable, internal_api
 from coterie.node.storage import sharded_backup
 from coterie.node.storage.backup import HEADER, SHARDED_HEADER, read_chunks
@@ -145,6 +146,7 @@ def test_member_that_leaves_during_a_backup_fails_it_only_without_other_replicas
             assert not (tmp_path / "backup").exists()
             return
         nodes[0].backup(tmp_path / "backup")
+    monkeypatch.undo()
     with cluster("x") as (x,):
         x.restore(tmp_path / "backup")
         assert dict(x.sharded("m").items()) == ENTRIES
@@ -189,7 +191,9 @@ async def test_untrusted_restore_skips_pickles_and_the_bytes_of_unnamed_maps(tmp
 
     async def restore_untrusted(node):
         with BytesIO(path.read_bytes()) as file:
-            return await internal_api.restore(node, file, undelete=True, take_rights=True)
+            return await internal_api.restore(
+                node, file, RestoreOptions(undelete=True, take_rights=True)
+            )
 
     await trio.to_thread.run_sync(write_backup)
     async with Node(config("x", secret="another secret")) as x:

@@ -1,0 +1,39 @@
+"""The manifest of a backup, which tells who took the backup and how many entries it holds.
+
+The manifest is the last chunk before the MAC. It poses as the causal context of an empty fragment,
+which releases up to 0.4.0 ignore. Their own backups have no manifest.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import CausalContext
+from coterie.crdt.codec import encode
+from coterie.crdt.fragment import Fragment
+from coterie.crdt.store_format import STORE, decode_fragment
+from coterie.gossip.identity import directory_id
+from coterie.gossip.peer import Peer
+
+ENTRIES_PREFIX = "manifest entries="
+MEMBER_PREFIX = "manifest member="
+
+MAX_MANIFEST_MEMBERS = 32
+
+
+def encode_manifest(peer: Peer, entries: int) -> bytes:
+    """Return the manifest of a backup with `entries` entries that `peer` has taken."""
+    membership = peer._components.shared.membership
+    running = [membership.me, *membership.others()][:MAX_MANIFEST_MEMBERS]
+    members = [(MEMBER_PREFIX + directory_id(claim.key), 1, claim.epoch) for claim in running]
+    fields = CausalContext([(f"{ENTRIES_PREFIX}{entries};", 1, 1), *members])
+    return encode(STORE, Fragment({}, fields))
+
+
+def manifest_members(chunk: bytes) -> dict[str, int]:
+    """Return the epoch of each member in a manifest by its ID, or nothing for any other chunk."""
+    if MEMBER_PREFIX.encode() not in chunk:
+        return {}
+    return {
+        field.removeprefix(MEMBER_PREFIX): epoch
+        for field, _, epoch in decode_fragment(chunk).known.spans()
+        if field.startswith(MEMBER_PREFIX)
+    }

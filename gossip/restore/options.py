@@ -1,0 +1,40 @@
+"""The options of a restore."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from coterie.crdt.keys import encode_key
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoreOptions:
+    """The arguments of `Node.restore` that determine its effect."""
+
+    only: frozenset[str] | None = None
+    undelete: bool = False
+    overwrite: bool = False
+    allow_removals: bool = False
+    take_rights: bool = False
+    dry_run: bool = False
+
+    def selects(self, name: str) -> bool:
+        """Return whether the restore applies to `name`."""
+        return self.only is None or name in self.only
+
+
+def parse_only(only: Iterable[str] | None) -> frozenset[str] | None:
+    """Validate the argument `only`. Raises `TypeError` or `ValueError` if it is invalid."""
+    if only is None:
+        return None
+    if isinstance(only, str):
+        raise TypeError(f"only must be a list of names, not a str; try: only=[{only!r}]")
+    names = frozenset(only)
+    if not names:
+        raise ValueError("only must have at least one name; try: omit it to restore all names")
+    for name in names:
+        if not isinstance(name, str):
+            raise TypeError(f"a name in only must be a str, not {type(name).__name__}")
+        encode_key(name)
+    return names

@@ -1,0 +1,351 @@
+"""Previews, merges and rewrites the replicated values of a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby, islice
+from typing import NamedTuple
+
+from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
+from coterie.crdt.backup import ranges
+from coterie.crdt.backup_join import BackupJoin
+from coterie.crdt.counter import reset_total
+from coterie.crdt.erasure import ERASED_PARTS
+from coterie.crdt.expiry import is_expired
+from coterie.crdt.fragment import NO_KEY_CONTEXT, PAYLOAD, Entry, Fragment, KeyContext, dots
+from coterie.crdt.keys import decode_key, split
+from coterie.crdt.part_archive import ARCHIVED_PARTS
+from coterie.crdt.paths import leaf_type, section
+from coterie.crdt.range_sync import Range
+from coterie.crdt.rewrite import (
+    COUNTER_TYPES,
+    Content,
+    Leaves,
+    Rewrite,
+    content_of,
+    entry_key,
+    plan_rewrite,
+    visible_parts,
+)
+from coterie.crdt.store_format import INTERNAL, INTERNAL_KEY_PREFIX
+from coterie.crdt.values import REMOVED
+from coterie.gossip.member import Claim
+from coterie.gossip.replication.deadlines import DEADLINES_SECTION, Deadlines, deadline_key
+from coterie.gossip.sharding.names import NAMES_SECTION, registered_name
+from coterie.gossip.timing import MILLISECOND
+
+from .manifest import manifest_members
+from .options import RestoreOptions
+from .provenance import IMPORTS_SECTION, Provenance, imported_replicas
+from .report import EXPIRED, Tally
+
+RESTORE_SLICE_ENTRIES = 100
+"""Number of entries that are previewed or rewritten per slice."""
+
+MAX_RANGE_KEYS = 512
+"""Maximum number of live keys in a range, so that a small backup cannot stall a large store."""
+
+PER_NAME_SECTIONS = (DEADLINES_SECTION, NAMES_SECTION)
+"""The internal maps whose entries belong to the name in their key."""
+
+PORTABLE_SECTIONS = (*PER_NAME_SECTIONS, section(b"", INTERNAL + "requests", LWWMap))
+"""The internal maps that are restored from a foreign backup, because they describe the data and
+not a cluster. The last map has the idempotency records of HTTP writes.
+"""
+
+RESET_SECTIONS = tuple(
+    section(b"", INTERNAL + name, LWWMap) for name in (ARCHIVED_PARTS, ERASED_PARTS)
+)
+"""The internal maps that stand in for the tombstones of counters. They are portable too, except
+from a derived backup, where they could reset this cluster's counters without permission.
+"""
+
+
+class LeafVersions(NamedTuple):
+    """The writes of a key in the store, in the backup and after the merge."""
+
+    key: bytes
+    live: Entry
+    saved: Entry
+    merged: Entry
+
+
+def _encoded_name(key: bytes) -> bytes:
+    if key.startswith(PER_NAME_SECTIONS):
+        _, type_offset = split(key)
+        return key[type_offset + 1 :]
+    return split(key)[0]
+
+
+def name_of(key: bytes) -> str:
+    """Return the name that a store key belongs to."""
+    return str(decode_key(_encoded_name(key)))
+
+
+class StoreRestore:
+    """Restores the replicated values of one backup.
+
+    Exhaust `scan`, `preview`, `merged_ranges` and `rewrite`, in this order. Each of these
+    generators yields after a slice of work.
+
+    Args:
+        chunks: Returns the store's chunks of the backup.
+        is_untrusted: Returns whether a leaf of the backup must be skipped.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        chunks: Callable[[], Iterable[bytes]],
+        options: RestoreOptions,
+        is_untrusted: Callable[[bytes, Entry], bool],
+    ) -> None:
+        self._store = store
+        self._chunks = chunks
+        self._options = options
+        self._is_untrusted = is_untrusted
+        self.undeleted = 0
+
+        # The results of `scan`.
+        self.known = CausalContext()
+        """The causal context of the backup."""
+        self._authors: dict[str, int] = {}
+        self.imports: set[str] = set()
+        self.sharded_names: list[str] = []
+        self._saved_deadlines: dict[str, int | None] = {}
+        self.skipped = 0
+        self.gaps = CausalContext()
+        """The dots of the skipped values. They stay out of the causal context, so that other
+        members can still deliver the values.
+        """
+
+        # The results of `preview`.
+        self.provenance: Provenance
+        self._join: BackupJoin
+        self._merged_deadlines: dict[str, int | None] = {}
+
+    def scan(self) -> Iterator[None]:
+        """Read the backup's metadata. Raises `CrdtError` if the backup is malformed."""
+        for _, fragment in ranges(map(self._read_manifest, self._chunks())):
+            self.known = fragment.known
+            for key, entry in fragment.entries.items():
+                if key.startswith(IMPORTS_SECTION):
+                    self.imports |= imported_replicas(entry)
+                elif key.startswith(DEADLINES_SECTION):
+                    self._saved_deadlines[name_of(key)] = self._deadline_in(key, entry)
+                elif (name := registered_name(key)) is not None:
+                    self.sharded_names.append(name)
+                elif self._is_untrusted(key, entry) and self._options.selects(name_of(key)):
+                    self.skipped += 1
+                    # If the backup's cluster is gone, no member could ever fill the gaps.
+                    if not self._options.take_rights:
+                        self.gaps.merge(dots(entry))
+            yield
+
+    def _read_manifest(self, chunk: bytes) -> bytes:
+        self._authors |= manifest_members(chunk)
+        return chunk
+
+    # Joining.
+
+    def is_included(self, key: bytes, saved: Entry) -> bool:
+        """Return whether the restore may change the leaf `key`."""
+        only = self._options.only
+        if not key.startswith(INTERNAL_KEY_PREFIX) or key.startswith(PER_NAME_SECTIONS):
+            return (only is None or name_of(key) in only) and not self._is_untrusted(key, saved)
+        portable = PORTABLE_SECTIONS + (() if self.provenance.is_derived else RESET_SECTIONS)
+        return only is None and (self.provenance.is_own or key.startswith(portable))
+
+    def _joined_ranges(self) -> Iterator[tuple[Range, Fragment, list[LeafVersions]]]:
+        """Yield consecutive ranges, each with its chunk of the backup and all of its leaves."""
+        for (start, end), fragment in ranges(self._chunks()):
+            low: bytes | None = start
+            while low is not None and low != end:
+                self._store.abort_open_batch()
+                keys = [*islice(self._store.range_merger.keys((low, end)), MAX_RANGE_KEYS + 1)]
+                high = keys.pop() if len(keys) > MAX_RANGE_KEYS else end
+                saved = (*fragment.entries, *fragment.key_contexts)
+                keys += [key for key in saved if low <= key and (high is None or key < high)]
+                leaves = [self._join_leaf(key, fragment) for key in sorted({*keys})]
+                yield (low, high), fragment, leaves
+                low = high
+
+    def _join_leaf(self, key: bytes, fragment: Fragment) -> LeafVersions:
+        live, saved = self._store._writes_of(key), fragment.entries.get(key, ())
+        if not self.is_included(key, saved):
+            return LeafVersions(key, live, (), live)
+        saved_extra = fragment.key_contexts.get(key, NO_KEY_CONTEXT).beyond
+        merged = self._join.join(key, live, saved, self._store.extra_context_of(key), saved_extra)
+        return LeafVersions(key, live, saved, merged)
+
+    # The preview.
+
+    def preview(self, claims: Sequence[Claim], tally: Tally) -> Iterator[None]:
+        """Count the effects of the restore in `tally`, without changing anything.
+
+        `claims` describes the known members of this cluster.
+
+        Raises:
+            CrdtError: A rewrite would exceed a limit of the store.
+        """
+        store = self._store
+        while store.hashes.prepare():
+            yield
+        self.provenance = Provenance(store, claims, self.known, self._authors, self.imports)
+        self._join = BackupJoin(
+            CausalContext(self.known.beyond(self.gaps)),
+            lambda: store.context,
+            _encoded_name,
+            is_selective=self._options.only is not None,
+        )
+        leaves = (leaf for _, _, leaves in self._joined_ranges() for leaf in leaves)
+        for index, (key, group) in enumerate(groupby(leaves, lambda leaf: entry_key(leaf.key))):
+            # The deadlines sort before the names that they belong to.
+            if key.startswith(DEADLINES_SECTION):
+                self._merged_deadlines[name_of(key)] = self._deadline_in(key, next(group).merged)
+            elif not key.startswith(INTERNAL_KEY_PREFIX) and self.is_included(key, ()):
+                self._preview_entry(key, [*group], tally)
+            if index % RESTORE_SLICE_ENTRIES == 0:
+                yield
+
+    def _preview_entry(self, key: bytes, leaves: list[LeafVersions], tally: Tally) -> None:
+        name, clock, options = name_of(key), self._store.clock, self._options
+        live = {leaf.key: leaf.live for leaf in leaves if leaf.live}
+        saved = {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
+        merged = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+        if options.only is not None and (saved or merged != live):
+            tally.found.add(name)
+        before = content_of(key, live, clock) if live else None
+        after = before if merged == live else content_of(key, merged, clock)
+        target = after if saved == merged else content_of(key, saved, clock)
+        if before is not None:
+            # A tombstone that this cluster wrote does not make the entry its own.
+            lost = tuple(
+                write
+                for entry in self._lost_leaves(key, live, merged, after)
+                for write in entry
+                if write[PAYLOAD] is not REMOVED and leaf_type(key).is_visible((write,))
+            )
+            if self.provenance.is_protected(lost, self.known):
+                tally.protected[name] += 1
+        if saved and (options.undelete or options.overwrite):
+            rewrite = self._plan_rewrite(key, merged, saved)
+            after = rewrite.content
+            if rewrite.problem:
+                tally.add_problem(name, rewrite.problem)
+            if writes := [(leaf, payloads[0], 0) for leaf, payloads in rewrite.writes.items()]:
+                self._store._check_writes(writes)
+        if name in self._merged_deadlines:
+            saved_deadline = self._saved_deadlines.get(name)
+            before = self._with_deadline(before, self._live_deadline(name))
+            target = self._with_deadline(target, saved_deadline)
+            is_rewritten = target is not None and self._rewrites_deadline(name)
+            deadline = saved_deadline if is_rewritten else self._merged_deadlines[name]
+            after = self._with_deadline(after, deadline)
+        tally.count(before, after, target)
+
+    def _lost_leaves(self, key: bytes, live: Leaves, merged: Leaves, after: Content) -> list[Entry]:
+        """Return the leaves of an existing entry that the merge deletes, resets or lets expire."""
+        kind = leaf_type(key)
+        if kind in COUNTER_TYPES:
+            live, merged = visible_parts(kind, live), visible_parts(kind, merged)
+        if after is None or self._is_deadline_advanced(name_of(key)):
+            return [*live.values()]
+        return [
+            entry
+            for leaf, entry in live.items()
+            if leaf not in merged
+            or (kind is PNCounter and reset_total(merged[leaf]) > reset_total(entry))
+        ]
+
+    # The merge.
+
+    def merged_ranges(self) -> Iterator[tuple[Range, Fragment]]:
+        """Yield the joined state. `BackupRestore` must merge each range as it is yielded."""
+        store = self._store
+        store.abandon_batch()
+        self.provenance.record_imports()
+        known = self._join.context(store.replica)
+        for span, fragment, leaves in self._joined_ranges():
+            entries = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+            key_contexts = {
+                key: fragment.key_contexts[key]
+                if self._options.only is None
+                else KeyContext(beyond=dots(live + merged))
+                for key, live, _, merged in leaves
+                if key in fragment.key_contexts
+                and self.is_included(key, fragment.entries.get(key, ()))
+            }
+            yield span, Fragment(entries, known, key_contexts)
+
+    # The rewrite.
+
+    def rewrite(self) -> Iterator[None]:
+        """Write the entries again that `undelete` and `overwrite` ask for."""
+        if not (self._options.undelete or self._options.overwrite):
+            return
+        store = self._store
+        leaves = (
+            leaf
+            for _, fragment in ranges(self._chunks())
+            for leaf in sorted(fragment.entries.items())
+        )
+        finished_name = None
+        for index, (key, group) in enumerate(groupby(leaves, lambda leaf: entry_key(leaf[0]))):
+            saved = {leaf: entry for leaf, entry in group if self.is_included(leaf, entry)}
+            if saved and not key.startswith(INTERNAL_KEY_PREFIX):
+                keys = store.keys(key) if leaf_type(key) in COUNTER_TYPES else [key]
+                live = {leaf: store.entries.get(leaf, ()) for leaf in keys}
+                rewrite = self._plan_rewrite(key, live, saved)
+                if rewrite.content is not None and name_of(key) != finished_name:
+                    finished_name = name_of(key)
+                    self._rewrite_deadline(finished_name)
+                rewrite.apply(store, key)
+                self.undeleted += rewrite.undeleted
+            if index % RESTORE_SLICE_ENTRIES == 0:
+                yield
+
+    def _plan_rewrite(self, key: bytes, live: Leaves, saved: Leaves) -> Rewrite:
+        store, undelete, overwrite = self._store, self._options.undelete, self._options.overwrite
+        if self._has_passed(self._saved_deadlines.get(name_of(key))) or (
+            key in saved and all(is_expired(write[PAYLOAD], store.clock) for write in saved[key])
+        ):
+            current = content_of(key, live, store.clock)
+            is_wanted = undelete if current is None else overwrite
+            return Rewrite(current, problem=EXPIRED if is_wanted else "")
+        return plan_rewrite(store, key, live, saved, undelete=undelete, overwrite=overwrite)
+
+    # The deadlines of names, in milliseconds.
+
+    def _deadline_in(self, key: bytes, entry: Entry) -> int | None:
+        (deadline,) = content_of(key, {key: entry}, self._store.clock) or (None,)
+        return deadline if isinstance(deadline, int) else None
+
+    def _live_deadline(self, name: str) -> int | None:
+        key = deadline_key(name)
+        return self._deadline_in(key, self._store.entries.get(key, ()))
+
+    def _has_passed(self, deadline: int | None) -> bool:
+        return deadline is not None and deadline * MILLISECOND <= self._store.clock.current_time()
+
+    def _with_deadline(self, content: Content, deadline: int | None) -> Content:
+        return None if content is None or self._has_passed(deadline) else (*content, deadline)
+
+    def _is_deadline_advanced(self, name: str) -> bool:
+        """Return whether the merge makes `name` expire earlier."""
+        if (merged := self._merged_deadlines.get(name)) is None:
+            return False
+        live = self._live_deadline(name)
+        return live is None or merged < live
+
+    def _rewrites_deadline(self, name: str) -> bool:
+        """Return whether `name` gets its saved deadline, which a name in use keeps by default."""
+        return self._options.overwrite or (
+            self._options.undelete and not self._store.has_name(name)
+        )
+
+    def _rewrite_deadline(self, name: str) -> None:
+        saved = self._saved_deadlines.get(name)
+        is_needed = saved != self._live_deadline(name) and not self._has_passed(saved)
+        if is_needed and self._rewrites_deadline(name):
+            Deadlines(self._store).set(name, None if saved is None else saved * MILLISECOND)

@@ -1,0 +1,70 @@
+"""Counts the effects of a restore."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+from coterie.crdt.rewrite import Content, is_same
+
+MAX_PROBLEMS = 100
+
+EXPIRED = "the saved expiry time has passed"
+
+
+@dataclass(kw_only=True)
+class RestoreReport:
+    """The effect of a restore, compared with the data that the member saw when it began.
+
+    An entry is a map entry, a set element, a register, an enabled flag or a whole counter.
+    """
+
+    entries: int = 0
+    """The unexpired entries that the backup holds under the selected names."""
+    added: int = 0
+    """The entries that did not exist before."""
+    changed: int = 0
+    """The entries that got another value or expiry time."""
+    kept: int = 0
+    """The entries of the backup that exist, and were left as they are."""
+    removed: int = 0
+    """The entries that were removed, because they had been deleted before the backup was taken."""
+    different: int = 0
+    """The entries that exist, and still differ from the backup."""
+    missing: int = 0
+    """The entries of the backup that stay deleted."""
+    problems: list[str] = field(default_factory=list)
+    """What cannot be brought back, and why. A dry run also says why a restore would be refused."""
+
+
+class Tally:
+    """Collects the results of a preview."""
+
+    def __init__(self) -> None:
+        self.report = RestoreReport()
+        self.protected: Counter[str] = Counter()
+        """The number of removals that need permission, by name."""
+        self.found: set[str] = set()
+        """The selected names of which the backup has a trace."""
+
+    def count(self, before: Content, after: Content, saved: Content) -> None:
+        """Count an entry, given its content before and after the restore, and in the backup."""
+        report = self.report
+        report.entries += saved is not None
+        if after is None:
+            report.removed += before is not None
+            report.missing += saved is not None
+            return
+        report.different += saved is not None and not is_same(after, saved)
+        if before is None:
+            report.added += 1
+        elif not is_same(before, after):
+            report.changed += 1
+        elif saved is not None:
+            report.kept += 1
+
+    def add_problem(self, name: str, reason: str) -> None:
+        """Record that something under `name` cannot be brought back."""
+        problems, problem = self.report.problems, f"cannot fully restore {name!r}: {reason}"
+        if len(problems) <= MAX_PROBLEMS and problem not in problems:
+            problems.append(problem if len(problems) < MAX_PROBLEMS else "more problems omitted")

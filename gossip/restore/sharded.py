@@ -1,0 +1,110 @@
+"""Compares the snapshot of a shard in a backup with the live shard."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.backup_join import BackupJoin
+from coterie.crdt.fragment import PAYLOAD, Entry, Fragment, Payload, dots, union
+from coterie.crdt.rewrite import Content, is_same
+from coterie.crdt.shard import Shard, is_visible
+from coterie.crdt.values import expiry_of, pack
+from coterie.gossip.sharding.names import MAP_PREFIX_BYTES
+from coterie.gossip.sharding.operations import Operation
+
+from .options import RestoreOptions
+from .provenance import Provenance
+from .report import EXPIRED, Tally
+
+UNNAMED_MAP = "(unnamed sharded map)"
+
+
+class ShardWrite(NamedTuple):
+    """A new write that gives an entry its saved payload."""
+
+    key: bytes
+    payload: Payload
+    operation: Operation
+
+
+class ShardPlan(NamedTuple):
+    """What a restore does to a shard."""
+
+    merged: Fragment | None
+    """The state to merge into the replicas, or None if the backup has nothing for this shard."""
+    writes: list[ShardWrite]
+
+    def size(self) -> int:
+        """Return the approximate number of bytes that the plan keeps in memory."""
+        leaves = () if self.merged is None else self.merged.entries.items()
+        merged = sum(len(key) + len(pack(entry[0][PAYLOAD])) for key, entry in leaves)
+        return merged + sum(len(write.key) + len(pack(write.payload)) for write in self.writes)
+
+
+class ShardPlanner:
+    """Plans the restore of each shard of one backup.
+
+    Args:
+        names: The names of the selected maps, by `map_prefix`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        options: RestoreOptions,
+        provenance: Provenance,
+        names: Mapping[bytes, str],
+    ) -> None:
+        self._store = store
+        self._options = options
+        self._provenance = provenance
+        self._names = names
+
+    def plan(
+        self, live: Shard, saved: Fragment, skipped: Collection[bytes], tally: Tally
+    ) -> ShardPlan:
+        """Plan the restore of all keys but `skipped`, and count its effects in `tally`."""
+        options, now = self._options, self._store.clock.current_time()
+        is_selective = options.only is not None
+        # The skipped dots stay out of the context, so that a trusted restore can add their writes.
+        gaps = union(*(dots(saved.entries[key]) for key in skipped))
+        known = CausalContext(saved.known.beyond(gaps))
+        join = BackupJoin(known, lambda: live.seen, _prefix_of, is_selective=is_selective)
+        entries = {key: live.writes(key) for key in live.all_keys()}
+        writes = []
+        is_affected = not is_selective
+        for key in {**entries, **saved.entries}:
+            if key in skipped or (is_selective and _prefix_of(key) not in self._names):
+                continue
+            name = self._names.get(_prefix_of(key), UNNAMED_MAP)
+            current, old = entries.pop(key, ()), saved.entries.get(key, ())
+            if merged := join.join(key, current, old):
+                entries[key] = merged
+            if old or merged != current:
+                is_affected = True
+                tally.found.add(name)
+            before, after = _content_of(current, now), _content_of(merged, now)
+            target = after if old == merged else _content_of(old, now)
+            if before and not after and self._provenance.is_protected(current[:1], saved.known):
+                tally.protected[name] += 1
+            if options.undelete if after is None else options.overwrite:
+                if target is not None and not is_same(after, target):
+                    # Undeleting must not replace an entry that is created in the meantime.
+                    operation = Operation.ADD if after is None else Operation.PUT
+                    writes.append(ShardWrite(key, old[0][PAYLOAD], operation))
+                    after = target
+                elif target is None and old and expiry_of(old[0][PAYLOAD]):
+                    tally.add_problem(name, EXPIRED)
+            tally.count(before, after, target)
+        context = join.context(self._store.replica)
+        return ShardPlan(Fragment(entries, context) if is_affected and context else None, writes)
+
+
+def _prefix_of(key: bytes) -> bytes:
+    return key[:MAP_PREFIX_BYTES]
+
+
+def _content_of(entry: Entry, now: int) -> Content:
+    return (entry[0][PAYLOAD],) if entry and is_visible(entry[0][PAYLOAD], now) else None
