@@ -1,10 +1,8 @@
 """Runs the commands of each recipe on the backups page against real agents."""
 
 import json
-import os
 import re
 import shutil
-import signal
 from pathlib import Path
 
 from tests.agent.clusters import ready_agents
@@ -52,11 +50,10 @@ def test_each_recipe_recovers_from_its_accident(capsys, monkeypatch, tmp_path):
 
         # Only the lost disk and the backup have the next write.
         coterie("wait --for shards")
-        os.kill(survivor.pid, signal.SIGKILL)
+        survivor.kill()
         coterie(f"--agent {lost.http} map put prices rice 4")
         run_reporting(capsys, "--agent", lost.http, "backup", "nightly.backup")
-        os.kill(lost.pid, signal.SIGKILL)
-        until(lambda: None not in (lost.exit_code(), survivor.exit_code()))
+        lost.kill()
         shutil.rmtree(lost.directory / lost.name)
         survivor.start(join=[])
         until(survivor.is_ready)

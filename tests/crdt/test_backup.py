@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from unittest.mock import patch
 
 import pytest
@@ -283,3 +284,35 @@ def test_stores_converge_after_restore_interrupts_range_sync():
     pull(other, store)
     pull(store, other)
     assert store.digest() == other.digest()
+
+
+ELEMENT_UPDATES = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 4)), max_size=4)
+SELECTIONS = st.none() | st.frozensets(st.sampled_from("abc"), min_size=1)
+
+
+@pytest.mark.slow
+@patch("coterie.crdt.backup.BACKUP_CHUNK_KEYS", 3)
+@patch("coterie.gossip.restore.replicated.MAX_RANGE_KEYS", 1)
+@at_least(100)
+@given(st.lists(st.tuples(ELEMENT_UPDATES, SELECTIONS, st.integers(0, 4)), max_size=8))
+def test_any_mix_of_full_and_selective_restores_follows_the_source(rounds):
+    source, standby, follower = map(new_store, ("source", "standby", "follower"))
+    expected = {}
+    for updates, only, interrupted_after in rounds:
+        for name, element in updates:
+            elements = source.open(name, ORSet)
+            elements.remove(element) if element in elements else elements.add(element)
+            counter = source.open("c", PNCounter)
+            counter.increment(element) if element else counter.reset()
+        if interrupted_after % 2:
+            source.truncate_log(source.context.copy())
+        for limit in (interrupted_after, None):
+            restoration = previewed(take_backup(source), standby, only=only)
+            standby.range_merger.begin()
+            for span, fragment in islice(restoration.merged_ranges(), limit):
+                standby.range_merger.join_range(span, fragment)
+        standby.check()
+        pull(standby, follower)
+        expected |= {name: values(source).get(name) for name in only or "abc"}
+        existing = {name: value for name, value in expected.items() if value}
+        assert values(standby) == values(follower) == existing
