@@ -102,6 +102,8 @@ class Rewrite(NamedTuple):
             for index, payload in enumerate(payloads):
                 current = store.entries.get(leaf)
                 stamp = store.clock.tick(current[0][STAMP] if current else 0) if kind.STAMPED else 0
+                if expires_at := expiry_of(payload):
+                    store.schedule_expiry(leaf, expires_at)
                 store.write_many([(leaf, payload, stamp)], (), concurrent=index > 0)
         if self.amount:
             counter = kind.view_of(store, key, (kind.KIND, len(key)))

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from coterie.crdt import HybridClock, LWWMap, Store
 from coterie.crdt.expiry_queue import ExpiryQueue
+from coterie.crdt.rewrite import plan_rewrite
 
 SECOND = 10**9
 
@@ -50,6 +51,17 @@ def test_reads_omit_exactly_the_expired_entries(calls, page_keys):
             assert (len(table), list(table)) == (len(live), live)
             assert store.has_name(name) == (name in dict(store.types())) == bool(live)
         assert [*store.hashes.range_keys(b"", None)] == sorted(store.entries)
+
+
+def test_entry_that_a_restore_rewrites_expires():
+    now = 10**18
+    saved, store = (Store(name, HybridClock(lambda: now)) for name in "ab")
+    saved.open("m", LWWMap).put("key", 1, ttl=1)
+    (key,) = saved.entries
+    plan_rewrite(store, key, {}, saved.entries, undelete=True, overwrite=False).apply(store, key)
+    assert len(store.open("m", LWWMap)) == 1
+    now += 2 * SECOND
+    assert len(store.open("m", LWWMap)) == 0
 
 
 def test_calls_leave_a_mass_expiry_to_the_driver():
