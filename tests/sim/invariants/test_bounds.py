@@ -17,6 +17,7 @@ DATA = frozenset(
     "unlogged_keys _unlogged_keys stable_keys unsaved_ranges "
     "by_prefix _added_in_batch _awaited _retained _obsolete _unloaded _unread "
     "_by_key _deferred_keys _early _entries _followers _hashes _index_slot "
+    "archive_sizes archived_lanes unchecked_parts writer_ids _unscanned_keys _visible_parts "
     "_chunks _irregular _known _overdue _queues _names_to_correct _expired _queried sweeps "
     "_log _ranges _recovered _to_prune _unsaved_batches _vector at changed "
     "ended entries extra hidden history internal log noted pending removals taken "
@@ -25,7 +26,7 @@ DATA = frozenset(
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
-    "_stable _asked _pending_probes _residuals _routes _settled _paused_until "
+    "_stable _asked _pending_probes _residuals _routes _settled _paused_until _full_others _priorities "
     "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
     "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
     "_handlers _member_handlers _steps drops recovered "
