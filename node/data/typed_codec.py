@@ -44,13 +44,15 @@ class Codec:
             # Decoding also checks constraints and required keys, which serialization ignores.
             differences = self._comparison.differences(value, self.decode(data))
         except Exception:
+            if self._facts.has_iterators:
+                raise
             if encoded := self._encode_otherwise(value) or self._encode_with_raw_defaults(value):
                 return encoded
             raise
         if not differences:
             return data, ()
         losses = self._losses(differences)
-        other = self._encode_otherwise(value)
+        other = None if self._facts.has_iterators else self._encode_otherwise(value)
         return other if other and set(other[1]) < set(losses) else (data, losses)
 
     def _losses(self, differences: Differences) -> list[str]:
@@ -69,7 +71,7 @@ class Codec:
         """Return the readable alternative to the default form that loses least, if there is any."""
         # `round_trip` keeps `Json` fields as text, and omits computed fields.
         forms: list[dict[str, Any]] = [{"mode": "json", "round_trip": True}]
-        if self._facts.aliases:
+        if self._facts.aliases or self._facts.has_crossed_aliases:
             forms += [forms[0] | {"by_alias": by_alias} for by_alias in (False, True)]
         if self._facts.has_bytes and not self._facts.has_json_serializers:
             forms.append({"mode": "python", "round_trip": True})

@@ -38,6 +38,8 @@ class SchemaFacts:
         self._definitions = {part["ref"]: part for part in parts if "ref" in part}
         self.needs_json_mode = any(part["type"] in JSON_MODE_SCHEMAS for part in parts)
         self.has_bytes = any(part["type"] == "bytes" for part in parts)
+        self.has_iterators = any(part["type"] == "generator" for part in parts)
+        """Whether a dump consumes the value, so that a second dump would lack elements."""
         self.has_json_serializers = any("json" in part.get("when_used", "") for part in parts)
         """Whether a dump in Python mode would skip a serializer."""
         self.classes = _classes(parts)

@@ -3,7 +3,7 @@
 import html
 import warnings
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -123,6 +123,15 @@ class AccountByAlias(Account, serialize_by_alias=True):
     pass
 
 
+class SwappedByAlias(BaseModel, serialize_by_alias=True):
+    a: int = Field(alias="b")
+    b: int = Field(alias="a")
+
+
+class SwappedByName(SwappedByAlias, serialize_by_alias=False):
+    pass
+
+
 class Line(BaseModel):
     count: int
 
@@ -210,7 +219,13 @@ OTHER_FORM = [
     (bytes, b"\xff"),
     (dict[int, tuple[bytes, datetime]], {1: (b"\xff", NOON)}),
     (Price, Price()),
+    (tuple[SwappedByName, SwappedByAlias], (SwappedByName(a=1, b=2), SwappedByAlias(a=1, b=2))),
 ]
+
+
+def test_iterator_with_a_wrong_element_is_not_stored_as_empty():
+    with pytest.raises(ValueError, match="does not fit"):
+        converter_for(Iterable[int]).dump(iter([1, "two"]), "m")
 
 
 @pytest.mark.parametrize(("kind", "value"), DEFAULT_FORM + OTHER_FORM)
