@@ -182,15 +182,26 @@ def _set_default_loop(_policy: object, loop: asyncio.AbstractEventLoop | None) -
 def _submit_coroutine(coro: Any, loop: asyncio.AbstractEventLoop) -> Future[Any]:
     """Call `run_coroutine_threadsafe`, and make a wait for the result raise instead of hang."""
     future = asyncio.tasks.run_coroutine_threadsafe(coro, loop)
+    # A real loop in another thread does make progress during the wait.
+    if isinstance(loop, asyncio.SelectorEventLoop):
+        return future
+    # A concurrent future does not track whether its exception is retrieved, but this copy does.
+    tracker = loop.create_future()
 
-    def result(timeout: float | None = None) -> Any:
+    def copy_failure(_: object) -> None:
+        if not future.cancelled() and (error := Future.exception(future)) is not None:
+            tracker.set_exception(error)
+
+    def retrieve(method: Callable[..., Any], timeout: float | None = None) -> Any:
         if not future.done():
             reject_wait_in_thread()
-        return Future.result(future, timeout)
+        if tracker.done():
+            tracker.exception()
+        return method(future, timeout)
 
-    # A real loop in another thread does make progress during the wait.
-    if not isinstance(loop, asyncio.SelectorEventLoop):
-        future.result = result  # type: ignore[method-assign]
+    future.add_done_callback(copy_failure)
+    future.result = partial(retrieve, Future.result)  # type: ignore[method-assign]
+    future.exception = partial(retrieve, Future.exception)  # type: ignore[method-assign]
     return future
 
 

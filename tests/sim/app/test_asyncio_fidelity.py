@@ -47,6 +47,7 @@ def failed(future):
         lambda loop: asyncio.shield(fail_soon()),
         lambda loop: loop.run_in_executor(None, fail),
         lambda loop: loop.call_later(0.5, fail),
+        lambda loop: asyncio.run_coroutine_threadsafe(fail_soon(), loop),
         lambda loop: failed(loop.create_future()),
     ],
 )
@@ -68,6 +69,27 @@ def test_background_failure_is_reported_when_it_makes_the_scenario_hang(timeout,
 
     with pytest.raises(expected, match="oversold"):
         simulate(main)
+
+
+@pytest.mark.parametrize("function", [fail_soon, fail_in_cleanup])
+def test_failure_of_a_directly_constructed_task_fails_the_run(function):
+    tasks = []
+
+    async def main():
+        tasks.append(asyncio.Task(function()))
+        await asyncio.sleep(1)
+
+    with pytest.raises(AssertionError, match="oversold"):
+        simulate(main)
+
+
+def test_retrieved_exception_of_a_submitted_coroutine_does_not_fail_the_run():
+    async def main():
+        future = asyncio.run_coroutine_threadsafe(fail_soon(), asyncio.get_running_loop())
+        with pytest.raises(AssertionError, match="oversold"):
+            await asyncio.wrap_future(future)
+
+    simulate(main)
 
 
 def test_exception_that_is_retrieved_late_does_not_fail_the_run():
