@@ -18,6 +18,7 @@ from coterie.gossip.replication.deadlines import deadline_key
 from coterie.gossip.roster import Process
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.node.configuration.durations import NS
+from coterie.node.observers import require_service
 from coterie.node.runtime import POLL_SECONDS, Runtime
 from coterie.node.storage.erasure import (
     DIRECT_ERASURE_TOPIC,
@@ -38,6 +39,7 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
     """Remove `target`, and wait up to `timeout` seconds for all members to confirm."""
     # No member can confirm while a possible seed waits for its cluster.
     await runtime.wait_for_initial_data(SEED_WAIT_NS / NS)
+    require_service(runtime.active_peer(), "erase data")
     deadline = trio.current_time() + timeout
     sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
     await _remove_from_store(runtime, target)

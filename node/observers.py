@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from coterie.gossip import Peer
 from coterie.gossip.member import MAX_NAME_BYTES
 from coterie.node.configuration.config import Config, HostName
-from coterie.node.errors import NodeError
+from coterie.node.errors import CopiesUnreachable, NodeError
 
 NAME_SUFFIX = "-observer"
 """Keeps an automatically named observer from taking the name of a worker that is restarting."""
@@ -34,6 +35,17 @@ class LostWritesError(NodeError):
             "the writes of this observer may be lost",
             why="no full member is known to have them, and an observer has no data directory",
             remedy="make sure that the service is reachable, then check or repeat the writes",
+        )
+
+
+def require_service(peer: Peer, action: str) -> None:
+    """Raise `CopiesUnreachable` if `peer` is an observer that has not reached its service."""
+    state = peer.observer_state
+    if state.is_active and not state.has_synced() and not peer.roster.running_full_members():
+        raise CopiesUnreachable(
+            f"cannot {action}",
+            why="this observer has not reached a full member, and does not read `data_dir`",
+            remedy="start the service first, or run without `observer`",
         )
 
 

@@ -10,10 +10,12 @@ assignment, so an observer that meets such a member drops the flag for the rest 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
+from coterie.gossip.coordination.invalidations import INVALIDATION_KEY_PREFIX
 from coterie.gossip.member import ALIVE, LEFT, OBSERVER_PROTOCOL, Claim, has_disk
 from coterie.gossip.members.quorum import Quorum
 from coterie.gossip.peer_context import PeerContext
@@ -35,11 +37,16 @@ class Observer:
         """Whether this member is an observer now. It always matches the member's own claim."""
         self._last_write = 0
         """The counter of the application's latest write, or 0 if no write is at risk."""
+        self._last_housekeeping = 0
+        """The local counter at the end of the latest housekeeping."""
+        self._restored = CausalContext()
+        """The causal context after the latest restore, while the restored data is at risk."""
         self._has_synced = False
         self.has_lost_writes = False
         """Whether this member has left with writes that no full member is known to have."""
         if self.is_active:
             replication.on_unsent_writes = self._scan_unsent_writes
+            shared.housekeeping = self._housekeeping
 
     def run_pending(self, now: int) -> None:
         """React to a change in the member table."""
@@ -86,17 +93,38 @@ class Observer:
         if self.is_active:
             self._last_write = self._store.context.last(self._store.replica)
 
+    def record_restore(self) -> None:
+        """Record that the application has merged a backup, whose writes are not local writes."""
+        if self.is_active:
+            self._restored = self._store.context.copy()
+
+    @contextmanager
+    def _housekeeping(self) -> Iterator[None]:
+        store = self._store
+        self._scan_unsent_writes()
+        yield
+        # A rollback would reuse the counters of an open batch.
+        if not store.in_batch:
+            self._last_housekeeping = store.context.last(store.replica)
+
     def _scan_unsent_writes(self) -> None:
-        if not all(key.startswith(INTERNAL_KEY_PREFIX) for key in self._store.unsent):
-            self.record_write()
+        for key, spans in self._store.unsent.items():
+            if key.startswith(INTERNAL_KEY_PREFIX) and not key.startswith(INVALIDATION_KEY_PREFIX):
+                continue
+            if any(high > self._last_housekeeping for _, _, high in spans):
+                self.record_write()
+                return
 
     def has_writes(self) -> bool:
         """Return whether the application has made writes that need a handoff."""
         self._scan_unsent_writes()
-        return self._last_write > 0
+        return self._last_write > 0 or bool(self._restored)
 
     def _writes(self) -> CausalContext:
-        return CausalContext([(self._store.replica, 1, self._last_write)])
+        writes = self._restored.copy()
+        if self._last_write:
+            writes.merge(CausalContext([(self._store.replica, 1, self._last_write)]))
+        return writes
 
     def on_member_stopped(self, name: str) -> None:
         """Record what the member `name` had, before replication forgets its causal context."""
@@ -110,7 +138,7 @@ class Observer:
             saved = self._replication.seen_by(name)
         is_on_disk = has_disk(member.extensions)
         if is_on_disk and saved is not None and self.has_writes() and saved.covers(self._writes()):
-            self._last_write = 0
+            self._last_write, self._restored = 0, CausalContext()
 
     def finish(self, remaining: Iterable[Claim]) -> None:
         """Set `has_lost_writes`, given the `remaining` full members, which are not leaving."""

@@ -112,6 +112,7 @@ class Lanes:
         self._timing = shared.timing
         self._timers = shared.timers.scope(Lanes)
         self._work = shared.work
+        self._shared = shared
         self._store = store
         self._maps = maps
         self._map = maps.open("lanes", self._on_record, is_barrier=True)
@@ -246,9 +247,10 @@ class Lanes:
             return
         self._serve_requests(now)
         self._request_lane(now)
-        self._collect_tombstones(now)
-        self._erased_parts.run_pending((self._created, *self._owned), now)
-        self.archive.run_pending(now)
+        with self._shared.housekeeping():
+            self._collect_tombstones(now)
+            self._erased_parts.run_pending((self._created, *self._owned), now)
+            self.archive.run_pending(now)
         for lane in self._owned:
             # After a crash, the counters of the ID would stay in the record forever.
             if self._records[lane].writer_id:

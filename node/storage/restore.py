@@ -19,6 +19,7 @@ from coterie.gossip.restore.report import RestoreReport, Tally
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.data.pickle_policy import is_unpickled
 from coterie.node.errors import BackupError
+from coterie.node.observers import require_service
 from coterie.node.storage.backup import damaged, read_chunks, verify
 from coterie.node.storage.shard_calls import ShardCalls
 from coterie.node.storage.sharded_restore import ShardRestore
@@ -97,6 +98,7 @@ async def restore_backup(
         )
 
     await calls.wait_for_catch_up()
+    require_service(peer, "restore a backup")
     has_caught_up = peer.has_caught_up
     tally, skipped = Tally(), values.skipped + shards.skipped
     await run(values.preview(known_members(peer), tally))
@@ -135,6 +137,7 @@ async def _merge_store(
             await trio.lowlevel.checkpoint()
     finally:
         merge.end(calls.now())
+    peer.observer_state.record_restore()
     # Let the registry notice the merged names.
     calls.run(peer.wake)
 

@@ -55,6 +55,29 @@ def test_observer_takes_neither_the_name_nor_the_directory_of_a_worker(
     assert "starts alone" not in caplog.text
 
 
+def test_lone_observer_cannot_erase_back_up_or_restore_unnoticed(application, tmp_path):
+    config, path = Config.local(application, data_dir=tmp_path / "data"), tmp_path / "backup"
+    with BlockingNode(config) as worker:
+        worker.map("users")["key"] = 1
+        worker.backup(path)
+    with BlockingNode(replace(config, observer=True)) as shell:
+        with pytest.raises(NodeError, match="has not reached a full member"):
+            shell.erase("users")
+        with pytest.raises(NodeError, match="has not reached a full member"):
+            shell.backup(path)
+        with pytest.raises(NodeError, match="has not reached a full member"):
+            shell.restore(path)
+    with BlockingNode(Config.local(application)) as worker:
+        with BlockingNode(replace(config, observer=True)) as shell:
+            shell.restore(path)
+        assert worker.map("users") == {"key": 1}
+        shell = BlockingNode(replace(config, observer=True))
+        shell.start()
+        shell.restore(path)
+    with pytest.raises(NodeError, match="may be lost"):
+        shell.close()
+
+
 def test_closing_a_lone_observer_raises_in_every_node_class(application):
     config = Config.load(environ={"COTERIE_APPLICATION": application, "COTERIE_OBSERVER": "1"})
 

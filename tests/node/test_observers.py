@@ -139,8 +139,9 @@ async def test_returning_observer_keeps_its_role_and_does_not_undo_a_delete():
         lambda node: node.map("m").pop("key"),
         lambda node: node.drop("m"),
         lambda node: node.expire("m", 100),
+        lambda node: node.cache("prices").invalidate("key"),
     ],
-    ids=["increment", "delete", "drop", "expire"],
+    ids=["increment", "delete", "drop", "expire", "invalidate"],
 )
 @simulated
 async def test_leave_raises_if_only_observers_have_a_write(write):
@@ -152,6 +153,21 @@ async def test_leave_raises_if_only_observers_have_a_write(write):
         cluster["n2"].presence("shells").add("reader")
         with pytest.raises(NodeError, match="no full member"):
             await cluster.leave("n1")
+        await cluster.leave("n2")
+
+
+@simulated
+async def test_observer_that_has_only_collected_tombstones_leaves_without_an_error():
+    async with SimulatedCluster(3, observers=["n2"], data_dir=None) as cluster:
+        await settle(cluster)
+        await cluster.leave("n2")
+        cluster["n1"].counter("c").increment()
+        await cluster.leave("n1")
+        # The observer receives the counter lane of n1.
+        await (await cluster.restart("n2")).wait_ready()
+        cluster["n0"].drop("c")
+        await trio.sleep(20)
+        await cluster.leave("n0")
         await cluster.leave("n2")
 
 
