@@ -17,7 +17,7 @@ from typing import Any, Protocol, TypeVar
 from sortedcontainers import SortedList
 
 from .expiry import ExpiryIndex
-from .keys import after_prefix, shortest_separator
+from .keys import after_prefix, count_components, shortest_separator
 
 V = TypeVar("V")
 
@@ -26,6 +26,9 @@ REBUILD_RATIO = 4
 
 SORT_SLICE_KEYS = 500
 """Number of keys that `advance` inserts per call, or leaves to a read. Takes a few milliseconds."""
+
+HIDE_TO_SCAN_RATIO = 32
+"""Hiding one expired key takes about as long as scanning this many keys."""
 
 WALK_PAGE_KEYS = 256
 """Number of keys that `walk` fetches per page."""
@@ -173,7 +176,12 @@ class KeyIndex:
 
     def names(self, prefix: bytes) -> int:
         """Count the names directly under `prefix`, using an incrementally maintained tree."""
-        if self._prepare_read(prefix, after_prefix(prefix)):
+        stop = after_prefix(prefix)
+        if now := self._prepare_read(prefix, stop):
+            # The tree includes the overdue keys, so either bypass the tree or hide these keys.
+            visible = self.count(prefix)
+            if visible < HIDE_TO_SCAN_RATIO * self._expiries.count_overdue(prefix, now):
+                return count_components(self.range(prefix, stop), len(prefix)) if visible else 0
             self._expiries.hide_prefix(prefix)
         index = self._current()
         names = index.names
@@ -253,8 +261,10 @@ class KeyIndex:
 
     def descending(self, prefix: bytes) -> Iterator[bytes]:
         """Iterate over the keys that start with `prefix`, in reverse order."""
-        keys = self._current().keys
-        return iter(keys.irange(prefix, after_prefix(prefix), (True, False), reverse=True))
+        stop = after_prefix(prefix)
+        now = self._prepare_read(prefix, stop)
+        keys = self._current().keys.irange(prefix, stop, (True, False), reverse=True)
+        return self._expiries.without_overdue(keys, now) if now else iter(keys)
 
     def first(self, low: bytes, prefix: bytes = b"") -> bytes | None:
         """Return the first key at or after `low` if it starts with `prefix`, and None otherwise."""

@@ -10,6 +10,8 @@ ensures that no component is a prefix of another.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from .errors import CrdtError
 
 MAX_KEY_BYTES = 4096
@@ -79,6 +81,11 @@ def split(path: bytes, start: int = 0) -> tuple[bytes, int]:
     if end < 0 or path[end : end + 2] != _END:
         raise CrdtError("malformed path")
     return path[start:end].replace(_ESCAPED, _ZERO), end + 2
+
+
+def count_components(paths: Iterable[bytes], start: int) -> int:
+    """Count the distinct components at offset `start` of the valid `paths`."""
+    return len({path[start : path.index(_END, start)] for path in paths})
 
 
 def after_prefix(prefix: bytes) -> bytes | None:

@@ -5,7 +5,7 @@ from unittest.mock import patch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.crdt import HybridClock, LWWMap, Store
+from coterie.crdt import HybridClock, LWWMap, ORMap, ORSet, Store
 from coterie.crdt.expiry_queue import ExpiryQueue
 from coterie.crdt.rewrite import plan_rewrite
 
@@ -73,3 +73,43 @@ def test_calls_leave_a_mass_expiry_to_the_driver():
     table.put("new", 1, ttl=1)
     assert (len(table), list(table)) == (1, ["new"])
     assert not store.expiries.hidden
+
+
+def test_length_of_an_ormap_leaves_a_mass_expiry_to_the_driver():
+    now = 10**18
+    store = Store("a", HybridClock(lambda: now))
+    table = store.open("m", ORMap)
+    for number in range(300):
+        table.set(str(number)).add("old", ttl=1)
+    now += 2 * SECOND
+    assert len(table) == 0
+    for key in ("1", "1\0\1a", "1\0\1b"):
+        table.set(key).update("ab")
+    assert len(table) == 3
+    assert not store.expiries.hidden
+
+
+def test_descending_keys_omit_overdue_keys():
+    now = 10**18
+    store = Store("a", HybridClock(lambda: now))
+    table = store.open("m", LWWMap)
+    table.update(dict.fromkeys(map(str, range(300))), ttl=1)
+    table["1"] = "kept"
+    now += 2 * SECOND
+    assert len([*store.key_index.descending(b"")]) == 1
+    assert table.popitem() == ("1", "kept")
+
+
+def test_reads_leave_a_mass_expiry_of_concurrent_writes_to_the_driver():
+    now = 10**18
+    store, other = (Store(name, HybridClock(lambda: now)) for name in "ba")
+    for writer in (store, other):
+        now += SECOND
+        for key in map(str, range(100)):
+            writer.open("m", LWWMap).put(key, writer.replica, ttl=1.5)
+            writer.open("s", ORSet).add(key, ttl=1.5)
+    store.join(other.fragment_of(other.take_unsent()))
+    for expected in (100, 0):
+        now += SECOND
+        assert len(store.open("m", LWWMap)) == len(store.open("s", ORSet)) == expected
+        assert not store.expiries.hidden
