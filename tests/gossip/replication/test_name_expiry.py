@@ -141,6 +141,23 @@ def test_late_increment_of_a_killed_member_expires():
     assert values(net) == {0}
 
 
+@pytest.mark.parametrize("elements", [1, 3 * MAX_DROPPED_KEYS_PER_SLICE])
+def test_late_write_of_a_leaving_member_that_missed_the_marker_expires(elements):
+    net, (a, _, c) = cluster()
+    a.set("name").add("early")
+    expire(net, a, "name", 2)
+    net.run(1.99)
+    net.cut(["n0", "n1"], ["n2"])
+    net.run(0.02)
+    net.heal()
+    c.set("name").update(range(elements))
+    assert c.ttl("name") == 0
+    net.leave(c)
+    net.until(lambda: c.phase == "left", 1)
+    net.run(5)
+    assert not a.names()
+
+
 def test_write_that_overtakes_the_marker_survives():
     net, (_, b, c) = nearly_expired()
     net.blocked = lambda source, target: (source, target) == (address_of("n0"), address_of("n2"))
