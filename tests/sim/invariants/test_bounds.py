@@ -26,7 +26,8 @@ DATA = frozenset(
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
-    "_stable _asked _pending_probes _residuals _routes _settled _paused_until _full_others _priorities "
+    "_stable _asked _pending_probes _residuals _routes _settled "
+    "_paused_until _full_others _priorities "
     "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
     "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
     "_handlers _member_handlers _steps drops recovered "
