@@ -412,7 +412,7 @@ def force_leaves(random: Random, steps: list[Step], names: list[str], seconds: f
     causes += [(step, "disk_gone") for step in steps if step.arguments.get("lose_disk")]
     added: list[Step] = []
     for step, action in causes:
-        if random.random() < FORCE_LEAVE_PROBABILITY:
+        if action == "disk_gone" or random.random() < FORCE_LEAVE_PROBABILITY:
             at = step.at + log_uniform(random, 1.0, 12.0)
             node = step.arguments["node"]
             operator = random.choice([name for name in names if name != node])
