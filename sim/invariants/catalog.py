@@ -131,7 +131,7 @@ class Exemption(StrEnum):
     READY_WITHOUT_DATA = "the member became ready without the announced data", "DATA-14"
     COUNTER_DROPPED = "a counter without resets was dropped", "DATA-16"
     ALL_DIRECTORIES_COPIED = "all directories were copied", "DATA-19"
-    NAME_EXPIRED = "the name has expired", "DATA-60 DATA-61"
+    NAME_EXPIRED = "the name has expired", "DATA-49 DATA-50"
     # Puts that outlive a tombstone.
     BEYOND_HORIZON = "beyond the horizon", "DATA-21 SHARD-6"
     BEYOND_HORIZON_EVENTS = "beyond horizon_events", "DATA-21"
