@@ -42,7 +42,8 @@ async def serve(node, day, visitor, rng):
     node.map("sessions").put(user, "x" * 40, ttl=DAY_SECONDS)
     await node.sharded("carts").put(user, [visitor], ttl=DAY_SECONDS)
     node.counter(name := f"visits/{user}").increment(rng.randint(1, 20))
-    node.expire(name, DAY_SECONDS)
+    if node.ttl(name) is None:
+        node.expire(name, DAY_SECONDS)
     node.counter("requests").increment()
     if visitor % 5 == 0:
         node.map("sessions").delete(user)
