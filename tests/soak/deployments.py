@@ -64,7 +64,7 @@ def run_deployments(seed: int, seconds: float) -> list[str]:
 
             def plan(available: list[str], turns: Iterator[int] = turns) -> str | None:
                 turn = next(turns)
-                if turn == OPERATIONS_PER_HISTORY or (turn and is_over()):
+                if turn == max(OPERATIONS_PER_HISTORY) or (turn and is_over()):
                     return None
                 name = min(reversed(available), key=started.__getitem__)
                 started[name] += 1
