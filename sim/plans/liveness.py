@@ -17,6 +17,7 @@ from itertools import permutations
 from coterie.crdt import CausalContext
 from coterie.gossip import Peer
 from coterie.gossip.coordination import services
+from coterie.gossip.identity import member_id
 from coterie.gossip.lifecycle.announced_data import HOLDER_TIMEOUT_NS
 from coterie.gossip.members.seed_watch import BEACON_INTERVAL_NS, POLL_INTERVAL_NS
 from coterie.sim.environment.byzantine import stop_garbling
@@ -87,7 +88,12 @@ def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
     names = []
     for name, peer in peers.items():
         ring = peer.keys.ring
-        is_listed = winner is not None and bytes.fromhex(peer.id) in winner.members
+        # A member adopts the winning keyring only if the member and the author list each other.
+        is_listed = (
+            winner is not None
+            and bytes.fromhex(peer.id) in winner.members
+            and member_id(winner.author) in ring.members
+        )
         has_lost = valid_secret not in ring.secrets and ring != winner and not is_listed
         # A member that has never had a keyring uses only its configured secret.
         is_locked_out = has_lost if ring.version else peer.keys.secret != valid_secret
