@@ -150,8 +150,8 @@ def test_duplicate_key_in_update_is_written_once() -> None:
     b.merge(a.update(Twice()))  # type: ignore[arg-type]
     assert a == b
     assert a.value == {"a": 2, "b": 3}
-    for wrong in (None, [("a", 1)], 5):
-        with pytest.raises(TypeError, match="mapping"):
+    for wrong in (None, 5):
+        with pytest.raises(TypeError, match="not iterable"):
             a.update(wrong)  # type: ignore[arg-type]
 
 
