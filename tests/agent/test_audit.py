@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 import trio
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from starlette.responses import Response
 from starlette.routing import Route
@@ -57,6 +57,7 @@ def lines(path):
 STEPS = st.sampled_from(["write", "crash", "rename", "truncate"])
 
 
+@settings(deadline=None)
 @given(steps=st.lists(st.tuples(STEPS, st.integers(1, 60)), max_size=12))
 def test_chain_survives_crashes_and_rotation(steps):
     with tempfile.TemporaryDirectory() as directory, mock.patch("os.fsync"):

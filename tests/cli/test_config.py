@@ -52,7 +52,7 @@ SAMPLE_VALUES = {
     ),
     **dict.fromkeys(("tags", "on_query", "on_event"), "load=uptime"),
     **dict.fromkeys(("secret", "disk_key"), "secret"),
-    **dict.fromkeys(("traces", "fault_injection"), "true"),
+    **dict.fromkeys(("traces", "fault_injection", "observer"), "true"),
     "log_format": "json",
     "profile": "wan",
     "ports": "21000-21015",

@@ -394,7 +394,11 @@ def test_stores_with_skewed_clocks_converge(history):
     assert_converges_after_expiry(history)
 
 
-def test_entries_with_a_ttl_add_no_objects_to_the_garbage_collector():
+def test_entries_with_a_ttl_add_no_objects_to_the_garbage_collector(request):
+    # Ignoring the existing objects makes the collections fast.
+    gc.freeze()
+    request.addfinalizer(gc.unfreeze)
+
     def tracked_objects():
         # Each collection stops tracking one level of nested tuples.
         for _ in range(3):
