@@ -556,6 +556,7 @@ class Handle(NamedValues):
         self._require_running()
         if not self._host.paused:
             self._record_fault(Kind.PAUSE)
+            self._driver.checkers.data.on_pause(self._host, self._driver.queue.now)
             self._host.paused = True
             self._host.timer_due = None
 

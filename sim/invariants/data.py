@@ -146,6 +146,12 @@ class DataChecker:
         if host.index in self._replicas:
             self._replicas[host.index].exited_at = now
 
+    def on_pause(self, host: Host, now: int) -> None:
+        """Discard the contexts that are not durable yet, because a paused process cannot commit."""
+        history = self._replicas[host.index].past_contexts
+        while history and history[-1].at > now - DURABLE_AFTER_NS:
+            history.pop()
+
     def allow_data_loss(self, host: Host) -> None:
         """Allow the next crash of `host` to lose data, after a disk fault (DATA-1, DATA-3)."""
         self._may_lose_data.add(host.index)
@@ -221,7 +227,8 @@ class DataChecker:
         self._check_changed_keys(host, replica, context, now)
         replica.version = store.version
         history = replica.past_contexts
-        history.append(PastContext(now, context))
+        if not host.paused:
+            history.append(PastContext(now, context))
         while len(history) > 1 and history[1].at <= now - DURABLE_AFTER_NS:
             history.popleft()
         self.batches.check(host, peer, now)

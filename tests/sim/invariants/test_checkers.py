@@ -98,6 +98,19 @@ def test_durable_write_lost_in_a_crash_is_reported(monkeypatch: pytest.MonkeyPat
     assert violated_invariants(sim) == set()
 
 
+@pytest.mark.parametrize(("running_seconds", "found"), [(0.5, set()), (1.5, {"durable"})])
+def test_time_in_a_pause_does_not_make_a_write_durable(monkeypatch, running_seconds, found):
+    broken_gossip.does_not_save_data(monkeypatch)
+    sim = Simulation(nodes=1, seed=1)
+    sim["n0"].set("shopping").add("quince")
+    sim.run(running_seconds)
+    sim["n0"].pause()
+    sim.run(5.0)
+    sim["n0"].crash(power=True)
+    sim["n0"].restart()
+    assert violated_invariants(sim) == found
+
+
 def test_unsaved_leaves_are_reported_after_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     broken_data.leaves_are_not_saved(monkeypatch)
     sim = formed_cluster()
