@@ -51,7 +51,8 @@ def test_doctor_lists_an_absent_directory_until_it_is_declared_gone(capsys: Outp
         b.terminate()
         until(lambda: states(cluster)["b"] == "left")
         assert run_text(capsys, a, "erase", "people") == (1, "not yet confirmed by b\n")
-        assert "`coterie force-leave b --disk-gone`" in run_text(capsys, a, "doctor")[1]
+        command = f"`coterie force-leave b --disk-gone --agent {a.http}`"
+        assert command in run_text(capsys, a, "doctor")[1]
         assert run_text(capsys, a, "force-leave", "a", "b", "--disk-gone") == (
             1,
             "b marked as left; its data directory is declared gone\n",
