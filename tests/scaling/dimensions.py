@@ -104,5 +104,6 @@ DIMENSIONS = {
     "presence entries": Dimension(add_presence_entries, 200, ("presence: read all",)),
     "services": Dimension(add_services, 40, ("services: read all",)),
     "limiter keys": Dimension(add_limiter_keys, 200),
-    "past processes": Dimension(add_past_processes, 10),
+    # An exported value includes the causal context, which names every past writer.
+    "past processes": Dimension(add_past_processes, 10, ("map: export",)),
 }

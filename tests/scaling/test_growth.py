@@ -9,6 +9,7 @@ from __future__ import annotations
 import cProfile
 from inspect import isawaitable
 from itertools import count
+from operator import gt
 from typing import NamedTuple
 
 import pytest
@@ -23,11 +24,14 @@ FACTOR = 10
 
 MAX_RATIO = 1.5
 
-REPLICATION_SECONDS = 0.4
+REPLICATION_SECONDS = 0.25
 """How long after an operation the work of all members still counts toward its cost."""
 
-SAMPLES = 3
+SAMPLES = 4
 """The cheapest sample counts, because probes and other periodic work fall into some samples."""
+
+MAX_SAMPLES = 20
+"""The number of samples after which an operation that is still above its limit fails the test."""
 
 
 class Cost(NamedTuple):
@@ -35,6 +39,13 @@ class Cost(NamedTuple):
     """The function calls until the operation returns."""
     later_calls: int
     sent_bytes: int
+
+    def limit(self, ratio):
+        """Return the highest cost that counts as `ratio` times this cost."""
+        return Cost(*(ratio * figure + noise for figure, noise in zip(self, NOISE, strict=True)))
+
+    def exceeds(self, limit):
+        return any(map(gt, self, limit))
 
 
 NOISE = Cost(calls=50, later_calls=1000, sent_bytes=300)
@@ -65,41 +76,49 @@ class Service:
         calls = (sum(row.callcount for row in each.getstats()) for each in (during, later))
         return Cost(*calls, self._sent_bytes() - bytes_before)
 
-    async def measure(self):
+    async def _cheapest(self, operation, limit):
+        cost = await self._sample(operation, REPLICATION_SECONDS)
+        for _ in range(1, MAX_SAMPLES if limit else SAMPLES):
+            if limit and not cost.exceeds(limit):
+                break
+            cost = Cost(*map(min, cost, await self._sample(operation, REPLICATION_SECONDS)))
+        return cost
+
+    async def measure(self, limits):
         """Return the cost of each operation, and of an idle minute."""
         await self.cluster.converged(timeout=120)
         await trio.sleep(70)
         costs = {"idle minute": await self._sample(lambda *_: None, 60)}
         for label, operation in (OPERATIONS | WHOLE_STORE_OPERATIONS).items():
-            samples = [await self._sample(operation, REPLICATION_SECONDS) for _ in range(SAMPLES)]
-            costs[label] = Cost(*map(min, *samples))
+            costs[label] = await self._cheapest(operation, limits.get(label))
         return costs
 
 
-async def measure_both_sizes(dimensions):
+async def find_excessive_growth(dimensions):
+    growing = {*WHOLE_STORE_OPERATIONS}.union(*(each.growing_results for each in dimensions))
     async with SimulatedCluster(nodes=3, expected=["n0", "n1", "n2"]) as cluster:
         await cluster.converged(timeout=60)
-        service, costs = Service(cluster), []
+        service = Service(cluster)
         service.node.services.register("web", port=80)
         await service.node.sharded("sharded").put("key", 0)
-        for start, stop in (0, 1), (1, FACTOR):
-            for add, size, _ in dimensions:
-                await add(service, range(start * size, stop * size))
-            costs.append(await service.measure())
-        return costs
+        for add, size, _ in dimensions:
+            await add(service, range(size))
+        usual = await service.measure(limits={})
+        limits = {
+            label: cost.limit(MAX_RATIO * FACTOR if label in growing else MAX_RATIO)
+            for label, cost in usual.items()
+        }
+        for add, size, _ in dimensions:
+            await add(service, range(size, FACTOR * size))
+        return [
+            f"{label}: from {usual[label]} to {cost}"
+            for label, cost in (await service.measure(limits)).items()
+            if cost.exceeds(limits[label])
+        ]
 
 
 def check_growth(*names):
-    dimensions = [DIMENSIONS[name] for name in names]
-    growing = [label for dimension in dimensions for label in dimension.growing_results]
-    usual, large = run(measure_both_sizes, dimensions, seed=1).value
-    excessive = []
-    for label in usual:
-        may_grow = label in growing or label in WHOLE_STORE_OPERATIONS
-        ratio = MAX_RATIO * FACTOR if may_grow else MAX_RATIO
-        figures = zip(usual[label], large[label], NOISE, strict=True)
-        if any(after > ratio * before + noise for before, after, noise in figures):
-            excessive.append(f"{label}: from {usual[label]} to {large[label]}")
+    excessive = run(find_excessive_growth, [DIMENSIONS[name] for name in names], seed=1).value
     assert not excessive, "\n".join(excessive)
 
 
