@@ -24,12 +24,12 @@ navigation and the search index."""
 API_TOPICS = {
     "Nodes": {
         "node": "BlockingNode AsyncioNode Node Config"
-        " Readiness Erasure Keys BlockingKeys AsyncioKeys Secret"
+        " Readiness Erasure RestoreReport Keys BlockingKeys AsyncioKeys Secret"
     },
     "Replicated types": {
         "crdt": "PNCounter GCounter BoundedCounter ORSet LWWMap ORMap LWWRegister MVRegister EWFlag"
     },
-    "Typed values": {"node": "TypedMap TypedRegister"},
+    "Typed values": {"node": "TypedMap TypedRegister LossyValueWarning"},
     "Deltas and stores": {
         "crdt": "Replicated Delta Store NamedValues Guarded HybridClock CausalContext Dot"
     },
