@@ -26,6 +26,16 @@ def original_replica(replica: str) -> str:
     return replica.partition(ALIAS_SEPARATOR)[0]
 
 
+def was_restored(seen: CausalContext, name: bytes) -> bool:
+    """Return whether a selective restore has added writes of `name` to the context `seen`."""
+    suffix = _alias_suffix(name)
+    return any(replica.endswith(suffix) for replica, _, _ in seen.spans())
+
+
+def _alias_suffix(name: bytes) -> str:
+    return ALIAS_SEPARATOR + blake2b(name, digest_size=8).hexdigest()
+
+
 def _original_dot(write: Write) -> Dot:
     replica, counter = dot_of(write)
     return original_replica(replica), counter
@@ -81,7 +91,7 @@ class BackupJoin:
         self, key: bytes, live: Entry, extra: CausalContext, saved: Entry, known: CausalContext
     ) -> Entry:
         seen = self._seen()
-        suffix = ALIAS_SEPARATOR + blake2b(self._name_of(key), digest_size=8).hexdigest()
+        suffix = _alias_suffix(self._name_of(key))
 
         def is_in(context: CausalContext, write: Write) -> bool:
             replica, counter = _original_dot(write)

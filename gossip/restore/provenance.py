@@ -6,7 +6,8 @@ its manifest names a member that the restoring member knows. Any other backup is
 A cluster records the replicas that it imports from foreign backups in an internal map, which its
 own backups then contain. All other replicas in its causal context are *native*. A foreign backup is
 *derived* from this cluster if it has imported a native replica, like the backup of a scratch
-cluster. The backups that a standby cluster receives are not derived from the standby.
+cluster, or if it was taken on a copy of a member's data directory. The backups that a standby
+cluster receives are not derived from the standby.
 
 Releases up to 0.4.0 write neither a manifest nor import records. If the remaining evidence is
 inconclusive, a backup counts as foreign and derived, so that it cannot remove data by surprise.
@@ -28,6 +29,9 @@ from coterie.gossip.member import LEFT, Claim, replica_name
 from coterie.gossip.peer import Peer
 
 IMPORTS_SECTION = section(b"", INTERNAL + IMPORTS_MAP, LWWMap)
+
+TAKEOVER_KEY = IMPORTS_SECTION + encode_key("takeover")
+"""Exists in a cluster that has replaced the source of its imports, and is therefore no standby."""
 
 MAX_RECORD_REPLICAS = 64
 
@@ -76,11 +80,19 @@ class Provenance:
         writers = _replicas_in(known.spans()) | imports
         ahead = {replica for replica, _, _ in known.beyond(store.context)}
         if authors:
-            # A later epoch than this cluster knows belongs to a copy of the data directory.
+            epochs = [
+                (saved, claim.epoch)
+                for claim in claims
+                if (saved := authors.get(directory_id(claim.key)))
+            ]
+            # A copy of a data directory has the same ID. Its run either has a later epoch than this
+            # cluster knows, or has written under a replica ID that this cluster never had.
+            has_only_known_writers = writers <= native | imports
             self.is_own = any(
-                0 < authors.get(directory_id(claim.key), 0) <= claim.epoch for claim in claims
+                saved == live or (saved < live and has_only_known_writers) for saved, live in epochs
             )
-            self.is_derived = bool(members & writers or native & imports)
+            owned = native | self._imported_here if TAKEOVER_KEY in store.entries else native
+            self.is_derived = bool(epochs or members & writers or owned & imports)
         else:
             self.is_own = bool(ahead) and ahead <= members
             if not members & writers and native & ahead:
@@ -106,6 +118,13 @@ class Provenance:
             elif self.is_derived or (original_replica(writer), counter) not in known:
                 return True
         return False
+
+    def record_takeover(self) -> None:
+        """Record that the backup's cluster is gone, so this cluster owns the imported data."""
+        store = self._store
+        if self._imported_here and TAKEOVER_KEY not in store.entries:
+            with store.unlimited():
+                store.write_many([(TAKEOVER_KEY, True, store.clock.tick(0))], ())
 
     def record_imports(self) -> None:
         """Record the replicas that the backup brings into this cluster."""

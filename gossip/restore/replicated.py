@@ -8,12 +8,12 @@ from typing import NamedTuple
 
 from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
 from coterie.crdt.backup import ranges
-from coterie.crdt.backup_join import BackupJoin
+from coterie.crdt.backup_join import BackupJoin, was_restored
 from coterie.crdt.counter import reset_total
 from coterie.crdt.erasure import ERASED_PARTS
 from coterie.crdt.expiry import is_expired
 from coterie.crdt.fragment import NO_KEY_CONTEXT, PAYLOAD, Entry, Fragment, KeyContext, dots
-from coterie.crdt.keys import decode_key, split
+from coterie.crdt.keys import decode_key, encode_key, split
 from coterie.crdt.part_archive import ARCHIVED_PARTS
 from coterie.crdt.paths import leaf_type, section
 from coterie.crdt.range_sync import Range
@@ -198,6 +198,10 @@ class StoreRestore:
             _encoded_name,
             is_selective=self._options.only is not None,
         )
+        # A name that is empty at the moment must not stop the repeated restores of a standby.
+        for name in self._options.only or ():
+            if name in self.sharded_names or was_restored(store.context, encode_key(name)):
+                tally.found.add(name)
         leaves = (leaf for _, _, leaves in self._joined_ranges() for leaf in leaves)
         for index, (key, group) in enumerate(groupby(leaves, lambda leaf: entry_key(leaf.key))):
             # The deadlines sort before the names that they belong to.
@@ -265,6 +269,8 @@ class StoreRestore:
         store = self._store
         store.abandon_batch()
         self.provenance.record_imports()
+        if self._options.take_rights:
+            self.provenance.record_takeover()
         known = self._join.context(store.replica)
         for span, fragment, leaves in self._joined_ranges():
             entries = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}

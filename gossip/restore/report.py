@@ -45,7 +45,7 @@ class Tally:
         self.protected: Counter[str] = Counter()
         """The number of removals that need permission, by name."""
         self.found: set[str] = set()
-        """The selected names of which the backup has a trace."""
+        """The selected names of which the backup has a trace, or that were selected before."""
 
     def count(self, before: Content, after: Content, saved: Content) -> None:
         """Count an entry, given its content before and after the restore, and in the backup."""

@@ -1,5 +1,6 @@
 """The options of a restore, and restores between clusters, in the simulator."""
 
+import shutil
 from contextlib import asynccontextmanager
 from io import BytesIO
 
@@ -9,7 +10,7 @@ import trio
 from coterie.crdt import GCounter
 from coterie.gossip.restore.manifest import manifest_members
 from coterie.gossip.restore.provenance import Provenance
-from coterie.node import BackupError, RestoreReport, internal_api
+from coterie.node import BackupError, Config, Node, RestoreReport, internal_api
 from coterie.node.storage.backup import SHARDED_HEADER, read_chunks
 from coterie.sim.app import SimulatedCluster
 from tests.node.coordination.test_sharded_faults import simulated
@@ -298,6 +299,62 @@ async def test_removals_of_a_scratch_cluster_need_permission(path, kind, history
         assert await read(node, kind, "m") == {"x": 1, "y": 1}
         assert (await node.restore(path, allow_removals=True, report=True)).removed == 1
         assert await read(node, kind, "m") == {"y": 1}
+
+
+@both_kinds
+@pytest.mark.parametrize("is_original_restarted_last", [False, True])
+async def test_removals_in_a_copy_of_the_data_directory_need_permission(
+    path, kind, is_original_restarted_last
+):
+    def node_on(directory):
+        return Node(Config(name="n", bind="127.0.0.1:0", data_dir=path.with_name(directory)))
+
+    async def trim_copy():
+        async with node_on("copy") as scratch:
+            await write(scratch, kind, "m", x=None)
+            await scratch.backup(path)
+
+    async with node_on("original") as node:
+        await write(node, kind, "m", x=1, y=1)
+    shutil.copytree(path.with_name("original"), path.with_name("copy"))
+    if is_original_restarted_last:
+        await trim_copy()
+    async with node_on("original") as node:
+        if not is_original_restarted_last:
+            await trim_copy()
+        with pytest.raises(BackupError, match="would remove 1 "):
+            await node.restore(path)
+        assert await read(node, kind, "m") == {"x": 1, "y": 1}
+
+
+@both_kinds
+@simulated
+async def test_standby_can_select_a_name_that_has_become_empty(path, kind):
+    async with started(1) as (_, primary), started(2) as (_, standby):
+        for version, jobs in enumerate([{"job": 1}, {"job": None}, {}]):
+            await write(primary, kind, "jobs", **jobs)
+            await write(primary, kind, "prices", version=version)
+            # Unlike a delete, an erasure leaves no tombstone in the backup.
+            if not jobs:
+                await primary.erase("jobs", "job")
+                await standby.erase("jobs", "job")
+            await primary.backup(path)
+            await standby.restore(path, only=["jobs", "prices"])
+            assert await read(standby, kind, "prices") == {"version": version}
+
+
+@both_kinds
+@simulated
+async def test_rebuilt_cluster_owns_the_data_of_its_predecessor(path, kind):
+    async with started(1) as (_, lost), started(2) as (_, rebuilt), started(3) as (_, scratch):
+        await write(lost, kind, "m", x=1, y=1)
+        await lost.backup(path)
+        for node in (rebuilt, scratch):
+            await node.restore(path, overwrite=True, take_rights=True)
+        await write(scratch, kind, "m", x=None)
+        await scratch.backup(path)
+        with pytest.raises(BackupError, match="would remove 1 "):
+            await rebuilt.restore(path)
 
 
 @pytest.mark.parametrize("removal", ["reset", "expire", "tombstone"])
