@@ -11,7 +11,13 @@ from typing import Any
 
 from coterie.agent.client import AgentUnreachableError, Client
 from coterie.cli.output import printable, require_complete_output
-from coterie.cli.subcommands.common import Subparsers, add_subcommand, client, show
+from coterie.cli.subcommands.common import (
+    Subparsers,
+    add_subcommand,
+    client,
+    require_parameter,
+    show,
+)
 from coterie.node.errors import NodeError
 from coterie.node.storage.atomic_file import AtomicFile
 
@@ -130,7 +136,7 @@ def run_restore(args: argparse.Namespace) -> int:
         client(args) as agent,
     ):
         if args.only or args.overwrite or args.dry_run:
-            _require_selective_restore(agent)
+            require_parameter(agent, "/v1/restore", "dry_run", "--only, --overwrite or --dry-run")
         query = {name: "true" for name in RESTORE_FLAGS if getattr(args, name)} | {"report": "true"}
         content = agent.upload(file, "v1", "restore", only=args.only, **query)
     lines = []
@@ -149,17 +155,6 @@ def run_restore(args: argparse.Namespace) -> int:
         why = "they would be unpickled, and the backup is not authenticated by this cluster"
         lines.append(f"{skipped} values were skipped ({why}); try: {content['remedy']}")
     return show(args, content, "\n".join(lines))
-
-
-def _require_selective_restore(agent: Client) -> None:
-    """Raise if the agent is so old that it would ignore the options, and restore everything."""
-    route = agent.get("openapi.json")["paths"].get("/v1/restore", {}).get("post", {})
-    if all(parameter.get("name") != "dry_run" for parameter in route.get("parameters", ())):
-        raise NodeError(
-            "cannot use --only, --overwrite or --dry-run with this agent",
-            why="it runs release 0.4.0 or earlier",
-            remedy="upgrade the agent",
-        )
 
 
 def _describe_restore(args: argparse.Namespace, report: dict[str, Any]) -> list[str]:
