@@ -271,6 +271,16 @@ class KeyIndex:
         key = next(self.range(low, after_prefix(prefix)), None)
         return key if key is not None and key.startswith(prefix) else None
 
+    def any_key(self, prefix: bytes) -> bytes | None:
+        """Return a key that starts with `prefix`, or None if `count(prefix)` is 0.
+
+        The key itself may be overdue, because skipping overdue keys takes linear time.
+        """
+        stop = after_prefix(prefix)
+        if self._prepare_read(prefix, stop) and not self.count(prefix):
+            return None
+        return next(self.range_with_overdue(prefix, stop), None)
+
     def sample(self, prefix: bytes, max_keys: int) -> list[bytes]:
         """Return up to `max_keys` evenly spaced keys that start with `prefix`."""
         stop = after_prefix(prefix)

@@ -120,7 +120,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         except (TypeError, ValueError):
             # An invalid key cannot be in the map.
             return False
-        return self._kernel.key_index.first(path, path) is not None
+        return self._kernel.key_index.any_key(path) is not None
 
     def __len__(self) -> int:
         return self._kernel.key_index.names(self._prefix)

@@ -120,10 +120,10 @@ class Replicated(Schema, ABC):
 
     def _cache_visible_leaf(self) -> bool:
         """Cache the key of a visible leaf of this value, and return whether there is one."""
-        first = self._kernel.key_index.first(self._prefix, self._prefix)
-        if first is not None:
-            self._cached_key = first
-        return first is not None
+        key = self._kernel.key_index.any_key(self._prefix)
+        if key is not None:
+            self._cached_key = key
+        return key is not None
 
     @property
     @abstractmethod

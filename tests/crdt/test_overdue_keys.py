@@ -50,6 +50,7 @@ def test_reads_omit_exactly_the_expired_entries(calls, page_keys):
             live = [key for key in "abcd" if key in table]
             assert (len(table), list(table)) == (len(live), live)
             assert store.has_name(name) == (name in dict(store.types())) == bool(live)
+            assert table._cache_visible_leaf() == bool(live)
         assert [*store.hashes.range_keys(b"", None)] == sorted(store.entries)
 
 
@@ -73,6 +74,17 @@ def test_calls_leave_a_mass_expiry_to_the_driver():
     table.put("new", 1, ttl=1)
     assert (len(table), list(table)) == (1, ["new"])
     assert not store.expiries.hidden
+
+
+def test_opening_a_map_again_does_not_visit_its_overdue_keys():
+    now = 10**18
+    store = Store("a", HybridClock(lambda: now))
+    table = store.open("m", LWWMap)
+    table.update(dict.fromkeys(map(str, range(2000))), ttl=1)
+    table.put("new", 1)
+    now += 2 * SECOND
+    with patch("coterie.crdt.expiry.ExpiryIndex.without_overdue", side_effect=AssertionError):
+        assert table._cache_visible_leaf()
 
 
 def test_length_of_an_ormap_leaves_a_mass_expiry_to_the_driver():
