@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 from itertools import count, cycle
 
 from coterie import BlockingNode
@@ -47,9 +46,9 @@ def pauses_during_expiry(size: int, progress: Progress) -> Iterator[Measurement]
             if cause == "deadline":
                 node.expire("prices", lifetime)
             time.sleep(max(0, began + 0.9 * lifetime - time.monotonic()))
-            durations = [_duration(partial(_serve_request, node))]
+            durations = _time_request(node)
             while time.monotonic() < began + 2 * lifetime or len(node.map("prices")) > 1:
-                durations.append(_duration(partial(_serve_request, node)))
+                durations += _time_request(node)
                 time.sleep(REQUEST_INTERVAL_SECONDS)
         yield _longest(f"{size:,} entries reach their {cause}", durations)
 
@@ -67,11 +66,14 @@ def pauses_during_eviction(size: int, progress: Progress) -> Iterator[Measuremen
     yield _longest(f"{size:,} entries are evicted", durations[size:])
 
 
-def _serve_request(node: BlockingNode) -> int:
-    """Write and read the expiring map and an unrelated counter."""
-    node.counter("visits").increment()
-    node.map("prices")["new"] = 1
-    return node.counter("visits").value + len(node.map("prices"))
+def _time_request(node: BlockingNode) -> list[float]:
+    """Time a write and a read of the expiring map, and of an unrelated counter."""
+    return [
+        _duration(lambda: node.counter("visits").increment()),
+        _duration(lambda: node.map("prices").put("new", 1)),
+        _duration(lambda: node.counter("visits").value),
+        _duration(lambda: len(node.map("prices"))),
+    ]
 
 
 def _duration(call: Callable[[], object]) -> float:
