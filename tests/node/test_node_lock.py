@@ -342,11 +342,12 @@ node = BlockingNode(config, after_fork="rejoin").start()
 visits = node.counter("visits")
 visits.increment()
 if not os.fork():
-    signal.signal(signal.SIGALRM, lambda *_: visits.increment())
+    calls = []
+    signal.signal(signal.SIGALRM, lambda *_: calls.append(visits.increment()))
     signal.setitimer(signal.ITIMER_REAL, 0.0005, 0.002)  # fires while the child's node starts
     visits.increment()
     signal.setitimer(signal.ITIMER_REAL, 0)
-    print(visits.value > 2, flush=True)
+    print(len(calls), visits.value, flush=True)
     os._exit(0)
 os.wait()
 """
@@ -356,7 +357,9 @@ def test_signal_handler_can_call_while_a_forked_child_rejoins():
     done = subprocess.run(
         [sys.executable, "-c", REJOIN], capture_output=True, text=True, timeout=40, check=False
     )
-    assert done.stdout == "True\n", done.stderr
+    assert done.stdout, done.stderr
+    calls, total = map(int, done.stdout.split())
+    assert total - 2 == calls > 0
 
 
 def test_call_soon_runs_the_callback_in_the_node_thread():
