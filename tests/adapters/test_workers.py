@@ -64,7 +64,8 @@ def all_workers_alive(port):
 
 
 def test_session_is_visible_to_every_worker(port):
-    until(lambda: all_workers_alive(port), 60)
+    # Frequent requests would recycle the workers faster than a busy host can start them.
+    until(lambda: all_workers_alive(port), 60, interval=0.5)
     ann, bob = Visitor(port), Visitor(port)
     assert [ann.get()["visits"] for _ in range(50)] == [*range(1, 51)]
     assert bob.get() == {"visits": 1}

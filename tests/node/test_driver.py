@@ -143,21 +143,20 @@ async def test_flood_delays_timers_but_does_not_starve_them() -> None:
     assert now >= drained[-1]
 
 
-async def test_stalled_drain_is_repeated() -> None:
+async def test_stalled_drain_is_repeated(monkeypatch) -> None:
     """Simulate a pause in the middle of a drain, during which more datagrams could arrive."""
-    naps = [0.03, 0.03, 0.0, 0.03]
+    pauses, elapsed = [30_000_000, 30_000_000, 0, 30_000_000], []
+    monkeypatch.setattr(module, "clock", lambda: sum(elapsed))
 
     class Interrupted:
         peer = RUNNING
 
         def drain(self, **_: bool) -> bool:
-            time.sleep(naps.pop(0))
+            elapsed.append(pauses.pop(0))
             return True
 
-    before = clock()
     now = await Driver.drain_socket(Interrupted())  # type: ignore[arg-type]
-    assert naps == [0.03]
-    assert before + 60_000_000 <= now <= clock()
+    assert (now, pauses) == (60_000_000, [30_000_000])
 
 
 CHILD = """
