@@ -31,7 +31,8 @@ class Quotas:
         """Describe a counter that is wrong after all members have synced, or return ""."""
         node, now = process.node, current_time()
         for name in node.names("quota/"):
-            if node.ttl(name) is None:
+            # A real process may drop the name between two calls.
+            if node.ttl(name) is None and name in node.names(name):
                 return f"{name} has no deadline"
         for name, writes in self._by_name().items():
             acknowledged = sum(write.acknowledged_at <= now for write in writes)

@@ -82,6 +82,8 @@ class Fleet:
         self._spawned: list[Process] = []
         self.running: list[Process] = []
         """The processes that have been spawned, and were neither stopped nor killed."""
+        self.observers: list[Process] = []
+        """Always empty, because only the simulated histories open shells."""
 
     def close(self) -> None:
         """Kill the remaining processes, and remove their discovery files."""
