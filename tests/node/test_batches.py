@@ -91,3 +91,16 @@ def test_asyncio_batch_that_awaits_is_rolled_back():
             await a.sync(acks=1, timeout=20)
 
     asyncio.run(asyncio.wait_for(main(), 60))
+
+
+async def test_expire_is_rejected_and_rolls_back_its_batch():
+    async with Node(config("a")) as node:
+
+        def count_with_deadline():
+            with node.batch():
+                node.counter("visits").increment()
+                node.expire("visits", 60)
+
+        with pytest.raises(CrdtError, match="cannot call expire in a batch"):
+            count_with_deadline()
+        assert (node.counter("visits").value, node.ttl("visits")) == (0, None)
