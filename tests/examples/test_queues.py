@@ -18,6 +18,8 @@ pytestmark = pytest.mark.needs("rabbitmq-server")
 # Debian's wrapper script switches to the service user, so prefer the executable that it calls.
 BROKER_PATH = f"/usr/lib/rabbitmq/bin{os.pathsep}{os.environ['PATH']}"
 
+QUEUES = "to-cluster", "from-cluster"
+
 
 class Broker:
     """A RabbitMQ server with its own directory, ports and port mapper, all on loopback."""
@@ -28,6 +30,7 @@ class Broker:
             port, between_nodes, mapper = [str(each.getsockname()[1]) for each in free]
         self.url = f"amqp://127.0.0.1:{port}"
         self._log = directory / "log"
+        self._data = directory / "data"
         self._env = os.environ | {
             # Erlang stores its cookie in the home directory.
             "HOME": str(directory),
@@ -40,7 +43,7 @@ class Broker:
             "RABBITMQ_NODE_PORT": port,
             "RABBITMQ_DIST_PORT": between_nodes,
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
-            "RABBITMQ_MNESIA_BASE": str(directory / "data"),
+            "RABBITMQ_MNESIA_BASE": str(self._data),
             "RABBITMQ_LOG_BASE": str(directory),
             "RABBITMQ_LOGS": "-",
             "RABBITMQ_CONF_ENV_FILE": str(directory / "none"),
@@ -59,6 +62,14 @@ class Broker:
                 [shutil.which("rabbitmq-server", path=BROKER_PATH)],
                 env=self._env, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
+
+    def has_saved_queue(self, name):
+        """Return whether the declaration of a queue has reached the broker's metadata files."""
+        for path in self._data.rglob("*"):
+            with suppress(FileNotFoundError, IsADirectoryError):
+                if "msg_stores" not in path.parts and name.encode() in path.read_bytes():
+                    return True
+        return False
 
     def freeze(self):
         """Pause the broker while its connections stay open."""
@@ -126,7 +137,11 @@ def test_bridge_loses_no_message_when_broker_and_leader_are_killed(broker, examp
     start(*early)
     with broker.connected() as connection:
         channel = connection.channel()
-        kombu.Queue("to-cluster", channel=channel).declare()
+        for name in QUEUES:
+            kombu.Queue(name, channel=channel).declare()
+        # RabbitMQ confirms a declaration before saving it. If it is killed in between, it loses the
+        # queue together with its confirmed messages.
+        until(lambda: all(map(broker.has_saved_queue, QUEUES)), WAIT_TIMEOUT_SECONDS)
         channel.tx_select()
         for word in published:
             connection.Producer(channel).publish(word, routing_key="to-cluster")
