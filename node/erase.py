@@ -3,20 +3,19 @@
 `local_erasure.py` has each member's part, and `storage/sharded_erasure.py` covers sharded maps.
 
 An erasure usually takes one round of confirmations. It takes further rounds if members start or
-stop in the meantime, or if members had to keep tombstones that no absent member needs any longer.
+stop in the meantime, if a data directory returns with unsent writes, or if members had to keep
+tombstones that no absent member needs any longer.
 """
 
 from __future__ import annotations
 
 import trio
 
-from coterie.crdt.erasure import delete_map_key, keys_to_erase, write_barrier
+from coterie.crdt.erasure import delete_map_key, write_barrier
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip import Peer
 from coterie.gossip.lifecycle.readiness import SEED_WAIT_NS
-from coterie.gossip.replication.deadlines import deadline_key
 from coterie.gossip.roster import Process
-from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.node.configuration.durations import NS
 from coterie.node.observers import require_service
 from coterie.node.runtime import POLL_SECONDS, Runtime
@@ -27,6 +26,7 @@ from coterie.node.storage.erasure import (
     Confirmation,
     Erasure,
 )
+from coterie.node.storage.erasure_keys import is_sharded, recovered_keys, store_keys
 from coterie.node.storage.sharded_erasure import ErasureTarget, ShardedErasure, collect_responses
 
 FIRST_RETRY_DELAY_SECONDS = 0.1
@@ -55,11 +55,15 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
             for process in confirmations.keys() & processes.values():
                 confirmations[process] = confirmations[process]._replace(has_tombstones=True)
         confirmations |= await _request_confirmations(runtime, target, deadline)
+        if recovered := recovered_keys(runtime.active_peer(), target):
+            await _remove_keys(runtime, recovered)
+            confirmations.clear()
 
         missing = _missing_members(runtime, confirmations, sharded)
         waiting = missing or _blocking_collection(runtime.active_peer(), confirmations)
         # The confirmations may have revealed that another member has just begun to use shards.
-        may_progress = not missing or roster.processes() != processes or sharded.is_needed()
+        has_new_work = bool(recovered) or roster.processes() != processes or sharded.is_needed()
+        may_progress = has_new_work or not missing
         if not waiting or not may_progress or trio.current_time() + delay >= deadline:
             return Erasure(complete=not waiting, waiting=tuple(sorted(waiting)))
         await trio.sleep(delay)
@@ -69,33 +73,16 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
 async def _remove_from_store(runtime: Runtime, target: ErasureTarget) -> None:
     peer = runtime.active_peer()
     # A tombstone contains the key, which the erasure of a sharded entry must not spread.
-    is_only_sharded = _is_sharded(peer, target.name) and target.name not in peer.names(target.name)
+    is_only_sharded = is_sharded(peer, target.name) and target.name not in peer.names(target.name)
     if not target.is_prefix and not is_only_sharded:
         runtime.apply(delete_map_key, peer.store, target.name, target.key)
-    keys = _store_keys(runtime.active_peer(), target)
+    await _remove_keys(runtime, store_keys(runtime.active_peer(), target))
+
+
+async def _remove_keys(runtime: Runtime, keys: list[bytes]) -> None:
     for start in range(0, len(keys), DROP_SLICE_LEAVES):
         runtime.apply(runtime.active_peer().store.remove, keys[start : start + DROP_SLICE_LEAVES])
         await trio.lowlevel.checkpoint()
-
-
-def _is_sharded(peer: Peer, name: str) -> bool:
-    return name in peer.shard_names.by_prefix.values()
-
-
-def _store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
-    try:
-        keys = keys_to_erase(peer.store, target.name, target.key, prefix=target.is_prefix)
-    except ValueError:
-        # A sharded map can have the same name as a value without keys.
-        if target.is_prefix or not _is_sharded(peer, target.name):
-            raise
-        return []
-    if target.key is None:
-        # A deadline contains its name, and would also apply to later writes.
-        deadline = deadline_key(target.name)
-        keys += peer.store.keys(deadline) if target.is_prefix else [deadline]
-    # An empty prefix matches internal names too, but shards need their state to be erased.
-    return [key for key in keys if not key.startswith(SHARDING_STATE_PREFIX)]
 
 
 async def _request_confirmations(

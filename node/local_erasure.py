@@ -27,6 +27,7 @@ from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedData
 from coterie.node.logs.events import log_event
 from coterie.node.storage.disk import READER_BUSY_REASON, Disk
 from coterie.node.storage.erasure import Confirmation
+from coterie.node.storage.erasure_keys import recovered_keys
 from coterie.node.storage.sharded_erasure import ErasureTarget
 
 log = logging.getLogger("coterie")
@@ -77,7 +78,9 @@ class LocalErasure:
         if not is_wiped or directories is None:
             return None
         awaited = self._peer.stability.awaited(clock()) if has_tombstones else []
-        return Confirmation(has_tombstones, awaited, directories)
+        # The requester may not have received the recovered writes yet.
+        has_keys = has_tombstones or bool(recovered_keys(self._peer, self._target))
+        return Confirmation(has_keys, awaited, directories)
 
     async def _receive_removals(self, requester: str, removed: CausalContext) -> None:
         """Wait until this member has everything that `requester` had when it wrote `removed`."""

@@ -111,6 +111,49 @@ async def test_erasure_completes_although_a_member_restarts_during_it():
         assert (await cluster["n0"].erase("people", "ann@x")).complete
 
 
+WRITES = {
+    "map": lambda node: node.map("people").put("ann@x", "Main Street"),
+    "set": lambda node: node.set("people").add("Main Street"),
+    "register": lambda node: node.register("people").set("Main Street"),
+    "ormap": lambda node: node.ormap("people").counter("Main Street").increment(),
+}
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@simulated
+async def test_unsent_write_of_a_disk_that_returns_during_the_erasure_is_erased(kind):
+    async with SimulatedCluster(3, seed=1) as cluster, trio.open_nursery() as nursery:
+        await cluster.converged(timeout=30)
+        cluster.partition({"n2"})
+        WRITES[kind](cluster["n2"])
+        await cluster["n2"].sync(acks=1, timeout=10)
+        cluster.crash("n2")
+        await trio.sleep(0.1)
+        cluster.heal()
+        nursery.start_soon(cluster.restart, "n2")
+        assert (await cluster["n0"].erase("people")).complete
+        assert not any(is_on_disk(cluster[name], b"Main Street") for name in cluster.names)
+
+
+@simulated
+async def test_erasure_completes_and_keeps_the_new_writes_of_a_running_member():
+    async with SimulatedCluster(3, seed=1) as cluster, trio.open_nursery() as nursery:
+        await write_people(cluster)
+        written = {}
+
+        async def write():
+            while True:
+                await trio.sleep(0.05)
+                key = str(len(written))
+                cluster["n1"].map("people")[key] = written[key] = "new"
+
+        nursery.start_soon(write)
+        assert (await cluster["n0"].erase("people")).complete
+        assert written
+        assert cluster["n1"].map("people") == written
+        nursery.cancel_scope.cancel()
+
+
 @simulated
 async def test_new_member_waits_for_a_disk_that_left_before_it_joined():
     async with SimulatedCluster(3, seed=1) as cluster:

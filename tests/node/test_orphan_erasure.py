@@ -7,8 +7,10 @@ from contextlib import closing
 from uuid import uuid4
 
 import pytest
+import trio
 
 from coterie import BlockingNode, Config
+from coterie.node.local_erasure import LocalErasure
 from tests.node.test_sharded_erasure import files_with
 from tests.node.waiting import until
 
@@ -73,6 +75,24 @@ def test_directory_of_a_killed_worker_is_wiped_and_does_not_block(config, tmp_pa
                 *range(20)
             ]
             assert worker.sharded("people").get("ann@x0", timeout=30) is None
+
+
+def test_unsent_write_that_is_recovered_during_the_erasure_is_erased(config, tmp_path, monkeypatch):
+    wipe_orphans = LocalErasure._wipe_orphans
+
+    async def recover_and_wipe(erasure, shared_dir):
+        shared_dir.request_scan()
+        while "notes" not in erasure._peer.names():  # noqa: ASYNC110
+            await trio.sleep(0.01)
+        return await wipe_orphans(erasure, shared_dir)
+
+    monkeypatch.setattr(LocalErasure, "_wipe_orphans", recover_and_wipe)
+    with BlockingNode(config) as worker:
+        arguments = [config.application, tmp_path, "unsent"]
+        subprocess.run([sys.executable, "-c", KILLED_WORKER, *arguments], check=True)
+        assert worker.erase("people").complete
+        assert not files_with(tmp_path, "Main Street")
+        assert worker.names() == {"notes": "map"}
 
 
 def test_directory_that_cannot_be_wiped_is_reported(config, tmp_path, caplog):
