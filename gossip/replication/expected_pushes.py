@@ -49,6 +49,10 @@ class ExpectedPushes:
 
     def on_push(self, push: Push, sender: str, replica: str, now: int) -> None:
         """Record `push` after the attempt to merge it, and pull any earlier missing update."""
+        latest = self._streams.get(replica)
+        if latest is not None and 0 < push.sent_through < latest.sent_through:
+            # The message that overtook this push may have cancelled the rest of the stream.
+            return
         timeout = self._timing.pull_delay * (STREAM_TIMEOUT_PULL_DELAYS if push.has_more else 1)
         self._streams[replica] = Stream(sender, push.sent_through, now + timeout)
         if self._store.context.seen(replica) < push.sent_through:
