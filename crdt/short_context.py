@@ -56,7 +56,7 @@ class ShortContexts:
         self.barrier_prefixes: tuple[bytes, ...] = ()
         """The prefixes of the keys whose readers wait for everything that the writer had seen."""
         self.is_barrier: Callable[[bytes], bool] | None = None
-        """Selects further keys that need the full context."""
+        """Selects further keys that need the full context, in pushes and in pull responses."""
 
     def before_write(self, key: bytes, entry: Entry) -> None:
         """Record that a local update is about to replace the writes `entry` of `key`."""

@@ -5,8 +5,9 @@ before. This covers its own writes, the unsent writes in its data directory, and
 has received from members that have exited since.
 
 A write that was made *after* its writer saw the marker must stay, but can overtake the marker. Such
-a write is pushed with its writer's full context, so its key has an extra context until the marker
-arrives. A write is therefore late only if this member had it while its key had no extra context.
+a write travels with its sender's full context in pushes, pull responses and range syncs, so its key
+has an extra context until the marker arrives. A write is therefore late only if this member had it
+while its key had no extra context.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from coterie.crdt import GCounter
-from coterie.gossip.replication.deadlines import DEADLINES_SECTION, MARKERS_SECTION
+from coterie.gossip.replication.deadlines import DEADLINES_SECTION, MARKERS_SECTION, data_prefix
 from coterie.gossip.replication.late_writes import MAX_DROPPED_KEYS_PER_SLICE
 from coterie.gossip.timing import SECOND
 from tests.gossip.virtual_network import VirtualNetwork, address_of
@@ -167,6 +167,55 @@ def test_write_that_overtakes_the_marker_survives():
     net.heal()
     net.run(30)
     assert values(net) == {100}
+
+
+@pytest.mark.parametrize("writer", ["n0", "n1"])
+@pytest.mark.parametrize("elements", [1, 100])
+def test_writes_that_precede_the_marker_in_a_pull_response_survive(writer, elements):
+    net, (a, b, _) = cluster()
+    a.set("name").add("early")
+    expire(net, a, "name", 2)
+    net.run(1)
+    net.kill("n2")
+    # A pull response lists a key at the position of its first missing update.
+    a.set("name").update(range(elements))
+    a.set("name").clear()
+    a.set("name").add("early")
+    a.map("other").update(dict.fromkeys(map(str, range(2000))))
+    net.run(2)
+    assert "name" not in b.names()
+    net.peers[writer].set("name").update(range(elements))
+    net.run(1)
+    c = net.peer("n2", join=[address_of("n0")], recovered=dict(net.disks["n2"]))
+    net.run(30)
+    assert [set(peer.set("name")) for peer in (a, b, c)] == [set(range(elements))] * 3
+
+
+def receive_write_before_marker(net, writer, receiver):
+    """Deliver only a write of the next window, just before `receiver` takes over the drop."""
+    net.cut(["n0", "n1"], ["n2"])
+    net.run(5.9)
+    writer.counter("quota").increment(100)
+    keys = dict.fromkeys(writer.store.keys(data_prefix("quota")), ())
+    for _, message in writer.store.encode_messages(keys, 1000):
+        receiver.store.join(receiver.store.decode(message))
+    assert receiver.counter("quota").value == 101
+
+
+def test_takeover_waits_for_the_marker_that_a_write_has_overtaken():
+    net, (_, b, c) = nearly_expired()
+    receive_write_before_marker(net, b, c)
+    net.run(0.3)
+    net.heal()
+    net.run(30)
+    assert values(net) == {100}
+
+
+def test_takeover_does_not_wait_forever_for_a_missing_update():
+    net, (_, b, c) = nearly_expired()
+    receive_write_before_marker(net, b, c)
+    net.run(5)
+    assert not c.names()
 
 
 def test_write_of_a_member_that_never_knew_the_deadline_keeps_its_own_deadline():
