@@ -71,10 +71,10 @@ def test_directory_of_a_killed_worker_is_wiped_and_does_not_block(config, tmp_pa
             assert not files_with(tmp_path, text)
         assert worker.names() == {"notes": "map"}
         with BlockingNode(config):
-            assert [worker.sharded("orders").get(str(n), timeout=30) for n in range(20)] == [
-                *range(20)
-            ]
-            assert worker.sharded("people").get("ann@x0", timeout=30) is None
+            orders, people = worker.sharded("orders"), worker.sharded("people")
+            # A read can miss another member's recent write until the replicas sync (SHARD-1).
+            until(lambda: all(orders.get(str(n), timeout=30) == n for n in range(20)))
+            assert [people.get(f"ann@x{n}", timeout=30) for n in range(20)] == [None] * 20
 
 
 def test_unsent_write_that_is_recovered_during_the_erasure_is_erased(config, tmp_path, monkeypatch):
