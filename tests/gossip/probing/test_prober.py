@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.gossip.latency.rtt import LATENCY_SAMPLES
 from coterie.gossip.member import State
 from coterie.gossip.probing import prober as module
 from coterie.gossip.wire.messages import ProbeRequest
@@ -28,6 +29,17 @@ def test_prober_probes_each_member_once_per_pass() -> None:
     assert [sorted(each) for each in rounds] == [names] * 3
     assert len({sequence for sequence, _ in harness.probes}) == 21
     assert harness.requests == []
+
+
+def test_prober_limits_pending_probes_on_a_congested_link() -> None:
+    harness = ProberHarness("a")
+    for _ in range(LATENCY_SAMPLES):
+        harness.membership.rtt.record("a", 100 * TIMING.probe_interval)
+    harness.run_until(100 * TIMING.probe_interval)
+    assert len(harness.probes) == module.MAX_EXTRA_PROBES + 1
+    harness.ack(*harness.probes[0])
+    harness.run_until(105 * TIMING.probe_interval)
+    assert len(harness.probes) == module.MAX_EXTRA_PROBES + 2
 
 
 def test_prober_keeps_running_without_peers() -> None:
