@@ -406,11 +406,13 @@ class Broadcasts:
         if previous is not None and previous.epoch > epoch and previous.replica == replica:
             return None
         self._repair.stop(origin.name)
-        self._reassembler.drop(origin.name)
+        dropped_parts = self._reassembler.drop(origin.name)
         stream = self._streams[origin.name] = EventStream(epoch, replica=replica)
         if previous is not None:
             self._retained_bytes -= previous.retained_bytes
-            stream.replaced = previous.replica, previous.next
+            # If the stream continues, it must repeat a partial event from the first part.
+            resume_at = None if previous.next is None else previous.next - dropped_parts
+            stream.replaced = previous.replica, resume_at
             # A process keeps its sequence numbers if it raises its epoch, or gets its name back.
             for old_replica, old_next in (previous.replaced, stream.replaced):
                 if old_next and replica and old_replica == replica:

@@ -42,9 +42,9 @@ class Reassembler:
             self._on_lost(origin)
         return None
 
-    def drop(self, origin: str) -> None:
-        """Discard the partial event from `origin`, if any."""
-        self.partial_events.pop(origin, None)
+    def drop(self, origin: str) -> int:
+        """Discard the partial event from `origin`, and return the number of discarded parts."""
+        return len(self.partial_events.pop(origin, ()))
 
     def check(self) -> None:
         assert len(self.partial_events) <= MAX_PARTIAL_EVENTS, "too many partial events"
