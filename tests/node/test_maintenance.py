@@ -123,7 +123,8 @@ def test_erased_data_is_on_no_disk(two, tmp_path):
 def test_erase_waits_for_an_external_database_reader(two, tmp_path, caplog):
     a, b = two
     a.map("people")["ann"] = "address of ann"
-    a.sync(acks=2, timeout=10)
+    # A member may commit the write of another member after acknowledging it.
+    until(lambda: files_containing(tmp_path / "b", b"address of ann"))
     with closing(sqlite3.connect(tmp_path / "b" / DATABASE_FILE, isolation_level=None)) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT count(*) FROM records").fetchone()
