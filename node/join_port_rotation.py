@@ -16,6 +16,7 @@ import trio
 
 from coterie.gossip import Address
 from coterie.gossip.effects import RetryJoin
+from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.errors import StartError
 from coterie.node.system import System
 
@@ -26,6 +27,7 @@ PORT_LIFETIME_SECONDS = 4.0
 """How long a temporary port waits for responses. This exceeds any realistic round-trip time."""
 
 
+@uninterrupted
 class JoinPortRotator:
     """Sends join requests from temporary ports, and passes each response to `on_response`."""
 

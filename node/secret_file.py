@@ -13,6 +13,7 @@ from contextlib import suppress
 import trio
 
 from coterie.gossip.encryption.keyring_sync import KeyringSync
+from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.configuration.key_derivation import as_key, cluster_key
 from coterie.node.configuration.loading import FileSecret, file_version, read_file_secret
@@ -24,6 +25,7 @@ log = logging.getLogger("coterie")
 CHECK_INTERVAL_SECONDS = 2.0
 
 
+@uninterrupted
 class SecretFileWatcher:
     """Rereads the file from which the configured secret came, if any."""
 

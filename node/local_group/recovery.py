@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+import trio
+
 from coterie.gossip import Peer
 from coterie.node.configuration.config import Config, HostName
 from coterie.node.local_group.shared_data_dir import Orphan, SharedDataDir
@@ -15,6 +17,7 @@ argument once the member has announced its shard replicas.
 """
 
 
+@trio.lowlevel.enable_ki_protection
 async def recover_orphans(
     shared_dir: SharedDataDir, peer: Peer, get_config: Callable[[], Config], hand_off: HandOff
 ) -> None:

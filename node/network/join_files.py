@@ -52,6 +52,7 @@ async def resolve_all(
     resolved: dict[Endpoint, list[Address]] = {}
     errors = dict.fromkeys(endpoints, f"no answer within {timeout:g} s")
 
+    @trio.lowlevel.enable_ki_protection
     async def resolve_one(endpoint: Endpoint) -> None:
         try:
             resolved[endpoint] = await resolve(*endpoint)

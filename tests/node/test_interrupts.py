@@ -5,6 +5,7 @@ write may be lost.
 """
 
 import faulthandler
+import inspect
 import os
 import signal
 import subprocess
@@ -14,8 +15,10 @@ from pathlib import Path
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from coterie import node as package
+from coterie.agent.embedded import attach
 from coterie.node import Config, Node
 from coterie.node.storage.disk import Disk
 from tests.node.waiting import until
@@ -182,6 +185,34 @@ def test_interrupt_in_any_function_causes_a_graceful_leave(tmp_path, every):
 def test_error_at_any_line_of_startup_or_saving_causes_a_graceful_leave(tmp_path, every):
     """Simulate an error such as `MemoryError`, which any line can raise."""
     assert int(run(fail_everywhere, tmp_path, every)) > 50
+
+
+async def test_background_tasks_postpone_interrupts(tmp_path, application):
+    """An interrupt inside a background task can skip the exit of a nursery, which breaks trio."""
+    directories = PACKAGE_DIRECTORY, str(Path(inspect.getfile(attach)).parent)
+    is_protected = {}
+
+    def trace(frame, _event, _argument):
+        code = frame.f_code
+        if code.co_flags & inspect.CO_COROUTINE and code.co_filename.startswith(directories):
+            is_protected.setdefault(code.co_qualname, trio.lowlevel.currently_ki_protected())
+
+    settings = {"bind": "127.0.0.1:0", "profile": "local"}
+    previous_trace = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        async with (
+            Node(Config.local(application, data_dir=tmp_path)) as worker,
+            Node(Config(name="a", **settings)) as a,
+            Node(Config(name="b", join=[f"localhost:{a.address.port}"], **settings)) as b,
+        ):
+            attach(worker)
+            await b.sync(acks=2, timeout=30)
+            await wait_all_tasks_blocked()
+    finally:
+        sys.settrace(previous_trace)
+    assert {"Seeds.refresh_forever", "Server.accept", "recover_orphans"} <= is_protected.keys()
+    assert [name for name in is_protected if not is_protected[name]] == []
 
 
 def interrupt_writes(directory):
