@@ -49,7 +49,7 @@ def test_doctor_lists_an_absent_directory_until_it_is_declared_gone(capsys: Outp
         b.start(join=[a.gossip])
         until(b.is_ready)
         b.terminate()
-        until(lambda: states(cluster)["b"] == "left")
+        until(lambda: states(cluster) == {"a": "alive", "b": "left"})
         assert run_text(capsys, a, "erase", "people") == (1, "not yet confirmed by b\n")
         command = f"`coterie force-leave b --disk-gone --agent {a.http}`"
         assert command in run_text(capsys, a, "doctor")[1]
