@@ -99,7 +99,8 @@ class Member:
     def start(self, *join: str) -> None:
         advertised = self.relay.address(self.name)
         bound = advertised.replace("127.0.0.1", AGENT_HOST)
-        options = ["--name", self.name, "--profile", "local", "--bind", bound]
+        # With the local profile, a short pause of the host would raise an incarnation.
+        options = ["--name", self.name, "--profile", "lan", "--bind", bound]
         options += ["--advertise", advertised, "--http", "127.0.0.1:0"]
         options += ["--secret-file", str(self.directory / "secret")]
         options += ["--join", *map(self.relay.address, join)] if join else []

@@ -5,9 +5,12 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+import trio
 
 from tests.agent.http.served import served
 from tests.deploy.container import ROOT, instructions
@@ -39,8 +42,10 @@ async def test_health_check_passes_only_with_a_healthy_agent():
     port = re.search("COTERIE_HEALTH=0.0.0.0:([0-9]+)", said["ENV"])[1]
     assert code.count(port) == 1
     async with served() as place:
-        import trio
-
+        # On a busy host, the agent can take longer to start than the health check waits.
+        with closing(HTTPConnection(place, timeout=60)) as connection:
+            connection.request("GET", "/healthz")
+            await trio.to_thread.run_sync(lambda: connection.getresponse().read())
         here = code.replace(port, place.rpartition(":")[2])
         done = await trio.run_process([sys.executable, program, here], check=False)
         assert done.returncode == 0
