@@ -9,6 +9,9 @@ own backups then contain. All other replicas in its causal context are *native*.
 cluster, or if it was taken on a copy of a member's data directory. The backups that a standby
 cluster receives are not derived from the standby.
 
+A cluster that replaces a lost cluster *takes over* the replicas that it imports, and protects their
+entries like its own. The same map records the takeovers.
+
 Releases up to 0.4.0 write neither a manifest nor import records. If the remaining evidence is
 inconclusive, a backup counts as foreign and derived, so that it cannot remove data by surprise.
 """
@@ -30,16 +33,26 @@ from coterie.gossip.peer import Peer
 
 IMPORTS_SECTION = section(b"", INTERNAL + IMPORTS_MAP, LWWMap)
 
-TAKEOVER_KEY = IMPORTS_SECTION + encode_key("takeover")
-"""Exists in a cluster that has replaced the source of its imports, and is therefore no standby."""
+TAKEOVERS_PREFIX = IMPORTS_SECTION + encode_key("takeover ")
+IMPORTS_PREFIX = IMPORTS_SECTION + encode_key("")
 
 MAX_RECORD_REPLICAS = 64
 
 
-def imported_replicas(record: Entry) -> set[str]:
-    """Return the replicas in an import record."""
-    values = (write[PAYLOAD] for write in record)
-    return {replica for value in values if isinstance(value, str) for replica in value.split()}
+class Imports:
+    """The replicas that a cluster has imported, and the subset that it has taken over."""
+
+    def __init__(self) -> None:
+        self.replicas: set[str] = set()
+        self.taken_over: set[str] = set()
+
+    def read(self, key: bytes, record: Entry) -> None:
+        """Add the replicas of the import record at `key`."""
+        for write in record:
+            if isinstance(value := write[PAYLOAD], str):
+                self.replicas.update(value.split())
+                if key.startswith(TAKEOVERS_PREFIX):
+                    self.taken_over.update(value.split())
 
 
 def known_members(peer: Peer) -> list[Claim]:
@@ -59,7 +72,8 @@ class Provenance:
         claims: The result of `known_members`.
         known: The causal context of the backup.
         authors: The members in the backup's manifest, with their epochs.
-        imports: The replicas that the backup's cluster has imported.
+        saved_imports: The imports of the backup's cluster.
+        is_takeover: Whether the restore declares that this cluster replaces the backup's cluster.
     """
 
     def __init__(
@@ -68,15 +82,19 @@ class Provenance:
         claims: Sequence[Claim],
         known: CausalContext,
         authors: Mapping[str, int],
-        imports: set[str],
+        saved_imports: Imports,
+        *,
+        is_takeover: bool,
     ) -> None:
         self._store = store
-        self._imported_there = imports
-        self._imported_here: set[str] = set()
+        self._is_takeover = is_takeover
+        self._saved_imports = saved_imports
+        self._live_imports = live_imports = Imports()
         for key in store.keys(IMPORTS_SECTION):
-            self._imported_here |= imported_replicas(store.entries[key])
+            live_imports.read(key, store.entries[key])
+        imports = saved_imports.replicas
         members = {replica_name(claim.extensions) for claim in claims}
-        native = members | _replicas_in(store.context.spans()) - self._imported_here
+        native = members | _replicas_in(store.context.spans()) - live_imports.replicas
         writers = _replicas_in(known.spans()) | imports
         ahead = {replica for replica, _, _ in known.beyond(store.context)}
         if authors:
@@ -91,7 +109,7 @@ class Provenance:
             self.is_own = any(
                 saved == live or (saved < live and has_only_known_writers) for saved, live in epochs
             )
-            owned = native | self._imported_here if TAKEOVER_KEY in store.entries else native
+            owned = native | live_imports.taken_over
             self.is_derived = bool(epochs or members & writers or owned & imports)
         else:
             self.is_own = bool(ahead) and ahead <= members
@@ -99,8 +117,9 @@ class Provenance:
                 # The replica has kept writing elsewhere, so an earlier release imported it.
                 native -= writers
             self.is_derived = bool(native & writers)
-        self._new_imports = set() if self.is_own else writers - native - self._imported_here
-        self._imported_here |= self._new_imports
+        self._new_imports = set() if self.is_own else writers - native - live_imports.replicas
+        live_imports.replicas |= self._new_imports
+        self._new_takeovers = (writers & live_imports.replicas) - live_imports.taken_over
         self.is_member_behind = any(
             replica_name(claim.extensions) in ahead for claim in claims if claim.state is not LEFT
         )
@@ -111,26 +130,32 @@ class Provenance:
         for _, writer, counter, _ in () if self.is_own else live:
             # The ID of a shard's writer starts with the ID of a replica.
             replica = writer[: len(self._store.replica)]
-            if replica in self._imported_here:
-                # A cluster that was rebuilt from a backup owns the data that it has imported.
-                if self.is_derived and replica in self._imported_there:
+            if replica in self._live_imports.replicas:
+                if self._is_import_protected(replica):
                     return True
             elif self.is_derived or (original_replica(writer), counter) not in known:
                 return True
         return False
 
-    def record_takeover(self) -> None:
-        """Record that the backup's cluster is gone, so this cluster owns the imported data."""
-        store = self._store
-        if self._imported_here and TAKEOVER_KEY not in store.entries:
-            with store.unlimited():
-                store.write_many([(TAKEOVER_KEY, True, store.clock.tick(0))], ())
+    def _is_import_protected(self, replica: str) -> bool:
+        is_copy = self.is_derived and replica in self._saved_imports.replicas
+        if replica in self._live_imports.taken_over:
+            # Repeating the takeover with a later backup of the lost cluster applies its removals.
+            return is_copy or not self._is_takeover
+        # This cluster may have been rebuilt without a takeover. However, if the backup's cluster
+        # has taken the replica over, this cluster is its standby.
+        return is_copy and replica not in self._saved_imports.taken_over
 
     def record_imports(self) -> None:
-        """Record the replicas that the backup brings into this cluster."""
-        store, replicas = self._store, sorted(self._new_imports)
+        """Record the replicas that the backup brings into this cluster, and any takeover."""
+        self._record(IMPORTS_PREFIX, sorted(self._new_imports))
+        if self._is_takeover:
+            self._record(TAKEOVERS_PREFIX, sorted(self._new_takeovers))
+
+    def _record(self, prefix: bytes, replicas: list[str]) -> None:
+        store = self._store
         for start in range(0, len(replicas), MAX_RECORD_REPLICAS):
-            key = IMPORTS_SECTION + encode_key(replicas[start])
+            key = prefix + replicas[start].encode()
             record = " ".join(replicas[start : start + MAX_RECORD_REPLICAS])
             with store.unlimited():
                 store.write_many([(key, record, store.clock.tick(0))], ())

@@ -36,7 +36,7 @@ from coterie.gossip.timing import MILLISECOND
 
 from .manifest import manifest_members
 from .options import RestoreOptions
-from .provenance import IMPORTS_SECTION, Provenance, imported_replicas
+from .provenance import IMPORTS_SECTION, Imports, Provenance
 from .report import EXPIRED, Tally
 
 RESTORE_SLICE_ENTRIES = 100
@@ -110,7 +110,7 @@ class StoreRestore:
         self.known = CausalContext()
         """The causal context of the backup."""
         self._authors: dict[str, int] = {}
-        self.imports: set[str] = set()
+        self.imports = Imports()
         self.sharded_names: list[str] = []
         self._saved_deadlines: dict[str, int | None] = {}
         self.skipped = 0
@@ -130,7 +130,7 @@ class StoreRestore:
             self.known = fragment.known
             for key, entry in fragment.entries.items():
                 if key.startswith(IMPORTS_SECTION):
-                    self.imports |= imported_replicas(entry)
+                    self.imports.read(key, entry)
                 elif key.startswith(DEADLINES_SECTION):
                     self._saved_deadlines[name_of(key)] = self._deadline_in(key, entry)
                 elif (name := registered_name(key)) is not None:
@@ -191,7 +191,14 @@ class StoreRestore:
         store = self._store
         while store.hashes.prepare():
             yield
-        self.provenance = Provenance(store, claims, self.known, self._authors, self.imports)
+        self.provenance = Provenance(
+            store,
+            claims,
+            self.known,
+            self._authors,
+            self.imports,
+            is_takeover=self._options.take_rights,
+        )
         self._join = BackupJoin(
             CausalContext(self.known.beyond(self.gaps)),
             lambda: store.context,
@@ -269,8 +276,6 @@ class StoreRestore:
         store = self._store
         store.abandon_batch()
         self.provenance.record_imports()
-        if self._options.take_rights:
-            self.provenance.record_takeover()
         known = self._join.context(store.replica)
         for span, fragment, leaves in self._joined_ranges():
             entries = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}

@@ -153,7 +153,9 @@ def _refusal(values: StoreRestore, tally: Tally, has_caught_up: bool) -> BackupE
             why=f"the backup has removals that were made in another cluster, including {names}",
             remedy=f"select other names with --only (only=[...]), or {ALLOW_REMOVALS_HINT}",
         )
-    is_behind = values.provenance.is_member_behind or (values.imports and not has_caught_up)
+    is_behind = values.provenance.is_member_behind or (
+        values.imports.replicas and not has_caught_up
+    )
     if is_behind and not values.provenance.is_own:
         return BackupError(
             "cannot tell whether the restore would remove entries, so nothing was changed",

@@ -357,6 +357,56 @@ async def test_rebuilt_cluster_owns_the_data_of_its_predecessor(path, kind):
             await rebuilt.restore(path)
 
 
+@both_kinds
+@simulated
+async def test_removals_of_a_predecessor_need_permission_or_another_takeover(path, kind):
+    async with started(1) as (_, old), started(2) as (_, rebuilt):
+        await write(old, kind, "m", x=1, y=1)
+        await old.backup(path)
+        await rebuilt.restore(path, take_rights=True)
+        await write(old, kind, "m", x=None)
+        await old.backup(path)
+        with pytest.raises(BackupError, match="would remove 1 "):
+            await rebuilt.restore(path, undelete=True)
+        assert await read(rebuilt, kind, "m") == {"x": 1, "y": 1}
+        await rebuilt.restore(path, take_rights=True)
+        assert await read(rebuilt, kind, "m") == {"y": 1}
+
+
+@both_kinds
+@simulated
+async def test_standby_follows_a_primary_that_was_rebuilt_from_it(path, kind):
+    async with started(1) as (_, lost), started(2) as (_, standby), started(3) as (_, rebuilt):
+        await write(lost, kind, "m", x=1, y=1)
+        await lost.backup(path)
+        await standby.restore(path)
+        await write(standby, kind, "m", own=1)
+        await standby.backup(path)
+        await rebuilt.restore(path, overwrite=True, take_rights=True)
+        await write(rebuilt, kind, "m", x=None)
+        await rebuilt.backup(path)
+        await standby.restore(path)
+        assert await read(standby, kind, "m") == {"y": 1, "own": 1}
+        await write(rebuilt, kind, "m", own=None)
+        await rebuilt.backup(path)
+        with pytest.raises(BackupError, match="would remove 1 "):
+            await standby.restore(path)
+
+
+@both_kinds
+@simulated
+async def test_rebuilt_cluster_can_be_the_standby_of_a_third_cluster(path, kind):
+    async with started(1) as (_, lost), started(2) as (_, rebuilt), started(3) as (_, third):
+        await write(lost, kind, "m", x=1)
+        await lost.backup(path)
+        await rebuilt.restore(path, take_rights=True)
+        for entries in ({"y": 1, "z": 1}, {"y": None}):
+            await write(third, kind, "m", **entries)
+            await third.backup(path)
+            await rebuilt.restore(path)
+        assert await read(rebuilt, kind, "m") == {"x": 1, "z": 1}
+
+
 @pytest.mark.parametrize("removal", ["reset", "expire", "tombstone"])
 @simulated
 async def test_indirect_removals_need_permission(path, removal):
