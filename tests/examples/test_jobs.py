@@ -44,7 +44,9 @@ def test_apscheduler_runs_each_job_once_when_leader_is_killed_mid_job(example):
     began = runs(site, "begins")
     assert_each_second_once(began)
     assert runs(site, "ends") == [run for run in began if run != interrupted]
-    assert len({line.partition(":")[0] for line in site.log.splitlines()}) == 2
+    # On a busy host, APScheduler reports that the previous call is still catching up.
+    lines = [line for line in site.log.splitlines() if "running instances reached" not in line]
+    assert len({line.partition(":")[0] for line in lines}) == 2, site.log
 
 
 def runs(site, what):
