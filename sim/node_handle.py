@@ -592,6 +592,7 @@ class Handle(NamedValues):
             has_handover=bool(handover_ns),
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
+        driver.checkers.sharding.on_leave(self._host)
         peer.leave(self._clock, handover=handover_ns)
         self._host.running = False
         self._perform_effects(peer)

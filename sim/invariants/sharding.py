@@ -163,6 +163,20 @@ class ShardingChecker:
                 for write in writes:
                     write.is_propagated &= _has_write(peer, key, write)
 
+    def on_leave(self, host: Host) -> None:
+        """Expect no more replicas than the participants that a leaving member knows (SHARD-3).
+
+        The handoff can finish before the member learns of a process that has just started.
+        """
+        rebalancer = host.process.rebalancer
+        if not rebalancer.replicas.by_shard:
+            return
+        statuses = rebalancer.placement.announcements.statuses
+        known = {(name, status.epoch) for name, status in statuses.items()}
+        others = [other.process for other in self._hosts if other.running and other is not host]
+        recipients = sum((p.name, p._components.membership.me.epoch) in known for p in others)
+        self._limit_copies(max(recipients, 1))
+
     def on_forced_leave(self) -> None:
         """Record a forced leave, after which the writes that only this member has are absent."""
         self._connected_since = None

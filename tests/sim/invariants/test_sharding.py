@@ -171,3 +171,27 @@ def test_each_process_without_a_disk_counts_as_a_failure() -> None:
     sim.run(0.1)
     sim["n1"].sharded("get", "key")
     assert sim.violations() == []
+
+
+@pytest.mark.parametrize("start_after", [-0.1, 0.01])
+def test_handoff_to_the_only_other_member_leaves_one_replica(start_after: float) -> None:
+    """A third member that starts during the handoff does not have a replica yet (SHARD-3)."""
+    sim = Simulation(nodes=3, seed=4, timing=Timing.local())
+    sim.run(3.0)
+    sim["n2"].leave()
+    sim.run(10.0)
+    sim["n0"].sharded("put", "key")
+    sim.run(3.0)
+    for name in ("n0", "n1"):
+        sim.link("n2", name, delay=0.4)
+    steps = [sim["n0"].leave, sim["n2"].restart]
+    first, second = steps if start_after > 0 else reversed(steps)
+    first()
+    sim.run(abs(start_after))
+    second()
+    sim.run(0.3)
+    sim["n1"].crash()
+    sim["n1"].restart(lose_disk=True)
+    sim.run(0.1)
+    sim["n1"].sharded("get", "key")
+    assert sim.violations() == []
