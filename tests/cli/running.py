@@ -20,7 +20,7 @@ def run_ok(capsys: Output, *arguments: str) -> str:
     capsys.readouterr()
     code = run(*arguments)
     out, err = capsys.readouterr()
-    assert (code, err) == (0, "")
+    assert (code, err) == (0, ""), f"exit code {code}: {err}"
     return out
 
 
@@ -29,7 +29,7 @@ def run_reporting(capsys: Output, *arguments: str) -> str:
     capsys.readouterr()
     code = run(*arguments)
     out, err = capsys.readouterr()
-    assert code == 0
+    assert code == 0, err
     assert err.startswith("the backup holds ")
     return out
 
