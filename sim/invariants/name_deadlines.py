@@ -9,7 +9,8 @@ from coterie.crdt import CausalContext
 from coterie.crdt.context import Dot
 from coterie.crdt.fragment import dot_of
 from coterie.crdt.keys import encode_key
-from coterie.gossip.replication.deadlines import MARKERS_SECTION, Deadlines, data_prefix
+from coterie.gossip.replication.deadlines import MARKERS_SECTION, Deadlines, data_prefix, due_at
+from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.invariants.exemptions import Exemptions, Process
 
 
@@ -20,6 +21,8 @@ class Deadline:
     writer: Process
     set_at: int
     due_at: int
+    assigned_at: int
+    """The time that the writer stored. It precedes `due_at` if the writer's clock was behind."""
     context: CausalContext
     """The updates that the writer had after the request."""
     replacements: list[CausalContext] = field(default_factory=list)
@@ -42,7 +45,9 @@ class NameDeadlines:
             if context.covers(deadline.context):
                 deadline.replacements.append(context)
         if after is not None:
-            deadlines.append(Deadline(process, now, now + after, context))
+            stored = Deadlines(process.peer.store).current(name)
+            assigned_at = due_at(stored) - WALL_CLOCK_START_NS if stored else now + after
+            deadlines.append(Deadline(process, now, now + after, assigned_at, context))
 
     def take_drops(self, process: Process, now: int) -> Iterator[tuple[str, Dot]]:
         """Yield the name and the dot of each new drop by `process` that a deadline allows."""
@@ -57,14 +62,18 @@ class NameDeadlines:
                 dots.append((store.replica, last))
             for dot in dots:
                 is_new = dot[0] == store.replica and dot not in self._drops
-                if is_new and any(self._is_due(d, store.context, now) for d in deadlines):
+                if is_new and any(self._is_due(d, process, now) for d in deadlines):
                     self._drops.add(dot)
                     yield name, dot
 
-    def _is_due(self, deadline: Deadline, seen: CausalContext, now: int) -> bool:
-        """Return whether a member with the updates `seen` may act on `deadline`."""
+    def _is_due(self, deadline: Deadline, process: Process, now: int) -> bool:
+        """Return whether `process` may act on `deadline`."""
+        exemptions, seen = self._exemptions, process.peer.store.context
         # A writer that corrects the deadline writes it again, concurrently with its replacement.
         if not deadline.writer.had_wrong_time and any(map(seen.covers, deadline.replacements)):
             return False
-        is_due = deadline.due_at <= now + self._exemptions.slack
-        return is_due or self._exemptions.most_clocks_were_wrong(deadline.set_at)
+        latest = now + exemptions.slack
+        if deadline.due_at <= latest or exemptions.most_clocks_were_wrong(deadline.set_at):
+            return True
+        has_passed = deadline.assigned_at <= latest
+        return has_passed and exemptions.may_lack_correction(process, deadline.writer)
