@@ -85,7 +85,7 @@ class Write:
     propagated_at: int | None = None
     """The latest time at which `is_propagated` became true."""
     unseen: frozenset[Write] = frozenset()
-    """For a delete, the earlier writes that one of its replicas had not seen."""
+    """The earlier writes that one of this write's replicas had not seen."""
     is_lost: bool = False
     """Whether faults have destroyed the last replica of the write."""
 
@@ -259,11 +259,11 @@ class ShardingChecker:
         write.holders = [(h, h.process) for h in self._hosts if _has_write(h.peer, key, write)]
         if write.is_delete:
             self._count_tombstones(now)
-            write.unseen = frozenset(
-                earlier
-                for earlier in self._writes[key]
-                if not all(_has_write(holder, key, earlier) for _, holder in write.holders)
-            )
+        write.unseen = frozenset(
+            earlier
+            for earlier in self._writes[key]
+            if not all(_has_write(holder, key, earlier) for _, holder in write.holders)
+        )
         required = min(write.copies, _required_replicas(peer, key))
         required = min([required, *self._limits_of_leavers(host, network, now)])
         write.copies = self._count_replicas(key, write)
@@ -581,11 +581,14 @@ class ShardingChecker:
         ):
             return False
         unordered = [w for w in candidates if w not in last.follows]
-        if self._may_have_expired(last, is_final) and unordered:
+        missed = [w for w in candidates if w in last.unseen]
+        # If a later write replaced `last` and expired, nothing beats a write that both had missed.
+        successors = [w for w in writes if w.number > last.number and w.unseen.intersection(missed)]
+        if any(self._may_have_expired(w, is_final) for w in (last, *successors)) and unordered:
             self._report.exempt(Exemption.OUTLIVED_EXPIRED_ENTRY)
         elif last.is_delete and any(w.known_hosts.isdisjoint(last.known_hosts) for w in candidates):
             self._report.exempt(Exemption.DELETE_IN_SEPARATE_CLUSTER)
-        elif any(self._outlived_tombstone(w, last) for w in candidates if w in last.unseen):
+        elif last.is_delete and any(self._outlived_tombstone(w, last) for w in missed):
             self._report.exempt(Exemption.SHARD_PUT_BEYOND_HORIZON)
         elif any(w.timestamp.high > last.timestamp.low + MAX_SKEW_NS for w in unordered):
             self._report.exempt(Exemption.ORDERED_BY_WRONG_CLOCKS)

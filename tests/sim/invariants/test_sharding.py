@@ -11,6 +11,8 @@ import pytest
 from coterie.gossip import Timing
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
+from coterie.sim.plans.plan import Plan, Step
+from coterie.sim.plans.runner import run_plan
 from tests.marks import few
 from tests.sim import broken_sharding as broken
 
@@ -195,3 +197,21 @@ def test_handoff_to_the_only_other_member_leaves_one_replica(start_after: float)
     sim.run(0.1)
     sim["n1"].sharded("get", "key")
     assert sim.violations() == []
+
+
+def test_write_that_an_expired_write_replaced_is_not_expected() -> None:
+    """The earlier write of the other side wins once the expired write is purged (SHARD-12)."""
+    put = {"verb": "put", "key": "key"}
+    steps = (
+        Step(3.0, "sharded", {"node": "n0", "verb": "get", "key": "key"}),
+        Step(7.0, "partition", {"groups": [["n1"]]}),
+        Step(20.0, "sharded", {"node": "n1", **put}),
+        Step(25.0, "sharded", {"node": "n2", **put}),
+        Step(30.0, "sharded", {"node": "n0", "seconds": 1.0, **put}),
+        Step(100.0, "heal", {}),
+        *(
+            Step(at, "sharded", {"node": "n0", "verb": "get", "key": "key"})
+            for at in (120.0, 130.0)
+        ),
+    )
+    assert run_plan(Plan(nodes=3, seconds=135.0, seed=1, steps=steps)).violations == ()
