@@ -80,11 +80,14 @@ class Example:
     def replacing(self, number=1):
         """After the block, wait until `number` members have been replaced and none is missing."""
         before = self.alive
+
+        def is_replaced():
+            # Both counts must come from the same snapshot of the member table.
+            alive = self.alive
+            return len(alive - before) == len(before - alive) == number
+
         yield
-        until(
-            lambda: len(self.alive) == len(before) == len(self.alive & before) + number,
-            WAIT_TIMEOUT_SECONDS,
-        )
+        until(is_replaced, WAIT_TIMEOUT_SECONDS)
 
     def wait_for_count(self, name, number):
         """Wait until the counter `name` reaches `number`, and assert that it did not overshoot."""

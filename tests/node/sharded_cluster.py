@@ -32,10 +32,11 @@ def fill(nodes, name, entries):
 
 
 def settle(nodes):
-    until(
-        lambda: all(n.shards().held and not n.shards().lacking + n.shards().moving for n in nodes),
-        30,
-    )
+    def is_settled(node):
+        shards = node.shards()
+        return shards.held and shards.lacking == shards.moving == 0
+
+    until(lambda: all(map(is_settled, nodes)), 30)
 
 
 def on_peer(node, function):
