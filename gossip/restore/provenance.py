@@ -10,7 +10,8 @@ cluster, or if it was taken on a copy of a member's data directory. The backups 
 cluster receives are not derived from the standby.
 
 A cluster that replaces a lost cluster *takes over* the replicas that it imports, and protects their
-entries like its own. The same map records the takeovers.
+entries like its own. The same map records the takeovers. The lost cluster is the *predecessor*,
+and the takeover extends to the replicas in its later backups.
 
 Releases up to 0.4.0 write neither a manifest nor import records. If the remaining evidence is
 inconclusive, a backup counts as foreign and derived, so that it cannot remove data by surprise.
@@ -87,7 +88,6 @@ class Provenance:
         is_takeover: bool,
     ) -> None:
         self._store = store
-        self._is_takeover = is_takeover
         self._saved_imports = saved_imports
         self._live_imports = live_imports = Imports()
         for key in store.keys(IMPORTS_SECTION):
@@ -119,7 +119,15 @@ class Provenance:
             self.is_derived = bool(native & writers)
         self._new_imports = set() if self.is_own else writers - native - live_imports.replicas
         live_imports.replicas |= self._new_imports
-        self._new_takeovers = (writers & live_imports.replicas) - live_imports.taken_over
+        saved_native = writers - imports
+        is_predecessor = bool(saved_native & live_imports.taken_over) and not native & writers
+        self._new_takeovers: set[str] = set()
+        if is_takeover or is_predecessor:
+            self._new_takeovers = (writers & live_imports.replicas) - live_imports.taken_over
+        self._retaken: set[str] = set()
+        """The replicas whose entries a repeated takeover may remove without permission."""
+        if is_takeover:
+            self._retaken = saved_native | (saved_imports.taken_over if is_predecessor else set())
         self.is_member_behind = any(
             replica_name(claim.extensions) in ahead for claim in claims if claim.state is not LEFT
         )
@@ -138,10 +146,9 @@ class Provenance:
         return False
 
     def _is_import_protected(self, replica: str) -> bool:
-        is_copy = self.is_derived and replica in self._saved_imports.replicas
         if replica in self._live_imports.taken_over:
-            # Repeating the takeover with a later backup of the lost cluster applies its removals.
-            return is_copy or not self._is_takeover
+            return replica not in self._retaken
+        is_copy = self.is_derived and replica in self._saved_imports.replicas
         # This cluster may have been rebuilt without a takeover. However, if the backup's cluster
         # has taken the replica over, this cluster is its standby.
         return is_copy and replica not in self._saved_imports.taken_over
@@ -149,8 +156,7 @@ class Provenance:
     def record_imports(self) -> None:
         """Record the replicas that the backup brings into this cluster, and any takeover."""
         self._record(IMPORTS_PREFIX, sorted(self._new_imports))
-        if self._is_takeover:
-            self._record(TAKEOVERS_PREFIX, sorted(self._new_takeovers))
+        self._record(TAKEOVERS_PREFIX, sorted(self._new_takeovers))
 
     def _record(self, prefix: bytes, replicas: list[str]) -> None:
         store = self._store

@@ -375,6 +375,73 @@ async def test_removals_of_a_predecessor_need_permission_or_another_takeover(pat
 
 @both_kinds
 @simulated
+async def test_takeover_of_an_unrelated_cluster_needs_permission_to_remove(path, kind):
+    async with started(1) as (_, lost), started(2) as (_, rebuilt), started(3) as (_, unrelated):
+        await write(lost, kind, "m", x=1)
+        await lost.backup(path)
+        await rebuilt.restore(path, take_rights=True)
+        await trio.sleep(60)
+        await write(unrelated, kind, "m", x=2)
+        await write(unrelated, kind, "m", x=None)
+        if kind == "map":
+            await write(unrelated, kind, "m", y=1)
+            unrelated.expire("m", 3600)
+        await unrelated.backup(path)
+        with pytest.raises(BackupError, match="would remove 1 "):
+            await rebuilt.restore(path, take_rights=True)
+        assert await read(rebuilt, kind, "m") == {"x": 1}
+
+
+@both_kinds
+@simulated
+async def test_repeated_takeover_applies_deletes_of_inherited_entries(path, kind):
+    async with started(1) as (_, first), started(2) as (_, second), started(3) as (_, third):
+        await write(first, kind, "m", x=1, y=1)
+        await first.backup(path)
+        await second.restore(path, take_rights=True)
+        for entries in ({"z": 1}, {"x": None}):
+            await write(second, kind, "m", **entries)
+            await second.backup(path)
+            await third.restore(path, take_rights=True)
+        assert await read(third, kind, "m") == {"y": 1, "z": 1}
+
+
+@both_kinds
+@simulated
+async def test_scratch_cluster_never_counts_as_a_repeated_takeover(path, kind):
+    async with started(1) as (_, lost), started(2) as (_, rebuilt), started(3) as (_, scratch):
+        await write(lost, kind, "m", x=1)
+        for source, target in (lost, rebuilt), (rebuilt, scratch), (scratch, rebuilt):
+            await source.backup(path)
+            await target.restore(path, take_rights=True)
+        await write(scratch, kind, "m", x=None)
+        await scratch.backup(path)
+        with pytest.raises(BackupError, match="would remove 1 "):
+            await rebuilt.restore(path, take_rights=True)
+
+
+@both_kinds
+@simulated
+async def test_takeover_covers_later_runs_of_the_lost_cluster(path, kind):
+    async with started(1) as (_, rebuilt), started(2) as (_, scratch), started(3) as (lost, _):
+        await write(lost["n0"], kind, "m", x=1)
+        await lost["n0"].backup(path)
+        await rebuilt.restore(path, take_rights=True)
+        await lost.leave("n0")
+        await lost.restart("n0")
+        await write(lost["n0"], kind, "m", y=1)
+        await lost["n0"].backup(path)
+        await rebuilt.restore(path)
+        await rebuilt.backup(path)
+        await scratch.restore(path, take_rights=True)
+        await write(scratch, kind, "m", y=None)
+        await scratch.backup(path)
+        with pytest.raises(BackupError, match="would remove 1 "):
+            await rebuilt.restore(path)
+
+
+@both_kinds
+@simulated
 async def test_standby_follows_a_primary_that_was_rebuilt_from_it(path, kind):
     async with started(1) as (_, lost), started(2) as (_, standby), started(3) as (_, rebuilt):
         await write(lost, kind, "m", x=1, y=1)
