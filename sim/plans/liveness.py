@@ -60,6 +60,9 @@ def settle(sim: Simulation, seconds: float) -> list[str]:
         problem = wait_for_convergence(sim, core, seconds)
     if problem is not None and remove_lost_shard_holders(sim, core):
         problem = wait_for_convergence(sim, core, seconds)
+    if problem is not None and repeat_secret_removals(sim, core):
+        restart_misconfigured(sim, core)
+        problem = wait_for_convergence(sim, core, seconds)
     sim._driver.checkers.report.checked(Rule.CONVERGENCE)
     if problem is not None:
         node, _, _ = problem.partition(" ")
@@ -81,6 +84,38 @@ def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
     the disks of all members that had it, or it belongs to a keyring that lost against a concurrent
     change (MEMBER-8). Return whether any node was restarted.
     """
+    names = _locked_out(sim, core)
+    for name in names:
+        sim[name].crash()
+        sim[name].restart()
+    return bool(names)
+
+
+def repeat_secret_removals(sim: Simulation, core: Collection[str]) -> bool:
+    """Replace the secrets of the winning keyring that a locked-out node has removed (MEMBER-8).
+
+    A node that restarts with a secret that it has removed keeps its own keyring. Return whether
+    any secret was replaced.
+    """
+    peers = _peers(sim, core)
+    removers = [peers[name].keys for name in _locked_out(sim, core)]
+    if not removers:
+        return False
+    name, winner = max(peers.items(), key=lambda item: item[1].keys.ring.order)
+    secrets = winner.keys.ring.secrets
+    removed = [secret for secret in secrets if any(keys.was_removed(secret) for keys in removers)]
+    if not removed:
+        return False
+    node = sim[name]
+    node.add_secret("replacement")
+    for secret in removed:
+        winner.keys.remove(secret, node._clock)
+        node._after_keyring_change(winner)
+    return True
+
+
+def _locked_out(sim: Simulation, core: Collection[str]) -> list[str]:
+    """Return the nodes that lack the valid secret, and cannot receive it from another member."""
     valid_secret = sim._driver._configured_secret()
     peers = _peers(sim, core)
     rings = [peer.keys.ring for peer in peers.values()]
@@ -99,10 +134,7 @@ def restart_misconfigured(sim: Simulation, core: Collection[str]) -> bool:
         is_locked_out = has_lost if ring.version else peer.keys.secret != valid_secret
         if is_locked_out:
             names.append(name)
-    for name in names:
-        sim[name].crash()
-        sim[name].restart()
-    return bool(names)
+    return names
 
 
 def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:

@@ -32,6 +32,7 @@ UNCOUNTED_ALLOWANCES = [
     (SuspicionsChecker._check_suspicion, {"MEMBER-2", "MEMBER-17"}),
     (MembersChecker.check, {"MEMBER-4"}),
     (liveness.restart_misconfigured, {"MEMBER-8"}),
+    (liveness.repeat_secret_removals, {"MEMBER-8"}),
     (EncryptionChecker.on_modified, {"MEMBER-18"}),
     (ReplaysChecker.on_recorded, {"MEMBER-18"}),
     (broadcasts.BroadcastsChecker.undelivered, {"COORD-2"}),
