@@ -151,8 +151,18 @@ def test_locking_is_mutual_with_releases_that_have_no_lock_file(tmp_path):
         process.stdin.close()
 
 
-async def copy_slowly(node, source, target):
-    """Copy the files block by block, while the node commits many changes between blocks."""
+def checkpoint(directory):
+    """Move the write-ahead log into the database file, and return whether SQLite could do so."""
+    with closing(sqlite3.connect(directory / DATABASE_FILE)) as database:
+        is_busy, _, _ = database.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+    return not is_busy
+
+
+async def copy_slowly(node, source, target, *, tear):
+    """Copy the files block by block, while the node commits many changes between blocks.
+
+    Unless `tear` is true, the timing of SQLite's checkpoints decides whether the copy is torn.
+    """
     target.mkdir()
     entries = node.map("m")
     for name in (DATABASE_FILE, WAL_FILE):
@@ -163,6 +173,8 @@ async def copy_slowly(node, source, target):
                     entries[str(number)] = f"{entries[str(number)][:5]}{number}" * 30
                     if not number % 100:
                         await node.sync(acks=1, timeout=20)
+                if tear:
+                    await until(lambda: checkpoint(source), 60)
 
 
 @pytest.mark.parametrize("copies", [1, pytest.param(3, marks=pytest.mark.long)])
@@ -174,7 +186,7 @@ async def test_slow_copy_of_a_running_node_is_rejected_or_converges(tmp_path, co
             await a.sync(acks=2, timeout=20)
             await a.backup(tmp_path / "backup")
             for number in range(copies):
-                await copy_slowly(a, tmp_path / "a", tmp_path / f"copy{number}")
+                await copy_slowly(a, tmp_path / "a", tmp_path / f"copy{number}", tear=number == 2)
             a.map("m").update({str(number): "last" for number in range(RECORD_COUNT)})
             await a.sync(acks=2, timeout=20)
         for number in range(copies):
@@ -188,7 +200,7 @@ async def test_slow_copy_of_a_running_node_is_rejected_or_converges(tmp_path, co
                 assert "`coterie backup`" in str(error)  # noqa: PT017
                 found.append("rejected")
         assert {*b.map("m").value.values()} == {"last"}
-    assert "rejected" in found or copies == 1
+    assert copies == 1 or found[2] == "rejected"
 
 
 async def test_restoring_an_old_directory_does_not_roll_back_the_cluster(tmp_path):
