@@ -408,7 +408,7 @@ async def test_repeated_takeover_applies_deletes_of_inherited_entries(path, kind
 
 @both_kinds
 @simulated
-async def test_scratch_cluster_never_counts_as_a_repeated_takeover(path, kind):
+async def test_copy_of_the_rebuilt_cluster_is_not_its_predecessor(path, kind):
     async with started(1) as (_, lost), started(2) as (_, rebuilt), started(3) as (_, scratch):
         await write(lost, kind, "m", x=1)
         for source, target in (lost, rebuilt), (rebuilt, scratch), (scratch, rebuilt):
