@@ -49,11 +49,13 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
     while True:
         processes = roster.processes()
         if sharded.is_needed():
+            # A confirmation is not final if its member still had the names of the maps, or if the
+            # passes may find more entries at that member.
+            for process, confirmation in confirmations.items():
+                if sharded.has_kept_names or process in processes.values():
+                    confirmations[process] = confirmation._replace(has_tombstones=True)
             # Leave a third of the time for the members to wipe their files.
             await sharded.run((deadline - trio.current_time()) * 2 / 3)
-            # The passes may have found more entries, so earlier confirmations are not final.
-            for process in confirmations.keys() & processes.values():
-                confirmations[process] = confirmations[process]._replace(has_tombstones=True)
         confirmations |= await _request_confirmations(runtime, target, deadline)
         if recovered := recovered_keys(runtime.active_peer(), target):
             await _remove_keys(runtime, recovered)
@@ -127,7 +129,7 @@ def _missing_members(
     names -= {directory.name for directory in directories}
     names.update(directory.name for directory in directories if directory.id not in wiped)
     names.update(name for name, process in running.items() if process not in confirmations)
-    names.update(sharded.unnamed)
+    names.update(sharded.unnamed, sharded.stopped_uncleared())
     # A member cannot finish a pass while its requests to a missing member are in flight. It has
     # executed an order before it confirmed, so it is named only if no other member is to blame.
     return names or uncleared.intersection(running)

@@ -151,7 +151,7 @@ def test_absent_member_is_named_and_erases_the_entries_when_it_returns(tmp_path,
         fill((a, b), "people", {f"k{number}": "Main Street" for number in range(20)})
         fill((a, b), "other", {f"k{number}": number for number in range(20)})
         leave_without_handoff(b)
-        b.stop()
+        b.close()
         assert a.erase("people", timeout=8).waiting == ("b",)
         a.sharded("people").put("k0", "later")
         with member("b", tmp_path, copies=copies, join=[str(a.address)]) as returned:
