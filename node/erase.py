@@ -49,10 +49,12 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
     while True:
         processes = roster.processes()
         if sharded.is_needed():
-            # A confirmation is not final if its member still had the names of the maps, or if the
-            # passes may find more entries at that member.
             for process, confirmation in confirmations.items():
-                if sharded.has_kept_names or process in processes.values():
+                if sharded.has_kept_names:
+                    # The names are still in every directory that was wiped.
+                    confirmations[process] = Confirmation(has_tombstones=True)
+                elif process in processes.values():
+                    # The passes may find more entries, so the confirmation is not final.
                     confirmations[process] = confirmation._replace(has_tombstones=True)
             # Leave a third of the time for the members to wipe their files.
             await sharded.run((deadline - trio.current_time()) * 2 / 3)

@@ -1,5 +1,8 @@
 """Members start and stop between the steps of the erasure of a sharded map."""
 
+import signal
+import subprocess
+import sys
 from contextlib import ExitStack
 from uuid import uuid4
 
@@ -15,6 +18,14 @@ from tests.node.test_sharded_erasure import files_with
 from tests.node.waiting import until
 
 PEOPLE = {f"ann@x{number}": "Main Street" for number in range(40)}
+
+WORKER = """
+import sys
+from coterie import BlockingNode, Config
+
+with BlockingNode(Config.local(sys.argv[1], data_dir=sys.argv[2])):
+    sys.stdin.read()
+"""
 
 
 @pytest.fixture
@@ -44,7 +55,7 @@ def stack():
 
 
 def until_others_running(node, count):
-    until(lambda: len(on_peer(node, lambda peer: peer.roster.running())) == count)
+    until(lambda: len(on_peer(node, lambda peer: peer.roster.running())) == count, 60)
 
 
 @pytest.mark.parametrize("has_disk", [False, True])
@@ -138,3 +149,49 @@ def test_member_that_misses_repeated_passes_is_named(stack, after_first_call):
 
     after_first_call(ShardedErasure, "run", join)
     assert a.erase("people").waiting == ("b",)
+
+
+def test_name_is_erased_although_a_paused_member_resumed_and_left(
+    tmp_path, stack, after_first_call
+):
+    config = Config.local(f"test-{uuid4().hex}", data_dir=tmp_path)
+    worker = stack.enter_context(BlockingNode(config))
+    command = [sys.executable, "-c", WORKER, config.application, tmp_path]
+    paused = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE))
+    stack.callback(paused.kill)
+    until_others_running(worker, 1)
+    fill([worker], "people", PEOPLE)
+    paused.send_signal(signal.SIGSTOP)
+    until_others_running(worker, 0)
+
+    def resume():
+        paused.send_signal(signal.SIGCONT)
+        until_others_running(worker, 1)
+
+    def leave():
+        paused.communicate(timeout=60)
+        until_others_running(worker, 0)
+
+    after_first_call(ShardedErasure, "_run_passes", resume)
+    after_first_call(ShardedErasure, "run", leave)
+    assert worker.erase("people").complete
+    assert not files_with(tmp_path, "people")
+
+
+def test_command_that_runs_during_every_round_does_not_block(stack, monkeypatch):
+    (a,) = stack.enter_context(cluster("a"))
+    fill([a], "people", PEOPLE)
+    request_confirmations = erase._request_confirmations
+
+    def run_command():
+        with member("command", join=[str(a.address)]):
+            until_others_running(a, 1)
+        until_others_running(a, 0)
+
+    async def run_command_and_request(*arguments):
+        await trio.to_thread.run_sync(run_command)
+        return await request_confirmations(*arguments)
+
+    run_command()
+    monkeypatch.setattr(erase, "_request_confirmations", run_command_and_request)
+    assert a.erase("people").complete
