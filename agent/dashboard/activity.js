@@ -1,7 +1,7 @@
 // The convergence panel and the cluster's event feed.
 
 import { request } from "./agent.js";
-import { Component, StatusIcon, allOf, pluralize, html, formatList } from "./page.js";
+import { Component, StatusIcon, allOf, pluralize, html, formatList, resetIfUnchanged } from "./page.js";
 
 /** Shows which members have all of this agent's data, currently and in recent polls. */
 export function Convergence({ live, agreement, history }) {
@@ -75,7 +75,7 @@ export class Events extends Component {
     const payload = form.payload.value;
     try {
       await request("POST", "v1/broadcast", { body: JSON.stringify(payload ? { topic, payload } : { topic }) });
-      form.reset();
+      resetIfUnchanged(form, { topic, payload });
       this.setState({ problem: "" });
     } catch (problem) {
       this.setState({ problem: problem.message });

@@ -118,10 +118,11 @@ class Value extends PagedList {
   async drop(path) {
     if (!this.state.confirming) return this.setState({ confirming: true });
     const [{ key: name }, ...inner] = path;
+    const selected = location.hash;
     const done = inner.length
       ? await this.send("POST", "v1/ormaps", { name }, JSON.stringify({ path: inner.map((step) => step.key), delete: true }))
       : await this.send("DELETE", "v1/names", { name });
-    if (done) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
+    if (done && location.hash === selected) this.props.onOpen(inner.length ? { place: path.at(-2).place } : {});
   }
 
   render({ onOpen, others }, { page, problem, sent, failed, confirming }, { canWrite }) {

@@ -1,7 +1,7 @@
 // An editor for each CRDT type.
 
 import { read } from "./agent.js";
-import { Component, Label, Loading, html } from "./page.js";
+import { Component, Label, Loading, html, resetIfUnchanged } from "./page.js";
 import { Values } from "./values.js";
 
 /** Converts user input to JSON. A string needs no quotes unless it starts like JSON. */
@@ -28,13 +28,13 @@ class EditForm extends Component {
     event.preventDefault();
     const form = event.target;
     const fields = Object.fromEntries(new FormData(form));
+    const focused = document.activeElement;
     try {
       const done = await this.props.onSend(fields, event.submitter?.value);
       this.setState({ problem: "" });
-      if (done && !this.props.keepInput) {
-        form.reset();
-        form.querySelector("input, textarea").focus();
-      }
+      // The user may have typed or moved to another field while the request was in flight.
+      const isCleared = done && !this.props.keepInput && resetIfUnchanged(form, fields);
+      if (isCleared && document.activeElement === focused) form.querySelector("input, textarea").focus();
     } catch (error) {
       this.setState({ problem: error.message });
     }

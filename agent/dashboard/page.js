@@ -112,6 +112,13 @@ export function moveFocus(event) {
   }
 }
 
+/** Clears a form that still contains the `submitted` fields. Returns whether it cleared the form. */
+export function resetIfUnchanged(form, submitted) {
+  const isUnchanged = [...new FormData(form)].every(([name, value]) => submitted[name] === value);
+  if (isUnchanged) form.reset();
+  return isUnchanged;
+}
+
 /** A modal dialog that is open for as long as it is mounted. */
 export class Dialog extends Component {
   box = createRef();

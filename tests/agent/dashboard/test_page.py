@@ -1,6 +1,7 @@
 """End-to-end tests of the dashboard in a real browser, against real agents."""
 
 import json
+from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
@@ -36,6 +37,65 @@ def open_new(tab, name, type_):
     tab.value(f"document.querySelector('#data [name=type]').value = '{type_}'")
     tab.click("#data header button", "Open")
     tab.wait_for_text(name[:20], ".value-pane h3")
+
+
+def field_value(tab, selector):
+    return tab.value(f"document.querySelector({json.dumps(selector)}).value")
+
+
+@contextmanager
+def delayed_write(tab):
+    """Delay the response to the page's next write until the block ends."""
+    tab.value("""{
+        const send = window.fetch;
+        window.fetch = async (url, options) => {
+            if (options.method === "GET") return send(url, options);
+            window.fetch = send;
+            const response = await send(url, options);
+            const text = await response.text();
+            response.text = () => new Promise((done) => { window.respond = () => done(text); });
+            return response;
+        };
+    }""")
+    yield
+    until(lambda: tab.value("'respond' in window"))
+    # The page handles the response in microtasks, which run before the timer.
+    tab.value("respond(), delete window.respond, new Promise((done) => setTimeout(done))")
+
+
+def test_slow_write_moves_the_focus_only_if_the_user_has_not(tab):
+    open_new(tab, "slow focus", "set")
+    for next_field in ("element", "name"):
+        tab.click("#data [name=element]")
+        tab.write("x")
+        with delayed_write(tab):
+            tab.click(".value-pane form button")
+            if next_field == "name":
+                tab.click("#data [name=name]")
+        assert tab.value("document.activeElement.name") == next_field
+        assert field_value(tab, "#data [name=element]") == ""
+
+
+@pytest.mark.parametrize("field", ["#data [name=element]", "#events [name=topic]"])
+def test_slow_write_keeps_text_that_was_typed_meanwhile(tab, field):
+    open_new(tab, "slow text", "set")
+    tab.click(field)
+    tab.write("first")
+    with delayed_write(tab):
+        tab.press("Enter", 13)
+        tab.value("document.activeElement.select()")
+        tab.write("second")
+    assert field_value(tab, field) == "second"
+
+
+def test_slow_delete_does_not_close_another_value(tab, agents):
+    agents[0].client.request("PUT", "v1", "sets", "slow delete", body='["x"]')
+    open_new(tab, "slow delete", "set")
+    with delayed_write(tab):
+        tab.click(".value-pane header button", "Delete")
+        tab.click(".value-pane header button", "Yes, delete")
+        open_new(tab, "another", "set")
+    assert "another" in tab.value("location.hash")
 
 
 def test_dashboard_lists_sharded_maps(tab, agents):
@@ -115,6 +175,7 @@ def test_edits_replicate_to_other_agents(tab, agents):
         tab.write(name)
         tab.press("Enter", 13)
         tab.wait_for_text(name, ".value-pane ul")
+        until(lambda: field_value(tab, ".value-pane [name=element]") == "")
     tab.click(".value-pane li button[aria-label='Remove alice']")
     until(lambda: other.get("v1", "sets", "online")["value"] == ["bob"])
 
@@ -126,6 +187,7 @@ def test_edits_replicate_to_other_agents(tab, agents):
         tab.write(value)
         tab.click(".value-pane button", "Put")
         tab.wait_for_text(key, ".value-pane ul")
+        until(lambda: field_value(tab, ".value-pane [name=key]") == "")
     written = {"theme": "dark", "most": 9007199254740993, "..": [1, 2]}
     until(lambda: other.get("v1", "maps", "config")["value"] == written)
     # JavaScript would round this integer if the page parsed it.
