@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from struct import Struct
 from typing import Any
 
@@ -45,8 +46,12 @@ class Relay:
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.lowlevel.wait_readable(self._socket)
-                framed, (_, source) = self._socket.recvfrom(65536)
-                self._carry(framed, source, nursery)
+                # Drain the socket. On a busy machine, the nodes send several datagrams per
+                # scheduler round, and a backlog would delay every datagram by seconds.
+                with suppress(BlockingIOError):
+                    while True:
+                        framed, (_, source) = self._socket.recvfrom(65536)
+                        self._carry(framed, source, nursery)
 
     def _carry(self, framed: bytes, source: int, nursery: trio.Nursery) -> None:
         (target,) = PORT.unpack_from(framed)
