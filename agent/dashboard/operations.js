@@ -1,7 +1,7 @@
 // An editor for each CRDT type.
 
 import { read } from "./agent.js";
-import { Component, Label, Loading, html, resetIfUnchanged } from "./page.js";
+import { Component, Label, Loading, createRef, html, resetIfUnchanged } from "./page.js";
 import { Values } from "./values.js";
 
 /** Converts user input to JSON. A string needs no quotes unless it starts like JSON. */
@@ -161,6 +161,7 @@ const Line = ({ children }) => html`<div class="line">${children}</div>`;
 /** A map entry, which can be expanded to view and edit its full value. */
 class Entry extends Component {
   state = { expanded: null, problem: "", isLoading: false };
+  item = createRef();
 
   async open() {
     const { row, place } = this.props;
@@ -176,14 +177,15 @@ class Entry extends Component {
   async put({ value }) {
     const { row, name, send } = this.props;
     const done = await send("PUT", "v1/maps", { name, key: row.key }, asJson(value));
-    if (done) this.setState({ expanded: null });
+    const isUnchanged = this.item.current?.querySelector("textarea")?.value === value;
+    if (done && isUnchanged) this.setState({ expanded: null });
     return done;
   }
 
   render({ row, name, send }, { expanded, problem, isLoading }, { canWrite }) {
     const fullLength = expanded?.cut_from;
     const close = () => this.setState({ expanded: null });
-    return html`<li class="entry">
+    return html`<li class="entry" ref=${this.item}>
       <bdi class="key"><${Label} text=${row.key} /></bdi>
       ${expanded
         ? html`<${canWrite ? EditForm : Line} keepInput onSend=${(fields) => this.put(fields)}>

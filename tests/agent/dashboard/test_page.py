@@ -88,6 +88,20 @@ def test_slow_write_keeps_text_that_was_typed_meanwhile(tab, field):
     assert field_value(tab, field) == "second"
 
 
+def test_slow_write_closes_an_entry_only_if_its_text_is_unchanged(tab, agents):
+    agents[0].client.request("PUT", "v1", "maps", "slow entry", "k", body='"first"')
+    open_new(tab, "slow entry", "map")
+    tab.click(".entry button.value")
+    with delayed_write(tab):
+        tab.click(".entry button", "Put")
+        tab.click(".entry textarea")
+        tab.value("document.activeElement.select()")
+        tab.write("second")
+    assert field_value(tab, ".entry textarea") == "second"
+    tab.click(".entry button", "Put")
+    tab.wait_for_text("second", ".entry button.value")
+
+
 def test_slow_delete_does_not_close_another_value(tab, agents):
     agents[0].client.request("PUT", "v1", "sets", "slow delete", body='["x"]')
     open_new(tab, "slow delete", "set")
