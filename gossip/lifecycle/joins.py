@@ -154,8 +154,10 @@ class JoinHandler:
         """Check whether a join response comes from a clone that is not in the member table.
 
         The member table rejects a clone that runs under a name which this member has given up.
+        The table may list a third process under that name.
         """
-        is_listed = self._membership.get(datagram.sender) is not None
+        listed = self._membership.get(datagram.sender)
+        is_listed = listed is not None and listed.epoch == datagram.epoch
         if not is_listed and self._reconnect.is_pending_join(table.request_id):
             claim = next(sender_claims(datagram), None)
             if claim is not None:

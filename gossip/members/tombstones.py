@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from coterie.gossip.member import Claim
+from coterie.gossip.member import Claim, is_clone
 
 MAX_TOMBSTONES = 32768
 """Maximum number of tombstones: four times the table size. The oldest is evicted first."""
@@ -27,7 +27,8 @@ class Tombstones:
         if len(self._last) > MAX_TOMBSTONES:
             self._last.popitem(last=False)
 
-    def discard_key(self, key: bytes) -> None:
-        """Remove the tombstones of all names that the public key `key` has had."""
-        for name in [claim.name for claim in self._last.values() if claim.key == key]:
-            del self._last[name, key]
+    def discard_process(self, process: Claim) -> None:
+        """Remove the tombstones of all names that `process` has had, but not of its clones."""
+        for claim in list(self._last.values()):
+            if claim.key == process.key and not is_clone(claim, process):
+                del self._last[claim.name, claim.key]
