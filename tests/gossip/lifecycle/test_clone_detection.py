@@ -114,6 +114,41 @@ def test_partitioned_clone_loses_its_rights_when_the_partition_heals() -> None:
     assert (seats(original).value, seats(original).rights, seats(clone).rights) == (3, 3, 0)
 
 
+@pytest.mark.parametrize("original_returns_first", [False, True])
+def test_one_process_keeps_the_key_if_both_rename_themselves(original_returns_first) -> None:
+    net = VirtualNetwork(seed=0)
+    net.cluster(2)
+    join = [address_of("n0")]
+    net.cut(["n0", "n1", "original", "clone"], ["rival"])
+    net.peer("rival", machine="web", join=join)
+    net.run(1)
+    original = net.peer("original", machine="web", recovered={}, join=join)
+    seats(original).increment(10)
+    net.run(5)
+    before = original.id
+
+    net.cut(["n0", "n1", "clone"], ["rival"], ["original"])
+    net.run(30)
+    clone = net.peer("clone", machine="web", recovered=dict(net.disks["original"]), join=join)
+    net.run(5)
+    net.cut(["n0", "n1", "clone", "rival"], ["original"])
+    net.run(40)
+    assert (clone.name, clone.id) == ("web-2", before)
+
+    net.cut(["n0", "n1"], ["rival"], ["clone"], ["original"])
+    net.run(30)
+    if original_returns_first:
+        net.cut(["n0", "n1", "original"], ["rival"], ["clone"])
+        net.until(lambda: net.views()["n0"].get("web") == "alive", 40)
+    net.heal()
+    net.until(lambda: clone.id != original.id, 60)
+    wait_ready(net)
+    net.run(10)
+    keeper, new_member = (clone, original) if original_returns_first else (original, clone)
+    assert keeper.id == before
+    assert (seats(keeper).rights, seats(new_member).rights) == (10, 0)
+
+
 def test_clone_returns_the_rights_of_an_original_that_never_wrote() -> None:
     net = VirtualNetwork()
     seller = net.peer("n0", recovered={})
