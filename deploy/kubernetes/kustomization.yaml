@@ -9,4 +9,4 @@ resources:
 patches:
   - path: agents/statefulset-patch.yaml
 images:
-  - { name: coterie, newName: coterie, newTag: 0.5.0.dev0 }
+  - { name: coterie, newName: coterie, newTag: 0.6.0.dev0 }
