@@ -17,6 +17,7 @@ from enum import IntEnum, auto
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
+from coterie.crdt.cache_entries import CacheEntries
 from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.context import Dot
 from coterie.crdt.expiry import EXPIRY_UNIT_NS
@@ -98,6 +99,8 @@ class EntryExpiry:
         """Whether some expiry has to be moved earlier once a majority confirms the time."""
         self._announced_steps = clock.steps
         self.on_clock_change: Callable[[int], None] = lambda _: None
+        self.repairs_caches = True
+        """False for an observer, which would have to hand off the writes of a repair."""
 
     def reschedule(self, now: int) -> None:
         """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
@@ -197,6 +200,8 @@ class EntryExpiry:
 
     def _drop(self, key: bytes, bounds: ExpiryBounds, now: int, *, at_once: bool) -> None:
         store = self._store
+        if self.repairs_caches:
+            CacheEntries.repair(store, key)
         writes = store.entries.get(key, ())
         is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
         certain = bounds.own if is_own else bounds.foreign
