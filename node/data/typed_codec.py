@@ -17,8 +17,10 @@ from pydantic import BaseModel, TypeAdapter
 from pydantic_core import to_json, to_jsonable_python
 
 from coterie.crdt.values import SCALARS
+from coterie.node.data.typed_aliases import AliasResolver
 from coterie.node.data.typed_comparison import Comparison, Differences
 from coterie.node.data.typed_schema import SchemaFacts
+from coterie.node.data.typed_substitution import substitute, to_input
 
 Encoded = tuple[Any, Sequence[str]]
 """A stored form, and the paths of the parts that would be read back differently."""
@@ -36,9 +38,50 @@ class Codec:
         self._validator = adapter.validator
         self._facts = SchemaFacts(adapter.core_schema)
         self._comparison = Comparison(self._facts)
+        self._aliases = AliasResolver(adapter.core_schema, self._facts)
 
     def encode(self, value: Any) -> Encoded:
         """Return the stored form of `value`, and what that form loses."""
+        try:
+            return self._encode_declared(value)
+        except Exception:
+            if not self._facts.has_iterators and (encoded := self._encode_substituted(value)):
+                return encoded
+            raise
+
+    def _encode_substituted(self, value: Any) -> Encoded | None:
+        """Encode `value` after converting its instances of other classes, if it has any.
+
+        Raises:
+            ValueError: A field of such an instance would be lost or changed.
+        """
+        refusal = None
+        for validate in (self._validate_dump, self._validate_fields):
+            try:
+                declared = substitute(value, validate(value), self._comparison)
+                data, _ = self._encode_declared(declared)
+            except Exception:  # noqa: BLE001, S112  # The caller reports the original error.
+                continue
+            differences = self._comparison.differences(value, self.decode(data))
+            try:
+                return data, self._losses(differences, is_substituted=True)
+            except ValueError as error:
+                refusal = error
+        if refusal:
+            raise refusal from None
+        return None
+
+    def _validate_dump(self, value: Any) -> Any:
+        return self.decode(self._dump(value, mode="json", warnings=False, round_trip=True))
+
+    def _validate_fields(self, value: Any) -> Any:
+        fields = to_input(value, self._facts)
+        return self._validator.validate_python(
+            fields, strict=False, from_attributes=True, by_name=True, by_alias=False
+        )
+
+    def _encode_declared(self, value: Any) -> Encoded:
+        """Encode a `value` that has the declared class in each place."""
         try:
             data = self._dump(value, mode="json", warnings="error")
             # Decoding also checks constraints and required keys, which serialization ignores.
@@ -55,16 +98,26 @@ class Codec:
         other = None if self._facts.has_iterators else self._encode_otherwise(value)
         return other if other and set(other[1]) < set(losses) else (data, losses)
 
-    def _losses(self, differences: Differences) -> list[str]:
-        """Return the paths of the changed values. Raise `ValueError` if one has the wrong type."""
+    def _losses(self, differences: Differences, *, is_substituted: bool = False) -> list[str]:
+        """Return the paths of the changed values.
+
+        Raises:
+            ValueError: A value has another class, and was not substituted without a loss. Its own
+                dump could lack a field, whose default factory would then run on every read.
+        """
         paths: dict[str, None] = {}
         for path, written, read in differences:
-            if self._comparison.has_wrong_class(written, read):
+            if not self._comparison.has_wrong_class(written, read):
+                paths[path] = None
+                continue
+            lost = next(self._comparison.find_lost_fields(written, read), None)
+            # A value with iterators cannot be dumped again after a substitution.
+            if lost is not None or not (is_substituted or self._facts.has_iterators):
                 place = f" at {path.removeprefix('.')}" if path else ""
+                loss = f", whose field {lost[1:]} would be lost or changed" if lost else ""
                 raise ValueError(
-                    f"expected {type(read).__name__}{place}, got {type(written).__name__}"
+                    f"expected {type(read).__name__}{place}, got {type(written).__name__}{loss}"
                 )
-            paths[path] = None
         return [*paths]
 
     def _encode_otherwise(self, value: Any) -> Encoded | None:
@@ -99,8 +152,9 @@ class Codec:
     def decode(self, data: Any) -> Any:
         """Return the value that the plain `data` represents."""
         facts, validator = self._facts, self._validator
-        # Fields are normally stored by name, but aliases take precedence unless they are disabled.
-        by_alias = False if facts.has_crossed_aliases and not self._has_alias(data) else None
+        by_alias = None
+        if facts.has_crossed_aliases:
+            data, by_alias = self._aliases.resolve(data)
         if facts.needs_json_mode:
             try:
                 value = validator.validate_json(to_json(data), by_name=True, by_alias=by_alias)
@@ -116,11 +170,6 @@ class Codec:
         if facts.computed_extras:
             self._drop_computed_extras(value)
         return value
-
-    def _has_alias(self, data: Any) -> bool:
-        """Return whether any part of `data` is evidently stored by alias."""
-        aliases = self._facts.aliases
-        return any(type(part) is dict and not aliases.isdisjoint(part) for part in _parts(data))
 
     def _drop_computed_extras(self, value: Any) -> None:
         """Remove stored computed fields that were read as extra fields, and would become stale."""

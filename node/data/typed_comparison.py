@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -74,16 +74,19 @@ class Comparison:
             return compare(written, read)
         if self.has_wrong_class(written, read):
             return [Difference("", written, read)]
-        if isinstance(written, cls) and (dropped := _fields(type(written)) - _fields(cls)):
-            return [Difference(f".{name}", written, ABSENT) for name in sorted(dropped)]
+        if isinstance(written, cls) and (dropped := fields_of(type(written)) - fields_of(cls)):
+            lost = [Difference(f".{name}", written, ABSENT) for name in sorted(dropped)]
+            return [*lost, *compare(written, read)]
         retyped = _compare_leaves(written, read)
         # A tuple that was written as a `Sequence`, for example, may also contain a wrong class.
         if isinstance(written, SEQUENCES) and isinstance(read, SEQUENCES):
             return [*retyped, *self._compare_sequences(written, read)]
+        if isinstance(written, cls) and fields_of(cls):
+            return [*retyped, *compare(written, read)]
         return retyped
 
     def has_wrong_class(self, written: Any, read: Any) -> bool:
-        """Return whether `written` is an instance of a class that its place does not allow.
+        """Return whether `written` is an instance of a class that its place does not declare.
 
         pydantic serializes any object that has attributes as if it were the declared class.
         """
@@ -93,10 +96,46 @@ class Comparison:
         # pydantic itself checks plain data.
         if type(written) in (*SCALARS, dict, list, tuple):
             return False
-        return not any(cls in union and _may_be_in(union, written) for union in self._facts.unions)
+        unions = [union for union in self._facts.unions if cls in union]
+        # A union may also have choices that are no records, such as a date.
+        return not unions or (
+            is_record(written, self._facts) and not isinstance(written, tuple(unions))
+        )
+
+    def has_any_wrong_class(self, differences: Differences) -> bool:
+        """Return whether `has_wrong_class` holds for any of `differences`."""
+        return any(self.has_wrong_class(written, read) for _, written, read in differences)
+
+    def find_lost_fields(self, written: Any, read: Any) -> Iterator[str]:
+        """Yield the paths at which `read` lacks the data of `written`, which has another class.
+
+        The path is empty if the two are not comparable.
+        """
+        if isinstance(written, Enum) or isinstance(read, Enum):
+            are_enums = isinstance(written, Enum) and isinstance(read, Enum)
+            if not are_enums or (written.name, written.value) != (read.name, read.value):
+                yield ""
+            return
+        ours = field_values(written, fields_of(type(read)))
+        theirs = field_values(read, ours)
+        if not (ours or isinstance(written, BaseModel) or dataclasses.is_dataclass(written)):
+            yield ""
+        ignored = self._facts.excluded.get(type(read), set())
+        if isinstance(written, BaseModel):
+            excluded = {name for name, field in type(written).model_fields.items() if field.exclude}
+            ignored = ignored | (excluded - theirs.keys())
+        for name in sorted(ours.keys() - ignored):
+            for path, a, b in self.differences(ours[name], theirs.get(name, ABSENT)):
+                is_other_class = (
+                    type(a) is not type(b) and fields_of(type(a)) and fields_of(type(b))
+                )
+                if is_other_class or self.has_wrong_class(a, b):
+                    yield from (f".{name}{path}{rest}" for rest in self.find_lost_fields(a, b))
+                else:
+                    yield f".{name}{path}"
 
     def _comparer_for(self, cls: type) -> Callable[[Any, Any], Differences]:
-        names = sorted(_fields(cls) - self._facts.excluded.get(cls, set()))
+        names = sorted(fields_of(cls) - self._facts.excluded.get(cls, set()))
         if issubclass(cls, BaseModel):
             return partial(self._compare_models, names)
         if dataclasses.is_dataclass(cls) or names:
@@ -172,13 +211,15 @@ class Comparison:
         # Pair equal elements. Sorting pairs the rest, unless they have changed.
         partners = {element: element for element in read}
         kept = [element for element in written if element in partners]
-        changed, results = sorted(written - read, key=repr), sorted(read - written, key=repr)
+        names = [fields_of(cls) for cls in {*map(type, written ^ read)}]
+        key = partial(_sort_key, sorted(set.intersection(*names)) if names else [])
+        changed, results = sorted(written - read, key=key), sorted(read - written, key=key)
         # Several elements may have collapsed into one.
         results += [next(iter(read), ABSENT)] * (len(changed) - len(results))
         return self._compare_sequences(kept + changed, [*map(partners.get, kept), *results])
 
 
-def _fields(cls: type) -> set[str]:
+def fields_of(cls: type) -> set[str]:
     """Return the field names of a model, a dataclass or a named tuple. Other classes have none."""
     if issubclass(cls, BaseModel):
         return set(cls.model_fields)
@@ -189,9 +230,27 @@ def _fields(cls: type) -> set[str]:
     )
 
 
-def _may_be_in(union: tuple[type, ...], value: object) -> bool:
-    """Return whether `value` is one of the classes in `union`, or no record, such as a date."""
-    return isinstance(value, union) or not _fields(type(value))
+def field_values(value: Any, wanted: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the fields or public attributes of `value`, and its properties among `wanted`."""
+    cls = type(value)
+    attributes = getattr(value, "__dict__", {})
+    found = dict(value.__pydantic_extra__ or {}) if isinstance(value, BaseModel) else {}
+    slots = (name for base in cls.__mro__ for name in vars(base).get("__slots__", ()))
+    names = fields_of(cls) or {name for name in (*attributes, *slots) if not name.startswith("_")}
+    for name in (*names, *wanted):
+        item = attributes[name] if name in attributes else getattr(value, name, ABSENT)
+        if item is not ABSENT and (name in names or not callable(item)):
+            found[name] = item
+    return found
+
+
+def is_record(value: object, facts: SchemaFacts) -> bool:
+    """Return whether `value` declares fields, or has an attribute with the name of a field."""
+    return bool(fields_of(type(value)) or facts.field_names & field_values(value).keys())
+
+
+def _sort_key(common_fields: list[str], element: object) -> list[str]:
+    return [*(repr(getattr(element, name, None)) for name in common_fields), repr(element)]
 
 
 def _is_unsorted(mapping: Mapping[Any, Any]) -> bool:

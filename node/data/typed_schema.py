@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 Schema = dict[str, Any]
+
+Path = list[Any]
+"""The keys and indexes that lead from a stored record to a value."""
 
 JSON_MODE_SCHEMAS = (
     "union",
@@ -29,13 +32,34 @@ def origin_of(cls: type) -> type:
     return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
 
 
+class RecordField(NamedTuple):
+    """A field of a `Record`."""
+
+    schema: Schema
+    paths: list[Path]
+    """The distinct places where pydantic looks for the value, in its order of preference."""
+    dumped_alias: str
+    """The key of the field in a dump by alias."""
+
+
+class Record(NamedTuple):
+    """A model, a dataclass or a `TypedDict`."""
+
+    fields: dict[str, RecordField]
+    names: set[str]
+    """The names of the fields, including the computed ones."""
+    dumps_by_alias: bool
+    ignores_extras: bool
+    has_serializer: bool
+
+
 class SchemaFacts:
     """What a type declares, at any depth."""
 
     def __init__(self, schema: Any) -> None:
-        self._definitions: dict[str, Schema] = {}
+        self.definitions: dict[str, Schema] = {}
         parts = [*self._walk(schema, into_records=True)]
-        self._definitions = {part["ref"]: part for part in parts if "ref" in part}
+        self.definitions = {part["ref"]: part for part in parts if "ref" in part}
         self.needs_json_mode = any(part["type"] in JSON_MODE_SCHEMAS for part in parts)
         self.has_bytes = any(part["type"] == "bytes" for part in parts)
         self.has_iterators = any(part["type"] == "generator" for part in parts)
@@ -50,6 +74,8 @@ class SchemaFacts:
             if part["type"] in ("union", "tagged-union")
         ]
         """For each union, the classes among which pydantic chooses."""
+        self.records: dict[int, Record] = {}
+        """The records by the `id` of their schema."""
         self.field_names: set[str] = set()
         self.aliases: set[str] = set()
         """The keys that are an alias, and not also the name of a field."""
@@ -79,7 +105,7 @@ class SchemaFacts:
             else:
                 yield part
                 if into_records or part["type"] not in ("model", "dataclass"):
-                    pending.append(self._definitions.get(part.get("schema_ref", "")))
+                    pending.append(self.definitions.get(part.get("schema_ref", "")))
                     pending += (part[key] for key in part if key not in DATA_KEYS)
 
     def _add_record(self, record: Schema) -> None:
@@ -104,16 +130,28 @@ class SchemaFacts:
         ):
             self.computed_extras[cls] = {*computed, *computed.values()}
         self.field_names.update(fields, computed)
+        described = self.records[id(record)] = Record(
+            fields={},
+            names={*fields, *computed},
+            dumps_by_alias=config.get("serialize_by_alias", False),
+            ignores_extras=config.get("extra_fields_behavior", "ignore") == "ignore",
+            has_serializer="serialization" in record,
+        )
         for name, field in fields.items():
             if field.get("serialization_exclude"):
                 self.excluded.setdefault(cls, set()).add(name)
-            for path in _alias_paths(field.get("validation_alias", name)):
+            aliases = alias_paths(field.get("validation_alias", name))
+            paths: list[Path] = []
+            for path in [*aliases, [name]] if config.get("validate_by_alias", True) else [[name]]:
                 self.aliases.add(path[0])
-                if path != [name] and (path[0] in fields or path[0] in computed):
-                    self.has_crossed_aliases |= not config.get("serialize_by_alias")
+                self.has_crossed_aliases |= path != [name] and path[0] in described.names
+                if path not in paths:
+                    paths.append(path)
+            dumped_alias = field.get("serialization_alias", name)
+            described.fields[name] = RecordField(field["schema"], paths, dumped_alias)
 
 
-def _alias_paths(alias: Any) -> list[list[Any]]:
+def alias_paths(alias: Any) -> list[Path]:
     """Convert the schema of a plain alias, an `AliasPath` or `AliasChoices` to a list of paths."""
     if isinstance(alias, str):
         return [[alias]]

@@ -11,7 +11,6 @@ from enum import Enum, IntEnum
 from ipaddress import IPv4Address
 from math import inf, nan
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -254,14 +253,10 @@ def test_value_keeps_the_default_stored_form_without_a_warning(kind, value):
     ("kind", "value"),
     [
         (Rollout, Quota()),
-        (Rollout, Twin()),
-        (Rollout, Task()),
-        (Rollout, SimpleNamespace(percent=1)),
         (Rollout, {"percent": 1}),
         (Rollout, html.escape),
         (Rollout, None),
         (Task, Job()),
-        (Task, Rollout()),
         (Rollout | None, Quota()),
         (Rollout | Twin, Quota()),
         (list[Rollout], [Rollout(), Quota()]),

@@ -1,0 +1,207 @@
+"""Chooses the stored value for each field of a type in which an alias names another field.
+
+Fields are normally stored by name, but pydantic prefers aliases, and can disable them only for a
+whole type. If pydantic would read any field from the wrong key, the data is therefore rewritten so
+that each field has its value under its name, and is then validated without aliases.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic_core import SchemaError, SchemaValidator, ValidationError
+
+from coterie.node.data.typed_schema import Path, Record, Schema, SchemaFacts, alias_paths
+
+ABSENT: Any = object()
+
+TYPE_ERROR_SUFFIXES = ("_type", "_parsing", "_from_float", "missing", "enum", "literal_error")
+"""The endings of the error codes for a value of another type, as opposed to a broken constraint."""
+
+WRAPPER_KEYS = ("schema", "json_schema", "lax_schema")
+"""The keys under which a schema has another schema for the same data."""
+
+
+@dataclass(slots=True)
+class Findings:
+    """What the traversal of one value has found."""
+
+    has_conflict: bool = False
+    """Whether pydantic would read a field from the wrong key."""
+    field_count: int = 0
+
+
+class AliasResolver:
+    """Resolves the aliases in the stored values of one type."""
+
+    def __init__(self, schema: Any, facts: SchemaFacts) -> None:
+        self._schema = schema
+        self._facts = facts
+        self._validators: dict[int, SchemaValidator] = {}
+
+    def resolve(self, data: Any) -> tuple[Any, bool | None]:
+        """Return the data to validate, and the validator's argument `by_alias`."""
+        findings = Findings()
+        renamed = self._rename(self._schema, data, findings, by_alias=False)
+        return (renamed, False) if findings.has_conflict else (data, None)
+
+    def _rename(self, schema: Schema, data: Any, findings: Findings, by_alias: bool) -> Any:
+        """Return a copy of `data` with fields by name. `by_alias` describes the outer record."""
+        if not isinstance(data, dict | list):
+            return data
+        schema = self._unwrap(schema)
+        if "choices" in schema:
+            return self._rename_union(schema, data, findings, by_alias)
+        if isinstance(data, list):
+            pairs = zip(_item_schemas(schema, len(data)), data, strict=False)
+            return [self._rename(part, item, findings, by_alias) for part, item in pairs]
+        if record := self._facts.records.get(id(schema)):
+            return self._rename_record(record, data, findings, by_alias)
+        if part := schema.get("values_schema"):
+            return {key: self._rename(part, item, findings, by_alias) for key, item in data.items()}
+        return data
+
+    def _unwrap(self, schema: Schema) -> Schema:
+        """Skip the references, defaults and validators around a record, union or container."""
+        while id(schema) not in self._facts.records:
+            if "schema_ref" in schema:
+                schema = self._facts.definitions[schema["schema_ref"]]
+            elif "steps" in schema:
+                schema = schema["steps"][0]
+            elif key := next((key for key in WRAPPER_KEYS if key in schema), None):
+                schema = schema[key]
+            else:
+                break
+        return schema
+
+    def _rename_union(self, union: Schema, data: Any, findings: Findings, by_alias: bool) -> Any:
+        """Rename `data` for the choice that has its tag, or that reads most of its fields."""
+        choices = union["choices"]
+        if isinstance(choices, dict):
+            paths = [] if callable(union["discriminator"]) else alias_paths(union["discriminator"])
+            tags = [_look_up(data, path) for path in paths]
+            choices = [choices[tag] for tag in choices if tag in tags] or choices.values()
+        trials = []
+        for choice in choices:
+            schema, found = choice[0] if isinstance(choice, tuple) else choice, Findings()
+            renamed = self._rename(schema, data, found, by_alias)
+            is_valid = len(choices) == 1 or not self._find_errors(schema, renamed)
+            trials.append(((is_valid, found.field_count), found, renamed))
+        _, found, renamed = max(trials, key=lambda trial: trial[0])
+        findings.has_conflict |= found.has_conflict
+        findings.field_count += found.field_count
+        return renamed
+
+    def _rename_record(
+        self, record: Record, data: dict[str, Any], findings: Findings, by_alias: bool
+    ) -> dict[str, Any]:
+        by_alias = _is_stored_by_alias(record, data, default=by_alias or record.dumps_by_alias)
+        inner_by_alias = by_alias and not record.dumps_by_alias
+        present = {
+            name: paths
+            for name, field in record.fields.items()
+            if (paths := [path for path in field.paths if _look_up(data, path) is not ABSENT])
+        }
+        aliased = _find_aliased_fields(record, present)
+        values, used = {}, set()
+        for name, paths in present.items():
+            field, path = record.fields[name], paths[0]
+            own_path = [field.dumped_alias if by_alias else name]
+            if len(paths) > 1 and name not in aliased and own_path in paths:
+                path = self._choose(field.schema, data, own_path, paths)
+                findings.has_conflict |= path != paths[0]
+            values[name] = self._rename(
+                field.schema, _look_up(data, path), findings, inner_by_alias
+            )
+            used.add(path[0])
+        findings.field_count += len(values)
+        # A model serializer may have moved the fields, which it has dumped by name.
+        findings.has_conflict |= record.has_serializer and not values and not by_alias
+        if record.ignores_extras:
+            return data | values
+        return {key: item for key, item in data.items() if key not in used} | values
+
+    def _choose(self, schema: Schema, data: Any, own_path: Path, paths: list[Path]) -> Path:
+        """Return `own_path` if it has a fitting value, and otherwise the first alias."""
+        alias = next(path for path in paths if path != own_path)
+        own, other = _look_up(data, own_path), _look_up(data, alias)
+        if type(own) is type(other) and own == other:
+            return own_path
+        found = Findings()
+        errors = self._find_errors(schema, self._rename(schema, own, found, by_alias=False))
+        if alias[0] == own_path[0]:
+            # A record whose fields all have defaults would accept the wrapper, and read nothing.
+            inner = Findings()
+            self._rename(schema, other, inner, by_alias=False)
+            return alias if errors or inner.field_count > found.field_count else own_path
+        return alias if any(code.endswith(TYPE_ERROR_SUFFIXES) for code in errors) else own_path
+
+    def _find_errors(self, schema: Schema, renamed: Any) -> list[str]:
+        """Return pydantic's error codes for `renamed` as a value of `schema`."""
+        if id(schema) not in self._validators:
+            whole = self._schema | {"schema": schema} if "definitions" in self._schema else schema
+            self._validators[id(schema)] = _build_validator(whole)
+        try:
+            self._validators[id(schema)].validate_python(
+                deepcopy(renamed), strict=False, by_name=True, by_alias=False
+            )
+        except ValidationError as error:
+            return [detail["type"] for detail in error.errors()]
+        except Exception:  # noqa: BLE001  # An application's validator may raise anything.
+            return ["value_error"]
+        return []
+
+
+def _build_validator(schema: Schema) -> SchemaValidator:
+    """Build a validator for a part of a type, whose model may have chosen either regex engine."""
+    try:
+        return SchemaValidator(schema)
+    except SchemaError:
+        return SchemaValidator(schema, {"regex_engine": "python-re"})
+
+
+def _is_stored_by_alias(record: Record, data: dict[str, Any], default: bool) -> bool:
+    """Return whether `data` is a dump by alias, or `default` if its keys do not tell."""
+    aliases = {field.dumped_alias for field in record.fields.values()}
+    has_alias = not (aliases - record.names).isdisjoint(data)
+    has_name = not (record.fields.keys() - aliases).isdisjoint(data)
+    return default if has_alias == has_name else has_alias
+
+
+def _find_aliased_fields(record: Record, present: dict[str, list[Path]]) -> set[str]:
+    """Return the fields whose preferred key cannot hold the value of another field.
+
+    That key is either no field's name, or the name of a field that is itself stored elsewhere.
+    """
+    aliased: set[str] = set()
+    while True:
+        taken = record.names - aliased
+        found = {name for name, paths in present.items() if paths[0][0] not in taken}
+        if found == aliased:
+            return aliased
+        aliased = found
+
+
+def _item_schemas(schema: Schema, count: int) -> list[Schema]:
+    """Return the schemas for at least `count` items of a list, a set or a tuple."""
+    if schema["type"] == "named-tuple":
+        items = schema["fields"]
+    elif schema["type"] == "call":
+        items = schema["arguments_schema"]["arguments_schema"]
+    else:
+        items = schema.get("items_schema")
+    items = items or {"type": "any"}
+    return [items] * count if isinstance(items, dict) else [*items, *items[-1:] * count]
+
+
+def _look_up(data: Any, path: Path) -> Any:
+    for step in path:
+        if not isinstance(data, dict | list):
+            return ABSENT
+        try:
+            data = data[step]
+        except (LookupError, TypeError):
+            return ABSENT
+    return data
