@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import trio
 
@@ -20,6 +21,8 @@ class BackgroundFailures:
     def __init__(self) -> None:
         self._errors: list[BaseException] = []
         self._futures: list[asyncio.Future[Any]] = []
+        self._released: WeakKeyDictionary[asyncio.Future[Any], None] = WeakKeyDictionary()
+        """The failed futures that asyncio reports when they are garbage-collected, in order."""
 
     def add_error(self, error: BaseException) -> None:
         """Fail the run with `error`."""
@@ -32,6 +35,20 @@ class BackgroundFailures:
     def forget_retrieved(self) -> None:
         """Release the futures whose exceptions have been retrieved."""
         self._futures = [future for future in self._futures if future._log_traceback]
+
+    def release_futures(self) -> None:
+        """Stop keeping the failed futures alive, so that they reach the exception handler."""
+        self._released.update(dict.fromkeys(self._futures))
+        self._futures = []
+
+    def report_released(self) -> None:
+        """Pass the unretrieved exceptions of the surviving released futures to the handler."""
+        for future in list(self._released):
+            if future._log_traceback:
+                message = f"{type(future).__name__} exception was never retrieved"
+                future.get_loop().call_exception_handler(
+                    {"message": message, "exception": future.exception(), "future": future}
+                )
 
     @contextmanager
     def reported(self) -> Iterator[None]:
