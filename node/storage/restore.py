@@ -150,7 +150,9 @@ def _refusal(values: StoreRestore, tally: Tally, has_caught_up: bool) -> BackupE
         return BackupError(
             f"the restore would remove {tally.protected.total()} of this cluster's entries, so"
             " nothing was changed",
-            why=f"the backup has removals that were made in another cluster, including {names}",
+            why=f"the backup has removals that were made in another cluster, including {names};"
+            " a cluster that was started from an older snapshot of its disks also treats its own"
+            " newer backups as those of another cluster",
             remedy=f"select other names with --only (only=[...]), or {ALLOW_REMOVALS_HINT}",
         )
     is_behind = values.provenance.is_member_behind or (
