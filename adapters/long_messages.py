@@ -1,4 +1,4 @@
-"""Chunking for channel layer messages that do not fit in one broadcast.
+"""Chunking for Channels and Socket.IO messages that do not fit in one broadcast.
 
 Each chunk is a separate broadcast. Chunks may arrive in any order, interleaved with the chunks of
 other messages.

@@ -71,6 +71,7 @@ API_TOPICS = {
         "adapters.django_sessions": "SessionStore",
         "adapters.cachelib": "CoterieCache",
         "adapters.channels": "CoterieChannelLayer MessageTooLarge",
+        "adapters.socketio": "CoterieManager AsyncCoterieManager",
         "adapters.limits": "CoterieStorage ExactStorage",
     },
     "Operating an embedded node": {"agent": "attach"},

@@ -1,0 +1,273 @@
+"""Client managers for python-socketio and Flask-SocketIO, which need no message queue.
+
+    server = socketio.AsyncServer(client_manager=AsyncCoterieManager())
+
+Messages are broadcasts on the node that the adapters share, so each process receives the messages
+of another process in order and at most once. They are encoded as JSON, and never unpickled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from queue import Full, Queue
+from typing import Any
+
+from socketio.async_pubsub_manager import AsyncPubSubManager
+from socketio.packet import Packet
+from socketio.pubsub_manager import PubSubManager
+
+from coterie.adapters.long_messages import Reassembler, split_message
+from coterie.adapters.shared_node import shared_node
+from coterie.crdt import CrdtError
+from coterie.crdt.locks import RLock
+from coterie.crdt.values import pack, unpack
+from coterie.gossip import UserEvent, UserEventsLost
+from coterie.node.initial_data import may_block
+from coterie.node.threaded.base import listen, try_broadcast
+
+log = logging.getLogger("coterie")
+
+MAX_MESSAGE_BYTES = 16 * 1024 * 1024
+
+MAX_UNREAD_MESSAGES = 65_536
+
+BROADCAST_RETRY_SECONDS = 0.005
+"""Interval between attempts to broadcast while the node has no capacity."""
+
+Message = dict[str, Any]
+
+
+class _Transport:
+    """Sends and receives the encoded messages of one manager in one process."""
+
+    def __init__(self, channel: str, sender: str) -> None:
+        self.inbox: Queue[bytes] = Queue(MAX_UNREAD_MESSAGES)
+        self.on_arrival: Callable[[], object] = lambda: None
+        """Called in the node's thread after a message was added to `inbox`."""
+        self.listener: object = None
+        self._topic = f"socketio {channel}"
+        self._sender = sender
+        self._lock = RLock()
+        self._reassembler = Reassembler()
+        self._is_overflowing = False
+        # A single thread preserves the order. Python waits for it before the node leaves at exit.
+        self._executor = ThreadPoolExecutor(1, "coterie-socketio")
+        self._last_deferred: Future[None] | None = None
+
+    def subscribe(self) -> bool:
+        """Wait for the node, and start to fill `inbox`. Return False if already subscribed."""
+        with self._lock:
+            if self.listener is not None:
+                return False
+            self.listener = listen(shared_node(), self._topic, self._on_broadcast)
+            return True
+
+    def defer(self, function: Callable[..., None], *args: Any) -> Future[None]:
+        """Call `function` in a background thread, after all earlier deferred calls."""
+        self._last_deferred = future = self._executor.submit(function, *args)
+        return future
+
+    def wait_for_deferred(self) -> None:
+        """Block until the calls that have been deferred so far are finished."""
+        if self._last_deferred is not None:
+            wait([self._last_deferred])
+
+    def send(self, data: bytes) -> None:
+        """Broadcast `data`, and block while the node is starting or has no capacity."""
+        node: Any = shared_node()
+        for chunk in split_message(["message", data]):
+            while not try_broadcast(node, self._topic, [self._sender, *chunk]):
+                time.sleep(BROADCAST_RETRY_SECONDS)
+
+    def _on_broadcast(self, event: UserEvent | UserEventsLost) -> None:
+        if isinstance(event, UserEventsLost):
+            log.warning("Socket.IO messages may have been lost: missed %s broadcasts", event.missed)
+            return
+        match event.payload:
+            case [str(sender), "part", bytes(message_id), int(index), int(total), bytes(data)]:
+                if sender != self._sender:
+                    self._enqueue(self._reassembler.add(message_id, index, total, data))
+            case [str(sender), *fields] if sender != self._sender:
+                self._enqueue(fields)
+
+    def _enqueue(self, fields: list[Any] | None) -> None:
+        match fields:
+            case ["message", bytes(data)]:
+                self._is_overflowing &= not self.inbox.empty()
+                try:
+                    self.inbox.put_nowait(data)
+                except Full:
+                    if not self._is_overflowing:
+                        log.warning(
+                            "dropping Socket.IO messages: %s are unread", self.inbox.maxsize
+                        )
+                    self._is_overflowing = True
+                # RuntimeError means that the reader's event loop is closed.
+                with suppress(RuntimeError):
+                    self.on_arrival()
+
+
+class _CoterieMixin:
+    """The encoding and the per-process state of both managers."""
+
+    name = "coterie"
+    channel: str
+    json: Any
+
+    def __init__(
+        self,
+        channel: str = "socketio",
+        write_only: bool = False,
+        logger: logging.Logger | None = None,
+        json: Any = None,
+    ) -> None:
+        super().__init__(channel, write_only, logger, json)  # type: ignore[call-arg]
+        self._transports: dict[int, _Transport] = {}
+
+    @property
+    def host_id(self) -> str:
+        """The ID of this manager. Forked workers with one ID would ignore each other's messages."""
+        return f"{self._base_id}-{os.getpid()}"
+
+    @host_id.setter
+    def host_id(self, value: str) -> None:
+        self._base_id = value
+
+    @property
+    def _transport(self) -> _Transport:
+        process = os.getpid()
+        if process not in self._transports:
+            self._transports.setdefault(process, _Transport(self.channel, self.host_id))
+        return self._transports[process]
+
+    def _encode(self, message: Message) -> bytes:
+        # python-socketio encodes the binary data of an event, but not the arguments of a callback.
+        args, attachments = Packet.deconstruct_binary([*message.get("args", ())])
+        data = pack([self.json.dumps(message | {"args": args}), *map(bytes, attachments)])
+        if len(data) > MAX_MESSAGE_BYTES:
+            raise ValueError(f"message must be at most {MAX_MESSAGE_BYTES} bytes, got {len(data)}")
+        return data
+
+    def _decode(self, data: bytes) -> Message:
+        """Return the message, or an empty one, which the server ignores, if `data` is malformed."""
+        try:
+            fields: Any = unpack(data)
+            message: Message = self.json.loads(fields[0])
+            if attachments := fields[1:]:
+                message["args"] = Packet.reconstruct_binary(message["args"], attachments)
+            return {**message}
+        except (CrdtError, LookupError, TypeError, ValueError):
+            log.debug("dropped a malformed Socket.IO message of %s bytes", len(data))
+            return {}
+
+
+class CoterieManager(_CoterieMixin, PubSubManager):
+    """The client manager for `socketio.Server` and Flask-SocketIO, with `async_mode="threading"`.
+
+    Args:
+        channel: Only managers with the same channel exchange messages.
+        write_only: Whether the manager only emits, as in a script or a background job.
+        logger: The logger to use instead of the server's.
+        json: The JSON module of a manager that has no server.
+    """
+
+    def set_server(self, server: Any) -> None:
+        """Attach the manager to `server`, which then accepts a client only once it can receive."""
+        super().set_server(server)
+        accept = server.eio.handlers["connect"]
+
+        def on_connect(*args: Any) -> Any:
+            self.initialize()
+            return accept(*args)
+
+        server.eio.on("connect", on_connect)
+
+    def initialize(self) -> None:
+        """Start to receive messages in this process, unless that has been done.
+
+        Raises:
+            RuntimeError: The server uses gevent or eventlet.
+        """
+        if self.write_only:
+            return
+        if self.server.async_mode != "threading":
+            raise RuntimeError(
+                f"CoterieManager does not support the async mode {self.server.async_mode!r};"
+                " try: pass async_mode='threading' to the server"
+            )
+        if self._transport.subscribe():
+            super().initialize()
+
+    def _publish(self, data: Message) -> None:
+        transport, encoded = self._transport, self._encode(data)
+
+        def send() -> None:
+            if data.get("callback"):
+                self.initialize()
+            transport.send(encoded)
+
+        if may_block():
+            transport.wait_for_deferred()
+            send()
+        else:
+            transport.defer(send).add_done_callback(_log_failure)
+
+    def _listen(self) -> Iterator[Message]:
+        while True:
+            yield self._decode(self._transport.inbox.get())
+
+
+class AsyncCoterieManager(_CoterieMixin, AsyncPubSubManager):
+    """The client manager for `socketio.AsyncServer`. It takes the arguments of `CoterieManager`."""
+
+    thread: asyncio.Task[None] | None = None
+    """The task that handles incoming messages, under the name that python-socketio gives it."""
+
+    def set_server(self, server: Any) -> None:
+        """Attach the manager to `server`, which then accepts a client only once it can receive."""
+        super().set_server(server)
+        accept = server.eio.handlers["connect"]
+
+        async def on_connect(*args: Any) -> Any:
+            await self._subscribe()
+            return await accept(*args)
+
+        server.eio.on("connect", on_connect)
+
+    def initialize(self) -> None:
+        """Start the task that handles incoming messages, unless it is running."""
+        if not self.write_only and (self.thread is None or self.thread.done()):
+            super().initialize()
+
+    async def _subscribe(self) -> None:
+        if not self.write_only and self._transport.listener is None:
+            await asyncio.to_thread(self._transport.subscribe)
+        self.initialize()
+
+    async def _publish(self, data: Message) -> None:
+        transport, encoded = self._transport, self._encode(data)
+        if data.get("callback"):
+            await self._subscribe()
+        await asyncio.wrap_future(transport.defer(transport.send, encoded))
+
+    async def _listen(self) -> AsyncIterator[Message]:
+        transport, loop, arrived = self._transport, asyncio.get_running_loop(), asyncio.Event()
+        transport.on_arrival = lambda: loop.call_soon_threadsafe(arrived.set)
+        await self._subscribe()
+        while True:
+            # Later arrivals wait for the next round, so that a flood cannot starve other tasks.
+            for _ in range(transport.inbox.qsize()):
+                yield self._decode(transport.inbox.get_nowait())
+            await arrived.wait()
+            arrived.clear()
+
+
+def _log_failure(future: Future[None]) -> None:
+    if error := future.exception():
+        log.error("cannot send a Socket.IO message", exc_info=error)
