@@ -1,8 +1,11 @@
 """Serverless backends for third-party packages. Each public module supports one package.
 
-coterie.adapters.use(node)  # Optional: by default, the adapters start their own node.
+    use(HostAgent(Config.local("shop", data_dir="var/shop")))
+
+Without a call to `use`, the adapters start a node in each process.
 """
 
+from coterie.adapters.host_agent.settings import HostAgent
 from coterie.adapters.shared_node import shared_node, use
 
-__all__ = ["shared_node", "use"]
+__all__ = ["HostAgent", "shared_node", "use"]

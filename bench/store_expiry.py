@@ -57,7 +57,7 @@ def pauses_during_eviction(size: int, progress: Progress) -> Iterator[Measuremen
     """Measure the longest insertion into a full cache, until all its entries are replaced."""
     progress(f"filling a cache of {size:,} entries twice")
     with BlockingNode(local_config("a")) as node:
-        cache, numbers = ReplicatedCache(lambda: node, "cache", size), count()
+        cache, numbers = ReplicatedCache(node, "cache", size), count()
 
         def insert() -> None:
             cache.put(f"session {next(numbers)}", b"value", DAY_SECONDS)

@@ -241,6 +241,9 @@ class CacheEntries:
     def _write(self, leaf_key: bytes, versions: Sequence[Version]) -> None:
         """Replace the writes of `leaf_key` with `versions`, which stay concurrent."""
         store = self._store
+        if store.in_batch:
+            # A batch has a single write for each key.
+            versions = [next(filter(self._is_live, versions), versions[0])]
         for index, (stamp, value, expires_at) in enumerate(versions):
             payload = value
             if expires_at != NO_LIMIT:

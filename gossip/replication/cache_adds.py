@@ -99,15 +99,16 @@ class CacheAdds:
         request: AddRequest,
         deadline: int,
         now: int,
-        on_decision: Callable[[Decision | None], None],
+        on_decision: Callable[[Decision], None],
     ) -> Callable[[], None]:
         """Send `request`, and return a function that cancels it.
 
-        `on_decision` receives None if the arbiter declines, or does not respond by `deadline`.
+        `on_decision` is called only if the arbiter decides by `deadline`.
         """
 
         def on_response(body: bytes | None, _now: int) -> None:
-            on_decision(_decode_decision(body) if body else None)
+            if body and (decision := _decode_decision(body)) is not None:
+                on_decision(decision)
 
         body = msgpack.packb(request)
         number = self._rpc.call(arbiter, RPC_KIND, body, deadline, now, on_response)

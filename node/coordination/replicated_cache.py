@@ -1,34 +1,32 @@
 """A cache that is fully replicated to all members. The cache adapters are built on it.
 
-The values are entries of a last-writer-wins map with string keys. A value is either opaque `bytes`
-or an integer. Integers also support increments: each process records its own total in a second map,
-under its own id, so concurrent increments are never lost.
-
-An integer is stored as `[base, token]`. The token is the key prefix of its increments, so
-overwriting the integer with a new token also discards them.
+`crdt/cache_entries.py` defines the entries, and how concurrent writes combine. This module adds the
+node's lock, eviction, and the wait for the member that decides an `add`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
-from hashlib import blake2b
+import re
+from contextlib import suppress
+from fnmatch import translate
 from secrets import token_bytes
-from typing import Any, Final
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from coterie.crdt import LWWMap, Store
-from coterie.crdt.expiry import clamp_ttl
-from coterie.crdt.locks import RLock
-from coterie.crdt.paths import section
-from coterie.crdt.write_order import WriteOrder
-from coterie.node.concurrency.node_lock import SharedNodeLock
-from coterie.node.configuration.durations import NS
-from coterie.node.coordination.handles import HandleRuntime, runtime_of
-from coterie.node.unix import register_at_fork
+import trio
 
-MISSING: Final = object()
-"""The sentinel for a missing key."""
+from coterie.crdt import CausalContext, LWWMap, Store
+from coterie.crdt.cache_entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
+from coterie.crdt.expiry import clamp_ttl, ttl_nanoseconds
+from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
+from coterie.crdt.paths import section
+from coterie.crdt.values import normalise
+from coterie.crdt.write_order import WriteOrder
+from coterie.gossip.member import Claim
+from coterie.gossip.replication.cache_adds import AddRequest, Decision
+from coterie.node.concurrency.node_lock import reads
+from coterie.node.configuration.durations import NS
+from coterie.node.coordination.handles import runtime_of
 
 DEFAULT_MAX_ENTRIES = 10_000
 
@@ -38,213 +36,238 @@ MAX_EVICTIONS = 50
 SCAN_THRESHOLD = 0.75
 """The fraction of its size from which a cache prepares for eviction."""
 
+ARBITER_TIMEOUT_SECONDS = 3.0
+"""How long an `add` waits for the deciding member, before the caller decides alone."""
+
+POLL_SECONDS = 0.1
+"""How often a waiting `add` checks its condition when no datagram arrives."""
+
 _write_orders: WeakKeyDictionary[Store, dict[str, WriteOrder]] = WeakKeyDictionary()
 """The write order of each cache. It outlives the cache objects, which may serve one request."""
 
-MIN_TTL_SECONDS = 0.1
-"""The shortest TTL. Expiry times are stored in tenths of a second."""
-
-
-class _Process:
-    """Per-process state, which is replaced after a fork."""
-
-    lock = RLock()
-    """Held during each write, so that read-modify-write operations are atomic across threads."""
-    name = token_bytes(8)
-    """The random id under which this process records its increments."""
-
-
-def _after_fork() -> None:
-    _Process.lock = RLock()
-    _Process.name = token_bytes(8)
-
-
-register_at_fork(after_in_child=_after_fork)
-
 
 class ReplicatedCache:
-    """A named replicated cache, on a node of any of the three classes.
+    """A named replicated cache, on a running node of any of the three classes.
 
     When the cache has `size` entries, the next insertion evicts the least recently written `1 /
     cull` of them, or all of them if `cull` is 0, but at most `MAX_EVICTIONS`.
     """
 
     def __init__(
-        self, node: Callable[[], Any], name: str, size: int = DEFAULT_MAX_ENTRIES, cull: int = 3
+        self, node: Any, name: str, size: int = DEFAULT_MAX_ENTRIES, cull: int = 3
     ) -> None:
         self._node = node
+        self._runtime = runtime_of(node)
+        self._lock = self._runtime.lock
+        self._values: LWWMap = node.map(name)
+        self._store: Store = self._runtime.unlocked_peer().store
+        self._entries = CacheEntries(self._store, name)
         self._name = name
         self._size = size
         self._cull = cull
-        self.map_names = name, f"{name} (added)"
-
-    @property
-    def _values(self) -> LWWMap:
-        values: LWWMap = self._node().map(self._name)
-        return values
-
-    @property
-    def _increments(self) -> LWWMap:
-        """Each process's total increment of each integer, keyed by token and process id."""
-        increments: LWWMap = self._node().map(f"{self._name} (added)")
-        return increments
+        self.map_names = name, name + TOTALS_SUFFIX
+        self.delegated_writes = CausalContext()
+        """The writes that other members have made on behalf of `add_in_cluster`."""
 
     # Reading.
 
+    @reads
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None. Other writers may have stored any plain data."""
-        stored: Any = self._values.get(key)
-        if _is_number(stored):
-            base, token = stored
-            return base + sum(amount for _, amount in self._increments.prefix(token))
-        return stored
+        return self._entries.get(key)
 
-    def has(self, key: str) -> bool:
-        return key in self._values
+    @reads
+    def ttl(self, key: str) -> float | None:
+        """Return the remaining lifetime of `key`: 0 if it is missing, and None if it has no TTL."""
+        return self._entries.ttl(key)
+
+    def keys(self, pattern: str) -> list[str]:
+        """Return the keys that match the `fnmatch` pattern `pattern`."""
+        matches = re.compile(translate(pattern)).match
+        return [key for key in self._values if isinstance(key, str) and matches(key)]
+
+    # These methods also predict the result of a call that a signal handler makes while the node is
+    # locked, and that therefore has to be deferred.
+
+    def _has(self, key: str, *_: object) -> bool:
+        return bool(self._entries.live_versions(key))
+
+    def _is_missing(self, key: str, *_: object) -> bool:
+        return not self._has(key)
+
+    def _predict_sum(self, key: str, by: int) -> int | None:
+        value = self._entries.get(key)
+        return value + by if type(value) is int else None
 
     # Writing.
 
+    @mutator(if_reentrant=None)
     def put(self, key: str, value: bytes | int, ttl: float | None) -> None:
         """Set `key` for `ttl` seconds, or forever if None. A `ttl` of 0 or less deletes `key`."""
-        with _Process.lock:
-            if ttl is not None and ttl <= 0:
-                self.delete(key)
-                return
-            values = self._values
-            stored = values.get(key, MISSING)
-            if stored is MISSING:
-                self._evict_if_full(values)
-            values.put(key, _encode(value), ttl=clamp_ttl(ttl))
-            self._delete_increments(stored)
+        if _has_passed(ttl):
+            self._delete(key)
+            return
+        if not self._has(key):
+            self._evict_if_full()
+        self._entries.put(key, _encode(value), clamp_ttl(ttl))
 
-    def add(self, key: str, value: bytes | int, ttl: float | None) -> bool:
-        """Set `key` only if it does not exist, and return whether it was set."""
-        with _Process.lock:
-            if self.has(key):
-                return False
-            self.put(key, value, ttl)
-            return True
-
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def replace(self, key: str, expected: Any, value: bytes | int) -> bool:
         """Set `key` if its value is `expected`, and return whether it was. The expiry is kept."""
-        with _Process.lock:
-            if self.get(key) != expected:
-                return False
-            values = self._values
-            stored = values.get(key, MISSING)
-            values.put(key, _encode(value), ttl=self._ttl(key))
-            self._delete_increments(stored)
-            return True
+        return self._entries.get(key) == expected and self._entries.replace(key, _encode(value))
 
+    @mutator(if_reentrant=_has)
     def touch(self, key: str, ttl: float | None) -> bool:
-        """Make `key` expire `ttl` seconds from now. Returns False if it does not exist."""
-        with _Process.lock:
-            stored: Any = self._values.get(key, MISSING)
-            if stored is MISSING:
-                return False
-            if ttl is not None and ttl <= 0:
-                return self.delete(key)
-            if _is_number(stored):
-                _base, token = stored
-                for increment_key, amount in self._increments.prefix(token):
-                    self._increments.put(increment_key, amount, ttl=clamp_ttl(ttl))
-            self._values.put(key, stored, ttl=clamp_ttl(ttl))
-            return True
+        """Make `key` expire `ttl` seconds from now. Return False if `key` does not exist."""
+        return self._delete(key) if _has_passed(ttl) else self._entries.touch(key, clamp_ttl(ttl))
 
-    def begin(self, key: str, by: int, ttl: float | None) -> bool:
-        """Create the integer `key` as 0, and increment it by `by`. Returns False if the key exists.
-
-        No increment is lost if several processes create the same key concurrently.
-        """
-        with _Process.lock:
-            if self.has(key):
-                return False
-            self._evict_if_full(self._values)
-            # Derive the token from the key, so that concurrent creators agree on it.
-            token = blake2b(key.encode(), digest_size=8, person=b"begun").digest()
-            self._values.put(key, [0, token], ttl=clamp_ttl(ttl))
-            self._increments.put(token + _Process.name, by, ttl=clamp_ttl(ttl))
-            return True
-
+    @mutator(if_reentrant=_predict_sum)
     def increase(self, key: str, by: int) -> int | None:
-        """Increment the integer `key` by `by`, preserving its expiry, and return the new value.
+        """Add `by` to the integer `key` and return the sum. Return None if there is no integer."""
+        return self._entries.increase(key, by)
 
-        Returns None if `key` does not hold an integer.
+    @mutator(if_reentrant=_is_missing)
+    def begin(self, key: str, by: int, ttl: float | None) -> bool:
+        """Create the integer `key` as 0, and increment it by `by`. Return False if `key` exists.
+
+        No increment is lost if several members create the same key concurrently.
         """
-        with _Process.lock:
-            stored: Any = self._values.get(key)
-            if not _is_number(stored):
-                return None
-            _base, token = stored
-            increments = self._increments
-            increment_key = token + _Process.name
-            increments.put(increment_key, increments.get(increment_key, 0) + by, ttl=self._ttl(key))
-            total: int = self.get(key)
-            return total
+        is_added = self._add(key, 0, ttl)
+        if is_added:
+            self._entries.increase(key, by)
+        return is_added
 
+    @mutator(if_reentrant=_has)
     def delete(self, key: str) -> bool:
         """Delete `key`, and return whether it existed."""
-        with _Process.lock:
-            stored = self._values.get(key, MISSING)
-            if stored is not MISSING:
-                self._values.delete(key)
-                self._delete_increments(stored)
-            return stored is not MISSING
+        return self._delete(key)
+
+    def _delete(self, key: str) -> bool:
+        try:
+            self._entries.leaf_key(key)
+        except (TypeError, ValueError):
+            # An invalid key cannot exist.
+            return False
+        existed = self._has(key)
+        self._entries.delete(key)
+        return existed
 
     def clear(self) -> None:
         """Delete all entries that this member has seen."""
-        with _Process.lock:
-            for name in self.map_names:
-                with suppress(KeyError):
-                    self._node().drop(name)
+        for name in self.map_names:
+            with suppress(KeyError):
+                self._node.drop(name)
 
-    def _evict_if_full(self, values: LWWMap) -> None:
+    # Adding.
+
+    @mutator(if_reentrant=_is_missing)
+    def add(self, key: str, value: bytes | int, ttl: float | None) -> bool:
+        """Set `key` unless this member has a value, and return whether `key` was set."""
+        return self._add(key, value, ttl)
+
+    def _add(self, key: str, value: bytes | int, ttl: float | None) -> bool:
+        if self._has(key):
+            return False
+        if not _has_passed(ttl):
+            self._evict_if_full()
+            stamp = self._entries.next_add_stamp(key)
+            self._entries.add(key, _encode(value), clamp_ttl(ttl), stamp)
+        return True
+
+    @reads
+    def needs_arbiter(self, key: str, ttl: float | None) -> bool:
+        """Return whether `add_in_cluster` would ask another member."""
+        self._entries.leaf_key(key)
+        return not (self._has(key) or _has_passed(ttl) or self._arbiter_of(key) is None)
+
+    def _arbiter_of(self, key: str | bytes) -> Claim | None:
+        arbiter: Claim | None = self._runtime.active_peer().cache_adds.arbiter_of(key)
+        return arbiter
+
+    async def add_in_cluster(self, key: str, value: bytes | int, ttl: float | None) -> bool:
+        """Add `key` so that only one caller in the cluster wins. Call this in the node's thread."""
+        if not self.needs_arbiter(key, ttl):
+            return self.add(key, value, ttl)
+        request = self._prepare_request(key, value, clamp_ttl(ttl))
+        decision = None
+        with trio.move_on_after(ARBITER_TIMEOUT_SECONDS):
+            while not self._has(key) and (arbiter := self._arbiter_of(key)) is not None:
+                request = request._replace(stamp=self._entries.next_add_stamp(key))
+                decision = await self._ask(arbiter, request)
+                if decision is None:
+                    continue
+                await self._wait_for_writes(key, decision.context)
+                if decision.is_added:
+                    break
+                # If the key is still missing here, the arbiter has outdated writes.
+                request, decision = request._replace(stamp=0, obsolete=decision.dots), None
+        if decision is not None:
+            self.delegated_writes.merge(decision.context)
+            return decision.is_added
+        # The arbiter may have made the write, although its response was lost.
+        written = [(version.stamp, version.value) for version in self._entries.live_versions(key)]
+        return (request.stamp, request.value) in written or self.add(key, value, ttl)
+
+    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def _prepare_request(self, key: str, value: bytes | int, ttl: float | None) -> AddRequest:
+        """Apply this member's limits to an `add`, because the arbiter does not know them."""
+        stored = normalise(_encode(value))
+        if ttl is not None:
+            ttl_nanoseconds(ttl)
+        self._evict_if_full()
+        if self._store.limits is not None:
+            self._store.limits.check({}, [(self._entries.leaf_key(key), stored, 0)])
+        return AddRequest(self._name, key, stored, ttl, stamp=0)
+
+    async def _ask(self, arbiter: Claim, request: AddRequest) -> Decision | None:
+        """Return the decision of `arbiter`, or None once another process has become the arbiter."""
+        runtime = self._runtime
+        decisions: list[Decision] = []
+        now = runtime.now()
+        deadline = now + round(ARBITER_TIMEOUT_SECONDS * NS)
+        send = runtime.active_peer().cache_adds.request
+        cancel = runtime.apply(send, arbiter, request, deadline, now, decisions.append)
+        try:
+            runtime.apply(runtime.active_peer().flush, now)
+            while not decisions:
+                current = self._arbiter_of(request.key)
+                if current is None or (current.name, current.epoch) != (
+                    arbiter.name,
+                    arbiter.epoch,
+                ):
+                    return None
+                await runtime.driver.wait_for_datagrams(POLL_SECONDS)
+            return decisions[0]
+        finally:
+            cancel()
+
+    async def _wait_for_writes(self, key: str, dots: CausalContext) -> None:
+        while not self._store.context_of(self._entries.leaf_key(key)).covers(dots):
+            await self._runtime.driver.wait_for_datagrams(POLL_SECONDS)
+
+    # Eviction.
+
+    def _evict_if_full(self) -> None:
         """Prepare for the insertion of a new key."""
-        count = len(values)
-        if count >= SCAN_THRESHOLD * self._size:
-            runtime = runtime_of(self._node())
-            # Holding the lock throughout avoids a switch to the node's thread after each delete.
-            with runtime.lock.held() if isinstance(runtime.lock, SharedNodeLock) else nullcontext():
-                for key in runtime.lock.read(self._select_victims, runtime, (count,)):
-                    stored = values.get(key)
-                    # The entry may have expired since it was selected.
-                    with suppress(KeyError):
-                        values.delete(key)
-                    self._delete_increments(stored)
-
-    def _select_victims(self, runtime: HandleRuntime, count: int) -> list[str | bytes]:
-        store = runtime.active_peer().store
-        orders = _write_orders.setdefault(store, {})
+        count = len(self._values)
+        if count < SCAN_THRESHOLD * self._size:
+            return
+        orders = _write_orders.setdefault(self._store, {})
         if self._name not in orders:
             orders[self._name] = WriteOrder(section(b"", self._name, LWWMap))
         order = orders[self._name]
-        order.advance(store)
-        if count < self._size:
-            return []
-        # A cache that exceeds its size, for example after a partition, must shrink.
-        wanted = max(count - self._size + 1, count // max(1, self._cull))
-        return order.take_oldest(store, min(wanted, MAX_EVICTIONS))
+        order.advance(self._store)
+        if count >= self._size:
+            # A cache that exceeds its size, for example after a partition, must shrink.
+            wanted = max(count - self._size + 1, count // max(1, self._cull))
+            for key in order.take_oldest(self._store, min(wanted, MAX_EVICTIONS)):
+                self._entries.delete(key)
 
-    def _delete_increments(self, stored: Any) -> None:
-        """Delete the increments of an integer that has been replaced or deleted."""
-        if _is_number(stored):
-            _base, token = stored
-            for increment_key, _ in list(self._increments.prefix(token)):
-                del self._increments[increment_key]
 
-    def _ttl(self, key: str) -> float | None:
-        """Return the remaining lifetime of `key` in seconds, or None if it does not expire."""
-        values = self._values
-        expires_at = values.ends_at(key)
-        if expires_at is None:
-            return None
-        return max(MIN_TTL_SECONDS, expires_at - values.clock.time() / NS)
+def _has_passed(ttl: float | None) -> bool:
+    return ttl is not None and ttl <= 0
 
 
 def _encode(value: bytes | int) -> Any:
     """Return the stored form of `value`. An integer gets a new random token."""
-    return value if type(value) is bytes else [value, token_bytes(8)]
-
-
-def _is_number(stored: Any) -> bool:
-    return type(stored) is list and [*map(type, stored)] == [int, bytes]
+    return value if type(value) is bytes else [value, token_bytes(TOKEN_BYTES)]

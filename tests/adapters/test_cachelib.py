@@ -12,7 +12,6 @@ from flask_session import Session
 from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.cachelib import CoterieCache
-from coterie.node.coordination import replicated_cache
 from tests.node.test_node import config
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -116,7 +115,10 @@ def test_cache_that_another_process_filled_evicts_old_entries_without_a_scan(nod
 
 def test_writes_wait_for_replication_only_when_configured(monkeypatch):
     passed = []
-    monkeypatch.setattr("coterie.node.internal_api.block_for_acks", lambda *_: passed.append(1))
+    monkeypatch.setattr(
+        "coterie.node.internal_api.block_for_acks",
+        lambda _node, dots, *_, commit: passed.extend([commit] if dots else []),
+    )
     for cache, each in ((CoterieCache("waits", wait=True), 1), (CoterieCache("does not"), 0)):
         for write, *arguments in (
             ("set", "a", 1), ("add", "b", 1), ("inc", "a"), ("dec", "new"), ("delete", "a"),
@@ -124,7 +126,7 @@ def test_writes_wait_for_replication_only_when_configured(monkeypatch):
         ):  # fmt: skip
             passed.clear()
             getattr(cache, write)(*arguments)
-            assert len(passed) == each
+            assert passed == [True] * each
 
 
 def test_flask_session_stores_sessions_in_cache():
@@ -149,7 +151,7 @@ def test_flask_session_stores_sessions_in_cache():
     assert ann.get("/").json == {"visits": 1}
 
 
-def test_counters_created_concurrently_are_summed(node, monkeypatch):
+def test_counters_created_concurrently_are_summed(node):
     """Each process creates the counter before it receives the other's write."""
     with BlockingNode(config("other", join=[str(node.address)])) as other:
         node.sync(acks=2, timeout=20)
@@ -158,10 +160,9 @@ def test_counters_created_concurrently_are_summed(node, monkeypatch):
         with other.batch():
             assert ours.inc("visits", 3) == 3
             use(other)
-            monkeypatch.setattr(replicated_cache._Process, "name", b"another.")
             assert theirs.inc("visits", 4) == 4
         node.sync(acks=2, timeout=20)
         other.sync(acks=2, timeout=20)
         assert theirs.get("visits") == 7
-        monkeypatch.undo()
+        use(node)
         assert ours.get("visits") == 7

@@ -13,7 +13,6 @@ from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.shared_values import SharedValues
 from coterie.crdt import expiry
-from coterie.node.coordination import replicated_cache
 from tests.node.test_node import config
 from tests.node.waiting import until
 
@@ -251,22 +250,21 @@ def test_increments_from_threads_are_not_lost(cache):
     assert cache.get("hits") == 200
 
 
-def test_concurrent_increments_from_members_are_not_lost(node, monkeypatch):
+def test_concurrent_increments_from_members_are_not_lost(node):
     with BlockingNode(config("b", join=[str(node.address)])) as other:
         until(lambda: node.converged() and other.converged())
         mine, theirs = (SharedValues("cachelib counts") for _ in range(2))
         mine.put("hits", 5, 60)
         node.sync(acks="all", timeout=20)
-        for values, at, name in ((mine, node, b"a"), (theirs, other, b"b")):
+        for values, at in ((mine, node), (theirs, other)):
             use(at)
-            monkeypatch.setattr(replicated_cache._Process, "name", name)
             for _ in range(10):
                 values.increase("hits", 1)
         use(node)
         until(lambda: mine.get("hits") == 25)
         mine.put("hits", 1, 60)
         assert mine.get("hits") == 1
-        assert not len(node.map("counts (added)"))
+        assert not len(node.map("cachelib counts (added)"))
 
 
 def test_concurrent_async_increments_all_count_and_keep_the_expiry(cache):

@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 
 from coterie import BlockingNode
+from coterie.adapters.shared_node import _Shared
 from tests.node.test_node import config
 from tests.node.waiting import until
 
@@ -89,8 +90,6 @@ def test_sessions_expire_automatically(store, node):
 
 def test_logout_during_partition_is_final(store, node, monkeypatch):
     """The other side keeps using the session and saves it after the logout."""
-    from coterie.adapters import django_sessions
-
     with BlockingNode(config("b", join=[str(node.address)], fault_injection=True)) as other:
         until(lambda: node.converged() and other.converged())
         session = store()
@@ -99,7 +98,7 @@ def test_logout_during_partition_is_final(store, node, monkeypatch):
         node.sync(acks="all", timeout=20)
         other.block([node.address])
         session.delete()
-        monkeypatch.setattr(django_sessions, "started_node", lambda: other)
+        monkeypatch.setattr(_Shared, "node", other)
         theirs = store(session.session_key)
         theirs["a"] = 2
         theirs.save()

@@ -84,9 +84,9 @@ def unlimited_saves(monkeypatch):
     monkeypatch.setattr(caches, "REPLICATION_TIMEOUT_SECONDS", 20)
     expired, wait_for_acks = [], write_acks.wait_for_acks
 
-    async def wait_without_timeout(runtime, after, timeout):
+    async def wait_without_timeout(runtime, dots, timeout, **options):
         with trio.move_on_after(timeout) as scope:
-            await wait_for_acks(runtime, after, 2 * timeout)
+            await wait_for_acks(runtime, dots, 2 * timeout, **options)
         expired.append(scope.cancelled_caught)
 
     monkeypatch.setattr(write_acks, "wait_for_acks", wait_without_timeout)
@@ -155,12 +155,15 @@ def test_save_and_logout_reach_a_starting_worker_ahead_of_its_download(
     assert not workers.new.readiness.ready
 
 
-def test_save_that_overwrites_a_concurrent_logout_removes_the_session(workers, store, monkeypatch):
+def test_save_does_not_overwrite_a_concurrent_logout(workers, store, monkeypatch):
     """A starting worker could otherwise receive the session before its tombstone."""
+    from django.contrib.sessions.backends.base import UpdateError
+
     key = log_in(store)
     session = store(key)
     monkeypatch.setattr(session, "get_expiry_age", lambda: store(key).flush() or 3600)
-    session.save()
+    with pytest.raises(UpdateError):
+        session.save()
     assert key not in workers.old.map("django sessions")
 
 

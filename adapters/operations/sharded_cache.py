@@ -7,34 +7,29 @@ and processes while membership is stable.
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any
 
 from coterie.adapters.shared_node import started_node, wait_during_start
 from coterie.crdt.expiry import clamp_ttl
+from coterie.gossip.sharding.operations import Operation
+from coterie.node import BlockingNode, internal_api
+from coterie.node.coordination.sharded import MAX_ENCODED_KEY_BYTES, Key
 from coterie.node.errors import CopiesUnreachable
-from coterie.node.initial_data import InitialDataMissing
-
-if TYPE_CHECKING:
-    from coterie.node import BlockingNode
-    from coterie.node.threaded.blocking import BlockingShardedMap
+from coterie.node.initial_data import InitialDataMissing, retry_while_starting
+from coterie.node.threaded.blocking import BlockingShardedMap, apply_atomically
 
 
-class ShardedValues:
+class ShardedCache:
     """The operations of `ReplicatedCache`, implemented on a sharded map."""
 
     def __init__(self, name: str) -> None:
         self._name = name
-        started_node()
-
-    def __call__(self, method: str, *arguments: Any) -> Any:
-        """Call the method named `method` with `arguments`."""
-        return getattr(self, method)(*arguments)
 
     @property
     def _node(self) -> BlockingNode:
-        from coterie.node import BlockingNode
-
         node = started_node()
         if not isinstance(node, BlockingNode):
             raise TypeError(f"a sharded cache needs a BlockingNode, not an {type(node).__name__}")
@@ -42,8 +37,6 @@ class ShardedValues:
 
     @property
     def _has_caught_up(self) -> bool:
-        from coterie.node import internal_api
-
         return internal_api.has_caught_up(self._node)
 
     @property
@@ -66,7 +59,16 @@ class ShardedValues:
             wait_during_start(self._node, lambda: self._has_caught_up)
             if not self._has_caught_up:
                 raise InitialDataMissing("the entry", self._node.readiness.reason, may_wait=False)
-        return self.get(key)
+        return None if _is_too_long(key) else retry_while_starting(partial(self._find, key))
+
+    def _find(self, key: str) -> Any:
+        try:
+            return self._map.get(key)
+        except CopiesUnreachable:
+            # The member with the replica may be starting too.
+            if internal_api.may_wait_for_start(self._node):
+                raise InitialDataMissing("the entry", "no replica responded", may_wait=True) from None
+            return None
 
     def get(self, key: str) -> Any:
         """Return the value of `key`, or None if it is missing or no replica responds."""
@@ -77,14 +79,22 @@ class ShardedValues:
         except CopiesUnreachable:
             return None
 
+    def ttl(self, key: str) -> float | None:
+        """Return the remaining lifetime of `key`: 0 if it is missing, and None if it has no TTL."""
+        lifetimes: dict[Key, float] = {}
+        if _is_too_long(key) or self._map.get(key, ends=lifetimes) is None:
+            return 0
+        return lifetimes.get(key)
+
+    def keys(self, pattern: str) -> list[str]:
+        """Return the keys that match the `fnmatch` pattern `pattern`."""
+        keys = (key for key, _ in self._map.items())
+        return sorted(key for key in keys if isinstance(key, str) and fnmatchcase(key, pattern))
+
     def _apply(
         self, operation: str, key: str, value: Any, ttl: float | None = None, expected: Any = None
     ) -> Any:
         """Apply the atomic operation with the name `operation`, and return its result."""
-        # Clients of an agent import this module too, so the protocol is imported only on use.
-        from coterie.gossip.sharding.operations import Operation
-        from coterie.node.threaded.blocking import apply_atomically
-
         return apply_atomically(
             self._map, Operation[operation], key, value, clamp_ttl(ttl), expected
         )
@@ -135,14 +145,8 @@ class ShardedValues:
         for key, _ in self._map.items():  # noqa: PERF102  # A sharded map has no `keys`.
             self._map.delete(key)
 
-    def replicated_writes(self) -> AbstractContextManager[None]:
-        """Do nothing, because every sharded write already waits for enough replicas."""
-        return nullcontext()
-
 
 def _is_too_long(key: object) -> bool:
     """Return whether `key` exceeds the limit of a sharded map, and therefore cannot exist."""
-    from coterie.node.coordination.sharded import MAX_ENCODED_KEY_BYTES
-
     # The encoding adds one byte.
     return isinstance(key, str) and len(key.encode()) >= MAX_ENCODED_KEY_BYTES

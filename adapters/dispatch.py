@@ -1,0 +1,47 @@
+"""Runs an operation of `coterie.adapters.operations` in the process that has the data.
+
+That process is the host's agent if `use` has received a `HostAgent`, and otherwise this process.
+Operations are called by name, so that a worker of an agent does not import the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+from coterie.adapters.shared_node import given_agent, started_node
+
+
+def start() -> None:
+    """Start the agent or the node, so that even a host without requests holds a replica."""
+    if (agent := given_agent()) is not None:
+        agent.start()
+    else:
+        started_node()
+
+
+def run(operation: str, *arguments: Any, may_retry: bool = True) -> Any:
+    """Run `operation` with `arguments`, which must be plain data, and return the result.
+
+    Pass `may_retry=False` if the operation must not be applied twice.
+    """
+    if (agent := given_agent()) is not None:
+        return agent.call(operation, arguments, may_retry=may_retry)
+    return _local(operation)(*arguments)
+
+
+async def run_async(operation: str, *arguments: Any, may_retry: bool = True) -> Any:
+    """Run `operation` like `run`, without blocking the asyncio event loop."""
+    import asyncio
+
+    if (agent := given_agent()) is not None:
+        return await agent.call_async(operation, arguments, may_retry=may_retry)
+    return await asyncio.to_thread(run, operation, *arguments)
+
+
+@cache
+def _local(operation: str) -> Callable[..., Any]:
+    from coterie.adapters.operations import OPERATIONS
+
+    return OPERATIONS[operation]

@@ -1,0 +1,118 @@
+"""Starts an agent process, on behalf of a worker or of the agent that it replaces."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+from typing import BinaryIO, NamedTuple
+
+from coterie.adapters.host_agent.protocol import decode_error
+from coterie.adapters.host_agent.settings import fingerprint_of, real_data_dir
+from coterie.node.configuration.config import Config
+from coterie.node.errors import StartError
+
+START_TIMEOUT_SECONDS = 60.0
+"""Maximum time to wait for a starting agent, which may be loading a large data directory."""
+
+BOOTSTRAP = (
+    "import pickle, sys; sys.path[:], *arguments = pickle.load(sys.stdin.buffer); "
+    "from coterie.adapters.host_agent.process import main; main(*arguments)"
+)
+"""The agent's program. The settings have secrets, so they arrive on standard input."""
+
+REPORT_PREFIX = b"\0coterie start report\0"
+"""Separates the outcome of the start from anything else that the interpreter may print."""
+
+
+class Launch(NamedTuple):
+    """Everything that is needed to start an agent for a worker.
+
+    An agent receives this record from workers of the next release, and starts its successor with
+    it. A release may therefore only append fields.
+    """
+
+    fingerprint: str
+    data_dir: str | None
+    command: list[str]
+    directory: str
+    environment: dict[str, str]
+    module_path: list[str]
+    pickled_config: bytes
+
+    @classmethod
+    def of_this_process(cls, config: Config) -> Launch:
+        """Return the record for an agent with `config` and with the code of the calling process."""
+        directory = "/"
+        with suppress(OSError):
+            directory = os.getcwd()
+        # The last two arguments only identify the process in `ps`.
+        label = "coterie-host-agent", ascii(config.application)[1:-1]
+        return cls(
+            fingerprint_of(config),
+            real_data_dir(config),
+            [_find_python(), "-P", "-c", BOOTSTRAP, *label],
+            directory,
+            dict(os.environ),
+            [str(entry) for entry in sys.path],
+            pickle.dumps(config),
+        )
+
+    def __repr__(self) -> str:
+        # Error trackers record local variables, and the other fields have secrets.
+        return f"<Launch {self.fingerprint}>"
+
+    def run(self, snapshot: BinaryIO | None = None, timeout: float = START_TIMEOUT_SECONDS) -> bool:
+        """Start the agent, and wait until it serves requests.
+
+        Args:
+            snapshot: The data of the agent's predecessor.
+            timeout: Maximum time to wait, in seconds.
+
+        Returns:
+            False if the new process has found another agent, and has exited.
+
+        Raises:
+            NodeError: The agent has failed to start. The error is that of the agent's node.
+        """
+        descriptors = [] if snapshot is None else [snapshot.fileno()]
+        try:
+            # The process forks, so the agent is not a child that the worker would have to reap. The
+            # agent closes the pipes when it has started.
+            process = subprocess.run(
+                self.command,
+                input=pickle.dumps([self.module_path, tuple(self), *descriptors], protocol=5),
+                capture_output=True,
+                cwd=self.directory if os.access(self.directory, os.X_OK) else "/",
+                env=self.environment,
+                pass_fds=descriptors,
+                start_new_session=True,
+                timeout=timeout,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            problem = f"the host agent has not started within {timeout:g} s"
+            raise StartError(problem, remedy="repeat the call later") from None
+        except OSError as error:
+            raise StartError("cannot start the host agent", why=str(error)) from None
+        _, _, report = process.stdout.partition(REPORT_PREFIX)
+        if not report:
+            last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            why = last_line or "it was probably killed"
+            raise StartError("the host agent exited during its start", why=why)
+        outcome = pickle.loads(report)  # noqa: S301
+        if isinstance(outcome, bool):
+            return outcome
+        raise decode_error(*outcome)
+
+
+def _find_python() -> str:
+    """Return this environment's interpreter. Under uWSGI, `sys.executable` is the server."""
+    if os.path.basename(sys.executable or "").lower().startswith("python"):
+        return sys.executable
+    name = f"python{sys.version_info.major}.{sys.version_info.minor}"
+    directories = [os.path.join(prefix, "bin") for prefix in (sys.prefix, sys.base_exec_prefix)]
+    return shutil.which(name, path=os.pathsep.join(directories)) or name

@@ -1,0 +1,268 @@
+"""The life of an agent process: its start, its replacement and its exit.
+
+The agent's life follows that of its workers, not its signals. systemd sends SIGTERM to all
+processes of a service at once, and the workers still need the agent to finish their requests.
+
+An agent is replaced once all of its workers have another version or other settings. The two agents
+cannot overlap and replicate, because they may have different secrets, or need the same port. The
+old agent therefore holds the requests, stops its node and starts its successor. If the two do not
+share a data directory, the successor also gets a snapshot. If the successor fails to start, the old
+agent restarts its own node, so a mistake in the new settings loses nothing.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import pickle
+import signal
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from typing import Any, BinaryIO
+
+from coterie.adapters.host_agent import files
+from coterie.adapters.host_agent.client import connect_to_agent
+from coterie.adapters.host_agent.launch import REPORT_PREFIX, Launch
+from coterie.adapters.host_agent.protocol import encode_error, monotonic
+from coterie.adapters.host_agent.server import CHECK_INTERVAL_SECONDS, Server, WarningQueue
+from coterie.adapters.shared_node import use
+from coterie.node import BlockingNode, Config, NodeError, internal_api
+from coterie.node.local_group.runtime_dirs import directory_name
+from coterie.node.logs.events import log_event
+from coterie.node.unix import resource
+
+log = logging.getLogger("coterie")
+
+LINGER_SECONDS = 20.0
+"""How long the agent runs without a worker, which bridges a reload or a quick restart."""
+
+TERMINATION_GRACE_SECONDS = 40.0
+"""How long the workers may outlive a SIGTERM to the agent, before a new agent takes them over.
+gunicorn gives its workers 30 seconds.
+"""
+
+REPLACEMENT_RETRY_SECONDS = 60.0
+"""The interval between attempts to start a successor that has failed to start."""
+
+SUCCESSOR_TIMEOUT_SECONDS = 600.0
+"""Maximum time for the start of a successor, which may have to merge a large snapshot."""
+
+DELETED_FILES_SECONDS = 5.0
+"""How long running processes need to recreate their deleted files, and to find each other."""
+
+
+def main(fields: Sequence[Any], snapshot_descriptor: int | None = None) -> None:
+    """Run an agent with the `Launch` record `fields`, and report its start on standard output."""
+    if os.fork():
+        os._exit(0)
+    try:
+        agent = Agent(Launch(*fields[: len(Launch._fields)]))
+        _prepare_process(agent)
+        if snapshot_descriptor is None:
+            has_started = agent.start(None)
+        else:
+            with open(snapshot_descriptor, "rb") as snapshot:
+                has_started = agent.start(snapshot)
+    except Exception as error:  # noqa: BLE001  # raised in the worker
+        _report(encode_error(error))
+        sys.exit(1)
+    _report(has_started)
+    if has_started:
+        agent.run()
+
+
+def _prepare_process(agent: Agent) -> None:
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
+        signal.signal(number, agent.on_termination)
+    # These signals make a server reload, and may be sent to all of its processes.
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, lambda *_: None)
+    # The worker's thread may have blocked signals.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    with suppress(ValueError, OSError):
+        _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
+
+
+def _report(outcome: object) -> None:
+    """Send `outcome` to the process that started the agent, and close the pipes to that process."""
+    with suppress(OSError):
+        os.write(1, REPORT_PREFIX + pickle.dumps(outcome, protocol=5))
+    with open(os.devnull, "r+b") as null:
+        for descriptor in range(3):
+            os.dup2(null.fileno(), descriptor)
+
+
+class Agent:
+    """Runs a node and a server for as long as workers need them."""
+
+    _node: BlockingNode
+    _server: Server
+
+    def __init__(self, launch: Launch) -> None:
+        self._launch = launch
+        config: Config = pickle.loads(launch.pickled_config)  # noqa: S301
+        # The first worker may be a management command that runs as an observer.
+        self._config = replace(config, observer=False)
+        self._application = str(config.application)
+        self._worker_locks = files.WorkerLocks(self._application)
+        self._exclusion = ExitStack()
+        """Releases the locks that keep other agents from starting."""
+        self._terminated_at: float | None = None
+        self._retry_at: dict[str, float] = {}
+        """When to try again with each fingerprint whose agent has failed to start."""
+        self._warnings = WarningQueue()
+        log.addHandler(self._warnings)
+
+    def on_termination(self, *_: object) -> None:
+        """Exit as soon as the workers have exited."""
+        self._terminated_at = self._terminated_at or monotonic()
+
+    # Starting.
+
+    def start(self, snapshot: BinaryIO | None) -> bool:
+        """Start the server and the node, and merge `snapshot`. Return False if an agent runs."""
+        lock = files.MirroredLock(self._application, files.AGENT_LOCK)
+        self._exclusion.callback(lock.release)
+        if self._is_hidden_agent_running() or not lock.acquire():
+            self._exclusion.close()
+            return False
+        self._node = BlockingNode(self._config)
+        self._server = Server(self._application, self._launch.fingerprint, lock, self._warnings)
+        try:
+            self._start_node(snapshot)
+        except Exception as error:
+            self._stop(error)
+            raise
+        self._server.resume()
+        return True
+
+    def _is_hidden_agent_running(self) -> bool:
+        """Return whether another agent runs, although its files may have just been deleted.
+
+        A name in Linux's abstract namespace cannot be deleted. Any user can take the name, though,
+        so a name that is in use only makes this process wait for the other agent's socket.
+        """
+        name = f"\0coterie-{os.geteuid()}-{directory_name(self._application)}"
+        marker = self._exclusion.enter_context(socket.socket(socket.AF_UNIX))
+        deadline = monotonic() + DELETED_FILES_SECONDS
+        while monotonic() < deadline:
+            try:
+                marker.bind(name)
+                return False
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    return False
+            if connect_to_agent(self._application) is not None:
+                return True
+            time.sleep(0.1)
+        return False
+
+    def _start_node(self, snapshot: BinaryIO | None) -> None:
+        config, node = self._config, self._node
+        internal_api.own_no_keys(node)
+        use(node.start())
+        if snapshot is not None:
+            internal_api.load_snapshot(node, snapshot)
+        try:
+            from coterie.agent import attach
+        except ImportError:
+            if config.http is None and config.health is None:
+                return
+            raise
+        attach(node, http=config.http, health=config.health, http_tokens=config.http_tokens)
+
+    # Running.
+
+    def run(self) -> None:
+        """Serve the workers until they are gone, the node fails, or a successor has started."""
+        needed_at = in_charge_at = monotonic()
+        while self._node.phase == "running":
+            now = monotonic()
+            workers = self._worker_locks.fingerprints() | self._server.fingerprints()
+            if workers:
+                needed_at = now
+            elif self._terminated_at is not None or now > needed_at + LINGER_SECONDS:
+                break
+            if not self._server.is_displaced:
+                in_charge_at = now
+            elif now > in_charge_at + DELETED_FILES_SECONDS:
+                break
+            successor = self._choose_successor(workers, now)
+            if successor is not None and self._hand_over(successor):
+                return
+            time.sleep(CHECK_INTERVAL_SECONDS)
+        self._server.pause()
+        self._stop()
+
+    def _choose_successor(self, workers: set[str], now: float) -> Launch | None:
+        launches = self._server.launches
+        for fingerprint in {*launches} - workers - self._server.fingerprints():
+            del launches[fingerprint]
+        if self._terminated_at is not None:
+            if now < self._terminated_at + TERMINATION_GRACE_SECONDS:
+                return None
+            self._terminated_at = None
+            return self._launch
+        if self._launch.fingerprint in workers:
+            return None
+        latest_first = reversed([*launches.values()])
+        due = (each for each in latest_first if now >= self._retry_at.get(each.fingerprint, 0))
+        return next((each for each in due if each.fingerprint in workers), None)
+
+    # Stopping.
+
+    def _hand_over(self, successor: Launch) -> bool:
+        """Replace this agent with `successor`. Return False if this agent keeps running."""
+        with ExitStack() as stack:
+            # The lock keeps the workers from starting an agent that lacks the snapshot.
+            start_lock = files.MirroredLock(self._application, files.START_LOCK)
+            stack.callback(start_lock.release)
+            if not start_lock.acquire():
+                return False
+            self._server.pause()
+            snapshot = None
+            try:
+                if successor.data_dir is None or successor.data_dir != self._launch.data_dir:
+                    snapshot = stack.enter_context(_anonymous_file())
+                    internal_api.save_snapshot(self._node, snapshot)
+            except (NodeError, OSError) as error:
+                self._postpone(successor, error)
+                self._server.resume()
+                return False
+            self._stop()
+            try:
+                successor.run(snapshot, SUCCESSOR_TIMEOUT_SECONDS)
+            except Exception as error:  # noqa: BLE001  # the successor may report any error
+                self._postpone(successor, error)
+                return not self.start(snapshot if self._launch.data_dir is None else None)
+            return True
+
+    def _postpone(self, successor: Launch, error: Exception) -> None:
+        self._retry_at[successor.fingerprint] = monotonic() + REPLACEMENT_RETRY_SECONDS
+        log.error(
+            "cannot replace the agent, so its previous settings and version stay in effect: %s",
+            error,
+            extra=log_event("host_agent.not_replaced", "reason"),
+        )
+
+    def _stop(self, start_error: Exception | None = None) -> None:
+        """Leave the cluster while the paused server holds the requests, and then close it."""
+        # A node that has failed has logged its error.
+        with suppress(NodeError):
+            self._node.close()
+        self._server.close(start_error)
+        self._exclusion.close()
+
+
+def _anonymous_file() -> BinaryIO:
+    """Return a file without a name. It is in memory if possible, because it is not encrypted."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create("coterie snapshot"), "w+b")
+    return tempfile.TemporaryFile()

@@ -1,0 +1,117 @@
+"""The messages between a worker and its agent.
+
+A message is a 4-byte length followed by msgpack. A worker first sends its `Launch` record, and then
+`[operation, arguments]` for each call. The agent responds to each message with
+`[status, value, warnings]`. Adjacent releases must understand each other's messages.
+"""
+
+from __future__ import annotations
+
+import pickle
+import socket
+import struct
+import time
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any
+
+import msgpack
+
+from coterie.node.errors import NodeError
+
+LENGTH = struct.Struct(">I")
+
+RECEIVE_BYTES = 65536
+
+BIG_INTEGER_CODE = 0
+"""The msgpack extension for an integer of more than 64 bits, which is written in hexadecimal."""
+
+SEND_FLAGS = getattr(socket, "MSG_NOSIGNAL", 0)
+"""Prevents SIGPIPE, which a server or a script may not ignore."""
+
+
+class Status(IntEnum):
+    """The kind of a response."""
+
+    RESULT = 0
+    ERROR = 1
+    """The value is a result of `encode_error`."""
+    WORKING = 2
+    """Another response will follow. This lets a worker tell a slow call from a frozen agent."""
+    CLOSING = 3
+    """The agent is exiting, and has not applied the request."""
+
+
+def monotonic() -> float:
+    """Return the time for timeouts, which keeps running when a test has frozen `time.monotonic`."""
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
+def encode(message: Any) -> bytes:
+    """Encode `message` with its length. Raise `TypeError` if it is not plain data."""
+    body = msgpack.packb(message, default=_encode_extension, unicode_errors="surrogatepass")
+    return LENGTH.pack(len(body)) + body
+
+
+def _encode_extension(value: object) -> msgpack.ExtType:
+    if not isinstance(value, int):
+        raise TypeError(f"expected a string, bytes or a number, got {type(value).__name__}")
+    return msgpack.ExtType(BIG_INTEGER_CODE, hex(value).encode())
+
+
+class Channel:
+    """Splits the bytes from a connected socket into messages."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock = sock
+        self._buffer = bytearray()
+
+    def __del__(self) -> None:
+        with suppress(OSError):
+            self.sock.close()
+
+    def receive(self) -> list[Any]:
+        """Block until a message has arrived, and return it."""
+        while (message := self.take_message()) is None:
+            self.feed(self.sock.recv(RECEIVE_BYTES))
+        return message
+
+    def feed(self, data: bytes) -> None:
+        """Buffer the result of `recv`, or raise `ConnectionError` at the end of the stream."""
+        if not data:
+            raise ConnectionResetError("the connection was closed")
+        self._buffer += data
+
+    def take_message(self) -> list[Any] | None:
+        """Return the next message, or None if it has not arrived completely."""
+        buffer = self._buffer
+        if len(buffer) < LENGTH.size:
+            return None
+        end = LENGTH.size + LENGTH.unpack_from(buffer)[0]
+        if len(buffer) < end:
+            return None
+        message: list[Any] = msgpack.unpackb(
+            buffer[LENGTH.size : end],
+            strict_map_key=False,
+            unicode_errors="surrogatepass",
+            ext_hook=lambda _code, digits: int(digits, 16),
+        )
+        del buffer[:end]
+        return message
+
+
+def encode_error(error: BaseException) -> tuple[str, bytes]:
+    """Return the text and the pickle of `error`."""
+    pickled = b""
+    with suppress(Exception):
+        pickled = pickle.dumps(error, protocol=5)
+    return f"{type(error).__name__}: {error}", pickled
+
+
+def decode_error(text: str, pickled: bytes) -> Exception:
+    """Rebuild an error. The pickle is trusted, because the agent runs as the same user."""
+    # The class may be unknown to the release of this worker.
+    with suppress(Exception):
+        if isinstance(error := pickle.loads(pickled), Exception):  # noqa: S301
+            return error
+    return NodeError("the host agent has reported an error", why=text)

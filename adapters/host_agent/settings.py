@@ -1,0 +1,89 @@
+"""`HostAgent`, and the settings that follow from it for the agent and for embedded nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from hashlib import blake2b
+from os.path import realpath
+from typing import TYPE_CHECKING
+
+import coterie
+from coterie.node.errors import ConfigError
+
+# `Config` needs Unix, but a cache with the option `AGENT` also works on Windows.
+if TYPE_CHECKING:
+    from coterie.node.configuration.config import Config
+
+
+class HostAgent:
+    """A background process that stores sessions, caches and limits for all workers on a host.
+
+    Pass it to `use`. The first adapter starts the process, which runs a node with `config`. The
+    process outlives reloads, and exits within 30 seconds of its last worker.
+
+    Args:
+        config: The result of `Config.local`. With the extra `agent`, the process also serves the
+            addresses in the settings `health` and `http`.
+
+    Raises:
+        ConfigError: `config` has no application, or asks for TLS.
+    """
+
+    def __init__(self, config: Config) -> None:
+        from coterie.node.configuration.config import checked_config
+
+        self.config = checked_config(config, "HostAgent")
+        """The settings of the agent's node."""
+        if config.application is None:
+            remedy = 'use HostAgent(Config.local("myapp"))'
+            raise ConfigError("application", "is required for a HostAgent", remedy=remedy)
+        if config.http is not None and config.http_cert is not None:
+            remedy = "bind `http` to loopback, behind a TLS proxy"
+            raise ConfigError("http_cert", "is not supported by a HostAgent", remedy=remedy)
+
+    def __repr__(self) -> str:
+        return f"<HostAgent {self.config.application!r}>"
+
+
+def embedded_config(config: Config) -> Config:
+    """Return the settings for a worker's own node, which must not conflict with the agent's."""
+    from coterie.node.configuration.settings import HostName
+    from coterie.node.network.addresses import format_addresses
+
+    hosts = (address.host for address in config.advertise_addresses)
+    return replace(
+        config,
+        name=HostName(config.name),
+        bind=format_addresses(config.bind_addresses, port=0),
+        advertise=",".join(f"[{host}]" if ":" in host else host for host in hosts) or None,
+        services={},
+        checks={},
+    )
+
+
+def real_data_dir(config: Config) -> str | None:
+    """Return the canonical path of `data_dir`, or None if it is not set."""
+    from coterie.node.configuration.config import resolve_data_dir
+
+    return None if config.data_dir is None else realpath(resolve_data_dir(config.data_dir))
+
+
+def fingerprint_of(config: Config) -> str:
+    """Return a hash of this release's version and of the settings that affect the agent."""
+    settings = {field.name: getattr(config, field.name) for field in fields(config)}
+    settings["data_dir"] = real_data_dir(config)
+    # A running node follows its secret file, and the agent is never an observer.
+    settings["secret"] = getattr(config.secret, "path", None) or config.secret
+    del settings["observer"]
+    text = ascii((coterie.__version__, _canonical(settings)))
+    return blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def _canonical(value: object) -> object:
+    """Return `value` without the order of its items, which may differ between workers."""
+    if isinstance(value, Mapping):
+        return [(key, _canonical(value[key])) for key in sorted(value)]
+    if isinstance(value, list | tuple):
+        return sorted(repr(_canonical(item)) for item in value)
+    return value

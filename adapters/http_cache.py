@@ -1,0 +1,63 @@
+"""Cache storage in an agent that the user runs as a service, for the option `AGENT`."""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+
+from coterie.agent.client import AgentProblemError, Client
+from coterie.node.initial_data import InitialDataMissing, retry_while_starting
+
+
+class _Client(Client):
+    """A client that closes itself when collected, because its thread may exit at any time."""
+
+    def __del__(self) -> None:
+        # The constructor may have failed on an invalid address.
+        with suppress(AttributeError):
+            self.close()
+
+
+class HttpCache:
+    """Storage in an agent. Each thread of each process has its own connection."""
+
+    def __init__(self, agent: str, name: str, size: int, cull: int) -> None:
+        self._agent = agent
+        self._name = name
+        self._options = size, cull
+        self._threads = threading.local()
+        # Create a client now to report an invalid address early.
+        self._client()
+
+    def _client(self) -> _Client:
+        process, client = getattr(self._threads, "client", (0, None))
+        if client is None or process != os.getpid():
+            client = _Client(self._agent, token=os.environ.get("COTERIE_TOKEN", "").strip() or None)
+            self._threads.client = os.getpid(), client
+        return client
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        """Call one of the methods that `agent/http/caches.py` lists, and return the result."""
+        if method == "find":
+            return retry_while_starting(lambda: self._find(*arguments))
+        return self._request(method, *arguments)
+
+    def _find(self, key: str) -> Any:
+        try:
+            return self._request("find", key)
+        except AgentProblemError as error:
+            if "may_wait" in error.problem:
+                reason, may_wait = error.problem["reason"], error.problem["may_wait"]
+                raise InitialDataMissing("the entry", reason, may_wait=may_wait) from None
+            if error.status != 400:
+                raise
+        # Agents before release 0.5 do not know the method.
+        return self._request("get", key)
+
+    def _request(self, method: str, *arguments: Any) -> Any:
+        request = msgpack.packb([method, *self._options, *arguments])
+        return msgpack.unpackb(self._client().exchange(request, "v1", "caches", self._name))

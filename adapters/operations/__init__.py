@@ -1,0 +1,25 @@
+"""The part of each adapter that runs next to the node, in a worker or in the host's agent.
+
+No operation imports a framework, or unpickles a value. During an upgrade, workers call an agent of
+the adjacent release, so the names and arguments of the operations are a wire format.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from coterie.adapters.operations import caches, limits, sessions
+
+OPERATIONS: dict[str, Callable[..., Any]] = {
+    "cache": caches.run_calls,
+    "sessions.find": sessions.find,
+    "sessions.save": sessions.save,
+    "sessions.delete": sessions.delete,
+    "limits.is_running": limits.is_running,
+    "limits.count": limits.count,
+    "limits.window": limits.window,
+    "limits.hit_sliding": limits.hit_sliding,
+    "limits.clear": limits.clear,
+    "limits.reset": limits.reset,
+    "limits.check_exact": limits.check_exact,
+    "limits.hit_exact": limits.hit_exact,
+}

@@ -1,0 +1,46 @@
+"""Applies the calls of the Django and cachelib backends to a replicated or a sharded cache."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from coterie.adapters.operations.sharded_cache import ShardedCache
+from coterie.adapters.shared_node import find_entry, replicated_writes, started_node
+from coterie.node.coordination.replicated_cache import ReplicatedCache
+from coterie.node.initial_data import may_block
+from coterie.node.threaded.base import run_in_node_thread
+
+
+def run_calls(
+    name: str, size: int, cull: int, is_sharded: bool, wait: str, calls: Sequence[Sequence[Any]]
+) -> list[Any]:
+    """Apply `calls` to the cache `name` in order, and return their results.
+
+    Args:
+        name: The name of the cache.
+        size: The maximum number of entries of a replicated cache.
+        cull: The inverse of the fraction of its entries that a full cache evicts.
+        is_sharded: Use a sharded map, whose writes always wait for their replicas.
+        wait: What to wait for afterward: "nothing", "members", or "commit" for the local disk too.
+        calls: The name of a method of the cache, or "find", followed by the arguments.
+    """
+    if is_sharded:
+        return [getattr(ShardedCache(name), method)(*arguments) for method, *arguments in calls]
+    cache = ReplicatedCache(started_node(), name, size, cull)
+    if wait == "nothing":
+        return [_apply(cache, *call) for call in calls]
+    with replicated_writes(cache.delegated_writes, commit=wait == "commit"):
+        return [_apply(cache, *call) for call in calls]
+
+
+def _apply(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:
+    if method == "find":
+        return find_entry(partial(cache.get, *arguments))
+    if method == "add":
+        key, value, ttl = arguments
+        if cache.needs_arbiter(key, ttl) and may_block():
+            add = partial(cache.add_in_cluster, key, value, ttl)
+            return run_in_node_thread(started_node(), add)
+    return getattr(cache, method)(*arguments)

@@ -1,0 +1,132 @@
+"""Counts the hits of the `limits` storages with the node's rate limiters.
+
+`kind` is "fixed" or "sliding", and keeps the counts of the two strategies apart. `seconds` is the
+length of a window. The node ranks keys by their `rate` when it cannot share all counts.
+"""
+
+from __future__ import annotations
+
+import time
+from functools import lru_cache
+from hashlib import blake2b
+from math import floor
+
+from coterie.adapters.shared_node import SharedNode, given_node, shared_node
+from coterie.crdt import PNCounter
+from coterie.node import BlockingNode, Limiter, NodeError, internal_api
+from coterie.node.coordination.rate_limiters import (
+    MAX_LIMITER_KEY_BYTES,
+    MAX_RATE,
+    MAX_WINDOW_SECONDS,
+)
+
+RESETS = "limits resets"
+"""Name of the reset counter. Its value prefixes every key, so an increment clears all limits."""
+
+
+def is_running() -> bool:
+    """Return whether the node is running."""
+    return shared_node().phase == "running"
+
+
+def count(key: str, rate: int, seconds: int, hits: int) -> int:
+    """Count `hits`, which may be 0, in the fixed window, and return the total of the cluster."""
+    limiter = _limiter(shared_node(), "fixed", rate, seconds)
+    if hits:
+        return limiter.count(_limiter_key(key), hits)
+    current, _previous = limiter.counted(_limiter_key(key))
+    return current
+
+
+def window(kind: str, key: str, rate: int, seconds: int) -> tuple[int, int, float]:
+    """Return the counts of the current and the previous window, and the time of the next reset."""
+    limiter = _limiter(shared_node(), kind, rate, seconds)
+    return *limiter.counted(_limiter_key(key)), limiter.reset_at()
+
+
+def hit_sliding(key: str, rate: int, seconds: int, hits: int) -> bool:
+    """Count `hits` if they fit within `rate`, and return whether they were admitted.
+
+    The previous window is weighted by how much of it still overlaps with the sliding window.
+    """
+    current, previous, reset_at = window("sliding", key, rate, seconds)
+    overlap = max(0.0, reset_at - time.time())
+    per = _clamp_window(seconds)
+    capacity = min(MAX_RATE, rate - floor(previous * overlap / per))
+    if not hits:
+        return current <= capacity
+    if capacity < hits:
+        return False
+    limiter = shared_node().limiter("limits sliding", rate=capacity, per=per)
+    return internal_api.as_sliding(limiter).hit(_limiter_key(key), hits)
+
+
+def clear(kind: str, key: str, rate: int, seconds: int) -> None:
+    """Reset the count for `key` on all members."""
+    _limiter(shared_node(), kind, rate, seconds).reset(_limiter_key(key))
+
+
+def reset() -> None:
+    """Reset all counts on all members."""
+    node = shared_node()
+    internal_api.write_unlimited(node, _resets(node).increment)
+
+
+def check_exact() -> None:
+    """Raise `NodeError` or `ValueError` if the given node cannot enforce exact limits."""
+    if (node := given_node()) is not None:
+        _blocking(node).exact_limiter("limits", rate=1, per=1)
+
+
+def hit_exact(key: str, rate: int, seconds: int, hits: int) -> tuple[int, float]:
+    """Consume `hits`, which may be 0, of an exact quota.
+
+    Returns:
+        The part of `rate` that this member cannot use without contacting other members, or more
+        than `rate` if the hits were rejected. The time of the next reset follows.
+    """
+    node = _blocking(shared_node())
+    limiter = node.exact_limiter("limits", rate=_clamp_rate(rate), per=_clamp_window(seconds))
+    if hits and not (rate and limiter.hit(_shorten(key), hits)):
+        return rate + 1, limiter.reset_at()
+    return rate - limiter.remaining(_shorten(key)) if rate else 0, limiter.reset_at()
+
+
+def _clamp_rate(rate: int) -> int:
+    return min(max(1, rate), MAX_RATE)
+
+
+def _clamp_window(seconds: int) -> int:
+    """Limit a window to the maximum that a limiter supports. Longer windows reset early."""
+    return min(seconds, MAX_WINDOW_SECONDS)
+
+
+@lru_cache
+def _limiter(node: SharedNode, kind: str, rate: int, seconds: int) -> Limiter:
+    return node.limiter(f"limits {kind}", rate=_clamp_rate(rate), per=_clamp_window(seconds))
+
+
+def _limiter_key(key: str) -> str:
+    """Return the limiter key for `key`, prefixed with the number of resets so far."""
+    return f"{_resets(shared_node()).value} {_shorten(key)}"
+
+
+def _shorten(key: str) -> str:
+    """Return `key`, or its hash if it may be too long for the node. Clients control the keys."""
+    if len(key) <= MAX_LIMITER_KEY_BYTES // 8:
+        return key
+    return blake2b(key.encode(errors="surrogatepass"), digest_size=32).hexdigest()
+
+
+@lru_cache
+def _resets(node: SharedNode) -> PNCounter:
+    return node.counter(RESETS)
+
+
+def _blocking(node: SharedNode) -> BlockingNode:
+    if isinstance(node, BlockingNode):
+        return node
+    raise NodeError(
+        "the exact storage makes blocking calls and cannot use an AsyncioNode",
+        remedy="call the node's `exact_limiter`, or coterie.adapters.use(BlockingNode(config))",
+    )

@@ -1,0 +1,94 @@
+"""Stores sessions in a replicated map, so that a deleted session stays deleted.
+
+Suppose that a user logs out at member A while member B saves the same session. B's save is later,
+so it would win in a plain map, and log the user in again. A session therefore counts as deleted if
+any of its concurrent writes is a delete. The map forgets a delete once it no longer expects B to
+return, so a second map also lists the deleted sessions, for as long as they could have lived.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
+from coterie.crdt.expiry import clamp_ttl
+from coterie.crdt.keys import encode_key
+from coterie.node import internal_api
+from coterie.node.coordination.replicated_cache import ReplicatedCache
+
+DELETED_SUFFIX = " (deleted)"
+"""Follows the name of a map of sessions in the name of its map of deleted sessions."""
+
+MAX_PARTITION_SECONDS = 24 * 3600
+"""The period during which partitioned members reconnect, and may keep extending a session."""
+
+
+def find(name: str, key: str) -> Any:
+    """Return the data of a session in the map `name`, or None if it is missing or deleted.
+
+    Raises:
+        NodeError: The session was not found, and the starting node may still receive it.
+    """
+    node = started_node()
+    data = find_entry(partial(internal_api.call_locked, node, partial(_look_up, node, name, key)))
+    return None if data is False else data
+
+
+def _look_up(node: SharedNode, name: str, key: str) -> Any:
+    """Return the data of a session, False if it is deleted, or None if it is unknown."""
+    if key in node.map(name + DELETED_SUFFIX):
+        return False
+    sessions = node.map(name)
+    data = sessions.get(key)
+    return False if data is not None and internal_api.has_tombstone(sessions, key) else data
+
+
+def save(name: str, key: str, data: str | bytes, ttl: float, must_exist: bool | None) -> bool:
+    """Save a session for `ttl` seconds, and wait until the disk and the other members have it.
+
+    Args:
+        name: The name of the map.
+        key: The key of the session.
+        data: The encoded session.
+        ttl: The lifetime in seconds, which must be positive.
+        must_exist: Whether the session must exist already, must not exist, or may do either.
+
+    Returns:
+        False if nothing was saved, because of `must_exist` or because the session is deleted.
+    """
+    node = started_node()
+
+    def write() -> bool:
+        current = _look_up(node, name, key)
+        if current is False or must_exist not in (None, current is not None):
+            return False
+        node.map(name).put(key, data, ttl=clamp_ttl(ttl))
+        return True
+
+    if must_exist is not None:
+        # A starting node first has to learn whether the session exists.
+        find(name, key)
+    with replicated_writes():
+        return internal_api.call_locked(node, write)
+
+
+def delete(name: str, key: str, lifetime: float) -> None:
+    """Delete a session, whose usual TTL is `lifetime` seconds, and wait like `save`."""
+    try:
+        encode_key(key)
+    except ValueError:
+        # Clients control the keys, and an invalid key cannot exist.
+        return
+    node = started_node()
+    exists = key in node.map(name) or find(name, key) is not None
+
+    def write() -> None:
+        if exists:
+            remaining = ReplicatedCache(node, name).ttl(key) or 0
+            ttl = clamp_ttl(MAX_PARTITION_SECONDS + max(lifetime, remaining))
+            node.map(name + DELETED_SUFFIX).put(key, None, ttl=ttl)
+        ReplicatedCache(node, name).delete(key)
+
+    with replicated_writes():
+        internal_api.write_unlimited(node, write)
