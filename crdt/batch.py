@@ -33,6 +33,7 @@ from .context import MAX_COUNTER, CausalContext, Span
 from .errors import CrdtError
 from .fragment import Entry, NewWrite
 from .pull_plan import PullPlan
+from .store_format import CACHE_PREFIXES
 from .values import pack, packable
 
 MAX_BATCH_KEYS = 10_000
@@ -131,7 +132,11 @@ class OpenBatch:
         if size > MAX_BATCH_BYTES:
             raise ValueError(f"a batch must not be larger than {MAX_BATCH_BYTES} bytes, got {size}")
         latest = max((stamp for _, _, stamp in writes), default=0)
-        return [(key, value, latest if stamp else 0) for key, value, stamp in writes], removals
+        # The timestamp of a cache entry also says what kind of write it is (`cache_entries.py`).
+        return [
+            (key, value, latest if stamp and not key.startswith(CACHE_PREFIXES) else stamp)
+            for key, value, stamp in writes
+        ], removals
 
 
 def required_dots(dependencies: Iterable[Dependency]) -> CausalContext:

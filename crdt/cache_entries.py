@@ -26,18 +26,12 @@ from typing import NamedTuple
 from .context import Dot
 from .expiry import EXPIRY_UNIT_NS, NO_LIMIT, expiry_time
 from .fragment import PAYLOAD, STAMP, Payload, dot_of
-from .keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key, escape
+from .keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key
 from .paths import section
 from .registers import Key, LWWMap
 from .store import Store
-from .store_format import parse_key
+from .store_format import CACHE_PREFIXES, parse_key
 from .values import DELETED, Value, detached, is_expiring, normalise, pack, unpack
-
-CACHE_PREFIXES = tuple(
-    escape(encode_key(name))
-    for name in ("cachelib", "django cache", "agent cachelib", "agent django cache")
-)
-"""The key prefixes of the maps that the cache adapters use."""
 
 TOTALS_SUFFIX = " (added)"
 """Follows the name of a cache in the name of its map of totals."""

@@ -1,4 +1,4 @@
-"""The programs in the manual run under several uvicorn workers, which leave on shutdown."""
+"""The programs in the manual run under several uvicorn workers, which share one agent."""
 
 import os
 import re
@@ -46,13 +46,13 @@ def serve(tmp_path):
                 command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(tmp_path)},
                 stderr=subprocess.DEVNULL,
             ) as server:  # fmt: skip
-                until(lambda: states() == ["alive"] * WORKERS)
+                until(lambda: states() == ["alive"])
                 until(lambda: is_serving(port))
                 try:
                     yield port
                 finally:
                     server.terminate()
-            assert states() == ["left"] * WORKERS
+            until(lambda: states() == ["left"])
 
     yield serve
     clean_up(application)
