@@ -32,8 +32,8 @@ from weakref import ref
 from .context import MAX_COUNTER, CausalContext, Span
 from .errors import CrdtError
 from .fragment import Entry, NewWrite
+from .paths import CACHE_PREFIXES
 from .pull_plan import PullPlan
-from .store_format import CACHE_PREFIXES
 from .values import pack, packable
 
 MAX_BATCH_KEYS = 10_000

@@ -27,10 +27,10 @@ from .context import Dot
 from .expiry import EXPIRY_UNIT_NS, NO_LIMIT, expiry_time
 from .fragment import PAYLOAD, STAMP, Payload, dot_of
 from .keys import MAX_KEY_BYTES, after_prefix, decode_key, encode_key
-from .paths import section
+from .paths import CACHE_PREFIXES, section
 from .registers import Key, LWWMap
 from .store import Store
-from .store_format import CACHE_PREFIXES, parse_key
+from .store_format import parse_key
 from .values import DELETED, Value, detached, is_expiring, normalise, pack, unpack
 
 TOTALS_SUFFIX = " (added)"

@@ -18,8 +18,14 @@ from typing import NamedTuple
 
 from .errors import CrdtError
 from .key_index import KeyIndex
-from .keys import after_prefix, decode_key, encode_component, encode_key, split
+from .keys import after_prefix, decode_key, encode_component, encode_key, escape, split
 from .schema import TYPES, Kind
+
+CACHE_PREFIXES = tuple(
+    escape(encode_key(name))
+    for name in ("cachelib", "django cache", "agent cachelib", "agent django cache")
+)
+"""The key prefixes of the maps that the cache adapters use."""
 
 MAX_PATH_BYTES = 16 * 1024
 """Maximum length of a section. Allows thousands of steps and fits in a few datagrams."""

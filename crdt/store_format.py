@@ -32,12 +32,6 @@ STORE = 0
 INTERNAL = "\0coterie "
 """The prefix of the names that a node reserves for its own data."""
 
-CACHE_PREFIXES = tuple(
-    escape(encode_key(name))
-    for name in ("cachelib", "django cache", "agent cachelib", "agent django cache")
-)
-"""The key prefixes of the maps that the cache adapters use."""
-
 INTERNAL_KEY_PREFIX = escape(encode_key(INTERNAL))
 """The prefix of every key that belongs to an internal name."""
 
