@@ -18,6 +18,8 @@ class RestoreOptions:
     allow_removals: bool = False
     take_rights: bool = False
     dry_run: bool = False
+    rate_counts: bool = False
+    """Restore the counts of rate limiters even from a foreign backup. This option is internal."""
 
     def selects(self, name: str) -> bool:
         """Return whether the restore applies to `name`."""

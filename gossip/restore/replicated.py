@@ -53,6 +53,8 @@ PORTABLE_SECTIONS = (*PER_NAME_SECTIONS, section(b"", INTERNAL + "requests", LWW
 not a cluster. The last map has the idempotency records of HTTP writes.
 """
 
+RATE_COUNTS_SECTION = section(b"", INTERNAL + "counts", LWWMap)
+
 RESET_SECTIONS = tuple(
     section(b"", INTERNAL + name, LWWMap) for name in (ARCHIVED_PARTS, ERASED_PARTS)
 )
@@ -154,6 +156,8 @@ class StoreRestore:
         if not key.startswith(INTERNAL_KEY_PREFIX) or key.startswith(PER_NAME_SECTIONS):
             return (only is None or name_of(key) in only) and not self._is_untrusted(key, saved)
         portable = PORTABLE_SECTIONS + (() if self.provenance.is_derived else RESET_SECTIONS)
+        if self._options.rate_counts:
+            portable += (RATE_COUNTS_SECTION,)
         return only is None and (self.provenance.is_own or key.startswith(portable))
 
     def _joined_ranges(self) -> Iterator[tuple[Range, Fragment, list[LeafVersions]]]:
