@@ -63,8 +63,9 @@ class AgentClient:
         kind = files.WORKERS + self._launch.fingerprint
         self._registration = files.MirroredLock(self._application, kind, is_shared=True)
         # A process that never uses an adapter must not fail. The first call reports the error.
-        with suppress(StartError):
+        with suppress(StartError, OSError):
             self._register()
+            self._announce()
         _clients.add(self)
 
     def _register(self) -> None:
@@ -73,6 +74,12 @@ class AgentClient:
             if self._registration.acquire():
                 return
             time.sleep(RETRY_INTERVAL_SECONDS)
+
+    def _announce(self) -> None:
+        """Tell a running agent how to start its successor, in case the site stays idle."""
+        if (channel := connect_to_agent(self._application)) is not None:
+            with channel.sock:
+                channel.sock.sendall(encode([self._launch]), SEND_FLAGS)
 
     def start(self) -> None:
         """Start the agent, unless this client has reached an agent before."""
@@ -111,13 +118,9 @@ class AgentClient:
 
     async def call_async(self, operation: str, arguments: Sequence[Any], *, may_retry: bool) -> Any:
         """Run `operation` like `call`, without blocking the asyncio event loop."""
-        import asyncio
-
         request = encode((operation, arguments))
         for _ in range(MAX_ATTEMPTS):
-            # Only a new connection needs the executor, because the agent may have to start.
-            if (channel := self._take_idle()) is None:
-                channel = await asyncio.to_thread(self._connect)
+            channel = self._take_idle() or await self._connect_async()
             try:
                 response = await _exchange_async(channel, request)
             except BaseException as error:  # noqa: BLE001
@@ -189,6 +192,25 @@ class AgentClient:
         problem = f"the host agent has not started within {START_TIMEOUT_SECONDS:g} s"
         raise StartError(problem, remedy="repeat the call later")
 
+    async def _connect_async(self) -> Channel:
+        """Connect like `_connect`, but use a thread only if the agent has to be started.
+
+        In the executor's queue, the timeouts of a frozen agent would add up.
+        """
+        import asyncio
+
+        self._register()
+        if (channel := connect_to_agent(self._application)) is not None:
+            try:
+                response = await _exchange_async(channel, encode(self._launch))
+            except BaseException as error:  # noqa: BLE001
+                self._on_failure(channel, error, may_retry=True)
+            else:
+                _result_of(response)
+                self._has_connected = True
+                return channel
+        return await asyncio.to_thread(self._connect)
+
     def _launch_unless_running(self) -> bool:
         """Start the agent, unless another process is starting it. Return False if an agent runs."""
         start_lock = files.MirroredLock(self._application, files.START_LOCK)
@@ -227,6 +249,7 @@ def _exchange(channel: Channel, request: bytes) -> list[Any]:
     try:
         channel.sock.sendall(request, SEND_FLAGS)
     except ConnectionError:
+        _log_last_warnings(channel)
         raise NotAppliedError from None
     while not _is_final(response := channel.receive()):
         pass
@@ -242,6 +265,7 @@ async def _exchange_async(channel: Channel, request: bytes) -> list[Any]:
         async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
             await loop.sock_sendall(sock, request)
     except ConnectionError:
+        _log_last_warnings(channel)
         raise NotAppliedError from None
     while True:
         while (response := channel.take_message()) is None:
@@ -250,6 +274,13 @@ async def _exchange_async(channel: Channel, request: bytes) -> list[Any]:
         if _is_final(response):
             sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
             return response
+
+
+def _log_last_warnings(channel: Channel) -> None:
+    """Log the warnings that the agent has sent before its exit, which may give the reason."""
+    with suppress(OSError):
+        while not _is_final(channel.receive()):
+            pass
 
 
 def _is_final(response: list[Any]) -> bool:

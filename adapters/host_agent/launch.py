@@ -18,11 +18,17 @@ from coterie.node.errors import StartError
 START_TIMEOUT_SECONDS = 60.0
 """Maximum time to wait for a starting agent, which may be loading a large data directory."""
 
+SUCCESSOR_TIMEOUT_SECONDS = 600.0
+"""Maximum time for the start of a successor, which may have to merge a large snapshot."""
+
 BOOTSTRAP = (
-    "import pickle, sys; sys.path[:], *arguments = pickle.load(sys.stdin.buffer); "
+    "import pickle, signal, sys; signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals()); "
+    "sys.path[:], *arguments = pickle.load(sys.stdin.buffer); "
     "from coterie.adapters.host_agent.process import main; main(*arguments)"
 )
-"""The agent's program. The settings have secrets, so they arrive on standard input."""
+"""The agent's program. The settings have secrets, so they arrive on standard input. Signals stay
+blocked until the agent has installed its handlers.
+"""
 
 REPORT_PREFIX = b"\0coterie start report\0"
 """Separates the outcome of the start from anything else that the interpreter may print."""
@@ -65,12 +71,12 @@ class Launch(NamedTuple):
         # Error trackers record local variables, and the other fields have secrets.
         return f"<Launch {self.fingerprint}>"
 
-    def run(self, snapshot: BinaryIO | None = None, timeout: float = START_TIMEOUT_SECONDS) -> bool:
+    def run(self, snapshot: BinaryIO | None = None, *, is_successor: bool = False) -> bool:
         """Start the agent, and wait until it serves requests.
 
         Args:
             snapshot: The data of the agent's predecessor.
-            timeout: Maximum time to wait, in seconds.
+            is_successor: Whether the caller is an agent, which resumes if the start fails.
 
         Returns:
             False if the new process has found another agent, and has exited.
@@ -79,12 +85,14 @@ class Launch(NamedTuple):
             NodeError: The agent has failed to start. The error is that of the agent's node.
         """
         descriptors = [] if snapshot is None else [snapshot.fileno()]
+        arguments = [self.module_path, tuple(self), is_successor, *descriptors]
+        timeout = SUCCESSOR_TIMEOUT_SECONDS if is_successor else START_TIMEOUT_SECONDS
         try:
             # The process forks, so the agent is not a child that the worker would have to reap. The
             # agent closes the pipes when it has started.
             process = subprocess.run(
                 self.command,
-                input=pickle.dumps([self.module_path, tuple(self), *descriptors], protocol=5),
+                input=pickle.dumps(arguments, protocol=5),
                 capture_output=True,
                 cwd=self.directory if os.access(self.directory, os.X_OK) else "/",
                 env=self.environment,

@@ -48,16 +48,16 @@ gunicorn gives its workers 30 seconds.
 """
 
 REPLACEMENT_RETRY_SECONDS = 60.0
-"""The interval between attempts to start a successor that has failed to start."""
+"""The minimum interval between attempts to start a successor that has failed to start."""
 
-SUCCESSOR_TIMEOUT_SECONDS = 600.0
-"""Maximum time for the start of a successor, which may have to merge a large snapshot."""
+MAX_PAUSED_FRACTION = 0.05
+"""Maximum fraction of the time for which these attempts may hold the requests."""
 
 DELETED_FILES_SECONDS = 5.0
 """How long running processes need to recreate their deleted files, and to find each other."""
 
 
-def main(fields: Sequence[Any], snapshot_descriptor: int | None = None) -> None:
+def main(fields: Sequence[Any], is_successor: bool, snapshot_descriptor: int | None = None) -> None:
     """Run an agent with the `Launch` record `fields`, and report its start on standard output."""
     if os.fork():
         os._exit(0)
@@ -65,10 +65,10 @@ def main(fields: Sequence[Any], snapshot_descriptor: int | None = None) -> None:
         agent = Agent(Launch(*fields[: len(Launch._fields)]))
         _prepare_process(agent)
         if snapshot_descriptor is None:
-            has_started = agent.start(None)
+            has_started = agent.start(None, is_successor=is_successor)
         else:
             with open(snapshot_descriptor, "rb") as snapshot:
-                has_started = agent.start(snapshot)
+                has_started = agent.start(snapshot, is_successor=is_successor)
     except Exception as error:  # noqa: BLE001  # raised in the worker
         _report(encode_error(error))
         sys.exit(1)
@@ -83,7 +83,7 @@ def _prepare_process(agent: Agent) -> None:
     # These signals make a server reload, and may be sent to all of its processes.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, lambda *_: None)
-    # The worker's thread may have blocked signals.
+    # `BOOTSTRAP` has blocked the signals.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     with suppress(ValueError, OSError):
         _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -108,8 +108,9 @@ class Agent:
     def __init__(self, launch: Launch) -> None:
         self._launch = launch
         config: Config = pickle.loads(launch.pickled_config)  # noqa: S301
-        # The first worker may be a management command that runs as an observer.
-        self._config = replace(config, observer=False)
+        # The first worker may be a management command that runs as an observer. With `handover`,
+        # the agent would hold all requests while it waits for a successor that cannot start yet.
+        self._config = replace(config, observer=False, handover=0)
         self._application = str(config.application)
         self._worker_locks = files.WorkerLocks(self._application)
         self._exclusion = ExitStack()
@@ -126,7 +127,7 @@ class Agent:
 
     # Starting.
 
-    def start(self, snapshot: BinaryIO | None) -> bool:
+    def start(self, snapshot: BinaryIO | None, *, is_successor: bool = False) -> bool:
         """Start the server and the node, and merge `snapshot`. Return False if an agent runs."""
         lock = files.MirroredLock(self._application, files.AGENT_LOCK)
         self._exclusion.callback(lock.release)
@@ -134,11 +135,12 @@ class Agent:
             self._exclusion.close()
             return False
         self._node = BlockingNode(self._config)
-        self._server = Server(self._application, self._launch.fingerprint, lock, self._warnings)
+        self._server = Server(self._node, self._launch.fingerprint, lock, self._warnings)
         try:
             self._start_node(snapshot)
         except Exception as error:
-            self._stop(error)
+            # The predecessor resumes, and serves the workers that are waiting.
+            self._stop(None if is_successor else error)
             raise
         self._server.resume()
         return True
@@ -185,7 +187,11 @@ class Agent:
         needed_at = in_charge_at = monotonic()
         while self._node.phase == "running":
             now = monotonic()
+            # A worker locks its file before it sends its record, so the records are read first.
+            known = {*self._server.launches}
             workers = self._worker_locks.fingerprints() | self._server.fingerprints()
+            for fingerprint in known - workers:
+                del self._server.launches[fingerprint]
             if workers:
                 needed_at = now
             elif self._terminated_at is not None or now > needed_at + LINGER_SECONDS:
@@ -197,14 +203,12 @@ class Agent:
             successor = self._choose_successor(workers, now)
             if successor is not None and self._hand_over(successor):
                 return
+            self._server.admit(known & workers)
             time.sleep(CHECK_INTERVAL_SECONDS)
         self._server.pause()
         self._stop()
 
     def _choose_successor(self, workers: set[str], now: float) -> Launch | None:
-        launches = self._server.launches
-        for fingerprint in {*launches} - workers - self._server.fingerprints():
-            del launches[fingerprint]
         if self._terminated_at is not None:
             if now < self._terminated_at + TERMINATION_GRACE_SECONDS:
                 return None
@@ -212,7 +216,7 @@ class Agent:
             return self._launch
         if self._launch.fingerprint in workers:
             return None
-        latest_first = reversed([*launches.values()])
+        latest_first = reversed([*self._server.launches.values()])
         due = (each for each in latest_first if now >= self._retry_at.get(each.fingerprint, 0))
         return next((each for each in due if each.fingerprint in workers), None)
 
@@ -226,26 +230,28 @@ class Agent:
             stack.callback(start_lock.release)
             if not start_lock.acquire():
                 return False
+            paused_at = monotonic()
             self._server.pause()
             snapshot = None
             try:
                 if successor.data_dir is None or successor.data_dir != self._launch.data_dir:
                     snapshot = stack.enter_context(_anonymous_file())
                     internal_api.save_snapshot(self._node, snapshot)
-            except (NodeError, OSError) as error:
-                self._postpone(successor, error)
+            except Exception as error:  # noqa: BLE001  # an exit would lose the data
+                self._postpone(successor, error, paused_at)
                 self._server.resume()
                 return False
             self._stop()
             try:
-                successor.run(snapshot, SUCCESSOR_TIMEOUT_SECONDS)
+                successor.run(snapshot, is_successor=True)
             except Exception as error:  # noqa: BLE001  # the successor may report any error
-                self._postpone(successor, error)
+                self._postpone(successor, error, paused_at)
                 return not self.start(snapshot if self._launch.data_dir is None else None)
             return True
 
-    def _postpone(self, successor: Launch, error: Exception) -> None:
-        self._retry_at[successor.fingerprint] = monotonic() + REPLACEMENT_RETRY_SECONDS
+    def _postpone(self, successor: Launch, error: Exception, paused_at: float) -> None:
+        delay = max(REPLACEMENT_RETRY_SECONDS, (monotonic() - paused_at) / MAX_PAUSED_FRACTION)
+        self._retry_at[successor.fingerprint] = monotonic() + delay
         log.error(
             "cannot replace the agent, so its previous settings and version stay in effect: %s",
             error,

@@ -2,7 +2,8 @@
 
 A message is a 4-byte length followed by msgpack. A worker first sends its `Launch` record, and then
 `[operation, arguments]` for each call. The agent responds to each message with
-`[status, value, warnings]`. Adjacent releases must understand each other's messages.
+`[status, value, warnings]`. A worker that has no call to make yet sends `[launch]` and disconnects.
+Adjacent releases must understand each other's messages.
 """
 
 from __future__ import annotations

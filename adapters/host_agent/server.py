@@ -12,13 +12,14 @@ import time
 from collections import deque
 from contextlib import suppress
 from pathlib import Path
-from threading import Event, Lock, Thread
+from threading import Lock, Thread
 from typing import Any, NamedTuple
 
 from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import Channel, Status, encode, encode_error, monotonic
 from coterie.adapters.operations import OPERATIONS
+from coterie.node import BlockingNode
 from coterie.node.errors import NodeError, StartError
 from coterie.node.logs.events import event_of, log_event
 
@@ -32,6 +33,8 @@ MAX_CALL_SECONDS = 60.0
 
 DRAIN_TIMEOUT_SECONDS = 20.0
 """Maximum time to wait for running operations, which may be waiting for a starting node."""
+
+HELD_REQUEST_POLL_SECONDS = 0.02
 
 MAX_QUEUED_WARNINGS = 100
 
@@ -100,7 +103,7 @@ class Server:
     """Accepts connections at once, but holds their requests until `resume` is called.
 
     Args:
-        application: The name of the application.
+        node: The agent's node. After it has failed, the requests are held for the next agent.
         fingerprint: The fingerprint of the agent's version and settings.
         lock: The agent's lock, which the server renews together with the sockets.
         warnings: The source of the warnings for the workers.
@@ -110,15 +113,18 @@ class Server:
     """
 
     def __init__(
-        self, application: str, fingerprint: str, lock: files.MirroredLock, warnings: WarningQueue
+        self, node: BlockingNode, fingerprint: str, lock: files.MirroredLock, warnings: WarningQueue
     ) -> None:
-        self._application = application
+        self._node = node
+        self._application = str(node.config.application)
         self._fingerprint = fingerprint
         self._lock = lock
         self._warnings = warnings
         self._listeners: dict[Path, Listener] = {}
         self._connections: set[Connection] = set()
-        self._resumed = Event()
+        self._admitted = {fingerprint}
+        """The fingerprints whose requests are applied."""
+        self._is_paused = True
         self._is_closed = False
         self.launches: dict[str, Launch] = {}
         """The launch record for each fingerprint of a worker, in order of first contact."""
@@ -133,13 +139,26 @@ class Server:
         """Return the fingerprints of the connected workers."""
         return {each.fingerprint for each in self._connections.copy() if each.fingerprint}
 
+    def admit(self, fingerprints: set[str]) -> None:
+        """Serve the workers with `fingerprints`, because the agent cannot be replaced for them yet.
+
+        Other workers wait for that decision, so that a short command uses its own data directory.
+        """
+        if fingerprints - self._admitted:
+            log.warning(
+                "a worker has other settings or another version of coterie than the running agent;"
+                " the agent will be replaced when the workers with its own settings have exited",
+                extra=log_event("host_agent.outdated"),
+            )
+        self._admitted = {self._fingerprint, *fingerprints}
+
     def resume(self) -> None:
         """Start applying requests."""
-        self._resumed.set()
+        self._is_paused = False
 
     def pause(self) -> None:
         """Hold further requests, and wait for the running operations."""
-        self._resumed.clear()
+        self._is_paused = True
         deadline = monotonic() + DRAIN_TIMEOUT_SECONDS
         for connection in self._connections.copy():
             if connection.executing.acquire(timeout=max(0, deadline - monotonic())):
@@ -158,16 +177,15 @@ class Server:
             if files.identity_of(path) == listener.identity:
                 path.unlink(missing_ok=True)
             listener.sock.close()
+        # Each worker gets the last warnings, because any of them may never make another call.
+        warnings = self._warnings.take()
         for connection in self._connections.copy():
-            # An idle worker would never read the warnings.
-            warnings = [] if connection.waiting_since is None else self._warnings.take()
             if start_error is not None and connection.fingerprint == self._fingerprint:
                 connection.notify(encode((Status.ERROR, encode_error(start_error), warnings)))
             elif not connection.executing.locked():
                 connection.notify(encode((Status.CLOSING, None, warnings)))
             with suppress(OSError):
                 connection.sock.shutdown(socket.SHUT_RDWR)
-        self._resumed.set()
 
     # The listening sockets.
 
@@ -237,7 +255,12 @@ class Server:
         self._connections.add(connection)
         try:
             with suppress(OSError):
-                launch = Launch(*connection.receive()[: len(Launch._fields)])
+                fields = connection.receive()
+                is_announcement = len(fields) == 1
+                launch = Launch(*(fields[0] if is_announcement else fields)[: len(Launch._fields)])
+                self.launches[launch.fingerprint] = launch
+                if is_announcement:
+                    return
                 connection.fingerprint = launch.fingerprint
                 self._respond(connection, launch)
                 while not self._is_closed:
@@ -246,38 +269,32 @@ class Server:
             self._connections.discard(connection)
 
     def _respond(self, connection: Connection, request: Launch | list[Any]) -> None:
-        """Wait while the server is paused. Then apply `request`, unless the server is closed."""
+        """Apply `request` as soon as that is allowed, unless the server closes first."""
         connection.waiting_since = monotonic()
-        while True:
-            self._resumed.wait()
-            # The worker may have timed out while the agent was frozen. Its old write must not
-            # overwrite the writes that it has made since.
-            if self._is_closed or connection.is_abandoned():
-                return
-            with connection.executing:
-                if self._resumed.is_set() and not self._is_closed:
-                    connection.respond(self._execute(request))
-                    return
+        # The worker may have timed out while the agent was frozen. Its old write must not overwrite
+        # the writes that it has made since.
+        while not connection.is_abandoned():
+            # A held request must not take the lock, or `close` would consider it to be running.
+            if self._may_serve(connection):
+                with connection.executing:
+                    if not self._is_paused:
+                        connection.respond(self._execute(request))
+                        return
+            elif isinstance(request, Launch):
+                # The agent may just have dropped the record together with an earlier worker.
+                self.launches[request.fingerprint] = request
+            time.sleep(HELD_REQUEST_POLL_SECONDS)
+
+    def _may_serve(self, connection: Connection) -> bool:
+        is_admitted = connection.fingerprint in self._admitted
+        return is_admitted and not self._is_paused and self._node.phase == "running"
 
     def _execute(self, request: Launch | list[Any]) -> bytes:
         try:
-            if isinstance(request, Launch):
-                result = None
-                self._on_worker(request)
-            else:
-                result = _run_operation(*request)
+            result = None if isinstance(request, Launch) else _run_operation(*request)
             return encode((Status.RESULT, result, self._warnings.take()))
         except Exception as error:  # noqa: BLE001  # raised in the worker
             return encode((Status.ERROR, encode_error(error), self._warnings.take()))
-
-    def _on_worker(self, launch: Launch) -> None:
-        if launch.fingerprint not in (self._fingerprint, *self.launches):
-            log.warning(
-                "a worker has other settings or another version of coterie than the running agent;"
-                " the agent will be replaced when the workers with its own settings have exited",
-                extra=log_event("host_agent.outdated"),
-            )
-        self.launches[launch.fingerprint] = launch
 
 
 def _run_operation(operation: str, arguments: list[Any]) -> Any:

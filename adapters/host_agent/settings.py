@@ -73,8 +73,9 @@ def fingerprint_of(config: Config) -> str:
     """Return a hash of this release's version and of the settings that affect the agent."""
     settings = {field.name: getattr(config, field.name) for field in fields(config)}
     settings["data_dir"] = real_data_dir(config)
-    # A running node follows its secret file, and the agent is never an observer.
-    settings["secret"] = getattr(config.secret, "path", None) or config.secret
+    # A running node follows its secret file, but only a start puts a new secret into use.
+    settings["secret"] = getattr(config.secret, "path", None), config.secret_bytes
+    # The agent is never an observer.
     del settings["observer"]
     text = ascii((coterie.__version__, _canonical(settings)))
     return blake2b(text.encode(), digest_size=8).hexdigest()
