@@ -1,0 +1,111 @@
+"""The start of an agent, its isolation from the workers, and its exit."""
+
+import os
+import subprocess
+from pathlib import Path
+from urllib.request import urlopen
+
+import psutil
+import pytest
+
+from coterie.adapters.host_agent import files
+from coterie.adapters.host_agent.process import LINGER_SECONDS
+from tests.adapters.host_agent.hosts import CONTENTS, WorkerError, has_exited
+from tests.node.waiting import until
+from tests.node.workers import clean_up
+from tests.ports import reserve_port
+
+SECRET = "a secret that no other user may read"
+
+
+def test_simultaneous_workers_start_one_detached_agent(host):
+    workers = [host.start_worker(secret=SECRET) for _ in range(3)]
+    assert not host.agents()
+    for worker in workers:
+        worker.send("os.set_inheritable(os.pipe()[1], True)\ncache().add('winner', 1)")
+    assert sorted(worker.receive() for worker in workers) == [False, False, True]
+    agent = host.agent
+    assert {agent.ppid(), os.getsid(agent.pid)}.isdisjoint(each.process.pid for each in workers)
+    assert SECRET not in f"{agent.cmdline()} {agent.environ()}"
+    assert not any(
+        "pipe:" in str(each.resolve()) for each in Path(f"/proc/{agent.pid}/fd").glob("*")
+    )
+    for worker in workers:
+        assert psutil.Process(worker.process.pid).num_threads() == 1
+        assert not worker("'trio' in sys.modules")
+        worker.stop()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_other_user_cannot_connect(host):
+    worker = host.start_worker()
+    worker("os.umask(0)\nlog_in()")
+    worker("import socket\nos.setuid(65534)")
+    for path in files.paths_of(host.application, files.SOCKET):
+        with pytest.raises(WorkerError, match="PermissionError"):
+            worker(f"socket.socket(socket.AF_UNIX).connect('{path}')")
+
+
+def test_failed_start_raises_its_cause_until_it_is_repaired(host):
+    (host.directory / "blocked").touch()
+    worker = host.start_worker(data_dir="blocked/data")
+    with pytest.raises(WorkerError, match="blocked/data"):
+        worker("log_in()")
+    (host.directory / "blocked").unlink()
+    assert worker("user(log_in())") == "ann"
+
+
+def test_starting_agent_survives_a_signal_to_all_processes(host):
+    (host.directory / "sortedcontainers.py").write_text(
+        "import os, signal, sys\n"
+        "if 'coterie-host-agent' in sys.argv: os.kill(os.getpid(), signal.SIGTERM)\n"
+        "sys.path.remove(os.getcwd())\n"
+        "del sys.modules['sortedcontainers']\n"
+        "import sortedcontainers\n"
+        "sys.path.insert(0, os.getcwd())\n"
+    )
+    assert host.start_worker()("user(log_in())") == "ann"
+
+
+def test_agent_needs_the_extra_only_for_probes(host, other_host):
+    for each in (host, other_host):
+        (each.directory / "sitecustomize.py").write_text(
+            "import sys\n"
+            "sys.modules.update(dict.fromkeys(['starlette', 'httptools', 'h2', 'rich', 'psutil']))"
+        )
+        each.environment["PYTHONPATH"] += f":{each.directory}"
+    assert host.start_worker()("user(log_in())") == "ann"
+    with pytest.raises(WorkerError, match="pip install"):
+        other_host.start_worker(health="127.0.0.1:0")("log_in()")
+
+
+def test_agent_serves_commands_and_probes(host):
+    health = f"127.0.0.1:{reserve_port()}"
+    host.start_worker(name="web-1", health=health)("log_in()")
+    command = ["coterie", "--application", host.application, "members"]
+    assert "web-1" in subprocess.check_output(command, text=True)
+    for page in ("healthz", "readyz", "metrics"):
+        with urlopen(f"http://{health}/{page}", timeout=30) as response:
+            assert response.status == 200
+
+
+def test_agent_leaves_after_a_short_command_despite_handover(host):
+    command = host.start_worker(data_dir="data", handover=600)
+    keys, agent = command("fill()"), host.agent
+    command.stop()
+    until(lambda: has_exited(agent), 30, interval=0.2)
+    assert not any(path.exists() for path in files.paths_of(host.application, files.SOCKET))
+    assert host.start_worker(data_dir="data")(f"contents({keys})") == CONTENTS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loses_files", [False, True])
+def test_idle_worker_retains_the_agent(host, loses_files):
+    first = host.start_worker()
+    key, idle = first("log_in()"), host.start_worker()
+    if loses_files:
+        clean_up(host.application)
+    first.stop()
+    with pytest.raises(psutil.TimeoutExpired):
+        host.agent.wait(LINGER_SECONDS + 5)
+    assert idle(f"user({key!r})") == "ann"
