@@ -1,0 +1,93 @@
+"""Tracks the data on this host that a starting member knows of before any member announces it.
+
+The driver can see two things that the protocol cannot: which processes of the application exist,
+even if they are paused, and what the other subdirectories of a shared data directory hold.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from coterie.gossip.identity import directory_id
+from coterie.gossip.member import Address
+from coterie.gossip.members.membership import Membership
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.sharding.announcements import Announcements
+from coterie.gossip.sharding.placement import Placement, union
+from coterie.gossip.sharding.shard_numbers import all_shards
+from coterie.gossip.timing import SECOND
+
+from .announced_data import HOLDER_TIMEOUT_NS
+
+UNCOMMITTED_WAIT_NS = 8 * SECOND
+"""How long to wait for a silent process whose committed data the driver reads from its disk."""
+
+
+class LocalSources:
+    """The processes and directories of this host whose replicated data is still awaited."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+        self.silent: list[Address] = []
+        """The addresses of the running processes that have not announced their data."""
+        self.has_unread_directories = False
+        """Whether the driver has yet to make its last check of the other subdirectories."""
+        self._deadline = 0
+
+    def expect(self, processes: Iterable[Address], now: int, *, shares_directory: bool) -> None:
+        """Wait for `processes`, and with `shares_directory` for the driver to read their disks."""
+        self.silent = [*processes]
+        self.has_unread_directories = shares_directory
+        self._deadline = now + (UNCOMMITTED_WAIT_NS if shares_directory else HOLDER_TIMEOUT_NS)
+
+    def discard(self, addresses: Collection[Address]) -> None:
+        """Stop waiting for the processes at `addresses`, which have responded or exited."""
+        # A process that listens on all interfaces is contacted at the loopback address.
+        host = self._membership.me.address.host
+        self.silent = [
+            at for at in self.silent if at not in addresses and (host, at.port) not in addresses
+        ]
+
+    def expire(self, now: int) -> None:
+        """Stop waiting for the silent processes if their time is up."""
+        if now >= self._deadline:
+            self.silent = []
+
+    def wait_reason(self) -> str:
+        """Return which source this member is waiting for, or "" if the wait is over."""
+        if self.silent:
+            return f"the process at {self.silent[0]} runs on this host, but has not answered yet"
+        return "it is reading the shared data directory" if self.has_unread_directories else ""
+
+
+class StartupPlacement(Placement):
+    """A placement whose participants are incomplete until the local directories take part.
+
+    Sharded calls and catch-up wait until the participants are known. Otherwise the replicas of an
+    outdated subdirectory would count as complete, although another subdirectory has newer entries.
+    """
+
+    def __init__(self, shared: PeerContext, announcements: Announcements) -> None:
+        super().__init__(shared, announcements)
+        self.expected_directories: set[str] = set()
+        """The IDs of the directories with shards on which no participant has been seen."""
+        self.is_needed = False
+        """Whether the application has made a sharded call."""
+
+    def expect_directories(self, ids: Iterable[str]) -> None:
+        """Replace `expected_directories`."""
+        self.expected_directories = {*ids}
+        self.invalidate()
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Recompute the placement and the expected directories if the inputs have changed."""
+        version = self.version
+        super().refresh()
+        if self.expected_directories and self.version != version:
+            self.expected_directories -= {directory_id(c.key) for c in self.running.values()}
+            # A running cluster that has every shard does not depend on stopped members.
+            if union(map(self.reliable_shards, self.statuses)) == all_shards():
+                self.expected_directories = set()
+            if self.expected_directories:
+                self.knows_participants = False

@@ -1,0 +1,95 @@
+"""Interprets the records of another member's data directory, without running that member."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from coterie.crdt import BoundedCounter, CausalContext, HybridClock, Store
+from coterie.crdt.context import NO_BASELINE
+from coterie.crdt.fragment import NO_KEY_CONTEXT, Entry, Fragment, KeyContext
+from coterie.crdt.paths import leaf_type
+from coterie.crdt.range_sync import Range
+from coterie.crdt.shard import CONTEXT_RECORD_KEY
+from coterie.crdt.store_format import (
+    BASELINE_HASH_RECORD,
+    BASELINE_RECORD,
+    CONTEXT_RECORD,
+    LEAF_RECORD,
+    read_baseline,
+)
+from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SHARD_PREFIX, Persistence
+from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding.replicas import COMPLETE_MARKER_KEY
+
+MERGE_SLICE_KEYS = 500
+"""Number of keys in each merged range. A range takes a few milliseconds."""
+
+
+class Summary(NamedTuple):
+    """What a data directory holds."""
+
+    directory_id: str
+    context: CausalContext
+    has_shards: bool
+
+
+def summary_keys() -> list[bytes]:
+    """Return the keys of the records that `summarize` needs."""
+    contexts = BASELINE_RECORD, BASELINE_HASH_RECORD, CONTEXT_RECORD
+    shards = [
+        SHARD_PREFIX + shard_id.to_bytes(2, "big") + key
+        for shard_id in range(shard_numbers.SHARDS)
+        for key in (CONTEXT_RECORD_KEY, COMPLETE_MARKER_KEY)
+    ]
+    return [IDENTITY_KEY, *(DATA_PREFIX + key for key in contexts), *shards]
+
+
+def summarize(records: Mapping[bytes, bytes]) -> Summary:
+    """Describe `records` without decoding any entry. Raise `CrdtError` if they are malformed."""
+    store = load_store({})
+    if baseline := records.get(DATA_PREFIX + BASELINE_RECORD):
+        hash_record = records.get(DATA_PREFIX + BASELINE_HASH_RECORD, b"")
+        store.learn_baseline(read_baseline(baseline, hash_record))
+    context = store.decode(records.get(DATA_PREFIX + CONTEXT_RECORD) or store.summary()).known
+    persistence = Persistence(records)
+    return Summary(persistence.former_directory_id(), context, bool(persistence.take_shards()))
+
+
+def load_store(records: Mapping[bytes, bytes]) -> Store:
+    """Return the replicated data in `records`. Raise `CrdtError` if they are malformed."""
+    # With a stopped clock, the decision to expire an entry is left to the member that merges it.
+    store = Store("reader", HybridClock(lambda: 0))
+    store.load(records, DATA_PREFIX)
+    return store
+
+
+def has_counter_rights(records: Mapping[bytes, bytes]) -> bool:
+    """Return whether the processes that wrote `records` have rights in a bounded counter."""
+    prefix = DATA_PREFIX + LEAF_RECORD
+    keys = (key.removeprefix(prefix) for key in records if key.startswith(prefix))
+    if not any(BoundedCounter.KIND in key and leaf_type(key) is BoundedCounter for key in keys):
+        return False
+    replicas = Persistence(records).former_replicas()
+    counters = load_store(records).values_of_type(BoundedCounter)
+    return any(c.rights_of(replica) for c in counters if c is not None for replica in replicas)
+
+
+def key_ranges(source: Store, target: Store) -> Iterator[tuple[Range, Fragment]]:
+    """Yield all of `source` as a range sync would deliver it to `target`."""
+    if source.context.baseline is not NO_BASELINE:
+        target.learn_baseline(source.context.baseline)
+    keys = sorted({*source.entries, *source.removals, *source.extra_contexts})
+    for start in range(0, len(keys) or 1, MERGE_SLICE_KEYS):
+        end = start + MERGE_SLICE_KEYS
+        entries: dict[bytes, Entry] = {}
+        key_contexts: dict[bytes, KeyContext] = {}
+        for key in keys[start:end]:
+            entry, key_context = source.leaf(key, ())
+            if entry:
+                # The merge skips an entry that is the target's own object.
+                entries[key] = target.entries[key] if target.entries.get(key) == entry else entry
+            if key_context != NO_KEY_CONTEXT:
+                key_contexts[key] = key_context
+        bounds = keys[start] if start else b"", keys[end] if end < len(keys) else None
+        yield bounds, Fragment(entries, source.context, key_contexts)
