@@ -11,6 +11,8 @@ from coterie.node.configuration.config import Config, HostName
 from coterie.node.local_group.shared_data_dir import Orphan, SharedDataDir
 from coterie.node.network.addresses import format_addresses
 
+POLL_SECONDS = 0.05
+
 HandOff = Callable[[Config, Callable[[], None]], Awaitable[None]]
 """Runs a member with the given settings until other members have its data. It calls its second
 argument once the member has announced its shard replicas.
@@ -49,4 +51,7 @@ async def recover_orphans(
     def on_announced() -> None:
         peer.rebalancer.placement.is_recovering = False
 
+    # A temporary member becomes ready on its own, and would end the node's wait for other members.
+    while peer.lacks_initial_data:  # noqa: ASYNC110
+        await trio.sleep(POLL_SECONDS)
     await shared_dir.recover_orphans(peer.context, run, on_announced)

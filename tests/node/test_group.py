@@ -110,8 +110,7 @@ def test_data_is_recovered_from_an_orphaned_subdirectory(start, tmp_path):
     last.ask("write")
     last.kill()
     alone = start(data_dir=str(tmp_path))
-    assert alone.writes == 0
-    until(lambda: alone.writes == 1)
+    assert alone.writes == 1
 
 
 def test_data_of_a_standalone_node_is_recovered(start, tmp_path):

@@ -1,0 +1,225 @@
+"""Gives a starting node the data of the other processes and subdirectories on its host.
+
+Replicated data is merged from read-only snapshots, so any number of processes can start together:
+
+1. Before the protocol starts, the node merges each unused subdirectory that has something new.
+2. The node waits for the running processes, which send their data faster than it can be read.
+3. The node checks all subdirectories once more. That finds the data of processes that have left,
+   were killed or are paused. Only then does the node have its initial data.
+
+Shards move only between members, so sharded calls wait for the temporary members of
+`local_group/recovery.py`.
+"""
+
+from __future__ import annotations
+
+import logging
+import operator
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from coterie.crdt import Store
+from coterie.gossip import Address, Peer
+from coterie.gossip.lifecycle import saved_state
+from coterie.node.concurrency.node_lock import uninterrupted
+from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
+from coterie.node.driver import clock
+from coterie.node.local_group.group import LocalGroup
+from coterie.node.local_group.shared_data_dir import (
+    FIRST_SCAN_DELAY_SECONDS,
+    RECOVERY_ERRORS,
+    SharedDataDir,
+)
+from coterie.node.logs.events import log_event
+from coterie.node.storage.encryption import DiskKey
+from coterie.node.storage.snapshot import read_snapshot
+from coterie.node.system import gc_paused
+
+log = logging.getLogger("coterie")
+
+POLL_SECONDS = 0.01
+
+RECHECK_SECONDS = 2.0
+"""The interval between checks of the subdirectories while the node is waiting for a member."""
+
+REPLICATION_GRACE_SECONDS = 0.5
+"""How long running members get to send an update, before it is read from their disks."""
+
+MAX_SHARD_WAIT_SECONDS = 30.0
+"""How long sharded calls wait for a subdirectory on which no member appears."""
+
+Apply = Callable[..., Any]
+"""Calls a function that changes the peer."""
+
+
+@uninterrupted
+class LocalStartup:
+    """Collects this host's data for one start of `peer`."""
+
+    def __init__(
+        self, peer: Peer, group: LocalGroup | None, shared_dir: SharedDataDir | None
+    ) -> None:
+        self._peer = peer
+        self._group = group
+        self._shared_dir = shared_dir
+        self._disk_keys: list[DiskKey] = []
+        self._unreadable: set[Path] = set()
+        """The subdirectories about which a warning has been logged."""
+        self._is_overdue = False
+        """Whether the start has stopped waiting for members, and waits for one more check."""
+
+    async def prepare(self, *, will_wait: bool) -> None:
+        """Merge the stored data before the peer starts, and tell the peer what else to expect.
+
+        Unless the node `will_wait` for its data, this also reads the subdirectories in use.
+        """
+        processes: list[Address] = [] if self._group is None else self._group.full_members
+        in_use = [] if self._shared_dir is None else self._shared_dir.in_use
+        # No other thread can reach the peer yet, so its changes need no lock.
+        await self._merge_directories(operator.call, in_use if will_wait else ())
+        self._peer.local_sources.expect(processes, clock(), shares_directory=bool(in_use))
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether `prepare` has left anything for `run` to wait for."""
+        peer = self._peer
+        return bool(peer.local_sources.wait_reason() or peer.placement.expected_directories)
+
+    async def run(self, apply: Apply) -> None:
+        """Follow the local processes and directories until the peer no longer waits for them."""
+        peer, sources = self._peer, self._peer.local_sources
+        check_at = trio.current_time() + RECHECK_SECONDS
+        while sources.wait_reason() and peer.phase == "running":
+            if self._group is not None and sources.silent:
+                apply(sources.discard, self._group.find_exited(sources.silent))
+            is_last = not peer.awaits_member_data
+            is_due = trio.current_time() >= check_at and not peer.is_range_syncing
+            if sources.has_unread_directories and (is_last or is_due or self._is_overdue):
+                await self._merge_directories(apply)
+                sources.has_unread_directories = not is_last
+                self._is_overdue = False
+                check_at = trio.current_time() + RECHECK_SECONDS
+            apply(peer.flush, clock())
+            await trio.sleep(POLL_SECONDS)
+        if self._shared_dir is not None and peer.placement.expected_directories:
+            with trio.move_on_after(MAX_SHARD_WAIT_SECONDS):
+                await self._wait_for_shards(self._shared_dir, apply)
+            apply(peer.placement.expect_directories, ())
+
+    async def read_directories_now(self) -> None:
+        """Have `run` merge the subdirectories without waiting for members, and wait for that."""
+        peer = self._peer
+        self._is_overdue = peer.local_sources.has_unread_directories
+        while self._is_overdue and peer.phase == "running":  # noqa: ASYNC110
+            await trio.sleep(POLL_SECONDS)
+
+    async def _wait_for_shards(self, shared_dir: SharedDataDir, apply: Apply) -> None:
+        """Request temporary members for the expected directories, until none is expected."""
+        placement = self._peer.placement
+        # Unless a call is waiting, leave the subdirectories to processes that are about to start.
+        check_at = trio.current_time()
+        patient_until = check_at + FIRST_SCAN_DELAY_SECONDS
+        while placement.expected_directories and self._peer.phase == "running":
+            now = trio.current_time()
+            if now >= check_at and (placement.is_needed or now >= patient_until):
+                shared_dir.request_scan(is_urgent=True)
+                remaining = self._ids_with_shards(await self._summarize())
+                apply(placement.expect_directories, placement.expected_directories & remaining)
+                check_at = trio.current_time() + RECHECK_SECONDS
+            await trio.sleep(POLL_SECONDS)
+
+    async def _merge_directories(self, apply: Apply, skipped: Collection[Path] = ()) -> None:
+        """Make the store cover everything that the other subdirectories hold at this moment."""
+        peer, shared_dir = self._peer, self._shared_dir
+        if shared_dir is None:
+            return
+        summaries = await self._summarize()
+        grace_ends_at = trio.current_time() + REPLICATION_GRACE_SECONDS
+
+        def count_missing(path: Path) -> int:
+            spans = summaries[path].context.beyond(peer.store.context)
+            return sum(high - low + 1 for _, low, high in spans)
+
+        paths = [path for path in summaries if path not in skipped]
+        while paths := [*filter(count_missing, paths)]:
+            is_early = trio.current_time() < grace_ends_at
+            may_arrive = peer.is_range_syncing or (is_early and peer.roster.running_full_members())
+            if may_arrive and not self._is_overdue:
+                await trio.sleep(POLL_SECONDS)
+                continue
+            # The newest subdirectory usually covers all others.
+            path = max(paths, key=count_missing)
+            paths.remove(path)
+            await self._merge(path, apply)
+            shared_dir.merged.add(path)
+        if ids := self._ids_with_shards(summaries):
+            apply(peer.placement.expect_directories, ids)
+
+    async def _merge(self, path: Path, apply: Apply) -> None:
+        def load() -> Store:
+            with gc_paused():
+                return saved_state.load_store(read_snapshot(path, self._disk_keys))
+
+        try:
+            source = await run_in_thread_or_inline(load)
+        except RECOVERY_ERRORS as error:
+            self._warn_unreadable(path, error)
+            return
+        if self._peer.store.context.covers(source.context):
+            return
+        ranges = saved_state.key_ranges(source, self._peer.store)
+        restore = self._peer.begin_restore()
+        while not apply(restore.begin):
+            # The loaded data is complete, and a download that began meanwhile may never finish.
+            await trio.sleep(POLL_SECONDS)
+            apply(self._peer.abandon_range_sync)
+        try:
+            while apply(restore.merge_next_range, ranges):
+                await trio.lowlevel.checkpoint()
+            # Keys with an extra context would slow down the next merge.
+            apply(self._peer.store.prune)
+        finally:
+            apply(restore.end, clock())
+            # A store has reference cycles, so its memory would stay until a full collection.
+            source.entries.clear()
+            source.log.clear()
+
+    async def _summarize(self) -> dict[Path, saved_state.Summary]:
+        """Describe the other subdirectories, from a few records of each."""
+        shared_dir = self._shared_dir
+        assert shared_dir is not None
+        paths = shared_dir.other_paths()
+        summaries: dict[Path, saved_state.Summary] = {}
+
+        def read() -> None:
+            self._disk_keys = self._disk_keys or [*map(DiskKey, shared_dir.secrets)]
+            wanted = saved_state.summary_keys()
+            for path in paths:
+                try:
+                    records = read_snapshot(path, self._disk_keys, wanted)
+                    summaries[path] = saved_state.summarize(records)
+                except RECOVERY_ERRORS as error:
+                    self._warn_unreadable(path, error)
+
+        if paths:
+            await run_in_thread_or_inline(read)
+        return summaries
+
+    def _ids_with_shards(self, summaries: dict[Path, saved_state.Summary]) -> set[str]:
+        """Return the IDs of the subdirectories whose shards a temporary member can recover."""
+        assert self._shared_dir is not None
+        found = map(summaries.get, map(self._shared_dir.path, self._shared_dir.numbers()))
+        return {summary.directory_id for summary in found if summary and summary.has_shards}
+
+    def _warn_unreadable(self, path: Path, error: Exception) -> None:
+        if path not in self._unreadable:
+            self._unreadable.add(path)
+            log.warning(
+                "cannot read the data in directory %s: %s",
+                path,
+                error,
+                extra=log_event("data.part_unusable", "path", "reason"),
+            )

@@ -1,0 +1,104 @@
+"""Keeps a data directory usable for its owner when a process of another user opens it.
+
+Root gives each file that it creates to the owner of the enclosing directory, much as SQLite does
+with its WAL. A process that would still lock the owner out, or that cannot read the data, is
+rejected before it changes anything.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import tempfile
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.node.errors import StartError
+
+ROOT = 0
+
+
+def open_private(path: str, flags: int) -> int:
+    """Open `path`. A new file is accessible only to its owner."""
+    if flags & os.O_CREAT and os.geteuid() == ROOT:
+        with suppress(FileExistsError):
+            descriptor = os.open(path, flags | os.O_EXCL, 0o600)
+            _inherit_owner(descriptor, Path(path))
+            return descriptor
+    return os.open(path, flags, 0o600)
+
+
+def make_directory(path: Path, mode: int = 0o700) -> None:
+    """Create the directory `path` and its parents, unless they exist."""
+    if not path.parent.exists():
+        make_directory(path.parent, 0o777)
+    try:
+        path.mkdir(mode)
+    except OSError:
+        if not path.is_dir():
+            raise
+        return
+    if os.geteuid() == ROOT:
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        _inherit_owner(descriptor, path)
+        os.close(descriptor)
+
+
+def _inherit_owner(descriptor: int, path: Path) -> None:
+    # Some file systems and containers do not allow a change of owner.
+    with suppress(OSError):
+        parent = path.parent.stat()
+        if parent.st_uid != ROOT:
+            os.fchown(descriptor, parent.st_uid, parent.st_gid)
+            # In a container, root may lack the capability to use the files of other users.
+            if not _is_accessible(path):
+                os.fchown(descriptor, ROOT, -1)
+
+
+def _is_accessible(path: Path) -> bool:
+    return os.access(path, os.R_OK | os.W_OK, effective_ids=True)
+
+
+def is_own(owner: int, directory: Path) -> bool:
+    """Return whether files of this process appear in `directory` as those of the user `owner`.
+
+    Network file systems and the shared folders of virtual machines map user IDs.
+    """
+    if owner == os.geteuid():
+        return True
+    with suppress(OSError), tempfile.TemporaryFile(dir=directory) as file:
+        return os.fstat(file.fileno()).st_uid == owner
+    return False
+
+
+def check_owners(directory: Path, contents: Iterable[Path]) -> None:
+    """Raise `StartError` if this user must not use `directory`, whose data is in `contents`."""
+    user = os.geteuid()
+    # A directory that is hidden or cannot be created is explained by its nearest visible parent.
+    visible = next(filter(os.path.exists, (directory, *directory.absolute().parents)))
+    for path in (visible, *contents):
+        try:
+            owner, directory_owner = path.stat().st_uid, visible.stat().st_uid
+        except OSError:
+            continue
+        is_blocked = not _is_accessible(path) and os.path.exists(path)
+        would_block = user == ROOT and owner != directory_owner
+        if (is_blocked or would_block) and not is_own(owner, visible):
+            command = f"chown -R {user} {shlex.quote(str(directory))}"
+            raise StartError(
+                f"the data directory {str(directory)!r} cannot be used by {describe_user(user)}",
+                why=f"{path} belongs to {describe_user(owner)}",
+                remedy="run this process as that user, use a directory that this user can write"
+                f" to, or change the owner with `{command}`",
+            )
+
+
+def describe_user(user: int) -> str:
+    """Return the ID of `user` for a message, with the user's name if there is one."""
+    # Windows has no such module, but must be able to import the package.
+    import pwd
+
+    with suppress(KeyError):
+        return f"user {pwd.getpwuid(user).pw_name} ({user})"
+    return f"user {user}"

@@ -1,0 +1,62 @@
+"""Reads the committed records of a database that another process may be using.
+
+A snapshot takes none of the directory's lock files and changes no record, so the directory stays
+available to a starting process.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from coterie.node.storage.disk import DATABASE_FILE, OPEN_TIMEOUT_SECONDS, WAL_FILE
+from coterie.node.storage.encryption import DiskKey, find_key
+from coterie.node.storage.records import (
+    MAX_ROWS_PER_STATEMENT,
+    batches,
+    file_id_of,
+    read_verified,
+    stored_key_id,
+)
+
+
+def read_snapshot(
+    directory: Path, disk_keys: Sequence[DiskKey], wanted: Sequence[bytes] | None = None
+) -> dict[bytes, bytes]:
+    """Return the records in `directory` that have the `wanted` keys, or all records.
+
+    Raises `OSError` or `sqlite3.Error` if the database cannot be read.
+    """
+    path, wal = (directory / DATABASE_FILE).absolute(), directory / WAL_FILE
+    modified_at = path.stat().st_mtime_ns
+    if not wal.exists():
+        # An ordinary reader would leave a WAL behind in a closed database. An immutable reader
+        # takes no lock, so its result is valid only if no process has opened the database since.
+        with suppress(sqlite3.Error):
+            records = _read(path, "immutable=1", disk_keys, wanted)
+            if not wal.exists() and path.stat().st_mtime_ns == modified_at:
+                return records
+    return _read(path, "mode=ro", disk_keys, wanted)
+
+
+def _read(
+    path: Path, option: str, disk_keys: Sequence[DiskKey], wanted: Sequence[bytes] | None
+) -> dict[bytes, bytes]:
+    uri = f"{path.as_uri()}?{option}"
+    database = sqlite3.connect(uri, timeout=OPEN_TIMEOUT_SECONDS, isolation_level=None, uri=True)
+    with closing(database):
+        database.execute("BEGIN")
+        if not database.execute("SELECT 1 FROM sqlite_master").fetchall():
+            return {}
+        if wanted is None:
+            records, _ = read_verified(database, file_id_of(path), disk_keys)
+            return records
+        disk_key = find_key(stored_key_id(database), disk_keys)
+        row_keys = wanted if disk_key is None else [*disk_key.seal(dict.fromkeys(wanted))]
+        select = "SELECT key, value FROM records WHERE typeof(value) = 'blob' AND key IN"
+        rows: dict[bytes, bytes] = {}
+        for batch in batches(row_keys, MAX_ROWS_PER_STATEMENT):
+            rows.update(database.execute(f"{select} ({', '.join('?' * len(batch))})", batch))
+        return rows if disk_key is None else dict(disk_key.open(rows.values()))
