@@ -1,4 +1,4 @@
-"""`coterie bench apps` measures cached values and sessions."""
+"""`coterie bench apps` measures cached values and the memory of sessions."""
 
 import pytest
 
@@ -15,5 +15,5 @@ def test_apps_topic_reports_every_measurement(monkeypatch):
     monkeypatch.setattr(measure, "RUNS", 1)
     monkeypatch.setattr(calls, "which", lambda _: None)
     measurements = [*apps.measure(lambda _: None)]
-    assert [measurement.unit for measurement in measurements] == ["µs"] * 7 + ["s"] + ["MiB"] * 2
+    assert [measurement.unit for measurement in measurements] == ["µs"] * 4 + ["s"] + ["MiB"] * 2
     assert all(measurement.value > 0 for measurement in measurements)
