@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery
-from celery.signals import worker_process_init
+from celery.signals import task_prerun, worker_init
 
 from coterie import BlockingNode, Config
 
@@ -26,13 +26,22 @@ app.conf.broker_transport_options = {
     "control_folder": str(broker_dir / "control"),
 }
 
-node = BlockingNode(Config.local("celery-example"))
+node = BlockingNode(Config.local("celery-example"), after_fork="rejoin")
 
 
-@worker_process_init.connect
+@worker_init.connect
 def join(**_: Any) -> None:
-    """Join the cluster in each worker process. The node leaves automatically at exit."""
+    """Join the cluster in the master, which keeps the data while its children are replaced.
+
+    Each child then joins by itself, and leaves automatically at exit.
+    """
     node.start()
+
+
+@task_prerun.connect
+def wait_for_data(**_: Any) -> None:
+    """Delay the first task of a new child until the child has all the data."""
+    node.wait_ready(timeout=300)
 
 
 @app.task

@@ -28,6 +28,7 @@ def event_type_for(previous: Claim | None, claim: Claim) -> type[MemberEvent] | 
             return MemberRecovered
         has_changed = previous.address != claim.address or _has_new_inline_tags(previous, claim)
         has_changed |= previous.is_observer != claim.is_observer
+        has_changed |= previous.is_storage_only != claim.is_storage_only
         return MemberUpdated if has_changed else None
     if previous_state is claim.state:
         # Only the incarnation changed.

@@ -17,10 +17,10 @@ from tests.node.waiting import until
 def test_celery_workers_share_counter_across_restart(example):
     site = example("celery_app")
     worker = site.start("celery", "--concurrency", "2")
-    site.wait_for_members(2)
+    site.wait_for_members(3)
     assert site.start("python").wait(WAIT_TIMEOUT_SECONDS) == 0
     site.wait_for_count("tasks", 10)
-    with site.replacing(2):
+    with site.replacing(3):
         os.killpg(worker.pid, signal.SIGKILL)
         worker = site.start("celery", "--concurrency", "2")
     assert site.start("python").wait(WAIT_TIMEOUT_SECONDS) == 0

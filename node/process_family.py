@@ -1,0 +1,248 @@
+"""Finds out what part this process plays in its family of processes.
+
+The obvious design makes every process with a node a full member. A library that then runs
+`with multiprocessing.Pool(4)` adds four members, which receive shards and keys, and are all killed
+at the end of the block. Likewise, the master of gunicorn would own keys that no request processes.
+
+None of these packages has an API that tells a process its part, so this module reads the call
+stack. A process that it does not recognize is `Role.ORDINARY`. Workers of a `HostAgent` use this
+module too, so it imports neither trio nor the protocol.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+from types import FrameType
+from typing import Any, NamedTuple
+
+from coterie.node.unix import pwd, register_at_fork
+
+
+class Role(Enum):
+    """The part that a process plays."""
+
+    ORDINARY = auto()
+    POOL_WORKER = auto()
+    """Runs the tasks of a process pool, and may be terminated at any time."""
+    SERVER_WORKER = auto()
+    """A worker that the master of gunicorn or Celery has forked."""
+    MASTER = auto()
+    """Runs neither requests nor tasks: the master of a server, or Celery's embedded beat."""
+
+
+GUNICORN_PRELOAD = "gunicorn.arbiter.setup"
+GUNICORN_FORK = "gunicorn.arbiter.spawn_worker"
+GUNICORN_WORKER = "gunicorn.workers.base.init_process"
+BILLIARD_FORK = "billiard.pool._create_worker_process"
+
+POOL_FORKS = frozenset(
+    {"multiprocessing.pool._repopulate_pool_static", "concurrent.futures.process._spawn_process"}
+)
+
+CHILD_ENTRY_POINTS = frozenset(
+    {"multiprocessing.process._bootstrap", "billiard.process._bootstrap", GUNICORN_WORKER}
+)
+"""A forked child inherits its parent's stack. The frames below these functions are the parent's."""
+
+POOL_MODULES = ("multiprocessing.pool", "concurrent.futures.process", "loky.process_executor")
+"""The modules that have the main functions of pool workers."""
+
+CELERY_DEFAULT_START_SECONDS = 4.0
+
+CELERY_START_SECONDS = 120.0
+"""How long a Celery child may take to start. It may have to load or download all the data."""
+
+
+class Fork(NamedTuple):
+    """A fork that the calling thread is performing."""
+
+    child_role: Role
+    gunicorn_worker: Any = None
+    celery_pool: Any = None
+
+
+class _Process:
+    role: Role | None = None
+    """The role that a fork has given this process, if any."""
+    gunicorn_worker: Any = None
+
+
+def _own_frames() -> Iterator[tuple[str, FrameType]]:
+    """Yield this process's frames of the calling thread, innermost first, with their functions."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        function = f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+        if function in CHILD_ENTRY_POINTS:
+            return
+        yield function, frame
+        frame = frame.f_back
+
+
+def current_fork() -> Fork:
+    """Describe the fork in progress. Call this from a fork handler, in the parent or the child."""
+    for function, frame in _own_frames():
+        if function in POOL_FORKS:
+            return Fork(Role.POOL_WORKER)
+        # Once `pid` is set, the caller is a hook that forks a child of the worker.
+        if function == GUNICORN_FORK and "pid" not in frame.f_locals:
+            return Fork(Role.SERVER_WORKER, gunicorn_worker=frame.f_locals.get("worker"))
+        if function == BILLIARD_FORK:
+            pool = frame.f_locals["self"]
+            if _module_of(getattr(pool, "_initializer", None)).startswith("celery."):
+                return Fork(Role.SERVER_WORKER, celery_pool=pool)
+            return Fork(Role.POOL_WORKER)
+        if function == "billiard.process.start" and (
+            _module_of(frame.f_locals["self"]) == "celery.beat"
+        ):
+            return Fork(Role.MASTER)
+    return Fork(Role.ORDINARY)
+
+
+def _module_of(value: object) -> str:
+    return getattr(value, "__module__", None) or ""
+
+
+def current_role() -> Role:
+    """Return the role of this process."""
+    if _Process.role is not None:
+        return _Process.role
+    frames = dict(_own_frames())
+    if GUNICORN_PRELOAD in frames:
+        return Role.MASTER
+    return Role.POOL_WORKER if _is_spawned_pool_worker(frames) else Role.ORDINARY
+
+
+def _is_spawned_pool_worker(frames: dict[str, FrameType]) -> bool:
+    if "multiprocessing.process" not in sys.modules:
+        return False
+    process = _current_process()
+    if _module_of(getattr(process, "_target", None)).endswith(POOL_MODULES):
+        return True
+    if "multiprocessing.spawn._main" not in frames:
+        return False
+    # The child is importing modules, and has not unpickled its `Process` object yet.
+    if "PoolWorker-" in process.name:
+        return True
+    # The workers of `concurrent.futures` have ordinary names. Their pickle, which is either unread
+    # or partly loaded, begins with a queue of a class that only they use.
+    if "multiprocessing.spawn.prepare" in frames:
+        return b"_SafeQueue" in frames["multiprocessing.spawn._main"].f_locals["from_parent"].peek()
+    queue_class = getattr(sys.modules.get("concurrent.futures.process"), "_SafeQueue", None)
+    return queue_class is not None and queue_class in map(type, gc.get_referrers(queue_class))
+
+
+def _current_process() -> Any:
+    from multiprocessing import current_process
+
+    return current_process()
+
+
+def is_importing() -> bool:
+    """Return whether a child of `multiprocessing` is calling from the top level of a module."""
+    return any(function.endswith(".<module>") for function, _ in _own_frames())
+
+
+# Whether a pool worker has a full member to rely on. `multiprocessing` passes a process's `_config`
+# on to its children under every start method.
+
+
+def record_member(application: str, *, is_own: bool = True) -> Callable[[], None]:
+    """Tell pool workers that `application` has a member here. Return a function that undoes it."""
+    settings = _current_process()._config
+    key = "coterie", application, os.urandom(8)
+    settings[key] = os.getpid() if is_own else 0
+    return lambda: settings.pop(key, None)
+
+
+def has_member_in_parent(application: str | None) -> bool:
+    """Return whether the parent of this pool worker runs a member of `application`."""
+    process = _current_process()
+    if getattr(process, "_inheriting", False):
+        # The worker is repeating an import of its parent, which has therefore started this node.
+        return True
+    return any(
+        type(key) is tuple and key[:2] == ("coterie", application) and pid != os.getpid()
+        for key, pid in [*process._config.items()]
+    )
+
+
+# gunicorn changes its user and applies gevent's patches after the fork.
+
+
+def when_worker_is_set_up(callback: Callable[[], None]) -> None:
+    """Call `callback` in this forked child, now or as soon as gunicorn has set up the worker.
+
+    In a gunicorn worker, an exception from `callback` stops the server.
+    """
+    worker = _Process.gunicorn_worker
+    if worker is None:
+        callback()
+        return
+    load_application = worker.load_wsgi
+
+    def call_back_and_load() -> None:
+        callback()
+        load_application()
+
+    worker.load_wsgi = call_back_and_load
+
+
+@contextmanager
+def as_service_user() -> Iterator[bool]:
+    """Act as gunicorn's `--user` while the server still runs as root, and yield whether it does.
+
+    Each user has their own local group, so root would form a cluster apart from the workers.
+    """
+    settings = _gunicorn_settings() if os.geteuid() == 0 else None
+    if settings is None or not settings.uid:
+        yield False
+        return
+    group, groups = os.getegid(), os.getgroups()
+    try:
+        if settings.initgroups:
+            os.initgroups(pwd.getpwuid(settings.uid).pw_name, settings.gid)
+        os.setegid(settings.gid)
+        os.seteuid(settings.uid)
+        yield True
+    finally:
+        os.seteuid(0)
+        os.setegid(group)
+        if settings.initgroups:
+            os.setgroups(groups)
+
+
+def _gunicorn_settings() -> Any:
+    for function, frame in _own_frames():
+        if function in (GUNICORN_PRELOAD, GUNICORN_FORK):
+            return frame.f_locals["self"].cfg
+    return None
+
+
+# Forks.
+
+
+def extend_celery_start(pool: Any) -> None:
+    """Keep Celery from killing a child that is starting its node, unless the user set the limit."""
+    if getattr(pool, "_proc_alive_timeout", None) == CELERY_DEFAULT_START_SECONDS:
+        pool._proc_alive_timeout = CELERY_START_SECONDS
+
+
+def _after_fork_in_parent() -> None:
+    if current_fork().child_role is Role.SERVER_WORKER:
+        _Process.role = Role.MASTER
+
+
+def _after_fork_in_child() -> None:
+    fork = current_fork()
+    # A child of the fork server learns its role only when it receives its `Process` object.
+    is_undecided = fork.child_role is Role.ORDINARY and _Process.role is None
+    _Process.role = None if is_undecided else fork.child_role
+    _Process.gunicorn_worker = fork.gunicorn_worker
+
+
+register_at_fork(after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
