@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from threading import get_native_id
 from typing import Any
 from weakref import WeakSet
 
@@ -29,6 +30,7 @@ from coterie.adapters.host_agent.protocol import (
 from coterie.node.configuration.config import Config
 from coterie.node.errors import CallTimeout, NodeError, StartError
 from coterie.node.logs.events import log_event
+from coterie.node.process_family import as_service_user
 from coterie.node.unix import register_at_fork
 
 log = logging.getLogger("coterie")
@@ -63,7 +65,7 @@ class AgentClient:
         kind = files.WORKERS + self._launch.fingerprint
         self._registration = files.MirroredLock(self._application, kind, is_shared=True)
         # A process that never uses an adapter must not fail. The first call reports the error.
-        with suppress(StartError, OSError):
+        with suppress(StartError, OSError), as_service_user():
             self._register()
             self._announce()
         _clients.add(self)
@@ -162,14 +164,19 @@ class AgentClient:
         if self._pid != os.getpid():
             self.drop_connections()
         try:
-            return self._idle.pop()
+            channel = self._idle.pop()
         except IndexError:
             return None
+        # A socket of gevent works only in the native thread that has created it.
+        if hasattr(channel.sock, "hub") and channel.thread != get_native_id():
+            return None
+        return channel
 
     def _release(self, channel: Channel) -> None:
         if len(self._idle) < MAX_IDLE_CONNECTIONS:
             self._idle.append(channel)
 
+    @as_service_user()
     def _connect(self) -> Channel:
         """Return a new connection to an agent that has started. Start the agent if necessary."""
         self._register()

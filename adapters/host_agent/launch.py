@@ -94,10 +94,13 @@ class Launch(NamedTuple):
                 self.command,
                 input=pickle.dumps(arguments, protocol=5),
                 capture_output=True,
-                cwd=self.directory if os.access(self.directory, os.X_OK) else "/",
+                cwd=self.directory if os.path.exists(f"{self.directory}/.") else "/",
                 env=self.environment,
                 pass_fds=descriptors,
                 start_new_session=True,
+                # The master of `gunicorn --user` has changed only its effective IDs.
+                user=None if os.geteuid() == os.getuid() else os.geteuid(),
+                group=None if os.getegid() == os.getgid() else os.getegid(),
                 timeout=timeout,
                 check=False,
             )

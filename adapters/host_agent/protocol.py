@@ -14,6 +14,7 @@ import struct
 import time
 from contextlib import suppress
 from enum import IntEnum
+from threading import get_native_id
 from typing import Any
 
 import msgpack
@@ -65,6 +66,8 @@ class Channel:
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
+        self.thread = get_native_id()
+        """The thread that has created the channel."""
         self._buffer = bytearray()
 
     def __del__(self) -> None:

@@ -1,0 +1,75 @@
+"""`gunicorn --preload --user`: root imports the application, and another user serves it."""
+
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from coterie.node.local_group.runtime_dirs import SHARED_DIRS
+from tests.adapters.host_agent.hosts import ROOT, Host, Server
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="changing the user requires root")
+
+NOBODY = 65534
+
+SITE = """
+import json
+from coterie import BlockingNode, Config
+from coterie.adapters import HostAgent, use
+from coterie.adapters.cachelib import CoterieCache
+
+config = Config.local({application!r}, data_dir={data_dir!r})
+use({storage})
+cache = CoterieCache(wait=True)
+cache.inc("imports")
+
+def application(environ, respond):
+    respond("200 OK", [])
+    return [json.dumps({{"value": eval(environ["wsgi.input"].read())}}).encode()]
+"""
+
+NODE = "BlockingNode(config, after_fork='rejoin')"
+MODULE_PATH = f"{ROOT / '.editable'}:{sysconfig.get_path('purelib')}"
+
+
+def python_for_nobody():
+    """Return an interpreter that the service user can run. Root's may be in a private directory."""
+    for python in (sys.executable, "/usr/bin/python{}.{}".format(*sys.version_info)):
+        command = ["env", f"PYTHONPATH={MODULE_PATH}", python, "-c", "import coterie, gunicorn"]
+        done = subprocess.run(command, user=NOBODY, cwd="/", capture_output=True, check=False)
+        if done.returncode == 0:
+            return python
+    return pytest.skip("another user cannot read this environment")
+
+
+@pytest.fixture
+def host():
+    with TemporaryDirectory(dir="/tmp") as directory, closing(Host(Path(directory))) as host:
+        os.chown(directory, NOBODY, NOBODY)
+        host.environment = {"PYTHONPATH": MODULE_PATH, "HOME": directory}
+        yield host
+    for base in SHARED_DIRS:
+        shutil.rmtree(f"{base}/coterie-{NOBODY}/{host.application}", ignore_errors=True)
+
+
+@pytest.mark.parametrize(
+    ("storage", "data_dir"), [("HostAgent(config)", "data"), (NODE, "data"), (NODE, None)]
+)
+def test_workers_share_the_data_of_the_import(host, storage, data_dir):
+    source = SITE.format(application=host.application, data_dir=data_dir, storage=storage)
+    (host.directory / "shop.py").write_text(source)
+    options = f"--preload --user {NOBODY} --group {NOBODY} --workers 2 --bind unix:web shop"
+    process = host.spawn(python_for_nobody(), "-m", "gunicorn", *options.split())
+    server = Server(process, host.directory / "web")
+    assert [server("cache.inc('imports')") for _ in range(10)] == [*range(2, 12)]
+    assert all({*agent.uids(), *agent.gids()} == {NOBODY} for agent in host.agents())
+    if data_dir is not None:
+        server.reload()
+        assert server("cache.get('imports')") == 11
+        assert {path.stat().st_uid for path in (host.directory / "data").glob("*")} == {NOBODY}
