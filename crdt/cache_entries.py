@@ -66,6 +66,15 @@ class Version(NamedTuple):
         return self.value[1] if is_integer else None
 
 
+class Total(NamedTuple):
+    """The sum of one writer's increments of the integer with `token`."""
+
+    token: bytes
+    writer: str
+    amount: int
+    stamp: int
+
+
 class CacheEntries:
     """Reads and writes the cache `name` in `store`. A TTL is in seconds, or None for no expiry."""
 
@@ -84,10 +93,11 @@ class CacheEntries:
         live = self.live_versions(key)
         if not live:
             return None
-        if live[0].token is None:
-            return detached(live[0].value)
+        return detached(live[0].value) if live[0].token is None else self._sum(live)
+
+    def _sum(self, live: Sequence[Version]) -> int:
         base, _token = live[0].value
-        return base + sum(self._versions(total)[0].value for total in self._total_keys(live))
+        return int(base + sum(self._versions(total)[0].value for total in self._total_keys(live)))
 
     def ttl(self, key: Key) -> float | None:
         """Return the remaining lifetime of `key`: 0 if it is missing, and None if it has no TTL."""
@@ -204,22 +214,38 @@ class CacheEntries:
 
     def increase(self, key: Key, by: int) -> int | None:
         """Add `by` to the integer `key` and return the sum. Return None if there is no integer."""
+        total = self.next_total(key, by, self._store.replica)
+        return None if total is None else self.put_total(key, total)
+
+    def next_total(self, key: Key, by: int, writer: str) -> Total | None:
+        """Return the total of `writer` after adding `by`, or None if `key` is not an integer."""
         live = self.live_versions(key)
         if not live or (token := live[0].token) is None:
             return None
-        value: int | None = self.get(key)
-        if value is None:
-            return None
-        # The name of the entry lets `repair` find the entry that a total belongs to.
-        name = token + self._store.replica.encode() + b"\0" + encode_key(key)
-        total_key = self._totals_prefix + encode_key(name[: MAX_KEY_BYTES - 1])
-        total = by
+        total_key = self._total_key(key, token, writer)
+        amount = by
         for previous in self._versions(total_key):
             if self._is_live(previous) or _is_extendable(previous, token, key):
-                total += previous.value
-        stamp = self._next_stamp(total_key)
-        self._write(total_key, [Version(stamp, normalise(total), live[0].expires_at)])
-        return value + by
+                amount += previous.value
+        return Total(token, writer, normalise(amount), self._next_stamp(total_key))
+
+    def put_total(self, key: Key, total: Total) -> int | None:
+        """Store `total` and return the value of `key`. Return None if its integer is gone.
+
+        The call is idempotent, also if several replicas make it.
+        """
+        live = self.live_versions(key)
+        if all(version.token != total.token for version in live) or live[0].token is None:
+            return None
+        total_key = self._total_key(key, total.token, total.writer)
+        if all(previous.stamp <= total.stamp for previous in self._versions(total_key)):
+            self._write(total_key, [Version(total.stamp, total.amount, live[0].expires_at)])
+        return self._sum(live)
+
+    def _total_key(self, key: Key, token: bytes, writer: str) -> bytes:
+        # The name of the entry lets `repair` find the entry that a total belongs to.
+        name = token + writer.encode() + b"\0" + encode_key(key)
+        return self._totals_prefix + encode_key(name[: MAX_KEY_BYTES - 1])
 
     def _expiry(self, ttl: float | None) -> int:
         return NO_LIMIT if ttl is None else expiry_time(ttl, self._store.clock)

@@ -32,7 +32,21 @@ def run_calls(
     if wait == "nothing":
         return [_apply(cache, *call) for call in calls]
     with replicated_writes(cache.delegated_writes, commit=wait == "commit"):
-        return [_apply(cache, *call) for call in calls]
+        return [_apply_in_order(cache, *call) for call in calls]
+
+
+def _apply_in_order(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:
+    """Apply a call of a caller that waits anyway, and let the key's arbiter order increments."""
+    if method == "begin":
+        key, _by, ttl = arguments
+        if cache.needs_arbiter(key, ttl):
+            # Once the counter exists, `begin` makes the caller repeat its increment.
+            _apply(cache, "add", key, 0, ttl)
+    elif method == "increase":
+        key, by = arguments
+        if cache.has_remote_arbiter(key) and may_block():
+            return run_in_node_thread(started_node(), partial(cache.increase_in_cluster, key, by))
+    return _apply(cache, method, *arguments)
 
 
 def _apply(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:

@@ -67,7 +67,9 @@ class ShardedCache:
         except CopiesUnreachable:
             # The member with the replica may be starting too.
             if internal_api.may_wait_for_start(self._node):
-                raise InitialDataMissing("the entry", "no replica responded", may_wait=True) from None
+                raise InitialDataMissing(
+                    "the entry", "no replica responded", may_wait=True
+                ) from None
             return None
 
     def get(self, key: str) -> Any:

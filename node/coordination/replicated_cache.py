@@ -1,7 +1,7 @@
 """A cache that is fully replicated to all members. The cache adapters are built on it.
 
 `crdt/cache_entries.py` defines the entries, and how concurrent writes combine. This module adds the
-node's lock, eviction, and the wait for the member that decides an `add`.
+node's lock, eviction, and the wait for the member that orders adds and increments.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import suppress
 from fnmatch import translate
 from secrets import token_bytes
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import trio
 
@@ -22,8 +22,8 @@ from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.crdt.paths import section
 from coterie.crdt.values import normalise
 from coterie.crdt.write_order import WriteOrder
-from coterie.gossip.member import Claim
-from coterie.gossip.replication.cache_adds import AddRequest, Decision
+from coterie.gossip.member import ALIVE, Claim
+from coterie.gossip.replication.cache_arbiter import AddRequest, Decision, IncrementRequest
 from coterie.node.concurrency.node_lock import reads
 from coterie.node.configuration.durations import NS
 from coterie.node.coordination.handles import runtime_of
@@ -37,13 +37,16 @@ SCAN_THRESHOLD = 0.75
 """The fraction of its size from which a cache prepares for eviction."""
 
 ARBITER_TIMEOUT_SECONDS = 3.0
-"""How long an `add` waits for the deciding member, before the caller decides alone."""
+"""How long a call waits for the deciding member, before the caller decides alone."""
 
 POLL_SECONDS = 0.1
-"""How often a waiting `add` checks its condition when no datagram arrives."""
+"""How often a waiting call checks its condition when no datagram arrives."""
 
 _write_orders: WeakKeyDictionary[Store, dict[str, WriteOrder]] = WeakKeyDictionary()
 """The write order of each cache. It outlives the cache objects, which may serve one request."""
+
+_increment_locks: WeakValueDictionary[tuple[str, bytes], trio.Lock] = WeakValueDictionary()
+"""Makes a replica compute its next total for a key only after it has stored the previous total."""
 
 
 class ReplicatedCache:
@@ -181,7 +184,7 @@ class ReplicatedCache:
         return not (self._has(key) or _has_passed(ttl) or self._arbiter_of(key) is None)
 
     def _arbiter_of(self, key: str | bytes) -> Claim | None:
-        arbiter: Claim | None = self._runtime.active_peer().cache_adds.arbiter_of(key)
+        arbiter: Claim | None = self._runtime.active_peer().cache_arbiter.arbiter_of(key)
         return arbiter
 
     async def add_in_cluster(self, key: str, value: bytes | int, ttl: float | None) -> bool:
@@ -189,7 +192,7 @@ class ReplicatedCache:
         if not self.needs_arbiter(key, ttl):
             return self.add(key, value, ttl)
         request = self._prepare_request(key, value, clamp_ttl(ttl))
-        decision = None
+        decision: Decision | None = None
         with trio.move_on_after(ARBITER_TIMEOUT_SECONDS):
             while not self._has(key) and (arbiter := self._arbiter_of(key)) is not None:
                 request = request._replace(stamp=self._entries.next_add_stamp(key))
@@ -219,13 +222,45 @@ class ReplicatedCache:
             self._store.limits.check({}, [(self._entries.leaf_key(key), stored, 0)])
         return AddRequest(self._name, key, stored, ttl, stamp=0)
 
-    async def _ask(self, arbiter: Claim, request: AddRequest) -> Decision | None:
+    # Incrementing.
+
+    @reads
+    def has_remote_arbiter(self, key: str) -> bool:
+        """Return whether `key` exists, and `increase_in_cluster` would ask another member."""
+        return self._has(key) and self._arbiter_of(key) is not None
+
+    async def increase_in_cluster(self, key: str, by: int) -> int | None:
+        """Increment like `increase`, but return a sum that no overlapping call returns.
+
+        Call this in the node's thread.
+        """
+        replica, entries = self._store.replica, self._entries
+        lock = _increment_locks.setdefault((replica, entries.leaf_key(key)), trio.Lock())
+        with trio.move_on_after(ARBITER_TIMEOUT_SECONDS) as timeout:
+            async with lock:
+                # `increase` does not take the lock, so it needs a total of its own.
+                total = entries.next_total(key, by, writer=f"{replica}+")
+                arbiter = self._arbiter_of(key)
+                # A full node must reject the increment before the arbiter applies it.
+                is_full = self._store.limits is not None and self._store.limits.full()
+                if total is not None and arbiter is not None and not is_full:
+                    value: int = entries.get(key) or 0
+                    ordered: int | None = None
+                    with trio.CancelScope(deadline=timeout.deadline, shield=True):
+                        ordered = await self._ask(arbiter, IncrementRequest(self._name, key, total))
+                    self._lock.change(CacheEntries.put_total, entries, (key, total))
+                    return value + by if ordered is None else ordered
+        return self.increase(key, by)
+
+    # Requests to the arbiter.
+
+    async def _ask(self, arbiter: Claim, request: AddRequest | IncrementRequest) -> Any:
         """Return the decision of `arbiter`, or None once another process has become the arbiter."""
         runtime = self._runtime
-        decisions: list[Decision] = []
+        decisions: list[Any] = []
         now = runtime.now()
         deadline = now + round(ARBITER_TIMEOUT_SECONDS * NS)
-        send = runtime.active_peer().cache_adds.request
+        send = runtime.active_peer().cache_arbiter.request
         cancel = runtime.apply(send, arbiter, request, deadline, now, decisions.append)
         try:
             runtime.apply(runtime.active_peer().flush, now)
@@ -235,6 +270,9 @@ class ReplicatedCache:
                     arbiter.name,
                     arbiter.epoch,
                 ):
+                    return None
+                # An increment counts in any case, so it waits no longer than other writes do.
+                if isinstance(request, IncrementRequest) and current.state is not ALIVE:
                     return None
                 await runtime.driver.wait_for_datagrams(POLL_SECONDS)
             return decisions[0]

@@ -79,13 +79,7 @@ def check_bursts(site):
     group = new_name()
     for before in range(0, 4 * WORKERS, WORKERS):
         counts = sorted(hit["count"] for hit in site.call_at_once("hit_limit", group))
-        exact = [*range(before + 1, before + WORKERS + 1)]
-        if site.storage == "agent" and site.hosts > 1:
-            # Unlike on Redis, increments that overlap on two hosts may return the same number.
-            assert all(before < count <= most for count, most in zip(counts, exact, strict=True))
-            assert max(map(counts.count, counts)) <= site.hosts
-        else:
-            assert counts == exact
+        assert counts == [*range(before + 1, before + WORKERS + 1)]
     assert site.workers[0].call("hit_limit", group) == {"admitted": False, "count": 4 * WORKERS + 1}
 
 

@@ -69,6 +69,32 @@ def test_isolated_caller_decides_alone_and_does_not_undo_a_set(nodes, monkeypatc
     until(lambda: [cache(node).get(key) for node in nodes] == [b"set"] * 3)
 
 
+def increase(node, key):
+    return run_in_node_thread(node, partial(cache(node).increase_in_cluster, key, 1))
+
+
+def test_overlapping_increments_return_distinct_numbers(nodes):
+    cache(nodes[0]).put("hits", 0, 600)
+    nodes[0].sync(acks="all", timeout=30)
+    with ThreadPoolExecutor(9) as pool:
+        assert sorted(pool.map(partial(increase, key="hits"), nodes * 50)) == [*range(1, 151)]
+    until(lambda: [cache(node).get("hits") for node in nodes] == [150] * 3)
+
+
+def test_increments_count_once_although_the_arbiter_responds_too_late(nodes, monkeypatch):
+    monkeypatch.setattr(replicated_cache, "ARBITER_TIMEOUT_SECONDS", 0.05)
+    a, b, c = nodes
+    key = remote_key(a)
+    cache(a).put(key, 0, 600)
+    a.sync(acks="all", timeout=30)
+    # An open batch pauses a node.
+    with b.batch(), c.batch(), ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(partial(increase, a), [key] * 9))
+    for node in nodes * 2:
+        node.sync(acks=3, timeout=30)
+    assert [cache(node).get(key) for node in nodes] == [9] * 3
+
+
 def test_add_obeys_the_limits_of_the_caller(nodes):
     with pytest.raises(OverLimit):
         add(nodes[0], remote_key(nodes[0]), bytes(600_000))

@@ -1,4 +1,4 @@
-"""Lets one member decide each `add` to a replicated cache, so that only one caller wins.
+"""Lets one member order the adds and increments of each key of a replicated cache.
 
 If two members that both miss a key each added it, both callers would be told that they had won.
 A caller therefore sends its value to the key's *arbiter*, which rendezvous hashing selects. The
@@ -7,17 +7,23 @@ caller waits for those dots, so that its next read or increment finds the winner
 
 The arbiter may still have a value that the caller has just deleted. The caller then receives dots
 that it already knows, and repeats the request with those dots marked as obsolete.
+
+Two members that increment at the same time would both return the same number. A caller that waits
+therefore has the arbiter store its new total first, and returns the sum that the arbiter sees. The
+request has the total instead of the increment, so the caller can store the same total without
+knowing whether the arbiter did.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import msgpack
 
 from coterie.crdt import CausalContext, CrdtError, LWWMap, Store
-from coterie.crdt.cache_entries import CacheEntries
+from coterie.crdt.cache_entries import CacheEntries, Total
 from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.context import Dot
 from coterie.crdt.store_format import INTERNAL
@@ -28,10 +34,10 @@ from coterie.gossip.rpc import Responder, Rpc
 
 from .push_pull import Replication
 
-RPC_KIND = 10
+ADD_RPC_KIND, INCREMENT_RPC_KIND = 10, 11
 
 ARBITER_PROTOCOL = 6
-"""The first protocol version whose members decide the adds of other members."""
+"""The first protocol version whose members act as arbiters."""
 
 MALFORMED_ERRORS = (ValueError, TypeError, OverflowError, CrdtError, msgpack.UnpackException)
 
@@ -49,8 +55,16 @@ class AddRequest(NamedTuple):
     """Writes of the key that the caller knows to be deleted or expired."""
 
 
+class IncrementRequest(NamedTuple):
+    """A request to store a new `total` for `key`. The response is the key's value, or None."""
+
+    name: str
+    key: str | bytes
+    total: Total
+
+
 class Decision(NamedTuple):
-    """The arbiter's response."""
+    """The response to an `AddRequest`."""
 
     is_added: bool
     dots: Sequence[Dot]
@@ -61,8 +75,8 @@ class Decision(NamedTuple):
         return CausalContext((replica, counter, counter) for replica, counter in self.dots)
 
 
-class CacheAdds:
-    """Sends this member's add requests, and decides those of other members.
+class CacheArbiter:
+    """Sends this member's requests, and decides those of other members.
 
     Args:
         choose: Returns the name with the highest rendezvous score for a key.
@@ -76,12 +90,14 @@ class CacheAdds:
         rpc: Rpc,
         choose: Callable[[Value, Iterable[str]], str | None],
     ) -> None:
+        self._shared = shared
         self._membership = shared.membership
         self._store = store
         self._replication = replication
         self._rpc = rpc
         self._choose = choose
-        rpc.handlers[RPC_KIND] = self._on_request
+        rpc.handlers[ADD_RPC_KIND] = self._on_add
+        rpc.handlers[INCREMENT_RPC_KIND] = self._on_increment
 
     def arbiter_of(self, key: str | bytes) -> Claim | None:
         """Return the other member that decides about `key`, or None if this member decides."""
@@ -96,10 +112,10 @@ class CacheAdds:
     def request(
         self,
         arbiter: Claim,
-        request: AddRequest,
+        request: AddRequest | IncrementRequest,
         deadline: int,
         now: int,
-        on_decision: Callable[[Decision], None],
+        on_decision: Callable[[Any], None],
     ) -> Callable[[], None]:
         """Send `request`, and return a function that cancels it.
 
@@ -107,14 +123,16 @@ class CacheAdds:
         """
 
         def on_response(body: bytes | None, _now: int) -> None:
-            if body and (decision := _decode_decision(body)) is not None:
+            if body and kind == INCREMENT_RPC_KIND:
+                on_decision(_decode_sum(body))
+            elif body and (decision := _decode_decision(body)) is not None:
                 on_decision(decision)
 
-        body = msgpack.packb(request)
-        number = self._rpc.call(arbiter, RPC_KIND, body, deadline, now, on_response)
+        kind = ADD_RPC_KIND if isinstance(request, AddRequest) else INCREMENT_RPC_KIND
+        number = self._rpc.call(arbiter, kind, msgpack.packb(request), deadline, now, on_response)
         return lambda: self._rpc.cancel(number)
 
-    def _on_request(
+    def _on_add(
         self, caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
     ) -> None:
         try:
@@ -131,11 +149,7 @@ class CacheAdds:
         """Apply `request` if the key is missing. Raise one of `MALFORMED_ERRORS` to decline."""
         name, key, value, ttl, stamp, obsolete = request
         store = self._store
-        store.abandon_batch()
-        store.open(name, LWWMap)
-        if name.startswith(INTERNAL) or type(stamp) is not int or not 0 < stamp <= MAX_TIMESTAMP:
-            raise ValueError("malformed add request")
-        entries = CacheEntries(store, name)
+        entries = self._open(name, stamp)
         is_obsolete = {*entries.dots(key)} <= {*map(tuple, obsolete)}
         is_missing = is_obsolete or not entries.live_versions(key)
         is_added = is_missing and stamp > entries.latest_stamp(key)
@@ -145,6 +159,35 @@ class CacheAdds:
             with store.unlimited():
                 entries.add(key, value, ttl, stamp)
         return Decision(is_added, entries.dots(key))
+
+    def _on_increment(
+        self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
+    ) -> None:
+        response = msgpack.packb(None)
+        with suppress(*MALFORMED_ERRORS):
+            name, key, fields = msgpack.unpackb(body)
+            total = Total(*fields)
+            # A starting member may lack the totals of other members.
+            if [*map(type, total)] == [bytes, str, int, int] and self._shared.readiness.ready:
+                with self._store.unlimited():
+                    response = msgpack.packb(self._open(name, total.stamp).put_total(key, total))
+        self._replication.flush(now)
+        respond(response, now)
+
+    def _open(self, name: str, stamp: int) -> CacheEntries:
+        """Return the cache for a request, or raise one of `MALFORMED_ERRORS`."""
+        self._store.abandon_batch()
+        self._store.open(name, LWWMap)
+        if name.startswith(INTERNAL) or type(stamp) is not int or not 0 < stamp <= MAX_TIMESTAMP:
+            raise ValueError("malformed cache request")
+        return CacheEntries(self._store, name)
+
+
+def _decode_sum(body: bytes) -> int | None:
+    with suppress(*MALFORMED_ERRORS):
+        if type(value := msgpack.unpackb(body)) is int:
+            return value
+    return None
 
 
 def _decode_decision(body: bytes) -> Decision | None:
