@@ -85,7 +85,7 @@ async def test_unresponsive_observer_delays_nothing():
         with trio.fail_after(1):
             before = internal_api.latest_local_dot(node)
             node.map("sessions")["key"] = 1
-            await internal_api.wait_for_acks(node, before, 3)
+            await internal_api.wait_for_acks(node, internal_api.local_writes_since(node, before), 3)
             await node.sync(acks="all", timeout=3)
             await cluster.leave("n1")
             await (await cluster.restart("n1")).wait_ready()
