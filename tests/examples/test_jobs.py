@@ -28,6 +28,20 @@ def test_celery_workers_share_counter_across_restart(example):
     site.stop(worker)
 
 
+@pytest.mark.long
+def test_celery_replaces_its_children_in_a_cluster_with_100_mb(example, observer):
+    for start in range(0, 100_000, 1000):
+        entries = {str(start + number): os.urandom(1000) for number in range(1000)}
+        observer.map("sessions").update(entries, ttl=3600)
+    site = example("celery_app")
+    worker = site.start("celery", "--concurrency", "1", "--max-tasks-per-child", "4")
+    until(lambda: len(observer.members()) == 3, 300)
+    assert site.start("python").wait(WAIT_TIMEOUT_SECONDS) == 0
+    until(lambda: observer.counter("tasks").value == 10, 300)
+    site.stop(worker)
+    assert "Timed out" not in site.log
+
+
 def test_apscheduler_runs_each_job_once_when_leader_is_killed_mid_job(example):
     site = example("apscheduler_jobs")
     first = site.start("python")
