@@ -32,15 +32,22 @@ from coterie.adapters.host_agent.launch import REPORT_PREFIX, Launch
 from coterie.adapters.host_agent.protocol import encode_error, monotonic
 from coterie.adapters.host_agent.server import CHECK_INTERVAL_SECONDS, Server, WarningQueue
 from coterie.adapters.shared_node import use
-from coterie.node import BlockingNode, Config, NodeError, internal_api
+from coterie.node import BlockingNode, Config, NodeError, StartError, internal_api
 from coterie.node.local_group.runtime_dirs import directory_name
 from coterie.node.logs.events import log_event
+from coterie.node.storage.file_owners import ROOT, describe_user
 from coterie.node.unix import resource
 
 log = logging.getLogger("coterie")
 
 LINGER_SECONDS = 20.0
 """How long the agent runs without a worker, which bridges a reload or a quick restart."""
+
+ROOT_LINGER_SECONDS = 3.0
+"""The same time for an agent of root in another user's `data_dir`, which blocks that user."""
+
+ROOT_WAIT_SECONDS = 15.0
+"""How long a start waits for such an agent to exit, as after `sudo manage.py migrate`."""
 
 TERMINATION_GRACE_SECONDS = 40.0
 """How long the workers may outlive a SIGTERM to the agent, before a new agent takes them over.
@@ -169,7 +176,8 @@ class Agent:
     def _start_node(self, snapshot: BinaryIO | None) -> None:
         config, node = self._config, self._node
         internal_api.own_no_keys(node)
-        use(node.start())
+        _start_after_root(node)
+        use(node)
         if snapshot is not None:
             internal_api.load_snapshot(node, snapshot)
         try:
@@ -185,6 +193,7 @@ class Agent:
     def run(self) -> None:
         """Serve the workers until they are gone, the node fails, or a successor has started."""
         needed_at = in_charge_at = monotonic()
+        linger = _linger_seconds(self._launch.data_dir)
         while self._node.phase == "running":
             now = monotonic()
             # A worker locks its file before it sends its record, so the records are read first.
@@ -194,7 +203,7 @@ class Agent:
                 del self._server.launches[fingerprint]
             if workers:
                 needed_at = now
-            elif self._terminated_at is not None or now > needed_at + LINGER_SECONDS:
+            elif self._terminated_at is not None or now > needed_at + linger:
                 break
             if not self._server.is_displaced:
                 in_charge_at = now
@@ -265,6 +274,26 @@ class Agent:
             self._node.close()
         self._server.close(start_error)
         self._exclusion.close()
+
+
+def _linger_seconds(data_dir: str | None) -> float:
+    with suppress(OSError):
+        if data_dir is not None and os.geteuid() == ROOT and os.stat(data_dir).st_uid != ROOT:
+            return ROOT_LINGER_SECONDS
+    return LINGER_SECONDS
+
+
+def _start_after_root(node: BlockingNode) -> None:
+    """Start `node`, and retry for a while if a process of root is using its data directory."""
+    deadline = monotonic() + ROOT_WAIT_SECONDS
+    while True:
+        try:
+            node.start()
+            return
+        except StartError as error:
+            if f"in use by {describe_user(ROOT)}" not in error.what or monotonic() > deadline:
+                raise
+        time.sleep(CHECK_INTERVAL_SECONDS)
 
 
 def _anonymous_file() -> BinaryIO:

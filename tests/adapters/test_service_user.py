@@ -1,4 +1,4 @@
-"""`gunicorn --preload --user`: root imports the application, and another user serves it."""
+"""Root imports the application or runs a command, and another user serves the requests."""
 
 import os
 import shutil
@@ -73,3 +73,16 @@ def test_workers_share_the_data_of_the_import(host, storage, data_dir):
         server.reload()
         assert server("cache.get('imports')") == 11
         assert {path.stat().st_uid for path in (host.directory / "data").glob("*")} == {NOBODY}
+
+
+def test_command_as_root_works_before_the_service_and_is_rejected_beside_it(host):
+    source = SITE.format(application=host.application, data_dir="data", storage="HostAgent(config)")
+    (host.directory / "shop.py").write_text(source)
+    python = python_for_nobody()
+    assert host.spawn(python, "shop.py").wait(60) == 0
+    process = host.spawn(python, "-m", "gunicorn", "--bind=unix:web", "shop", user=NOBODY)
+    server = Server(process, host.directory / "web")
+    assert server("cache.get('imports')") == 2
+    _, errors = host.spawn(python, "shop.py", stderr=subprocess.PIPE, text=True).communicate()
+    assert f"{host.directory}/data' is in use by user nobody" in errors
+    assert server("cache.get('imports')") == 2
