@@ -3,7 +3,10 @@
 The first part takes embedded nodes through the histories of the deployment suite (`deployments`).
 To repeat the setup and the operations of a history, pass the arguments that it printed.
 
-The second part has one cluster of agents. Clients write, read, query and disconnect continuously
+The second part takes gunicorn, uvicorn and Celery through reloads, pools, pauses, kills and
+restarts (`servers`). Its histories print their arguments too.
+
+The third part has one cluster of agents. Clients write, read, query and disconnect continuously
 (`load`), while agents are restarted, killed, partitioned and deprived of their data directories.
 The clients pause after each round. All agents must then agree and have every acknowledged write,
 and no resource may have grown (`growth`). A running agent must never be declared failed. The
@@ -28,8 +31,9 @@ from tests.agent.clusters import Cluster
 from tests.soak.deployments import fixed_plan, run_deployments, run_history
 from tests.soak.growth import Member, figures, grown
 from tests.soak.load import Load, wait_for
+from tests.soak.servers.histories import run_server_histories, run_server_history
 
-DEPLOYMENT_SHARE, AGENT_SHARE = 0.5, 0.3
+DEPLOYMENT_SHARE, SERVER_SHARE, AGENT_SHARE = 0.33, 0.3, 0.2
 """The shares of `--seconds` in which each part starts new work. The rest is for finishing it."""
 
 VETERANS = 2
@@ -218,16 +222,22 @@ def is_ready(agent: Agent) -> bool:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one soak, and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=600.0)
+    parser.add_argument("--seconds", type=float, default=900.0)
     parser.add_argument("--seed", type=int, default=os.getpid())
     parser.add_argument("--history", type=int, metavar="SEED", help="run only this history")
-    parser.add_argument("--operations", nargs="*", default=[], help="the operations of --history")
+    parser.add_argument(
+        "--server-history", type=int, metavar="SEED", help="run only this history of a server"
+    )
+    parser.add_argument("--operations", nargs="*", default=[], help="the operations of a history")
     args = parser.parse_args(arguments)
     if args.history is not None:
         findings = run_history(args.history, fixed_plan(args.operations))
+    elif args.server_history is not None:
+        findings = run_server_history(args.server_history, args.operations)
     else:
         print(f"--seed {args.seed}", flush=True)
         findings = run_deployments(args.seed, DEPLOYMENT_SHARE * args.seconds)
+        findings += run_server_histories(args.seed, SERVER_SHARE * args.seconds)
         findings += Soak(args.seed).run(AGENT_SHARE * args.seconds)
     print("\n".join(findings) or "no violation was found")
     return 1 if findings else 0

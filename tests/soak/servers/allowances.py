@@ -1,0 +1,26 @@
+"""Every wait and allowance of the checker. A read is never repeated, and no call may raise.
+
+1. Servers and calls get `TIMEOUT_SECONDS`, and uvicorn's health check `HEALTH_CHECK_SECONDS`.
+2. Sharded calls on a node get `SHARD_TIMEOUT_SECONDS` instead of the default timeout.
+3. Key ownership is guaranteed only once views agree, so it gets `AGREEMENT_TIMEOUT_SECONDS`.
+4. A pause counts as a partition (COORD-24, SHARD-1), so nothing is written during a pause, or
+   afterwards until the views agree. Reads do not wait.
+5. The logs may have the errors in `SERVER_ERROR_PATTERN`, and no others.
+"""
+
+import re
+
+TIMEOUT_SECONDS = 90
+"""The time for a process to start, respond or exit. gunicorn's own timeouts are as long."""
+
+HEALTH_CHECK_SECONDS = 25
+"""The time after which uvicorn replaces a silent worker, whether it is paused or exiting."""
+
+SHARD_TIMEOUT_SECONDS = 20
+"""The time for a sharded call, which after a restart waits for other members to start."""
+
+AGREEMENT_TIMEOUT_SECONDS = 30
+"""The time until all workers list the same members, and each key has exactly one owner."""
+
+SERVER_ERROR_PATTERN = re.compile(r"Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal 9")
+"""Matches Celery's report of a worker that the history has killed."""

@@ -1,0 +1,248 @@
+"""Takes real servers through seeded histories, and checks every worker after each step.
+
+A seed determines the setup, the steps and the writes, but not the timing. Any twelve consecutive
+seeds cover each server with each storage. `allowances` lists what the checker tolerates.
+"""
+
+import re
+import shutil
+import signal
+import tempfile
+import time
+import traceback
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+from tests.adapters.host_agent.hosts import freeze, has_exited, kill
+from tests.soak.servers.allowances import SERVER_ERROR_PATTERN
+from tests.soak.servers.checker import Checker, check_ownership
+from tests.soak.servers.site import Site, wait_for_exit, wait_until
+
+SERVERS = "gunicorn", "gunicorn-preload", "uvicorn", "celery"
+
+STORAGES = "embedded", "agent", "both"
+"""With `both`, sessions and counters are in a `HostAgent`, and each worker also has a node. With
+`agent`, no process owns keys.
+"""
+
+STEPS = 6
+MIN_WORKERS, MAX_WORKERS = 2, 4
+START_METHODS = "fork", "spawn", "forkserver"
+ERROR_LINE_PATTERN = re.compile(r"^(?:\S+ \S+ (?:ERROR|CRITICAL) |Traceback).*", re.MULTILINE)
+
+
+class Setup(NamedTuple):
+    server: str
+    storage: str
+    max_requests: int
+    """The number of requests after which the server recycles a worker, or 0 for never."""
+
+    def list_operations(self):
+        """Return the names of the methods of `History` that apply to this setup."""
+        names = ["restart", "crash", "kill_worker", "pause", "run_command", "run_pool", "replace"]
+        if self.server.startswith("gunicorn"):
+            names += ["reload", "resize", "upgrade"]
+        # If uvicorn also recycles workers, their exits do not show that it has handled a signal.
+        if self.server == "uvicorn" and not self.max_requests:
+            names += ["reload", "resize"]
+        if self.storage != "embedded":
+            names.append("kill_agent")
+        if self.max_requests:
+            names.append("recycle")
+        return names
+
+
+class History:
+    """The operations on one site."""
+
+    def __init__(self, site, setup, random):
+        self._site, self._setup, self._random = site, setup, random
+        self._checker = Checker(random)
+        self._size = MIN_WORKERS
+        """The number of workers that the server keeps running."""
+
+    def _occupy(self, number=None):
+        return self._site.occupy(number or self._size, self._checker.check_data)
+
+    def _write_and_check(self, writer, readers):
+        self._checker.write(writer)
+        for reader in readers:
+            self._checker.check_data(reader)
+
+    def check(self):
+        """Check the data and the keys of every worker, and that all workers see a new write."""
+        with self._occupy() as requests:
+            if self._setup.storage != "agent":
+                check_ownership(requests)
+            self._write_and_check(self._random.choice(requests), requests)
+
+    def start(self):
+        self._site.start(self._size)
+
+    def _start_resized(self):
+        self._size = self._random.randint(MIN_WORKERS, MAX_WORKERS)
+        self.start()
+
+    def stop(self):
+        """Stop the server and the agent, as a service manager does, during a request."""
+        with self._occupy() as requests:
+            processes = [self._site.master, *self._site.host.agents()]
+            for process in processes:
+                process.terminate()
+            self._checker.write(self._keep_one(requests))
+        wait_for_exit(processes)
+
+    def _keep_one(self, requests):
+        """End all of `requests` but one, and return that slow request."""
+        slow, *others = self._random.sample(requests, len(requests))
+        for request in others:
+            request.close()
+        return slow
+
+    def restart(self):
+        """Stop everything, and sometimes run a command before the next start."""
+        self.stop()
+        if self._random.random() < 0.3:
+            self.run_command()
+        self._start_resized()
+
+    def crash(self):
+        self._site.kill_all()
+        self._start_resized()
+
+    def reload(self):
+        """Send `SIGHUP` during a slow request."""
+        with self._occupy() as requests:
+            self._site.master.send_signal(signal.SIGHUP)
+            # uvicorn replaces one worker at a time, so a slow request can delay all new workers.
+            if self._setup.server == "uvicorn":
+                self._checker.write(self._keep_one(requests))
+            else:
+                self._overlap(requests)
+                self._size = self._site.configured_workers
+        wait_for_exit([request.process for request in requests])
+
+    def _overlap(self, old_requests):
+        """Write in an old and in a new worker, while the other old workers exit."""
+        with self._occupy(1) as (new,):
+            slow = self._keep_one(old_requests)
+            self._write_and_check(new, [slow])
+            self._write_and_check(slow, [new])
+
+    def replace(self):
+        """Start a second server while the first one finishes its requests."""
+        old = self._site.master
+        with self._occupy() as requests:
+            old.terminate()
+            self._start_resized()
+            self._overlap(requests)
+        wait_for_exit([old])
+
+    def upgrade(self):
+        """Have gunicorn start a new master with `SIGUSR2`, and stop the old master."""
+        old = self._site.master
+        with self._occupy() as requests:
+            old.send_signal(signal.SIGUSR2)
+            with self._occupy(1) as (new,):
+                self._site.master = new.process.parent()
+            old.terminate()
+            self._overlap(requests)
+        wait_for_exit([old])
+        self._size = self._site.configured_workers
+
+    def resize(self):
+        """Add or remove a worker with `SIGTTIN` or `SIGTTOU`."""
+        is_growing = self._size <= self._random.randrange(MIN_WORKERS, MAX_WORKERS)
+        with self._occupy() as requests:
+            self._site.master.send_signal(signal.SIGTTIN if is_growing else signal.SIGTTOU)
+            self._checker.write(self._keep_one(requests))
+        self._size += 1 if is_growing else -1
+        if not is_growing:
+            wait_until(lambda: any(has_exited(r.process) for r in requests), "a worker exits")
+
+    def recycle(self):
+        """Send requests until every worker has reached its limit."""
+        for _ in range(self._setup.max_requests):
+            with self._occupy() as requests:
+                self._checker.write(self._random.choice(requests))
+
+    def kill_worker(self):
+        with self._occupy() as requests:
+            victim = self._random.choice(requests)
+            self._checker.write(victim)
+            kill(victim.process)
+
+    def kill_agent(self):
+        kill(self._site.host.agent)
+
+    def pause(self):
+        """Freeze a worker while the other workers and a new process read."""
+        with self._occupy() as requests:
+            victim, *others = self._random.sample(requests, len(requests))
+            freeze(victim.process)
+            with self._site.run_command() as command:
+                for request in (command, *others):
+                    self._checker.check_data(request)
+                victim.process.resume()
+                self._checker.check_data(victim)
+
+    def run_command(self):
+        with self._site.run_command() as command:
+            self._checker.check_data(command)
+            self._checker.write(command)
+
+    def run_pool(self):
+        """Terminate a pool in a command, and write from a pool of a worker."""
+        method = self._random.choice(START_METHODS)
+        with self._site.run_command() as command, self._occupy(1) as (worker,):
+            command.call("run_idle_pool", method)
+            # The workers of Celery are daemons, which cannot have children.
+            parent = command if self._setup.server == "celery" else worker
+            amounts = [100, 200, 400]
+            parent.call("increment_in_pool", method, amounts)
+            self._checker.record_increment(sum(amounts))
+
+
+def run_server_history(seed, operations=()):
+    """Run the history `seed`, or only `operations` in its setup, and return the violations."""
+    random = Random(seed)
+    server, storage = SERVERS[seed % len(SERVERS)], STORAGES[seed % len(STORAGES)]
+    setup = Setup(server, storage, max_requests=random.choice([0, 0, 5]))
+    drawn = random.choices(setup.list_operations(), k=STEPS)
+    operations = operations or drawn
+    print(f"--server-history {seed} --operations {' '.join(operations)}\n  {setup}", flush=True)
+    directory = Path(tempfile.mkdtemp(prefix="soak-"))
+    failures = []
+    began = time.monotonic()
+    with closing(Site(directory, setup)) as site:
+        history = History(site, setup, random)
+        for step, name in enumerate(["start", *operations]):
+            with site.log.open("a") as log:
+                print(time.strftime("%F %T"), f"STEP {step}: {name}", file=log)
+            try:
+                getattr(history, name)()
+                history.check()
+            except Exception as error:  # noqa: BLE001  # an unexpected error is a finding too
+                failures.append(f"step {step} ({name}): {error!r}")
+                (directory / "traceback").write_text(traceback.format_exc())
+                break
+        errors = ERROR_LINE_PATTERN.findall(site.log.read_text())
+        failures += [line for line in errors if not SERVER_ERROR_PATTERN.search(line)]
+    outcome = f"FAILED, logs in {directory}" if failures else "passed"
+    print(f"  {outcome} after {time.monotonic() - began:.0f} s", flush=True)
+    if not failures:
+        shutil.rmtree(directory)
+    return [f"server history {seed}: {failure}" for failure in failures]
+
+
+def run_server_histories(first_seed, seconds):
+    """Start histories with consecutive seeds for `seconds` seconds, and return the violations."""
+    deadline = time.monotonic() + seconds
+    seeds = count(first_seed)
+    findings = []
+    while time.monotonic() < deadline:
+        findings += run_server_history(next(seeds))
+    return findings

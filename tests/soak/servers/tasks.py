@@ -1,0 +1,32 @@
+"""Runs `application` under Celery. Each line appended to the file `tasks` becomes a task."""
+
+import threading
+import time
+
+from celery import Celery
+from celery.signals import worker_ready
+
+from tests.soak.servers import application
+
+POLL_SECONDS = 0.05
+
+app = Celery(broker="memory://")
+app.conf.update(
+    broker_transport_options={"polling_interval": POLL_SECONDS},
+    worker_hijack_root_logger=False,
+    worker_prefetch_multiplier=0,
+)
+serve_checker = app.task(application.serve_checker)
+
+
+def forward_tasks():
+    with open("tasks") as file:
+        while True:
+            for path in file.read().split():
+                serve_checker.delay(path)
+            time.sleep(POLL_SECONDS)
+
+
+@worker_ready.connect
+def on_ready(**_):
+    threading.Thread(target=forward_tasks, daemon=True).start()
