@@ -14,13 +14,13 @@ import sys
 import threading
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
+from importlib import import_module
 
 from django.conf import settings
 from django.core.cache import caches
 
 from coterie import BlockingNode, Config
 from coterie.adapters import HostAgent, shared_node, use
-from coterie.adapters.django_sessions import SessionStore
 from tests.soak.servers.allowances import SHARD_TIMEOUT_SECONDS
 
 STORAGE = os.environ["SOAK_STORAGE"]
@@ -37,10 +37,8 @@ settings.configure(
 )
 config = Config.local(os.environ["SOAK_APPLICATION"], data_dir="data")
 use(BlockingNode(config, after_fork="rejoin") if STORAGE == "embedded" else HostAgent(config))
-if STORAGE == "embedded":
-    shared_node()
-else:
-    SessionStore()
+# Django loads the session engine after the settings. That starts the node or the agent.
+SessionStore = import_module("coterie.adapters.django_sessions").SessionStore
 
 
 def log_in(user):
@@ -131,13 +129,18 @@ def wsgi(environ, start_response):
 _busy = threading.Lock()
 
 
-async def asgi(scope, _receive, send):
+async def asgi(scope, receive, send):
     # Like the workers of the other servers, this worker serves the checker only once at a time.
-    if not _busy.locked():
-        with _busy:
-            await asyncio.to_thread(serve_checker, scope["query_string"].decode())
-    await send({"type": "http.response.start", "status": 204})
-    await send({"type": "http.response.body"})
+    if _busy.locked():
+        # An abandoned request does not count toward the worker's limit.
+        while (await receive())["type"] != "http.disconnect":
+            pass
+        return
+    with _busy:
+        # uvicorn counts the request now, and waits for this task before the worker exits.
+        await send({"type": "http.response.start", "status": 204})
+        await send({"type": "http.response.body"})
+        await asyncio.to_thread(serve_checker, scope["query_string"].decode())
 
 
 if __name__ == "__main__":

@@ -66,38 +66,39 @@ class Site:
             "SOAK_STORAGE": setup.storage,
             "XDG_RUNTIME_DIR": str(directory),
         }
-        self._listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
-        self._socket_names = map("checker-{}".format, count())
+        self._address = ""
+        self._socket_names = map("socket-{}".format, count())
         self.master = None
         self.configured_workers = 0
         """The number of workers on the command line, to which gunicorn returns when it reloads."""
 
-    def _spawn(self, *arguments, **options):
+    def _spawn(self, *arguments):
         with self.log.open("a") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            return self.host.spawn(sys.executable, *arguments, **streams, **options)
+            return self.host.spawn(sys.executable, *arguments, **streams)
 
     def start(self, workers):
         """Start a server with `workers` workers, without waiting for it."""
         self.configured_workers = workers
-        server, limit, fd = self._setup.server, self._setup.max_requests, self._listener.fileno()
+        self._address = path = next(self._socket_names)
+        server, limit = self._setup.server, self._setup.max_requests
         if server == "celery":
             (self._directory / "tasks").unlink(missing_ok=True)
             (self._directory / "tasks").touch()
             command = f"celery --app=tests.soak.servers.tasks worker --concurrency={workers}"
             limit_option = "--max-tasks-per-child"
         elif server == "uvicorn":
-            command = f"uvicorn {APPLICATION}:asgi --fd={fd} --workers={workers} --lifespan=off"
+            command = f"uvicorn {APPLICATION}:asgi --uds={path} --workers={workers} --lifespan=off"
             command += f" --no-access-log --timeout-worker-healthcheck={HEALTH_CHECK_SECONDS}"
             limit_option = "--limit-max-requests"
         else:
-            command = f"gunicorn {APPLICATION}:wsgi --bind=fd://{fd} --workers={workers}"
+            command = f"gunicorn {APPLICATION}:wsgi --bind=unix:{path} --workers={workers}"
             command += f" --timeout={TIMEOUT_SECONDS} --graceful-timeout={TIMEOUT_SECONDS}"
             command += " --preload" * (server == "gunicorn-preload")
             limit_option = "--max-requests"
         program, *arguments = (command + f" {limit_option}={limit}" * bool(limit)).split()
         script = Path(sys.executable).with_name(program)
-        self.master = psutil.Process(self._spawn(script, *arguments, pass_fds=[fd]).pid)
+        self.master = psutil.Process(self._spawn(script, *arguments).pid)
 
     @contextmanager
     def _listen(self):
@@ -111,8 +112,10 @@ class Site:
             with (self._directory / "tasks").open("a") as file:
                 print(name, file=file)
         else:
-            address = self._listener.getsockname()
-            client = stack.enter_context(socket.create_connection(address, TIMEOUT_SECONDS))
+            path = str(self._directory / self._address)
+            client = stack.enter_context(socket.socket(socket.AF_UNIX))
+            client.settimeout(TIMEOUT_SECONDS)
+            wait_until(lambda: client.connect_ex(path) == 0, "the server listens")
             client.sendall(f"GET /?{name} HTTP/1.0\r\n\r\n".encode())
 
     @contextmanager
@@ -149,5 +152,4 @@ class Site:
         wait_for_exit(family)
 
     def close(self):
-        self._listener.close()
         self.host.close()
