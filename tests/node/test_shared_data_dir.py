@@ -12,7 +12,7 @@ import trio
 from coterie import BlockingNode, Config, Node
 from coterie.gossip.lifecycle import local_sources, saved_state
 from coterie.gossip.replication.range_sync_client import RangeSyncClient
-from coterie.node import local_startup
+from coterie.node import CopiesUnreachable, local_startup
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group import shared_data_dir
 from coterie.node.local_group.shared_data_dir import SharedDataDir
@@ -189,3 +189,21 @@ async def test_start_waits_for_a_borrowed_subdirectory(settings, tmp_path, monke
         nursery.start_soon(start)
         await has_checked.wait()
     assert subdirectories(tmp_path) == ["1"]
+
+
+def test_subdirectory_that_is_released_during_a_recovery_is_recovered_too(settings, tmp_path):
+    settings = replace(settings, copies=3)
+    with BlockingNode(settings) as a, BlockingNode(settings) as b, BlockingNode(settings) as new:
+        fill((a, b, new), "sessions", {"ann": 1})
+        leave_without_handoff(a)
+        leave_without_handoff(b)
+        new.sharded("sessions").delete("ann", timeout=30)
+        new.sharded("sessions").put("bob", 2, timeout=30)
+    # A slow process has the newest subdirectory.
+    with closing(SharedDataDir(tmp_path)) as slow:
+        assert slow.take(3)
+        with BlockingNode(settings) as node:
+            with pytest.raises(CopiesUnreachable):
+                node.sharded("sessions").get("ann", timeout=2)
+            slow.close()
+            assert node.sharded("sessions").get_many(["ann", "bob"], timeout=20) == {"bob": 2}
