@@ -1,8 +1,8 @@
 """The clock for timeouts, which keeps running when a test has frozen time.
 
 freezegun and time-machine replace the functions of `time` in every module, including trio, but they
-leave `clock_gettime(CLOCK_MONOTONIC)` alone. Expiry and rate-limit windows use the wall clock, so
-they still follow the test.
+leave `clock_gettime(CLOCK_MONOTONIC)` alone. Entry TTLs and rate-limit windows use the wall clock,
+so they still follow the test.
 """
 
 from __future__ import annotations
@@ -14,7 +14,11 @@ import trio
 
 def monotonic() -> float:
     """Return the system's monotonic time in seconds. Any thread may call this."""
-    return time.clock_gettime(time.CLOCK_MONOTONIC)
+    try:
+        return time.clock_gettime(time.CLOCK_MONOTONIC)
+    except AttributeError:
+        # Windows has no `clock_gettime`.
+        return time.monotonic()
 
 
 class RealClock(trio.abc.Clock):

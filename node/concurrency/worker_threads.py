@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 
 import trio
 
+from coterie.node.concurrency.starvation import WorkerWatchdog
+
 T = TypeVar("T")
 
 
@@ -32,7 +34,8 @@ async def run_in_thread(function: Callable[..., T], *args: Any, **options: Any) 
         return function(*args)
 
     try:
-        return await trio.to_thread.run_sync(run, **options)
+        with WorkerWatchdog():
+            return await trio.to_thread.run_sync(run, **options)
     except RuntimeError as error:
         if has_started:
             raise
