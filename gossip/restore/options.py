@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 from coterie.crdt.keys import encode_key
 
@@ -20,6 +20,13 @@ class RestoreOptions:
     dry_run: bool = False
     rate_counts: bool = False
     """Restore the counts of rate limiters even from a foreign backup. This option is internal."""
+
+    def __post_init__(self) -> None:
+        for field in fields(self):
+            value = getattr(self, field.name)
+            # A string such as "false" is truthy. None, 0 and 1 are unambiguous.
+            if field.name != "only" and value not in (True, False, None):
+                raise TypeError(f"{field.name} must be True or False, got {value!r}")
 
     def selects(self, name: str) -> bool:
         """Return whether the restore applies to `name`."""

@@ -94,6 +94,18 @@ def test_restore_route_rejects_invalid_requests(agent):
     assert http_request(agent, "GET", "/v1/restore")[0] == 405
 
 
+def test_restore_route_rejects_an_unknown_parameter(agent, capsys, tmp_path):
+    path = tmp_path / "backup"
+    http_request(agent, "PUT", "/v1/maps/prices", '{"tea": 1}')
+    run_reporting(capsys, "backup", str(path))
+    http_request(agent, "PUT", "/v1/maps/prices", '{"tea": 2}')
+    target = "/v1/restore?overwrite=true&name=stock"
+    status, _, problem = http_request(agent, "POST", target, path.read_bytes())
+    assert status == 400
+    assert "'name'" in problem["detail"]
+    assert http_request(agent, "GET", "/v1/maps/prices")[2] == {"value": {"tea": 2}}
+
+
 def test_aborted_restore_upload_changes_nothing(agent):
     before = http_request(agent, "GET", "/v1/digest")[2]
     connection = http.client.HTTPConnection(agent.http.removeprefix("http://"), timeout=10)

@@ -324,3 +324,11 @@ async def test_skipping_many_values_requires_take_rights(tmp_path, monkeypatch):
         assert (done, new.names()) == ((0, 3), {"m": "map"})
         spans = new._runtime.active_peer().store.context.spans()
         assert {first for _, first, _ in spans} == {1}, "the context must have no gaps"
+
+
+@pytest.mark.parametrize(
+    "flag", ["undelete", "overwrite", "allow_removals", "take_rights", "dry_run"]
+)
+def test_restore_options_reject_a_string_for_a_flag(flag):
+    with pytest.raises(TypeError, match=f"{flag} must be True or False, got 'false'"):
+        RestoreOptions(**{flag: "false"})
