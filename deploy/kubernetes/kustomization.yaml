@@ -8,5 +8,7 @@ resources:
   - agents/backup.yaml
 patches:
   - path: agents/statefulset-patch.yaml
+configurations:
+  - agents/name-references.yaml
 images:
   - { name: coterie, newName: coterie, newTag: 0.6.0.dev0 }

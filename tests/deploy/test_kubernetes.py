@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 
@@ -36,6 +37,22 @@ def test_manifests_match_the_kubernetes_schemas(release):
 def test_manifests_use_the_image_of_this_version():
     text = "".join(path.read_text() for path in DIRECTORY.rglob("*") if path.is_file())
     assert {*re.findall(r"coterie(?::|, newTag: )([\w.]+)", text)} == {__version__}
+
+
+@pytest.mark.skipif(not shutil.which("kubectl"), reason="needs kubectl")
+@pytest.mark.parametrize(
+    ("base", "expected"),
+    [
+        ("base", {"COTERIE_JOIN": "a-coterie-b", "COTERIE_AGENT": "a-coterie-api-b"}),
+        ("base/embedded", {"SHOP_HOSTS": "a-shop-members-b"}),
+    ],
+)
+def test_overlay_renames_the_services_in_the_environment(tmp_path, base, expected):
+    shutil.copytree(DIRECTORY, tmp_path / "base")
+    overlay = {"resources": [base], "namePrefix": "a-", "nameSuffix": "-b"}
+    (tmp_path / "kustomization.yaml").write_text(yaml.safe_dump(overlay))
+    text = subprocess.check_output(["kubectl", "kustomize", tmp_path], text=True, timeout=60)
+    assert dict(re.findall(r"name: (\w+)\s+value: (a-\S+)", text)) == expected
 
 
 def test_network_policy_admits_each_pod_to_its_port_only():

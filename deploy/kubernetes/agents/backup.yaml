@@ -46,7 +46,7 @@ spec:
                   coterie backup "/backups/$(date -u +%Y-%m-%dT%H%M%SZ).backup"
                   find /backups -maxdepth 1 -name '*.backup' -mtime +13 -delete
               env:
-                - { name: COTERIE_AGENT, value: "coterie-api:7848" }
+                - { name: COTERIE_AGENT, value: coterie-api }
                 - name: COTERIE_TOKEN
                   valueFrom: { secretKeyRef: { name: coterie-backup, key: token } }
               resources:

@@ -3,5 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - shop.yaml
+configurations:
+  - name-references.yaml
 images:
   - { name: shop, newName: shop, newTag: "1" }
