@@ -12,7 +12,9 @@ reassembled after ordering (see `reassembly.py`).
 events in sequence and buffer early arrivals. The origin decides where the stream starts for each
 receiver: right after the last event that was sent before the origin learned of the receiver. A new
 member thus gets no events from before it joined, and existing members get every event. A receiver
-has to request its starting point, unless it receives event number 1.
+has to request its starting point, unless it receives event number 1. A new origin may not know all
+existing members yet, because table sync omits the failed ones. For a short time after its first
+event, it therefore starts the stream at 1 for each process that is older than itself.
 
 *Repair.* Members advertise the highest sequence number of each origin in a `HighWaterMarks`
 message. The message is sent with exponential backoff after each event, to members that recover from
@@ -83,6 +85,11 @@ MAX_UNKNOWN_ORIGIN_EVENTS = 64
 RECOVERY_SENDERS = 8
 """Average number of members, cluster-wide, that send `HighWaterMarks` to a recovered member."""
 
+DISCOVERY_INTERVALS = 25
+"""Number of gossip intervals after the first local event during which a newly seen, older process
+still gets all local events. The limit prevents a replay of old events when two clusters merge.
+"""
+
 BURST_ACK_TICKS = 4
 """Number of ticks after the last event of a burst in which an ack is sent to the origin. The ack is
 repeated in case a datagram is lost.
@@ -144,6 +151,8 @@ class Broadcasts:
         self._in_flight_bytes = 0
         self._stream_starts: dict[str, tuple[bytes | int, int]] = {}
         """For each member, its process and the last local sequence number before it was seen."""
+        self._table_version = -1
+        """A version of the member table whose members are all in `_stream_starts`."""
         self._streams: OrderedDict[str, EventStream] = OrderedDict()
         """The stream of each remote origin, least recently active first."""
         self._retained_bytes = 0
@@ -199,6 +208,10 @@ class Broadcasts:
         first = own.highest + 1
         event, frames = encode_event(event._replace(origin=me.name, epoch=me.epoch, sequence=first))
         on_numbered(event, now)
+        self._record_missing_starts()
+        if first == 1:
+            deadline = now + DISCOVERY_INTERVALS * self._timing.gossip_interval
+            self._timers.set("discovery", deadline, lambda _: None)
         for number, frame in enumerate(frames, first):
             own.retain(number, frame)
             self._in_flight.append(EventInFlight(now, number, len(frame)))
@@ -231,6 +244,7 @@ class Broadcasts:
         Peers have already accepted the events sent under the previous name, so the stream under the
         new name starts with the first unsent event.
         """
+        self._timers.stop("discovery")
         own = self._own
         first = self._bursts.sent + 1
         if first in own.retained:
@@ -511,17 +525,33 @@ class Broadcasts:
 
     def on_joined(self, member: Claim) -> None:
         """Record where the local stream starts for a new member, which gets all later events."""
-        # A process that rejoins keeps its starting point, even if it has raised its epoch.
-        process = _process_of(member)
-        previous_process, _ = self._stream_starts.get(member.name, (None, 0))
-        if previous_process != process:
-            self._stream_starts[member.name] = (process, self._own.highest)
+        self._record_start(member)
         if len(self._stream_starts) > 2 * len(self._membership) + 16:
             starts = self._stream_starts.items()
             self._stream_starts = {name: at for name, at in starts if self._membership.get(name)}
         if self._unknown_origin_events:
             # A deadline of 0 makes the timer fire on the next wake-up.
             self._timers.set("unknown origins", 0, self._retry_unknown_origins)
+
+    def _record_start(self, member: Claim) -> None:
+        # A process that rejoins keeps its starting point, even if it has raised its epoch.
+        process = _process_of(member)
+        previous_process, _ = self._stream_starts.get(member.name, (None, 0))
+        if previous_process == process:
+            return
+        is_older = previous_process is None and member.epoch < self._membership.me.epoch
+        if is_older and "discovery" in self._timers:
+            self._stream_starts[member.name] = (process, 0)
+            self._outbox.send(member, self._encode_high_water_marks())
+        else:
+            self._stream_starts[member.name] = (process, self._own.highest)
+
+    def _record_missing_starts(self) -> None:
+        """Record the start for members that were first seen as failed, and so never joined."""
+        if self._table_version != self._membership.version:
+            self._table_version = self._membership.version
+            for member in (*self._membership.others(), *self._membership.failed()):
+                self._record_start(member)
 
     def _retry_unknown_origins(self, now: int) -> None:
         """Process the buffered events whose origins were unknown on arrival."""
@@ -535,6 +565,7 @@ class Broadcasts:
         member = self._membership.get(name)
         if member is None or not (self._own.highest or self._streams):
             return
+        self._record_start(member)
         is_chosen = self._random.randrange(len(self._membership)) < RECOVERY_SENDERS
         if is_chosen or self._own.highest:
             self._outbox.send(member, self._encode_high_water_marks())

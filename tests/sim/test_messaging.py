@@ -154,3 +154,21 @@ def test_clone_that_keeps_its_name_still_delivers_its_earlier_broadcasts():
     sim.heal()
     sim.run(30.0)
     assert sim["n0"].heard("news") == [("n2", 1)]
+
+
+def test_resumed_member_receives_the_first_broadcasts_of_a_newcomer() -> None:
+    sim = Simulation(nodes=4, seed=1)
+    sim.run(2.0)
+    newcomer, resumed = sim["n3"], sim["n2"]
+    newcomer.crash()
+    resumed.pause()
+    sim.run(15.0)
+    newcomer.restart(lose_disk=True)
+    sim.run(1.0)
+    newcomer.broadcast("news", 1)
+    newcomer.broadcast("news", 2)
+    sim.run(0.5)
+    resumed.resume()
+    sim.run(3.0)
+    assert resumed._unpaused_peer().statistics().users.get("received") == 2
+    sim.check()
