@@ -70,7 +70,7 @@ class StartupPlacement(Placement):
     def __init__(self, shared: PeerContext, announcements: Announcements) -> None:
         super().__init__(shared, announcements)
         self.expected_directories: set[str] = set()
-        """The IDs of the directories with shards on which no participant has been seen."""
+        """The IDs of the directories with shards, until all have a participant at once."""
         self.is_needed = False
         """Whether the application has made a sharded call."""
 
@@ -85,9 +85,15 @@ class StartupPlacement(Placement):
         version = self.version
         super().refresh()
         if self.expected_directories and self.version != version:
-            self.expected_directories -= {directory_id(c.key) for c in self.running.values()}
+            present = {directory_id(claim.key): name for name, claim in self.running.items()}
+            # A member with complete replicas must stay, because catch-up has not begun yet.
+            inventory_of = self.announcements.inventory_of
+            self.expected_directories -= {
+                directory for directory, name in present.items() if not inventory_of(name).shards
+            }
             # A running cluster that has every shard does not depend on stopped members.
-            if union(map(self.reliable_shards, self.statuses)) == all_shards():
+            has_every_shard = union(map(self.reliable_shards, self.statuses)) == all_shards()
+            if has_every_shard or self.expected_directories.issubset(present):
                 self.expected_directories = set()
             if self.expected_directories:
                 self.knows_participants = False

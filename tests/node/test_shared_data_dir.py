@@ -207,3 +207,25 @@ def test_subdirectory_that_is_released_during_a_recovery_is_recovered_too(settin
                 node.sharded("sessions").get("ann", timeout=2)
             slow.close()
             assert node.sharded("sessions").get_many(["ann", "bob"], timeout=20) == {"bob": 2}
+
+
+def test_subdirectory_is_awaited_again_if_its_member_exits_early(settings, tmp_path):
+    settings = replace(settings, copies=3)
+    with BlockingNode(settings) as a, BlockingNode(settings) as new, BlockingNode(settings) as c:
+        fill((a, new, c), "sessions", {"ann": 1})
+        leave_without_handoff(a)
+        leave_without_handoff(c)
+        new.sharded("sessions").put("ann", 2, timeout=30)
+    with ExitStack() as stack:
+        second, third = (stack.enter_context(closing(SharedDataDir(tmp_path))) for _ in range(2))
+        assert third.take(3)
+        node = stack.enter_context(BlockingNode(settings))
+        with BlockingNode(settings) as command:
+            until(lambda: on_peer(node, lambda peer: len(peer.placement.running)) == 2)
+            leave_without_handoff(command)
+        assert second.take(2)
+        third.close()
+        with pytest.raises(CopiesUnreachable):
+            node.sharded("sessions").get("ann", timeout=4)
+        second.close()
+        assert node.sharded("sessions").get("ann", timeout=20) == 2
