@@ -18,6 +18,9 @@ from tests.soak.servers.allowances import HEALTH_CHECK_SECONDS, TIMEOUT_SECONDS
 
 APPLICATION = "tests.soak.servers.application"
 
+SLOW_CALL_SECONDS = 5
+"""Slower calls are printed, because a default timeout might have ended them."""
+
 RESEND_SECONDS = 0.2
 """The interval between requests to uvicorn, whose busy workers accept connections too."""
 
@@ -42,7 +45,11 @@ class Request:
     def call(self, name, *arguments):
         """Run the function `name` of `application`, and return its result."""
         print(json.dumps([name, *arguments]), file=self._stream, flush=True)
-        return self._receive()
+        began = time.monotonic()
+        result = self._receive()
+        if (seconds := time.monotonic() - began) > SLOW_CALL_SECONDS:
+            print(f"  {name} took {seconds:.1f} s in process {self.process.pid}", flush=True)
+        return result
 
     def _receive(self):
         line = self._stream.readline()
