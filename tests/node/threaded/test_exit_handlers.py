@@ -1,0 +1,32 @@
+"""Exit handlers can use a node, whenever they were registered."""
+
+import subprocess
+import sys
+
+import pytest
+
+from coterie import BlockingNode, Config
+
+PROGRAM = """
+import atexit, functools, sys, threading
+
+@functools.cache
+def node():
+    from coterie import BlockingNode, Config
+    return BlockingNode(Config.local(sys.argv[1], name="script")).start()
+
+atexit.register(lambda: node().counter("exits").increment())
+"""
+
+
+@pytest.mark.parametrize("body", ["node()", "from coterie import BlockingNode", "pass"])
+def test_write_of_an_exit_handler_is_delivered(application, body):
+    with BlockingNode(Config.local(application)) as node:
+        command = [sys.executable, "-c", PROGRAM + body, application]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+        if sys.version_info[:2] == (3, 12) and "interpreter shutdown" in result.stderr:
+            assert "start the node before" in result.stderr
+            return
+        assert "Traceback" not in result.stderr
+        assert node.counter("exits").value == 1
+        assert {each.name: each.state for each in node.members()}["script"] == "left"
