@@ -72,6 +72,27 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
     print(pool.map(work, range(2)))
 """
 
+WITHOUT_APPLICATION = """
+import json, multiprocessing
+from coterie import BlockingNode, Config
+
+node = BlockingNode(Config(name="web", bind="127.0.0.1:0"), after_fork="rejoin").start()
+
+def get_name():
+    return node.name
+
+def is_observer(**settings):
+    with BlockingNode(Config(bind="127.0.0.1:0", ready_timeout=0, **settings)) as own:
+        return next(member.observer for member in own.members() if member.id == own.id)
+
+names, roles, join = set(), [], [str(node.address)]
+for settings in ({"join": join}, {"join": join, "data_dir": "data"}, {}):
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        roles.append(pool.apply(is_observer, kwds=settings))
+        names.add(pool.apply(get_name))
+print(json.dumps([len(names), roles]))
+"""
+
 SERVER = """
 import os
 from celery import Celery
@@ -136,6 +157,11 @@ def test_pool_workers_observe_until_they_ask_for_keys(python, setup):
 def test_pool_workers_are_full_members_if_their_parent_runs_no_node(python):
     with python("-c", ONLY_WORKERS) as process:
         assert result_of(process) == [1, 2]
+
+
+def test_pool_workers_without_an_application_observe_under_new_names(python):
+    with python("-c", WITHOUT_APPLICATION) as process:
+        assert result_of(process) == [3, [True, False, False]]
 
 
 @pytest.mark.parametrize(
