@@ -14,11 +14,7 @@ import trio
 
 def monotonic() -> float:
     """Return the system's monotonic time in seconds. Any thread may call this."""
-    try:
-        return time.clock_gettime(time.CLOCK_MONOTONIC)
-    except AttributeError:
-        # Windows has no `clock_gettime`.
-        return time.monotonic()
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
 class RealClock(trio.abc.Clock):
