@@ -66,10 +66,10 @@ class ShardedCache:
             return self._map.get(key)
         except CopiesUnreachable:
             # The member with the replica may be starting too.
-            if internal_api.may_wait_for_start(self._node):
-                raise InitialDataMissing(
-                    "the entry", "no replica responded", may_wait=True
-                ) from None
+            may_wait = internal_api.may_wait_for_start(self._node)
+            if may_wait or internal_api.is_recovering_shards(self._node):
+                reason = "no replica responded"
+                raise InitialDataMissing("the entry", reason, may_wait=may_wait) from None
             return None
 
     def get(self, key: str) -> Any:
