@@ -11,10 +11,9 @@ identity key (a *clone*).
 
 from __future__ import annotations
 
-from coterie.gossip.member import LEFT, Address, Claim, Origin, Recipient, is_clone
+from coterie.gossip.member import LEFT, MAX_MEMBERS, Address, Claim, Origin, Recipient, is_clone
 from coterie.gossip.members.address_discovery import AddressDiscovery
 from coterie.gossip.members.anti_entropy import AntiEntropy
-from coterie.gossip.members.membership import MAX_MEMBERS
 from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.probing.prober import Prober

@@ -20,8 +20,7 @@ from typing import NamedTuple
 
 import msgpack
 
-from coterie.gossip.member import LEFT, Claim
-from coterie.gossip.members.membership import MAX_MEMBERS
+from coterie.gossip.member import LEFT, MAX_MEMBERS, Claim
 from coterie.gossip.members.quorum import Quorum
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
