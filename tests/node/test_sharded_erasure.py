@@ -28,7 +28,11 @@ from tests.node.waiting import until
 
 
 def files_with(directory, text):
-    return [p.name for p in directory.rglob("state.db*") if text.encode() in p.read_bytes()]
+    try:
+        return [p.name for p in directory.rglob("state.db*") if text.encode() in p.read_bytes()]
+    except FileNotFoundError:
+        # A database was closed, which moves its write-ahead log into a file that was already read.
+        return files_with(directory, text)
 
 
 def buffers_with(peer, text):

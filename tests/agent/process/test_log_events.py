@@ -25,7 +25,8 @@ LEVELS = {"info", "warning", "error", "exception", "critical", "log"}
 @pytest.fixture(scope="module")
 def calls():
     """Return every call in the code that an agent runs, with its location."""
-    paths = [path for name in ("node", "agent", "cli") for path in (ROOT / name).rglob("*.py")]
+    packages = "node", "agent", "cli", "adapters/host_agent"
+    paths = [path for name in packages for path in (ROOT / name).rglob("*.py")]
     return [
         (f"{path.relative_to(ROOT)}:{node.lineno}", node)
         for path in sorted(paths)
