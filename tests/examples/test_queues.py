@@ -63,13 +63,10 @@ class Broker:
                 env=self._env, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
 
-    def has_saved_queue(self, name):
-        """Return whether the declaration of a queue has reached the broker's metadata files."""
-        for path in self._data.rglob("*"):
-            with suppress(FileNotFoundError, IsADirectoryError):
-                if "msg_stores" not in path.parts and name.encode() in path.read_bytes():
-                    return True
-        return False
+    def save_declarations(self):
+        """Make the broker write its metadata to disk."""
+        command = [shutil.which("rabbitmqctl", path=BROKER_PATH), "eval", "ok = mnesia:sync_log()."]
+        subprocess.run(command, env=self._env, check=True)
 
     def freeze(self):
         """Pause the broker while its connections stay open."""
@@ -141,7 +138,7 @@ def test_bridge_loses_no_message_when_broker_and_leader_are_killed(broker, examp
             kombu.Queue(name, channel=channel).declare()
         # RabbitMQ confirms a declaration before saving it. If it is killed in between, it loses the
         # queue together with its confirmed messages.
-        until(lambda: all(map(broker.has_saved_queue, QUEUES)), WAIT_TIMEOUT_SECONDS)
+        broker.save_declarations()
         channel.tx_select()
         for word in published:
             connection.Producer(channel).publish(word, routing_key="to-cluster")
