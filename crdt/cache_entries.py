@@ -190,7 +190,9 @@ class CacheEntries:
     def add(self, key: Key, value: Value, ttl: float | None, stamp: int) -> None:
         """Write the missing `key` with a timestamp from `next_add_stamp`."""
         # A tombstone stays, because it must still win against an older write that arrives later.
-        deleted_at = self.latest_stamp(key)
+        # An expired `add` leaves no tombstone, because it would have lost against such a write.
+        versions = self._versions(self.leaf_key(key))
+        deleted_at = max((v.stamp for v in versions if not v.is_add or self._is_live(v)), default=0)
         tombstones = [Version(deleted_at, DELETED)] if deleted_at else []
         added = Version(stamp, normalise(value), self._expiry(ttl))
         self._write(self.leaf_key(key), [added, *tombstones])

@@ -87,7 +87,9 @@ class ReplicatedCache:
     def keys(self, pattern: str) -> list[str]:
         """Return the keys that match the `fnmatch` pattern `pattern`."""
         matches = re.compile(translate(pattern)).match
-        return [key for key in self._values if isinstance(key, str) and matches(key)]
+        keys = [key for key in self._values if isinstance(key, str) and matches(key)]
+        # The map also lists a key whose only live write has lost against a concurrent write.
+        return [key for key in keys if self.ttl(key) != 0]
 
     # These methods also predict the result of a call that a signal handler makes while the node is
     # locked, and that therefore has to be deferred.

@@ -10,7 +10,7 @@ from flask_caching import Cache
 
 import coterie.adapters.limits  # noqa: F401
 from coterie import BlockingNode, Config
-from coterie.adapters import HostAgent, use
+from coterie.adapters import HostAgent, cachelib, use
 from coterie.adapters.shared_node import _Shared
 from coterie.adapters.starsessions import CoterieStore
 from coterie.agent import attach
@@ -49,6 +49,9 @@ def test_keys_and_delete_pattern_match_like_redis(cache):
     cache.set("page:3", "x", version=2)
     assert cache.keys("page:?") == ["page:*", "page:1", "page:2"]
     assert cache.keys("page:[^1*]") == ["page:2"]
+    assert cache.keys("page:[!1]") == ["page:1"]
+    assert cache.keys("page:[1-3]") == ["page:1", "page:2"]
+    assert cache.keys(r"page:[1\-3]") == ["page:1"]
     assert cache.keys(r"page:\*") == ["page:*"]
     assert cache.delete_pattern("page:*", prefix="other") == 0
     assert cache.delete_pattern("page:*", itersize=10) == 4
@@ -109,6 +112,12 @@ def test_starsessions_replaces_an_oversized_id_from_a_cookie():
         assert await store.read(await store.write(oversized, b"ann", 60, 60), 60) == b"ann"
 
     asyncio.run(main())
+
+
+def test_inc_replaces_a_value_that_a_retired_secret_has_signed(config):
+    agent = find_socket(config.application)
+    cachelib.CoterieCache("signed", agent=agent, secret="old").set("hits", 1.5)
+    assert cachelib.CoterieCache("signed", agent=agent, secret="new").inc("hits") == 1
 
 
 def test_flask_caching_memoizes_and_invalidates():

@@ -121,6 +121,15 @@ def test_touched_value_does_not_return_when_a_newer_value_expires():
     assert replicas.converged_value(after=20) is None
 
 
+def test_add_after_an_expired_add_does_not_undo_a_set():
+    replicas = Replicas()
+    replicas.caches[0].put("k", b"set", None)
+    replicas.add(1, b"first", 1)
+    replicas.now += 2 * SECOND
+    replicas.add(1, b"second", 1)
+    assert replicas.converged_value() == replicas.converged_value(after=5) == b"set"
+
+
 def test_deleted_django_session_wins_against_a_later_concurrent_save():
     replicas, key = Replicas(), ":1:django.contrib.sessions.cacheabc"
     a, b, _ = replicas.caches
