@@ -54,6 +54,8 @@ def _apply(cache: ReplicatedCache, method: str, *arguments: Any) -> Any:
         return find_entry(partial(cache.get, *arguments))
     if method == "add":
         key, value, ttl = arguments
+        if cache.get(key) is not None:
+            return False
         if cache.needs_arbiter(key, ttl) and may_block():
             add = partial(cache.add_in_cluster, key, value, ttl)
             return run_in_node_thread(started_node(), add)

@@ -181,9 +181,9 @@ class ReplicatedCache:
 
     @reads
     def needs_arbiter(self, key: str, ttl: float | None) -> bool:
-        """Return whether `add_in_cluster` would ask another member."""
+        """Return whether another member decides an `add` of `key`, if the key is missing."""
         self._entries.leaf_key(key)
-        return not (self._has(key) or _has_passed(ttl) or self._arbiter_of(key) is None)
+        return not _has_passed(ttl) and self._arbiter_of(key) is not None
 
     def _arbiter_of(self, key: str | bytes) -> Claim | None:
         arbiter: Claim | None = self._runtime.active_peer().cache_arbiter.arbiter_of(key)
@@ -193,10 +193,14 @@ class ReplicatedCache:
         """Add `key` so that only one caller in the cluster wins. Call this in the node's thread."""
         if not self.needs_arbiter(key, ttl):
             return self.add(key, value, ttl)
+        if self._has(key):
+            return False
         request = self._prepare_request(key, value, clamp_ttl(ttl))
         decision: Decision | None = None
         with trio.move_on_after(ARBITER_TIMEOUT_SECONDS):
-            while not self._has(key) and (arbiter := self._arbiter_of(key)) is not None:
+            while (arbiter := self._arbiter_of(key)) is not None:
+                if self._has(key):
+                    return self._is_applied(request)
                 request = request._replace(stamp=self._entries.next_add_stamp(key))
                 decision = await self._ask(arbiter, request)
                 if decision is None:
@@ -209,9 +213,12 @@ class ReplicatedCache:
         if decision is not None:
             self.delegated_writes.merge(decision.context)
             return decision.is_added
-        # The arbiter may have made the write, although its response was lost.
-        written = [(version.stamp, version.value) for version in self._entries.live_versions(key)]
-        return (request.stamp, request.value) in written or self.add(key, value, ttl)
+        return self._is_applied(request) or self.add(key, value, ttl)
+
+    def _is_applied(self, request: AddRequest) -> bool:
+        """Return whether an arbiter has applied `request`, although its response was lost."""
+        versions = self._entries.live_versions(request.key)
+        return any((each.stamp, each.value) == (request.stamp, request.value) for each in versions)
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _prepare_request(self, key: str, value: bytes | int, ttl: float | None) -> AddRequest:
@@ -268,10 +275,7 @@ class ReplicatedCache:
             runtime.apply(runtime.active_peer().flush, now)
             while not decisions:
                 current = self._arbiter_of(request.key)
-                if current is None or (current.name, current.epoch) != (
-                    arbiter.name,
-                    arbiter.epoch,
-                ):
+                if not current or (current.name, current.epoch) != (arbiter.name, arbiter.epoch):
                     return None
                 # An increment counts in any case, so it waits no longer than other writes do.
                 if isinstance(request, IncrementRequest) and current.state is not ALIVE:

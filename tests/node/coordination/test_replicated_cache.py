@@ -6,7 +6,9 @@ from functools import partial
 
 import pytest
 
+from coterie.adapters.operations.caches import _apply
 from coterie.crdt import OverLimit
+from coterie.crdt.cache_entries import CacheEntries
 from coterie.node import internal_api
 from coterie.node.coordination import replicated_cache
 from coterie.node.coordination.replicated_cache import ReplicatedCache
@@ -56,6 +58,25 @@ def test_add_succeeds_right_after_the_callers_own_removal(nodes, remove):
         assert add(a, key, number)
         assert cache(a).increase(key, 100) == number + 100
     until(lambda: [cache(node).get(key) for node in nodes] == [129] * 3)
+
+
+@pytest.mark.parametrize("call", [add, lambda node, *args: _apply(cache(node), "add", *args, 600)])
+def test_add_does_not_bypass_the_arbiter_if_the_key_vanishes_after_a_check(
+    nodes, monkeypatch, call
+):
+    a = nodes[0]
+    key = remote_key(a)
+    cache(a).put(key, b"held", 600)
+    live_versions = CacheEntries.live_versions
+
+    def read_and_delete(entries, key):
+        versions = live_versions(entries, key)
+        monkeypatch.undo()
+        entries.delete(key)
+        return versions
+
+    monkeypatch.setattr(CacheEntries, "live_versions", read_and_delete)
+    assert not call(a, key, b"mine")
 
 
 def test_isolated_caller_decides_alone_and_does_not_undo_a_set(nodes, monkeypatch):
