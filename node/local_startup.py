@@ -93,8 +93,8 @@ class LocalStartup:
         peer, sources = self._peer, self._peer.local_sources
         check_at = trio.current_time() + RECHECK_SECONDS
         while sources.wait_reason() and peer.phase == "running":
-            if self._group is not None and sources.silent:
-                apply(sources.discard, self._group.find_exited(sources.silent))
+            if self._group is not None and sources.unresponsive:
+                apply(sources.discard, self._group.find_exited(sources.unresponsive))
             is_last = not peer.awaits_member_data
             is_due = trio.current_time() >= check_at and not peer.is_range_syncing
             if sources.has_unread_directories and (is_last or is_due or self._is_overdue):

@@ -20,7 +20,7 @@ from coterie.gossip.timing import SECOND
 from .announced_data import HOLDER_TIMEOUT_NS
 
 UNCOMMITTED_WAIT_NS = 8 * SECOND
-"""How long to wait for a silent process whose committed data the driver reads from its disk."""
+"""How long to wait for an unresponsive process whose committed data the driver can read."""
 
 
 class LocalSources:
@@ -28,7 +28,7 @@ class LocalSources:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self.silent: list[Address] = []
+        self.unresponsive: list[Address] = []
         """The addresses of the running processes that have not announced their data."""
         self.has_unread_directories = False
         """Whether the driver has yet to make its last check of the other subdirectories."""
@@ -36,7 +36,7 @@ class LocalSources:
 
     def expect(self, processes: Iterable[Address], now: int, *, shares_directory: bool) -> None:
         """Wait for `processes`, and with `shares_directory` for the driver to read their disks."""
-        self.silent = [*processes]
+        self.unresponsive = [*processes]
         self.has_unread_directories = shares_directory
         self._deadline = now + (UNCOMMITTED_WAIT_NS if shares_directory else HOLDER_TIMEOUT_NS)
 
@@ -44,19 +44,23 @@ class LocalSources:
         """Stop waiting for the processes at `addresses`, which have responded or exited."""
         # A process that listens on all interfaces is contacted at the loopback address.
         host = self._membership.me.address.host
-        self.silent = [
-            at for at in self.silent if at not in addresses and (host, at.port) not in addresses
+        self.unresponsive = [
+            at
+            for at in self.unresponsive
+            if at not in addresses and (host, at.port) not in addresses
         ]
 
     def expire(self, now: int) -> None:
-        """Stop waiting for the silent processes if their time is up."""
+        """Stop waiting for the unresponsive processes if their time is up."""
         if now >= self._deadline:
-            self.silent = []
+            self.unresponsive = []
 
     def wait_reason(self) -> str:
         """Return which source this member is waiting for, or "" if the wait is over."""
-        if self.silent:
-            return f"the process at {self.silent[0]} runs on this host, but has not answered yet"
+        if self.unresponsive:
+            return (
+                f"the process at {self.unresponsive[0]} runs on this host, but has not answered yet"
+            )
         return "it is reading the shared data directory" if self.has_unread_directories else ""
 
 
