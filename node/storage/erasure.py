@@ -38,9 +38,6 @@ class Confirmation(NamedTuple):
 
     def to_payload(self, topic: str) -> Any:
         """Return the response to a query about `topic`."""
-        if not any(self):
-            # Release 0.4.0 sends and accepts only this response.
-            return True
         limit = MAX_REPORTED_DIRECTORIES if topic == ERASURE_TOPIC else None
         awaited, directories = self.awaited[:MAX_REPORTED_MEMBERS], self.directories[:limit]
         return [self.has_tombstones, [*awaited], [*directories]]
@@ -50,6 +47,7 @@ class Confirmation(NamedTuple):
         """Parse a response, or return None if the response confirms nothing."""
         match payload:
             case True:
+                # Release 0.5.0 abbreviates the usual response.
                 return cls()
             case [bool(has_tombstones), list(awaited), list(directories), *_]:
                 if all(type(item) is str for item in (*awaited, *directories)):

@@ -46,13 +46,6 @@ def test_own_writes_are_committed_with_their_push(net):
         assert committed(net.peers["n0"]).covers(net.peers["n1"].context())
 
 
-def test_nothing_is_delayed_while_a_member_of_the_previous_release_runs(monkeypatch, request):
-    monkeypatch.setattr("coterie.gossip.commit_scheduler.DELAYED_COMMIT_PROTOCOL", 1000)
-    net = request.getfixturevalue("net")
-    for _ in write_steadily(net):
-        assert committed(net.peers["n1"]) == net.peers["n1"].context()
-
-
 def test_driver_that_never_confirms_gets_all_records_at_once(monkeypatch, request):
     monkeypatch.setattr(Peer, "confirm_persisted", lambda self, now: None)
     net = request.getfixturevalue("net")

@@ -1,7 +1,6 @@
 """Observers in a local group, with real sockets and the settings of their service."""
 
 import asyncio
-import os
 import signal
 import subprocess
 import sys
@@ -12,8 +11,6 @@ import trio
 
 from coterie.node import AsyncioNode, BlockingNode, Config, Node, NodeError
 from coterie.node.configuration.config import HostName
-from tests.agent.test_upgrade import PACKAGES, PREVIOUS_RELEASE, extract_release
-from tests.node.waiting import until
 
 SHELL = """
 import sys
@@ -21,15 +18,6 @@ from coterie.node import BlockingNode, Config
 with BlockingNode(Config.local(sys.argv[1], observer=True)):
     print(flush=True)
     input()
-"""
-
-OLD_WORKER = """
-import sys
-from coterie.node import BlockingNode, Config
-with BlockingNode(Config.local(sys.argv[1])) as node:
-    node.wait_ready()
-    print(len(node.mine(range(300))), flush=True)
-    sys.stdin.read()
 """
 
 
@@ -108,22 +96,3 @@ def test_service_starts_beside_a_suspended_shell(application):
                 worker.sync(acks="majority", timeout=6)
         finally:
             shell.kill()
-
-
-def test_observer_becomes_a_full_member_beside_the_previous_release(application, tmp_path, caplog):
-    extract_release(PREVIOUS_RELEASE, PACKAGES, tmp_path, None)
-    with (
-        BlockingNode(Config.local(application)) as worker,
-        BlockingNode(Config.local(application, observer=True)) as shell,
-        subprocess.Popen(
-            [sys.executable, "-c", OLD_WORKER, application],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            cwd=tmp_path,
-            env=os.environ | {"PYTHONPATH": str(tmp_path)},
-        ) as old,
-    ):
-        owned_by_old = int(old.stdout.readline())
-        until(lambda: worker.quorum.expected == shell.quorum.expected == 3, 20)
-        until(lambda: "runs as an ordinary member" in caplog.text, 20)
-        assert len(worker.mine(range(300))) + len(shell.mine(range(300))) == 300 - owned_by_old

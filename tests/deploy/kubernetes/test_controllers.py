@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.agent.test_upgrade import PACKAGES, PREVIOUS_RELEASE, extract_release
+from tests.agent.test_upgrade import LATEST_RELEASE, PACKAGES, extract_release
 from tests.deploy.container import ROOT
 
 pytestmark = [
@@ -21,7 +21,7 @@ pytestmark = [
 
 
 def build_images(directory):
-    extract_release(PREVIOUS_RELEASE, PACKAGES, directory / "previous", None)
+    extract_release(LATEST_RELEASE, PACKAGES, directory / "previous", None)
     for package in PACKAGES:
         shutil.copytree(ROOT / package, directory / "current" / package, symlinks=True)
     for image in (directory / "previous", directory / "current"):

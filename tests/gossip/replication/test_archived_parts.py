@@ -3,7 +3,6 @@
 import pytest
 
 from coterie.gossip import Timing
-from coterie.gossip.member import PROTOCOL
 from coterie.gossip.replication import archived_parts
 from coterie.sim import Simulation
 from tests.gossip.replication.test_lanes import parts, values
@@ -76,19 +75,6 @@ def test_owner_continues_a_part_that_was_archived_during_a_partition():
     assert values(sim) == {5}
     sim["n2"].counter("visits").increment(1000)
     assert values(sim) == {1005}
-
-
-def test_nothing_is_archived_beside_an_older_release(monkeypatch):
-    sim = form_cluster()
-    with monkeypatch.context() as patch:
-        patch.setattr(archived_parts, "ARCHIVE_PROTOCOL", PROTOCOL + 1)
-        sim["n2"].crash()
-        sim["n2"].restart()
-        sim["n0"].counter("visits").reset()
-        sim.run(3 * HORIZON)
-        assert parts(sim["n0"]) == 1
-    sim.run(HORIZON)
-    assert parts(sim["n0"]) == 0
 
 
 def test_part_that_its_owner_removes_leaves_nothing_on_any_member():

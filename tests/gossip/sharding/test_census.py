@@ -84,16 +84,6 @@ def test_all_members_are_asked_if_the_aggregator_is_silent(cluster, sent):
     assert len(recipients(sent, RequestType.COMPARE_HASHES)) == SIZE - 1
 
 
-def test_member_of_an_old_release_is_asked_directly(cluster, sent):
-    scenario = Scenario(cluster)
-    name, running = scenario.fallback.name, cluster[AGGREGATOR].rebalancer.placement.running
-    announcements = cluster[AGGREGATOR].rebalancer.placement.announcements
-    running[name] = running[name]._replace(newest=4)
-    announcements.running = lambda: running
-    scenario.check_catch_up()
-    assert recipients(sent, RequestType.LIST_REPLICAS) == running.keys() - {name}
-
-
 def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
     scenario = Scenario(cluster)
     # The poll stays open for the bystander, after the fallback has responded without a replica.

@@ -5,7 +5,6 @@ from random import Random
 import pytest
 
 from coterie.gossip import Address
-from coterie.gossip.transport import transport
 from coterie.gossip.wire.envelope import MAX_DATAGRAM, MAX_LOCAL_DATAGRAM
 from tests.gossip.virtual_network import VirtualNetwork
 
@@ -53,11 +52,6 @@ def test_datagrams_between_hosts_stay_small():
 
 def test_long_link_behind_a_loopback_address_is_not_probed():
     assert max(Pair(delay=0.02).replicate(3)) <= MAX_DATAGRAM
-
-
-def test_member_with_an_older_protocol_is_not_probed(monkeypatch):
-    monkeypatch.setattr(transport, "LARGE_DATAGRAM_PROTOCOL", 99)
-    assert max(Pair().replicate(3)) <= MAX_DATAGRAM
 
 
 def test_cluster_without_large_data_sends_no_path_probe():
