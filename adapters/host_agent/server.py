@@ -20,7 +20,7 @@ from coterie.adapters.host_agent.launch import Launch
 from coterie.adapters.host_agent.protocol import Channel, Status, encode, encode_error, monotonic
 from coterie.adapters.operations import OPERATIONS
 from coterie.node import BlockingNode
-from coterie.node.errors import NodeError, StartError
+from coterie.node.errors import DiskError, NodeError, StartError
 from coterie.node.logs.events import event_of, log_event
 
 log = logging.getLogger("coterie")
@@ -294,6 +294,9 @@ class Server:
             result = None if isinstance(request, Launch) else _run_operation(*request)
             return encode((Status.RESULT, result, self._warnings.take()))
         except Exception as error:  # noqa: BLE001  # raised in the worker
+            if isinstance(error, DiskError):
+                # The node is about to stop, but the worker's next request may arrive even sooner.
+                self._is_paused = True
             return encode((Status.ERROR, encode_error(error), self._warnings.take()))
 
 
