@@ -29,6 +29,7 @@ from coterie.node.storage.disk import READER_BUSY_REASON, Disk
 from coterie.node.storage.erasure import Confirmation
 from coterie.node.storage.erasure_keys import recovered_keys
 from coterie.node.storage.sharded_erasure import ErasureTarget
+from coterie.node.storage.wal_space import NO_SPACE_REASON
 
 log = logging.getLogger("coterie")
 
@@ -36,6 +37,9 @@ POLL_INTERVAL_SECONDS = 0.1
 """The interval for polling the delta log, and for retrying to truncate SQLite's write-ahead log."""
 
 POLLS_PER_CONTEXT_REQUEST = 5
+
+MAX_SPACE_WAIT_SECONDS = 10.0
+"""How long a wipe waits for free space, which the wipes of other local members may be using."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -89,7 +93,7 @@ class LocalErasure:
             if peer.stability.has_caught_up_with(requester, removed):
                 return
             if attempt % POLLS_PER_CONTEXT_REQUEST == 0:
-                self._apply(peer.request_acks, clock(), [requester])
+                self._apply(peer.request_contexts, clock(), [requester])
             await trio.sleep(POLL_INTERVAL_SECONDS)
 
     async def _until_stable(self, updates: CausalContext) -> bool:
@@ -138,7 +142,12 @@ def _logged_dots(store: Store) -> CausalContext:
 async def _wipe_files(disk: Disk) -> bool:
     """Wipe removed records from the database files, and return whether that succeeded."""
     await disk.flush()
-    if failure := await disk.rewrite():
+    retry_until = trio.current_time() + min(MAX_SPACE_WAIT_SECONDS, _half_of_remaining_time())
+    while (failure := await disk.rewrite()).startswith(NO_SPACE_REASON):
+        if trio.current_time() >= retry_until:
+            break
+        await trio.sleep(POLL_INTERVAL_SECONDS)
+    if failure:
         _warn_not_erased(failure)
         return False
     if not await disk.scrub():

@@ -79,6 +79,8 @@ MESSAGE_LABELS: dict[type, Label] = {
     wire.Delta: Label(Category.DATA, "data updates"),
     wire.Push: Label(Category.DATA, "pushed data updates"),
     wire.ContextReport: Label(Category.DATA, "list of received updates"),
+    wire.WriteAckRequest: Label(Category.DATA, "request to acknowledge updates"),
+    wire.WriteAck: Label(Category.DATA, "acknowledgment of updates"),
     wire.LagReport: Label(Category.DATA, "replication lag"),
     wire.BaselineRequest: Label(Category.DATA, "request for a baseline context"),
     wire.BaselineResponse: Label(Category.DATA, "baseline context"),

@@ -113,12 +113,13 @@ def false_receipt(patch: Any) -> None:
 
     def record(self: Replication, name: str, *args: Any, **kwargs: Any) -> None:
         original(self, name, *args, **kwargs)
-        if name in self._contexts.by_name:
-            self._contexts.by_name[name] = self._store.context.copy()
+        if name in self.progress.by_name:
+            self.progress.by_name[name].seen = self._store.context.copy()
 
     def on_push(self: Replication, push: Any, sender: Any, now: int) -> None:
         merge(self, push, sender, now)
-        self._contexts.by_name[sender.name] = self._store.context.copy()
+        if sender.name in self.progress.by_name:
+            self.progress.by_name[sender.name].seen = self._store.context.copy()
 
     patch.setattr(Replication, "_record_context", record)
     patch.setattr(Replication, "on_push", on_push)

@@ -436,7 +436,7 @@ class DataChecker:
 
     def check_acks(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
         """Check that each process has the updates that `peer` counts as acknowledged by it."""
-        acknowledged = peer._components.replication._contexts.by_name
+        acknowledged = peer._components.replication.progress.by_name
         for other in hosts if acknowledged else ():
             claim = peer._components.membership.get(other.member)
             if other.member not in acknowledged or claim is None or other.peer is None:
@@ -445,7 +445,7 @@ class DataChecker:
             # An acknowledgement says nothing about a later process of the same member.
             if (claim.epoch, claim.key) == (current.epoch, current.key):
                 self._report.checked(Rule.NO_FALSE_ACK)
-                spans = acknowledged[other.member].beyond(other.peer.store.context)
+                spans = acknowledged[other.member].seen.beyond(other.peer.store.context)
                 if missing := self.describe_spans(spans):
                     detail = f"{other.name} is missing {missing}, counted as acknowledged"
                     self._report(Rule.NO_FALSE_ACK, host.name, now, detail)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from coterie.node import StartError
-from coterie.node.storage.disk import DATABASE_FILE, Disk
+from coterie.node.storage.disk import DATABASE_FILE, WAL_FILE, Disk
 from coterie.node.storage.records import CREATE_TABLE, has_row_ids
 from tests.node.test_disk import recovered
 
@@ -113,3 +114,20 @@ def test_stale_index_page_is_detected(tmp_path):
     path.write_bytes(torn)
     with pytest.raises(StartError, match="index mismatch"):
         Disk(tmp_path)
+
+
+def test_rewrite_without_free_space_changes_nothing(tmp_path, monkeypatch):
+    with closing(Disk(tmp_path)) as disk:
+        disk._commit(RECORDS)
+        usage = shutil.disk_usage(tmp_path)
+        # In the second case, another process takes the space between the check and the allocation.
+        for readings in [disk.used_bytes], [0, 10 * disk.used_bytes]:
+            with monkeypatch.context() as patch:
+                patch.setattr(
+                    shutil, "disk_usage", lambda _, r=readings: usage._replace(free=r.pop())
+                )
+                assert "not enough free space" in disk._rewrite()
+            assert (tmp_path / WAL_FILE).stat().st_size == 0
+        assert disk._rewrite() == ""
+        assert (tmp_path / WAL_FILE).stat().st_size == 0
+    assert recovered(tmp_path) == RECORDS

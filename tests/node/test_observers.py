@@ -249,3 +249,18 @@ def test_simulated_asyncio_observer_raises_when_it_is_closed_alone():
                 await cluster["n0"].close()
 
     run(main, seed=1, backend="asyncio")
+
+
+@pytest.mark.parametrize("acks", [2, "majority", "all"])
+@simulated
+async def test_acknowledged_write_of_an_observer_survives_a_crash_of_all_members(acks):
+    async with SimulatedCluster(3, observers=["n2"]) as cluster:
+        await cluster.converged(60)
+        cluster["n2"].map("flags")["signups"] = "closed"
+        await cluster["n2"].sync(acks=acks, timeout=30)
+        for name in cluster.names:
+            cluster.crash(name)
+        for name in cluster.names:
+            await cluster.restart(name)
+        await cluster.converged(120)
+        assert cluster["n0"].map("flags")["signups"] == "closed"

@@ -1,0 +1,200 @@
+"""Asks other members to acknowledge updates. `ack_server.py` responds.
+
+The obvious request carries the writer's causal context, and the response carries the member's. A
+context has an entry for every recent writer, so the bytes of one write would grow with the square
+of the members. A request therefore names only the updates that the member is not known to have.
+If those come from many writers, it carries a hash of the context, which matches unless other
+writes are in flight.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from itertools import islice
+from typing import NamedTuple
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.codec import encode as encode_fragment
+from coterie.crdt.fragment import Fragment
+from coterie.crdt.store_format import STORE
+from coterie.gossip.member import ALIVE, Claim, has_disk
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND, SECOND
+from coterie.gossip.wire.messages import WriteAck, WriteAckRequest, encode
+
+from .ack_server import context_hash
+from .progress import Durability, MemberProgress, ProgressTracker
+from .push_sender import MAX_NEARBY_RTT_NS, PushSender
+
+WRITE_ACK_PROTOCOL = 6
+"""The first protocol version with `WriteAckRequest`."""
+
+MAX_LISTED_SPANS = 4
+"""A request that would list more spans of dots carries a hash instead."""
+
+HASH_BACKOFF_NS = SECOND
+"""How long requests list their dots after a hash has failed to match, which costs a round trip."""
+
+MIN_RETRY_INTERVAL_NS = 50 * MILLISECOND
+"""For this long, further callers that wait for the same updates share a request."""
+
+MAX_OPEN_REQUESTS = 1024
+"""Maximum number of requests to one member. The response to an older request is ignored."""
+
+
+class Request(NamedTuple):
+    """A request that awaits a member's response."""
+
+    updates: CausalContext
+    durability: Durability
+    sent_at: int
+
+
+class AckClient:
+    """Requests acknowledgments, and records them in `progress`. The caller repeats a request."""
+
+    def __init__(
+        self, shared: PeerContext, store: Store, progress: ProgressTracker, pushes: PushSender
+    ) -> None:
+        self._membership = shared.membership
+        self._transport = shared.outbox.transport
+        self._store = store
+        self._progress = progress
+        self._pushes = pushes
+        self._last_id = shared.random.stream("write acks").getrandbits(31)
+        self._open: dict[str, dict[int, Request]] = {}
+        """The requests to each member by ID, oldest first."""
+        self._lists_dots_until = 0
+
+    def forget(self, name: str) -> None:
+        """Discard the requests to a member that is gone or has restarted."""
+        self._open.pop(name, None)
+
+    # Who has yet to acknowledge.
+
+    def pending_members(self, updates: CausalContext) -> list[str]:
+        """Return the alive full members that are not known to have seen `updates`."""
+        return [
+            member.name
+            for member in self._membership.full_others()
+            if member.state is ALIVE
+            and not self._progress.has(member.name, updates, Durability.SEEN)
+        ]
+
+    def pending_disks(self, updates: CausalContext) -> list[str]:
+        """Return the members of which one has yet to commit `updates`.
+
+        The list is empty if this member has a disk of its own, or if no running member has a disk.
+        """
+        if has_disk(self._membership.me.extensions) or not updates:
+            return []
+        names = [each.name for each in self._membership.full_others() if has_disk(each.extensions)]
+        is_committed = any(self._progress.has(n, updates, Durability.COMMITTED) for n in names)
+        return [] if is_committed else names
+
+    def fastest(self, names: Collection[str], count: int) -> Collection[str]:
+        """Return the `count` members among `names` that should respond first."""
+        if count >= len(names):
+            return names
+        members = sorted(self._members(names), key=self._expected_delay)
+        return [member.name for member in members[:count]]
+
+    def _expected_delay(self, member: Claim) -> tuple[bool, int]:
+        """Return a sort key that puts healthy members first, and among them the nearest."""
+        is_slow = (
+            member.state is not ALIVE
+            or self._transport.is_congested(member.name)
+            or not self._progress.accepts_short_context(member)
+        )
+        return is_slow, self._membership.rtt.distance(member.name) or MAX_NEARBY_RTT_NS
+
+    def _members(self, names: Iterable[str]) -> list[Claim]:
+        wanted = {*names}
+        return [member for member in self._membership.full_others() if member.name in wanted]
+
+    # Requests.
+
+    def request(
+        self, updates: CausalContext, names: Collection[str], disks: Collection[str], now: int
+    ) -> None:
+        """Push the local writes, and request acknowledgments in the same datagrams.
+
+        Args:
+            updates: The updates to acknowledge. The caller must not modify them afterward.
+            names: The members that respond once they have seen `updates`.
+            disks: The members that commit `updates` at once, and respond after the commit.
+            now: The current time.
+        """
+        self._pushes.push_awaited(now)
+        for durability, chosen in (Durability.SEEN, names), (Durability.COMMITTED, disks):
+            if chosen:
+                self._send(Request(updates, durability, now), self._members(chosen))
+
+    def _send(self, request: Request, members: list[Claim]) -> None:
+        self._last_id += 1
+        frames: dict[object, bytes] = {}
+        for member in members:
+            progress = self._progress.by_name.get(member.name)
+            if progress is None or member.newest < WRITE_ACK_PROTOCOL:
+                self._pushes.request_context(member)
+                continue
+            requests = self._open.setdefault(member.name, {})
+            if requests and _includes(next(reversed(requests.values())), request):
+                continue
+            requests[self._last_id] = request
+            if len(requests) > MAX_OPEN_REQUESTS:
+                del requests[next(iter(requests))]
+            self._transport.send(member, self._encode(request, progress, frames))
+
+    def _encode(
+        self, request: Request, progress: MemberProgress, frames: dict[object, bytes]
+    ) -> bytes:
+        """Encode `request` for a member. `frames` caches the results for the other members."""
+        missing = request.updates.beyond(progress.seen)
+        spans = [*islice(missing, MAX_LISTED_SPANS + 1)]
+        uses_hash = len(spans) > MAX_LISTED_SPANS and request.sent_at >= self._lists_dots_until
+        key = None if uses_hash else (*spans, *missing)
+        if key not in frames:
+            replica, first, last = self._store.replica, 1, 0
+            digest, others = b"", []
+            if key is None:
+                last, digest = request.updates.seen(replica), context_hash(request.updates)
+            for span in key or ():
+                if span[0] == replica and not last:
+                    _, first, last = span
+                else:
+                    others.append(span)
+            dots = encode_fragment(STORE, Fragment({}, CausalContext(others))) if others else b""
+            commit = int(request.durability is Durability.COMMITTED)
+            frames[key] = encode(WriteAckRequest(self._last_id, first, last, dots, digest, commit))
+        return frames[key]
+
+    def on_ack(self, ack: WriteAck, sender: Claim, now: int) -> None:
+        """Record what `sender` has, or repeat a request whose hash did not match."""
+        requests = self._open.get(sender.name, {})
+        request = requests.pop(ack.request_id, None)
+        if request is None:
+            return
+        if ack.hash_differs:
+            self._lists_dots_until = now + HASH_BACKOFF_NS
+            self._send(request._replace(sent_at=now), [sender])
+            return
+        progress, replica = self._progress.by_name[sender.name], self._store.replica
+        progress.record(request.updates, request.durability)
+        if progress.seen.seen(replica) < ack.seen_through:
+            progress.record(CausalContext([(replica, 1, ack.seen_through)]), Durability.SEEN)
+        # Earlier requests or their responses may have been lost.
+        while requests:
+            oldest_id, oldest = next(iter(requests.items()))
+            if not progress.has(oldest.updates, oldest.durability):
+                break
+            del requests[oldest_id]
+
+
+def _includes(earlier: Request, request: Request) -> bool:
+    """Return whether the response to the `earlier` request will also serve `request`."""
+    return (
+        earlier.durability is request.durability
+        and request.sent_at - earlier.sent_at < MIN_RETRY_INTERVAL_NS
+        and earlier.updates.covers(request.updates)
+    )

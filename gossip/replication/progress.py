@@ -1,0 +1,149 @@
+"""What each other member is known to have."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from coterie.crdt import CausalContext, Store
+from coterie.gossip.member import Claim, has_disk
+from coterie.gossip.members.membership import Membership
+
+
+class Durability(Enum):
+    """Where a member has an update."""
+
+    SEEN = auto()
+    """The update is in the member's memory, so a crash may lose it."""
+    COMMITTED = auto()
+    """The update is also on the member's disk."""
+
+
+@dataclass(slots=True)
+class MemberProgress:
+    """What one process is known to have.
+
+    The contexts only grow. They are replaced instead of modified, so records may share them.
+    """
+
+    reported: CausalContext
+    """The latest causal context that the member has sent: all that it had at some moment."""
+    seen: CausalContext
+    """The updates in `reported`, and the updates that the member has acknowledged since."""
+    committed: CausalContext = field(default_factory=CausalContext)
+    """The part of `seen` that is on the member's disk. It is empty if the member has no disk."""
+    has_disk: bool = False
+    accepts_short_context: bool = False
+    """Whether the member is known to have every update that is no longer in the local log."""
+    _reached: CausalContext | None = None
+    """The latest value of `reported` that the local context has covered."""
+    _target: CausalContext | None = None
+    """An earlier value of `reported`, which is retained until the local context covers it."""
+
+    @property
+    def has_uncommitted(self) -> bool:
+        """Whether the member may have reported updates that are not on its disk yet."""
+        return self.has_disk and self.committed is not self.reported
+
+    def record(self, updates: CausalContext, durability: Durability) -> None:
+        """Record that the member has `updates`."""
+        self.seen = _union(self.seen, updates)
+        if durability is Durability.COMMITTED and self.has_disk:
+            self.committed = _union(self.committed, updates)
+
+    def has(self, updates: CausalContext, durability: Durability) -> bool:
+        """Return whether the member is known to have `updates`."""
+        known = self.seen if durability is Durability.SEEN else self.committed
+        return known is updates or known.covers(updates)
+
+    def latest_report_within(self, local: CausalContext) -> CausalContext | None:
+        """Return the latest reported context with which the `local` context has caught up.
+
+        Under continuous writes, a member's newest context is always slightly ahead. An older
+        context is therefore retained until the local context covers it.
+        """
+        if self._reached is self.reported or local.covers(self.reported):
+            self._reached, self._target = self.reported, None
+        elif self._target is None:
+            self._target = self.reported
+        elif local.covers(self._target):
+            self._reached, self._target = self._target, self.reported
+        return self._reached
+
+
+class ProgressTracker:
+    """Holds the `MemberProgress` of each listed member that has reported its causal context."""
+
+    def __init__(self, membership: Membership, store: Store) -> None:
+        self._membership = membership
+        self._store = store
+        self.by_name: dict[str, MemberProgress] = {}
+        self._completed_syncs = 0
+
+    def record_report(
+        self, member: Claim, context: CausalContext, committed: CausalContext | None
+    ) -> None:
+        """Record the causal `context` of `member`, and its `committed` part if that is known."""
+        progress = self.by_name.get(member.name)
+        if progress is None:
+            self._store.batches.relist_truncated()
+            progress = MemberProgress(context, context, has_disk=has_disk(member.extensions))
+            self.by_name[member.name] = progress
+        elif context is not progress.reported:
+            if not context.covers(progress.reported):
+                return
+            has_acks = progress.seen is not progress.reported
+            progress.seen = _union(progress.seen, context) if has_acks else context
+            progress.reported = context
+        if committed is not None and progress.has_disk:
+            progress.committed = _union(progress.committed, committed)
+
+    def forget(self, name: str) -> None:
+        """Discard the record of a member that is gone or has restarted."""
+        self.by_name.pop(name, None)
+
+    def reported_by(self, name: str) -> CausalContext | None:
+        """Return the latest causal context that the member `name` has sent, or None."""
+        progress = self.by_name.get(name)
+        return None if progress is None else progress.reported
+
+    def has(self, name: str, updates: CausalContext, durability: Durability) -> bool:
+        """Return whether the member `name` is known to have `updates`."""
+        progress = self.by_name.get(name)
+        return progress is not None and progress.has(updates, durability)
+
+    def members_with(self, updates: CausalContext, durability: Durability) -> tuple[str, ...]:
+        """Return the other running full members that are known to have `updates`."""
+        others = self._membership.full_others()
+        return tuple([each.name for each in others if self.has(each.name, updates, durability)])
+
+    def relist_batches_for_unknown_members(self) -> None:
+        """Make messages depend on the truncated batches, if some member may be missing them."""
+        for member in self._membership.others():
+            if member.name not in self.by_name:
+                self._store.batches.relist_truncated()
+                return
+
+    def accepts_short_context(self, member: Claim) -> bool:
+        """Return whether the running `member` can merge a push that has a short context."""
+        store = self._store
+        # Truncation waits for all running members, so only a range sync can change a True result.
+        if self._completed_syncs != store.range_merger.completed_syncs:
+            self._completed_syncs = store.range_merger.completed_syncs
+            for record in self.by_name.values():
+                record.accepts_short_context = False
+        progress = self.by_name.get(member.name)
+        if progress is None:
+            return not store.stable
+        if not progress.accepts_short_context:
+            progress.accepts_short_context = progress.seen.covers(store.stable)
+        return progress.accepts_short_context
+
+
+def _union(known: CausalContext, new: CausalContext) -> CausalContext:
+    """Return the union without modifying the arguments, and reuse `new` if possible."""
+    if new is known or new.covers(known):
+        return new
+    union = known.copy()
+    union.merge(new)
+    return union

@@ -1,0 +1,89 @@
+"""An acknowledgment is small, and is sent only when the member has the updates."""
+
+import pytest
+
+from coterie.gossip.replication import ack_client
+from coterie.gossip.replication.progress import Durability
+from coterie.gossip.wire.messages import ContextReport, Pull, WriteAck, WriteAckRequest, encode
+from tests.gossip.replication.test_push_cost import captured, settled_cluster
+from tests.gossip.virtual_network import VirtualNetwork, address_of
+
+
+def write_on_all(net, peers):
+    for peer in peers:
+        peer.map("m")[peer.name] = net.now
+    net.run(0.01)
+
+
+def test_acknowledged_write_carries_no_context_although_all_members_write():
+    net, (writer, *others) = settled_cluster(10)
+    write_on_all(net, others)
+    writer.map("m")["key"] = 1
+    net.request_acks(writer)
+    net.run(0.005)
+    assert len(writer.held_by(writer.context())) == 9
+    messages = captured(net, WriteAckRequest) + captured(net, WriteAck)
+    assert len(messages) == 18
+    assert max(len(encode(message)) for message in messages) < 30
+    assert captured(net, Pull) + captured(net, ContextReport) == []
+
+
+def test_request_shares_the_datagram_of_a_write_that_was_flushed_first():
+    net, (writer, _) = settled_cluster(2)
+    counts = []
+    for number in range(3):
+        before = writer.statistics().datagrams_sent
+        writer.map("m")["key"] = number
+        writer.flush(net.now)
+        net.request_acks(writer)
+        counts.append(writer.statistics().datagrams_sent - before)
+        net.run(0.2)
+    assert counts == [2, 1, 1]
+
+
+@pytest.mark.parametrize("size", [3, 8])
+def test_member_acknowledges_only_when_it_has_the_writes_of_third_members(size):
+    net, (writer, behind, *others) = settled_cluster(size)
+    net.cut([behind.name], [writer.name, *(other.name for other in others)])
+    write_on_all(net, others)
+    net.heal()
+    writer.map("m")["key"] = 1
+    context = writer.context()
+    net.request_acks(writer)
+    assert not behind.context().covers(context)
+    deadline = net.now + 300_000_000
+    while behind.name not in writer.held_by(context):
+        assert net.now < deadline
+        net.step()
+    assert behind.context().covers(context)
+
+
+def test_members_of_release_0_5_acknowledge_with_their_contexts(monkeypatch):
+    monkeypatch.setattr(ack_client, "WRITE_ACK_PROTOCOL", 1000)
+    net, (writer, *_) = settled_cluster(3)
+    writer.map("m")["key"] = 1
+    net.request_acks(writer)
+    net.run(0.005)
+    assert len(writer.held_by(writer.context())) == 2
+    assert captured(net, WriteAckRequest) == []
+
+
+def test_writer_without_a_disk_tells_seen_from_committed():
+    net = VirtualNetwork()
+    writer = net.peer("writer")
+    durable = net.peer("durable", recovered={}, join=[address_of("writer")])
+    net.run(5)
+    durable.commits.is_disk_busy = True
+    writer.map("m")["key"] = 1
+    context, progress = writer.context(), writer._components.replication.progress
+    writer.ack_client.request(context, ["durable"], ["durable"], net.now)
+    net.run(3)
+    assert progress.members_with(context, Durability.SEEN) == ("durable",)
+    assert writer.ack_client.pending_disks(context) == ["durable"]
+    assert durable.ack_client.pending_disks(context) == []
+    durable.commits.is_disk_busy = False
+    durable.flush(net.now)
+    net.perform_effects(durable)
+    net.run(0.01)
+    assert progress.members_with(context, Durability.COMMITTED) == ("durable",)
+    assert writer.ack_client.pending_disks(context) == []
