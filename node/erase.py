@@ -2,8 +2,9 @@
 
 `local_erasure.py` has each member's part, and `storage/sharded_erasure.py` covers sharded maps.
 
-An erasure usually takes one round of confirmations. It takes further rounds if members start or
-stop in the meantime, if a data directory returns with unsent writes, or if members had to keep
+The member first catches up with all others, because it can remove only the writes that it has seen.
+An erasure then usually takes one round of confirmations. It takes further rounds if members start
+or stop in the meantime, if a data directory returns with unsent writes, or if members had to keep
 tombstones that no absent member needs any longer.
 """
 
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import trio
 
+from coterie.crdt import CausalContext
 from coterie.crdt.erasure import delete_map_key, write_barrier
 from coterie.crdt.store import DROP_SLICE_LEAVES
 from coterie.gossip import Peer
@@ -32,6 +34,8 @@ from coterie.node.storage.sharded_erasure import ErasureTarget, ShardedErasure, 
 FIRST_RETRY_DELAY_SECONDS = 0.1
 """The delay before the second round. It doubles, because every round rewrites all databases."""
 
+CONTEXT_REQUEST_INTERVAL_SECONDS = 0.5
+
 Confirmations = dict[Process, Confirmation]
 
 
@@ -42,11 +46,16 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
     require_service(runtime.active_peer(), "erase data")
     deadline = trio.current_time() + timeout
     sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
-    await _remove_from_store(runtime, target)
     roster = runtime.active_peer().roster
     confirmations: Confirmations = {}
     delay = FIRST_RETRY_DELAY_SECONDS
+    caught_up: set[Process] = set()
     while True:
+        if not caught_up.issuperset(roster.processes().values()):
+            with trio.move_on_at((trio.current_time() + deadline) / 2):
+                await _catch_up(runtime, caught_up)
+            if await _remove_from_store(runtime, target):
+                confirmations.clear()
         processes = roster.processes()
         if sharded.is_needed():
             for process, confirmation in confirmations.items():
@@ -64,7 +73,8 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
             confirmations.clear()
 
         missing = _missing_members(runtime, confirmations, sharded)
-        waiting = missing or _blocking_collection(runtime.active_peer(), confirmations)
+        ahead = {name for name, process in roster.processes().items() if process not in caught_up}
+        waiting = missing or ahead or _blocking_collection(runtime.active_peer(), confirmations)
         # The confirmations may have revealed that another member has just begun to use shards.
         has_new_work = bool(recovered) or roster.processes() != processes or sharded.is_needed()
         may_progress = has_new_work or not missing
@@ -74,13 +84,37 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
         delay *= 2
 
 
-async def _remove_from_store(runtime: Runtime, target: ErasureTarget) -> None:
+async def _catch_up(runtime: Runtime, caught_up: set[Process]) -> None:
+    """Wait for the writes that the running processes have now, and add them to `caught_up`."""
     peer = runtime.active_peer()
+    # A causal context that contains this new update cannot be older than this call.
+    replica, counter = runtime.apply(write_barrier, peer.store)
+    barrier = CausalContext([(replica, counter, counter)])
+    request_at = trio.current_time()
+    while True:
+        processes = runtime.active_peer().roster.processes().values()
+        caught_up.update(
+            each for each in processes if peer.stability.has_report_after(each.name, barrier)
+        )
+        ahead = [each.name for each in processes if each not in caught_up]
+        if not ahead:
+            return
+        if trio.current_time() >= request_at:
+            request_at = trio.current_time() + CONTEXT_REQUEST_INTERVAL_SECONDS
+            runtime.apply(peer.request_contexts, runtime.now(), ahead)
+        await runtime.driver.wait_for_datagrams(POLL_SECONDS)
+
+
+async def _remove_from_store(runtime: Runtime, target: ErasureTarget) -> bool:
+    """Remove the local leaves of `target`, and return whether there were any."""
+    peer = runtime.active_peer()
+    had_leaves = any(key in peer.store.entries for key in store_keys(peer, target))
     # A tombstone contains the key, which the erasure of a sharded entry must not spread.
     is_only_sharded = is_sharded(peer, target.name) and target.name not in peer.names(target.name)
     if not target.is_prefix and not is_only_sharded:
         runtime.apply(delete_map_key, peer.store, target.name, target.key)
     await _remove_keys(runtime, store_keys(runtime.active_peer(), target))
+    return had_leaves
 
 
 async def _remove_keys(runtime: Runtime, keys: list[bytes]) -> None:

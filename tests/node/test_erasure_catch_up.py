@@ -1,0 +1,30 @@
+"""An erasure is complete only if it has removed the writes that its member had missed."""
+
+import pytest
+
+from coterie.sim.app import SimulatedCluster
+from tests.node.simulated import simulated
+
+
+@pytest.mark.parametrize("observers", [[], ["n1"], ["n2"]])
+@simulated
+async def test_erasure_removes_a_write_that_its_member_has_missed(observers):
+    async with SimulatedCluster(3, observers=observers) as cluster:
+        await cluster.converged(60)
+        cluster.cut([("n1", "n2"), ("n0", "n2")])
+        cluster["n1"].set("user/ann").add("private")
+        await cluster["n1"].sync(acks=2, timeout=5)
+        cluster.heal()
+        assert not cluster["n2"].set("user/ann")
+        assert (await cluster["n2"].erase("user/ann")).complete
+        assert not any(cluster[name].set("user/ann") for name in cluster.names)
+
+
+@simulated
+async def test_erasure_is_incomplete_if_its_member_cannot_catch_up():
+    async with SimulatedCluster(2) as cluster:
+        await cluster.converged(60)
+        cluster.link("n0", "n1", bandwidth=20_000)
+        cluster["n0"].map("images")["large"] = bytes(500_000)
+        cluster["n0"].set("user/ann").add("private")
+        assert not (await cluster["n1"].erase("user/ann", timeout=5)).complete
