@@ -103,6 +103,9 @@ class LocalErasure:
         while store.unlogged_keys or not store.stable.covers(updates):
             if self._peer.stability.awaited(clock()):
                 return False
+            # The other members wait for this member's commit too.
+            if self._disk is not None:
+                self._disk.request_commit()
             await trio.sleep(POLL_INTERVAL_SECONDS)
         return True
 

@@ -6,6 +6,7 @@ import pytest
 
 from coterie.crdt import BoundedCounter
 from coterie.gossip import Peer, Persist
+from coterie.gossip.wire.messages import KEY_BYTES
 from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 
@@ -31,13 +32,13 @@ def write_steadily(net):
         yield
 
 
-def test_writes_of_another_member_share_commits_and_wait_at_most_100_ms(net):
+def test_writes_of_another_member_share_commits_and_wait_less_than_a_second(net):
     reader = net.peers["n1"]
     history = [(reader.context(), committed(reader)) for _ in write_steadily(net)]
-    assert len({saved.fingerprint() for _, saved in history}) <= 12
-    for (seen, _), (_, saved) in zip(history, history[10:], strict=False):
+    assert len({saved.fingerprint() for _, saved in history}) == 2
+    for (seen, _), (_, saved) in zip(history, history[85:], strict=False):
         assert saved.covers(seen)
-    net.run(0.15)
+    net.run(0.85)
     assert committed(reader) == reader.context()
 
 
@@ -96,3 +97,36 @@ def test_stalled_disk_of_one_member_does_not_delay_a_handoff(net):
     leaver.map("m")["key"] = 1
     net.leave(leaver)
     net.until(lambda: leaver.phase == "left", 0.3)
+
+
+def test_acknowledgment_causes_no_commit(net):
+    writer, reader = net.peers.values()
+    writer.map("m")["key"] = 1
+    net.request_acks(writer)
+    net.run(0.1)
+    assert writer.held_by(writer.context()) == ("n1",)
+    assert committed(writer) == writer.context() != committed(reader)
+
+
+def test_limiter_counts_are_pushed_at_once_and_committed_within_a_second(net):
+    writer, reader = net.peers.values()
+    key, hour = bytes(KEY_BYTES), 3600 * 10**9
+    writer.rate_counters.add(key, hour, 1, 10)
+    net.run(0.01)
+    assert reader.rate_counters.counted(key, hour) == (1, 0)
+    assert committed(writer) != writer.context()
+    net.run(0.85)
+    assert committed(writer) == writer.context()
+
+
+def test_log_keeps_what_a_member_with_a_disk_misses_for_a_minute_after_its_leave(net):
+    stayer, leaver = net.peers.values()
+    stayer.map("m").update({str(number): 0 for number in range(1000)})
+    net.until(lambda: net.has_same_data() and not stayer.store.log, 10)
+    net.leave(leaver)
+    net.run(1)
+    stayer.map("m")["key"] = 1
+    net.run(50)
+    assert not stayer.store.needs_range_sync(leaver.context())
+    net.run(15)
+    assert not stayer.store.log
