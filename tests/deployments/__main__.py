@@ -1,8 +1,10 @@
 """The deployment suite (`make deployments`): ordinary operations on simulated clusters.
 
-Each seed determines a setup (`setups.py`) and a series of operations (`operations.py`). Whole nodes
-run with default settings on simulated hosts (`fleet.py`), while clients write and check what they
-read (`clients.py`, `ledger.py`). The program prints each history, and exits with 1 if any failed.
+Each seed determines a setup (`setups.py`), a series of operations (`operations.py`) and their
+faults (`faults.py`). Whole nodes run on simulated hosts, while clients write and check what they
+read (`clients.py`). Whenever a call confirms something, `promises.py` inspects the members and
+disks. `allowances.py` lists all that the suite avoids or excuses. The program prints each history,
+and exits with 1 if any failed.
 """
 
 from __future__ import annotations

@@ -1,84 +1,84 @@
-"""Simulated hosts on which processes with whole nodes start, leave and die."""
+"""What simulated processes and the real processes of the soak have in common."""
 
 from __future__ import annotations
 
-import socket
-from base64 import b64encode
+import math
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 
 import trio
+from trio import current_time
 
-from coterie.gossip import Address
-from coterie.node import Config, Node
-from coterie.node.system import install_system_factory
-from coterie.sim import Faults
-from coterie.sim.app import CrashedError
-from coterie.sim.app.network import Wire
-from coterie.sim.app.runner import SimulatedResolver, current_run, now
-from coterie.sim.app.system import AppHost
-from coterie.sim.environment.random_streams import derive_bytes
-from tests.deployments.setups import SLOW_LINK_BYTES_PER_SECOND, Setup
+from coterie.node import Node
+from tests.deployments.setups import Setup
 
-MAX_HOSTS = 100
-
-SERVICE_NAME = "members.service"
-
-current_process: ContextVar[Process | None] = ContextVar("current_process", default=None)
-"""The process to which the running task belongs."""
+MAX_HOSTS = 50
 
 
-@dataclass(eq=False)
-class Process:
-    """One run of an application with an embedded node."""
+@dataclass(eq=False, kw_only=True, repr=False)
+class Process(ABC):
+    """One run of an application with an embedded node. A time is infinite until it has come."""
 
     name: str
     host: int
     worker: int
-    slot: AppHost
-    """The address and the disk."""
-    spawned_at: float
+    is_observer: bool
+    has_disk: bool
+    has_stored_data: bool
+    """Whether the process started from the data directory of an earlier process."""
+    spawned_at: float = field(default_factory=current_time)
+    ready_at: float = math.inf
+    stopped_at: float = math.inf
+    """When the process was asked to stop, or was killed."""
+    exited_at: float = math.inf
     node: Node | None = None
-    """The node, from the end of its start until the process is stopped."""
+    """The node, from the end of its start until its leave."""
     is_killed: bool = False
+    program_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     stop_requested: trio.Event = field(default_factory=trio.Event)
     exited: trio.Event = field(default_factory=trio.Event)
 
+    def __repr__(self) -> str:
+        return self.name
+
     @property
     def is_ready(self) -> bool:
-        return self.node is not None and self.node.readiness.ready
+        return self.ready_at < math.inf
+
+    @abstractmethod
+    def call(self, function, *arguments):
+        """Return `function(node, *arguments)`. The node does nothing else meanwhile."""
+
+    @abstractmethod
+    async def call_async(self, function, *arguments):
+        """Await `function(node, *arguments)` in the process."""
 
 
-class Fleet:
-    """The running processes. Each runs `program`, which must return after `stop_requested`."""
+class Fleet(ABC):
+    """Starts, stops and kills processes."""
 
-    def __init__(
-        self, setup: Setup, nursery: trio.Nursery, program: Callable[[Process], Awaitable[None]]
-    ) -> None:
-        self._setup, self._nursery, self._program = setup, nursery, program
-        self._run = run = current_run()
-        addresses = [
-            Address(f"10.0.0.{host + 1}", 7847 + worker)
-            for host in range(MAX_HOSTS)
-            for worker in range(setup.workers)
-        ]
-        faults = Faults(loss=setup.loss, bandwidth=SLOW_LINK_BYTES_PER_SECOND * setup.is_large)
-        self._wire = Wire(addresses, run.seed, faults, run.trace)
-        self._slots = {
-            str(address): AppHost(index, address, run.seed, self._wire, run.trace)
-            for index, address in enumerate(addresses)
-        }
-        self._spawned = 0
+    is_simulated = False
+    program: Callable[[Process], Awaitable[None]]
+    """The application, which must return after `Process.stop_requested`."""
+    on_left: Callable[[Process], None]
+    """Called at the instant at which a graceful leave returns."""
+
+    def __init__(self, setup: Setup, nursery: trio.Nursery) -> None:
+        self.setup, self._nursery = setup, nursery
         self._unused_hosts = iter(range(setup.hosts, MAX_HOSTS))
-        self.running: list[Process] = []
-        """The processes that have been spawned, and were neither stopped nor killed."""
-        self.observers: list[Process] = []
-        self._names: set[str] = set()
-        self._lost_disks: set[str] = set()
-        install_system_factory(lambda config: self._slots[config.bind].boot(config))
-        trio.socket.set_custom_hostname_resolver(ServiceResolver(self))
-        nursery.start_soon(self._wire.run)
+        self.processes: list[Process] = []
+        """All processes that were ever spawned."""
+
+    @property
+    def alive(self) -> list[Process]:
+        """The processes that have not exited, including leavers and observers."""
+        return [each for each in self.processes if each.exited_at == math.inf]
+
+    @property
+    def running(self) -> list[Process]:
+        """The full members that were neither stopped nor killed."""
+        return [each for each in self.alive if each.stopped_at == math.inf and not each.is_observer]
 
     def hosts(self) -> list[int]:
         """Return the hosts that have a running process."""
@@ -88,110 +88,49 @@ class Fleet:
         """Return the running processes on `hosts`."""
         return [process for process in self.running if process.host in hosts]
 
-    def lost_names(self) -> set[str]:
-        """Return the names of the members that no longer run, or that have lost a disk."""
-        running = {process.name for process in (*self.running, *self.observers)}
-        return (self._names - running) | self._lost_disks
-
     def new_host(self) -> int:
         """Return a host that has never been used."""
         return next(self._unused_hosts)
 
-    def _slot(self, host: int, worker: int) -> AppHost:
-        return self._slots[f"10.0.0.{host + 1}:{7847 + worker}"]
+    def stop(self, processes: Iterable[Process]) -> None:
+        """Ask `processes` to exit, as `SIGTERM` does."""
+        for process in processes:
+            process.stopped_at = current_time()
+            process.stop_requested.set()
 
-    # Processes.
+    def kill(self, processes: Iterable[Process]) -> None:
+        """Kill `processes` at the same instant."""
+        for process in processes:
+            process.exited_at = current_time()
+            process.stopped_at = min(process.stopped_at, process.exited_at)
+            process.node, process.is_killed = None, True
+            process.program_scope.cancel()
+            self._send_kill(process)
 
-    def spawn(
-        self, host: int, worker: int, *, loses_disk: bool = False, observer: bool = False
-    ) -> Process:
-        """Start a process, without waiting for its node. An observer is not added to `running`."""
-        setup, slot = self._setup, self._slot(host, worker)
-        self._spawned += 1
-        name = f"host{host}-{worker}"
-        if not setup.has_fixed_names:
-            name = "pod-" + derive_bytes(self._run.seed, "name", self._spawned, size=3).hex()
-        self._names.add(name)
-        if loses_disk:
-            self._lost_disks.add(name)
-        if loses_disk or not setup.has_fixed_names:
-            slot.files.clear()
-        slot.flush_seconds = setup.commit_seconds
-        # The workers of a host find each other, as in a local cluster.
-        join = [str(self._slot(seed, 0).address) for seed in setup.seed_hosts] or [SERVICE_NAME]
-        join += [str(sibling.slot.address) for sibling in self.on(host)]
-        config = Config(
-            name=name,
-            bind=str(slot.address),
-            join=[*dict.fromkeys(join)],
-            secret=b64encode(derive_bytes(self._run.seed, "secret")),
-            data_dir="data" if setup.has_disks else None,
-            expected=setup.size if setup.sets_expected else None,
-            observer=observer,
-        )
-        process = Process(name, host, worker, slot, trio.current_time())
-        (self.observers if observer else self.running).append(process)
-        self._nursery.start_soon(self._run_process, process, config)
-        return process
+    async def _run_program(self, process: Process, node: Node) -> None:
+        if not process.is_killed:
+            with process.program_scope:
+                process.node = node
+                await self.program(process)
+            process.node = None
 
-    async def _run_process(self, process: Process, config: Config) -> None:
-        current_process.set(process)
-        try:
-            async with Node(config) as node:
-                if not process.is_killed:
-                    process.node = node
-                    await self._program(process)
-                    process.node = None
-        except* CrashedError:
-            pass
-        process.slot.system.has_exited = True
+    def _on_exit(self, process: Process) -> None:
+        if not process.is_killed:
+            process.exited_at = current_time()
+            self.on_left(process)
         process.exited.set()
 
-    def _remove(self, process: Process) -> None:
-        (self.observers if process in self.observers else self.running).remove(process)
+    @abstractmethod
+    def spawn(self, host: int, worker: int, *, observer: bool = False) -> Process:
+        """Start a process, without waiting for its node."""
 
-    async def stop(self, process: Process) -> None:
-        """Ask a process to exit, as `SIGTERM` does, and wait until it has exited."""
-        self._remove(process)
-        process.stop_requested.set()
-        await process.exited.wait()
+    @abstractmethod
+    def destroy_disk(self, host: int, worker: int) -> None:
+        """Make the next process in this place start with an empty data directory."""
 
-    async def kill(self, processes: Iterable[Process]) -> None:
-        """Kill `processes` at the same instant."""
-        processes = [*processes]
-        for process in processes:
-            self._remove(process)
-            process.node, process.is_killed = None, True
-            process.slot.system.crash()
-        for process in processes:
-            await process.exited.wait()
-
-    # The network.
-
+    @abstractmethod
     def isolate(self, hosts: Iterable[int]) -> Callable[[], object]:
         """Drop all datagrams between `hosts` and other hosts. Return a function that heals this."""
-        hosts, network = {*hosts}, self._wire.network
-        inside = frozenset(
-            self._slot(host, worker).index
-            for host in hosts
-            for worker in range(self._setup.workers)
-        )
-        outside = frozenset(range(len(self._slots))) - inside
-        name = f"{sorted(hosts)} at {now()}"
-        blocked = dict.fromkeys(sorted(inside), outside) | dict.fromkeys(sorted(outside), inside)
-        network.cut(name, blocked, now(), 0, refuses=False)
-        return lambda: network.cuts.pop(name)
 
-
-class ServiceResolver(SimulatedResolver):
-    """Resolves every name to the first workers of all hosts, like a headless Service."""
-
-    def __init__(self, fleet: Fleet) -> None:
-        self._fleet = fleet
-
-    async def getaddrinfo(self, *_, **__):
-        await trio.lowlevel.checkpoint()
-        return [
-            (socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_UDP, "", (f"10.0.0.{host + 1}", 0))
-            for host in self._fleet.hosts()
-        ]
+    @abstractmethod
+    def _send_kill(self, process: Process) -> None: ...

@@ -2,27 +2,43 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import time
+import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import trio
 
 from coterie.node.errors import leaf_exceptions
 from coterie.sim.app import run
-from tests.deployments.clients import Clients, ViolationError
-from tests.deployments.erasure import erase_personal_data, write_personal_data
-from tests.deployments.fleet import Fleet, current_process
+from coterie.sim.app.runner import current_run
+from tests.deployments.clients import Clients
 from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
+from tests.deployments.simulated_fleet import SimulatedFleet, current_process
+from tests.deployments.timeline import STEP_MARK, Timeline, ViolationError
 
-OPERATIONS_PER_HISTORY = (2, 2, 3)
+OPERATIONS_PER_HISTORY = (1, 1, 2)
 
-SHELL_PROBABILITY = 0.25
+FULL_SIZE_EVERY = 10
+"""One history in this many has more members, and the product's own thresholds."""
+
+SMALL_THRESHOLDS = {
+    "gossip.sharding.shard_numbers.SHARDS": 16,
+    "gossip.sharding.writer_table.MIN_SHARDS_PER_WRITER": 2,
+    "gossip.replication.archived_parts.ARCHIVE_DELAY_NS": 500_000_000,
+    "gossip.replication.baselines.MAX_CONTEXT_WIDTH": 1,
+    "gossip.replication.pull_responses.MIN_OVERWRITES_FOR_COMPACTION": 16,
+}
+"""With these values, a short history compacts its metadata several times. No promise needs them."""
 
 
 @dataclass
@@ -39,64 +55,73 @@ class History:
     cpu_seconds: float = 0.0
 
     def __str__(self) -> str:
-        outcome = f"FAILED: {self.failure}\n  {self.setup}" if self.failure else "passed"
+        steps = "\n".join([line for line in self.log if STEP_MARK in line][-12:])
+        outcome = f"FAILED: {self.failure}\n  {self.setup}\n{steps}" if self.failure else "passed"
         return f"seed {self.seed} ({', '.join(self.operations)}) {outcome}"
 
 
 def run_history(seed: int, operations: Sequence[str] = (), **setup: object) -> History:
     """Run the history `seed`. `operations` and `setup` override what the seed would choose."""
     random = Random(f"deployment {seed}")
-    history = History(seed, replace(Setup.draw(random), **setup))
+    drawn = Setup.draw(random, is_small=seed % FULL_SIZE_EVERY != FULL_SIZE_EVERY - 1)
+    history = History(seed, replace(drawn, **setup))
     started = time.process_time()
-    with _capture_log(history):
+    with _capture_log(history), _patch_product(history), TemporaryDirectory() as directory:
         try:
-            run(_main, history, random, operations, seed=seed)
+            run(_main, history, random, operations, Path(directory), seed=seed)
         except Exception as error:  # noqa: BLE001  # a crash of a node is a finding too
-            first = next(iter(leaf_exceptions(error)))
+            first = min(leaf_exceptions(error), key=lambda e: not isinstance(e, ViolationError))
             is_violation = isinstance(first, ViolationError)
-            history.failure = str(first) if is_violation else _with_origin(first)
+            history.failure = history.failure or (str if is_violation else _with_origin)(first)
+    gc.collect()
     history.cpu_seconds = time.process_time() - started
     return history
 
 
-async def _main(history: History, random: Random, operations: Sequence[str]) -> None:
-    clients = Clients(history.setup, Random(f"clients {history.seed}"))
-    history.counts = clients.counts
+async def _main(
+    history: History, random: Random, operations: Sequence[str], directory: Path
+) -> None:
+    # Nothing reads the hash of the task steps.
+    trio.lowlevel.remove_instrument(current_run())
     async with trio.open_nursery() as nursery:
-        fleet = Fleet(history.setup, nursery, clients.run)
-        operator = Operator(history.setup, fleet, clients, random)
-        await operator.start_cluster()
-        await write_personal_data(history.setup, fleet)
-        for name in operations or _draw_slots(history.seed, random):
-            history.operations.append(name or random.choice(operator.available()))
-            history.log.append(f"{trio.current_time():8.3f} ===== {history.operations[-1]}")
-            await getattr(operator, history.operations[-1])()
-        await operator.recover()
-        await erase_personal_data(history.setup, fleet, random)
-        await operator.await_expired_names()
-        for process in fleet.running:
-            if count := process.node.statistics().dropped.get("malformed"):
-                raise ViolationError(f"{process.name} dropped {count} malformed messages")
-        history.counts["virtual seconds"] = round(trio.current_time())
-        await fleet.kill(fleet.running)
+        fleet = SimulatedFleet(history.setup, nursery)
+        timeline = Timeline(fleet, history.log.append)
+        history.counts = timeline.counts
+        clients = Clients(timeline, Random(f"clients {history.seed}"), directory)
+        operator = Operator(timeline, clients, random)
+        try:
+            await operator.start_cluster()
+            for name in operations or [None] * random.choice(OPERATIONS_PER_HISTORY):
+                history.operations.append(name or operator.draw(operator.available()))
+                await operator.perform(history.operations[-1])
+            await operator.finish()
+        finally:
+            history.counts["virtual seconds"] = round(trio.current_time())
+            fleet.kill(fleet.alive)
         nursery.cancel_scope.cancel()
 
 
-def _draw_slots(seed: int, random: Random) -> list[str | None]:
-    """Return the operations of a history, with None for each one that is chosen when it starts."""
-    slots = [None] * random.choice(OPERATIONS_PER_HISTORY)
-    # Shells come last and have their own generator, so they do not change what precedes them.
-    shells = Random(f"shells {seed}")
-    if shells.random() < SHELL_PROBABILITY:
-        slots += ["open_shell", None, shells.choice(["close_shell", "lose_shell"])]
-    return slots
+@contextmanager
+def _patch_product(history: History) -> Iterator[None]:
+    """Remove the threads and the entropy of backups and caches, and set the thresholds."""
+
+    async def run_inline(function, *arguments, **_):
+        await trio.lowlevel.checkpoint()
+        return function(*arguments)
+
+    replacements = {
+        "node.concurrency.worker_threads.run_in_thread": run_inline,
+        "node.coordination.replicated_cache.token_bytes": Random(history.seed).randbytes,
+        **(SMALL_THRESHOLDS if history.setup.is_small else {}),
+    }
+    with ExitStack() as patches:
+        for name, value in replacements.items():
+            patches.enter_context(patch(f"coterie.{name}", value))
+        yield
 
 
 def _with_origin(error: BaseException) -> str:
-    trace = error.__traceback__
-    while trace.tb_next is not None:
-        trace = trace.tb_next
-    return f"{error!r} in {trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}"
+    return "".join(traceback.format_exception(error, limit=-4, chain=False)).strip()
 
 
 class _LogRecorder(logging.Handler):

@@ -1,75 +1,136 @@
-"""Records what clients wrote, and decides from those records alone what a read may return."""
+"""Records what clients wrote, and decides which of those writes a member must show."""
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-CALL_TIMEOUT_SECONDS = 5.0
-"""The timeout of every call, which is the default of sharded maps."""
+from trio import current_time
 
-TTL_TOLERANCE_SECONDS = 0.5
-"""Expiry times are rounded, and the simulated clocks agree to within a round trip."""
+from coterie.crdt import CausalContext
+from coterie.crdt.context import Span
+from coterie.node import internal_api
+from coterie.node.coordination.handles import runtime_of
+from tests.deployments.allowances import EXPIRY_TOLERANCE_SECONDS, TIMESTAMP_TOLERANCE_SECONDS
+from tests.deployments.fleet import Process
+from tests.deployments.timeline import Timeline
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class Write:
-    """A put, or a delete if `value` is None."""
+    """A change that took effect between `began` and `ended`, if at all."""
 
-    writer: object
+    writer: Process
     value: object
+    """In a map, None stands for a delete."""
     began: float
+    ended: float
     ttl: float | None = None
+    dots: Sequence[Span] = ()
     acknowledged_at: float = math.inf
     """When `sync` or a sharded call returned, or when the writer had left gracefully."""
+    copies: int = 0
+    """The number of promised copies: on full members, or for a sharded write, on hosts."""
+
+    def __repr__(self) -> str:
+        return (
+            f"<{self.value!r:.20} by {self.writer} at {self.began:.3f}, ttl {self.ttl},"
+            f" {self.copies} copies acknowledged at {self.acknowledged_at:.3f}>"
+        )
+
+    @property
+    def earliest_expiry(self) -> float:
+        return self.began + (self.ttl or math.inf) - EXPIRY_TOLERANCE_SECONDS
+
+    @property
+    def latest_expiry(self) -> float:
+        return self.ended + (self.ttl or math.inf) + EXPIRY_TOLERANCE_SECONDS
+
+    def is_in(self, context: CausalContext) -> bool:
+        return all(context.holds(*span) for span in self.dots)
+
+    def acknowledge(self, copies: int) -> None:
+        self.acknowledged_at = min(self.acknowledged_at, current_time())
+        self.copies = max(self.copies, copies)
+
+    def excuse(self) -> None:
+        """Allow the write to be lost (A3)."""
+        self.acknowledged_at, self.copies = math.inf, 0
+
+
+IsKnown = Callable[[Write], bool]
+"""Returns whether a reader must show the effect of a write."""
 
 
 class Ledger:
-    """The writes to one map.
+    """All writes to replicated values."""
 
-    Clients never write to a key concurrently, and all clocks agree, so the last write wins. A key
-    with a TTL is written only once.
-    """
+    def __init__(self, timeline: Timeline) -> None:
+        self._timeline = timeline
+        self.writes: list[Write] = []
 
-    def __init__(self) -> None:
-        self.writes: dict[str, list[Write]] = defaultdict(list)
+    def write(self, process: Process, change, *arguments, ttl: float | None = None) -> Write:
+        """Call `change(node, *arguments)`, and record its result as the value of a write."""
+        began = current_time()
+        value, dots = process.call(_apply, change, arguments)
+        self.writes.append(Write(process, value, began, current_time(), ttl, dots))
+        return self.writes[-1]
 
-    def record(self, key: str, write: Write) -> Write:
-        self.writes[key].append(write)
-        return write
+    def record_own_updates(self, process: Process, value: object) -> Write:
+        """Record all updates of `process` so far as one write."""
+        replica, last = process.call(internal_api.latest_local_dot)
+        now = current_time()
+        self.writes.append(Write(process, value, now, now, dots=[(replica, 1, last)]))
+        return self.writes[-1]
 
-    def allowed(
-        self, key: str, *, known_until: float, reader: object, began: float, ended: float
-    ) -> list[object]:
-        """Return the values that a read of `key` may return. None means that the key is absent.
+    def writes_of(self, process: Process) -> list[Write]:
+        return [write for write in self.writes if write.writer is process]
 
-        Args:
-            known_until: The reader must know the writes that were acknowledged before this time.
-            reader: If given, the reader must also know its own acknowledged writes.
-            began: When the read began.
-            ended: When the read returned.
-        """
-        values = []
-        for write in reversed(self.writes.get(key, ())):
-            is_own = write.writer is reader and write.acknowledged_at <= began
-            if write.ttl is None:
-                values.append(write.value)
-            else:
-                # The TTL starts when the write is executed, at most one call later.
-                executed_by = min(write.acknowledged_at, write.began + CALL_TIMEOUT_SECONDS)
-                if began <= executed_by + write.ttl + TTL_TOLERANCE_SECONDS:
-                    values.append(write.value)
-                if ended >= write.began + write.ttl - TTL_TOLERANCE_SECONDS:
-                    values.append(None)
-            if is_own or write.acknowledged_at <= known_until:
-                return values
-        return [*values, None]
+    def knowledge_of(self, process: Process) -> IsKnown:
+        """Return a test for the writes that `process` claims to have, or must have by now."""
+        timeline, context = self._timeline, context_of(process)
+        until = timeline.replicated_until()
+        if not process.is_ready or timeline.is_stranded(process, until):
+            until = -math.inf
+        return lambda write: write.acknowledged_at <= until or write.is_in(context)
 
-    def describe(self, key: str) -> str:
-        """Return the latest writes to `key`, for a failure message."""
-        return "; ".join(
-            f"{write.writer.name} wrote {write.value!r:.20} at {write.began:.3f}"
-            f" (ttl {write.ttl}, acknowledged at {write.acknowledged_at:.3f})"
-            for write in self.writes[key][-3:]
-        )
+    def excuse_losses(self, copies: int, since: float = math.inf) -> None:
+        """Excuse what no running member has, if it had few `copies` or is newer than `since`."""
+        contexts = [context_of(each) for each in self._timeline.fleet.running if each.node]
+        for write in self.writes:
+            is_exposed = write.copies <= copies or write.acknowledged_at >= since
+            if is_exposed and not any(map(write.is_in, contexts)):
+                write.excuse()
+
+
+def context_of(process: Process) -> CausalContext:
+    """Return the updates that a running process has seen."""
+    return CausalContext(process.call(_list_spans))
+
+
+def _list_spans(node) -> list[Span]:
+    return [*runtime_of(node).peer.store.context.spans()]
+
+
+def _apply(node, change, arguments) -> tuple[object, list[Span]]:
+    before = internal_api.latest_local_dot(node)
+    return change(node, *arguments), [*internal_api.local_writes_since(node, before).spans()]
+
+
+def allowed_values(writes: Sequence[Write], is_known: IsKnown, began: float) -> list[object]:
+    """Return what a read since `began` may return for a key on which the last of `writes` wins."""
+    values, known = [], None
+    for write in reversed(writes):
+        if known is not None:
+            if not known.dots or write.ended < known.began - TIMESTAMP_TOLERANCE_SECONDS:
+                break
+            if write.writer is known.writer:
+                continue
+        if began <= write.latest_expiry:
+            values.append(write.value)
+        if current_time() >= write.earliest_expiry:
+            values.append(None)
+        if known is None and is_known(write):
+            known = write
+    return values if known else [*values, None]

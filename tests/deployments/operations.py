@@ -1,364 +1,289 @@
-"""What an operator, an orchestrator and bad luck do to a cluster.
+"""What an operator and bad luck do to a cluster.
 
-Every operation stays within what the guarantees promise to survive, so the checks need no
-exemptions. Planned operations follow each other as soon as the new processes are ready. A fault
-strikes only after the cluster has recovered from the previous operations.
+An operation is written as a name with optional additions, such as `blue_green+outage+observer`.
+Each operation starts as soon as the processes of the previous operation are ready.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterable
 from random import Random
 
 import trio
 from trio import current_time
 
-from tests.deployments.clients import SHARDED_LAG_SECONDS, Clients, Partition, ViolationError
-from tests.deployments.fleet import Fleet, Process
-from tests.deployments.setups import Setup
+from tests.deployments.allowances import COMMIT_DELAY_SECONDS
+from tests.deployments.clients import Clients, Partition
+from tests.deployments.faults import DOWNTIMES_SECONDS, FAULTS, Injector
+from tests.deployments.fleet import Process
+from tests.deployments.orchestrator import Orchestrator
+from tests.deployments.recovery import Recovery
+from tests.deployments.setups import SLOW_COMMIT_SECONDS
+from tests.deployments.timeline import Timeline
+from tests.deployments.workloads.containers import Counter
 
-WAIT_TIMEOUT_SECONDS = 100.0
-"""How long the cluster may take to become ready or to recover."""
+ACCIDENTS = (
+    "kill_one_by_one",
+    "partition",
+    "overwrite_bursts",
+    "restore_lost_member",
+    "power_failure",
+    "power_failure_with_a_lost_disk",
+)
+"""The operations that are faults themselves, and therefore get no further fault."""
 
-MAX_LEAVE_SECONDS = 30.0
-"""The default grace period of Kubernetes."""
+FAULT_PROBABILITY = 0.65
 
-POLL_SECONDS = 0.05
-
-DOWNTIMES_SECONDS = (0.05, 0.3, 1, 3, 8)
+OBSERVER_PROBABILITY = 0.25
 
 
 class Operator:
-    """Performs the operations, and tells the clients when the cluster is healthy or split."""
+    """Chooses and performs the operations."""
 
-    def __init__(self, setup: Setup, fleet: Fleet, clients: Clients, random: Random) -> None:
-        self._setup, self._fleet, self._clients, self._random = setup, fleet, clients, random
-        self._lost_names: list[str] = []
-        """The killed members that will not return."""
+    def __init__(self, timeline: Timeline, clients: Clients, random: Random) -> None:
+        self._timeline, self._clients, self._random = timeline, clients, random
+        self._setup, self._fleet = timeline.setup, timeline.fleet
+        self._orchestrator = Orchestrator(timeline, clients)
+        self._injector = Injector(timeline, self._orchestrator, random)
+        self._recovery = Recovery(timeline, clients)
+        self._start, self._stop = self._orchestrator.start, self._orchestrator.stop_hosts
+        self._has_had_fault = False
 
     def available(self) -> list[str]:
-        """Return the names of the operations that are possible now."""
+        """Return the operations that are possible now (P4). The likelier ones are repeated."""
         setup, hosts = self._setup, len(self._fleet.hosts())
-        names = ["rolling_restart", "surge_rollout", "blue_green", "recycle_workers"]
-        names += ["kill_process", "kill_one_by_one", "preempt_host"]
+        names = ["rolling_restart", "surge_rollout", "blue_green", "recycle_workers"] * 2
+        names += ["kill_one_by_one", "overwrite_bursts", "overwrite_bursts"]
+        names += ["restore_lost_member"] * setup.is_small
         names += ["scale_out"] * (hosts <= setup.hosts)
-        names += ["scale_in"] * bool(self._removable_hosts())
-        # Two majorities are impossible only while `expected` covers all running members.
-        names += ["partition"] * 2 * (hosts <= setup.hosts or not setup.sets_expected)
-        names += ["overwrite_bursts"] * ("partition" in names)
-        if setup.has_disks and setup.has_fixed_names:
-            names += ["full_stop", "power_failure", "power_failure_with_a_lost_disk"] * 2
+        names += ["scale_in"] * 2 * bool(self._removable_hosts())
+        names += ["partition"] * (hosts <= setup.hosts or not setup.sets_expected)
+        if setup.is_durable:
+            names += ["rolling_restart", "full_stop", "ordered_stop"] * 2
+            names += ["power_failure", "power_failure_with_a_lost_disk"]
         return names
+
+    def draw(self, names: list[str]) -> str:
+        """Return one of `names`, with random additions."""
+        parts = [self._random.choice(names)]
+        if parts[0] not in ACCIDENTS and self._random.random() < FAULT_PROBABILITY:
+            faults = [each for each in FAULTS if each != "pause" or self._fleet.is_simulated]
+            parts.append(self._random.choice(faults))
+        return "+".join(parts + ["observer"] * (self._random.random() < OBSERVER_PROBABILITY))
 
     async def start_cluster(self) -> None:
         """Start all hosts at once, and write the first data."""
-        await self._ready(self._spawn_hosts(range(self._setup.hosts)))
-        await self._until(self._is_membership_settled, "the members find each other")
+        await self._start(*range(self._setup.hosts))
+        await self._recovery.wait_for_membership()
         await self._clients.fill(self._fleet.running[0])
-        await self.recover()
+        await self._recovery.wait_for_replication()
+
+    async def perform(self, operation: str) -> None:
+        """Perform `operation`, and return once all processes are ready."""
+        name, *additions = operation.split("+")
+        faults = [each for each in additions if each != "observer"]
+        if faults or name in ACCIDENTS:
+            if self._has_had_fault:
+                await self._recovery.recover()
+            self._has_had_fault = True
+        self._clients.resume()
+        self._timeline.record_step(operation)
+        observer = None
+        if "observer" in additions:
+            observer = self._orchestrator.spawn(self._fleet.new_host(), 0, observer=True)
+        await trio.sleep(self._random.choice([0, 0.3, 1]))
+        async with trio.open_nursery() as nursery:
+            countdown = trio.CancelScope()
+            for fault in faults:
+                nursery.start_soon(self._injector.inject, fault, countdown)
+            await getattr(self, name)()
+            await self._orchestrator.wait_until_ready()
+            countdown.cancel()
+        if observer in self._fleet.alive:
+            await self._end_observer(observer)
+
+    async def _end_observer(self, observer: Process) -> None:
+        """Stop the observer, or let it vanish, which does not count as a fault."""
+        await self._timeline.wait_until(lambda: observer.is_ready, "the observer is ready")
+        if observer.node.shards().held or observer.node.mine(range(100)):
+            self._timeline.fail(f"the observer {observer} has taken work")
+        if self._random.random() < 0.7:
+            await self._orchestrator.stop([observer])
+        else:
+            self._timeline.record_step(f"the observer {observer} vanishes")
+            self._fleet.isolate([observer.host])
+            self._fleet.kill([observer])
+            await trio.sleep(2)
+
+    async def finish(self) -> None:
+        """Let the cluster recover, check all data, and erase an entry."""
+        await trio.sleep(1)
+        await self._recovery.recover()
+        await self._recovery.check_agreement()
+        await self._clients.erasures.erase_oldest(self._random.choice(self._fleet.running))
+        await self._clients.check_all(self._random.choice(self._fleet.running))
 
     # Planned operations.
 
     async def rolling_restart(self) -> None:
         """Stop and replace one host at a time."""
         for host in self._shuffled(self._fleet.hosts()):
-            await self._stop(self._fleet.on(host))
+            await self._stop(host)
             await self._downtime()
-            await self._ready(self._spawn_hosts([self._replacement(host)]))
+            await self._start(self._replacement(host))
 
     async def surge_rollout(self) -> None:
-        """Replace one host at a time, starting each new host before the old host stops."""
-        for host in self._shuffled(self._fleet.hosts()):
-            if host not in self._setup.seed_hosts:
-                await self._ready(self._spawn_hosts([self._fleet.new_host()]))
-            await self._stop(self._fleet.on(host))
-            if host in self._setup.seed_hosts:
-                await self._ready(self._spawn_hosts([host]))
+        """Start each new host before an old host stops, and while earlier hosts still leave."""
+        async with trio.open_nursery() as nursery:
+            for host in self._shuffled(self._fleet.hosts()):
+                if host in self._setup.seed_hosts:
+                    await self._stop(host)
+                    await self._start(host)
+                    await self._orchestrator.wait_until_ready()
+                else:
+                    await self._start(self._fleet.new_host())
+                    await nursery.start(self._stop, host)
 
     async def blue_green(self) -> None:
         """Start new hosts, and stop all old hosts at once. The seed hosts then start again."""
-        old, seeds = [*self._fleet.running], self._setup.seed_hosts
-        new = [self._fleet.new_host() for _ in self._fleet.hosts()]
-        await self._ready(self._spawn_hosts(new))
-        await self._stop(old)
-        await self._downtime()
-        await self._ready(self._spawn_hosts(seeds))
-        await self._stop(self._fleet.on(*new[: len(seeds)]))
+        old, seeds = self._fleet.hosts(), self._setup.seed_hosts
+        new = [self._fleet.new_host() for _ in old]
+        await self._start(*new)
+        await self._stop(*old)
+        if seeds:
+            await self._downtime()
+            await self._start(*seeds)
+            await self._stop(*new[: len(seeds)])
 
     async def recycle_workers(self) -> None:
         """Restart a few processes on their hosts, as `max_requests` does."""
-        for _ in range(3):
+        for _ in range(4):
+            await self._orchestrator.wait_until_ready()
             process = self._random.choice(self._fleet.running)
-            await self._stop([process])
-            await self._ready([self._spawn(process.host, process.worker)])
+            await self._orchestrator.stop([process])
+            await self._start(process.host)
+            await trio.sleep(self._random.choice([0, 1]))
 
     async def scale_out(self) -> None:
         """Add one or two hosts."""
-        count = self._random.choice([1, 2])
-        await self._ready(self._spawn_hosts([self._fleet.new_host() for _ in range(count)]))
+        await self._start(*(self._fleet.new_host() for _ in range(self._random.choice([1, 2]))))
 
     async def scale_in(self) -> None:
         """Stop some hosts at once."""
         hosts = self._removable_hosts()
-        await self._stop(self._fleet.on(*hosts[: self._random.randint(1, len(hosts))]))
+        await self._stop(*hosts[: self._random.randint(1, len(hosts))])
 
     async def full_stop(self) -> None:
-        """Stop all processes at once, and start them again from their disks."""
-        hosts = self._fleet.hosts()
-        self._split()
-        await self._stop(self._fleet.running)
-        await self._start_staggered(hosts)
+        """Stop all hosts at once, and start them again from their disks."""
+        await self._shut_down([self._fleet.hosts()])
 
-    # Observers.
+    async def ordered_stop(self) -> None:
+        """Stop all hosts in turn, and start them again from their disks."""
+        await self._shut_down([[host] for host in self._shuffled(self._fleet.hosts())])
 
-    async def open_shell(self) -> None:
-        """Start an observer with the service's settings. It runs the usual client."""
-        await self.recover()
-        await self._ready([self._fleet.spawn(self._fleet.new_host(), 0, observer=True)])
+    async def _shut_down(self, groups: list[list[int]]) -> None:
+        hosts, orchestrator = self._fleet.hosts(), self._orchestrator
+        with self._timeline.fault("shutdown", is_split=True):
+            orchestrator.is_shutting_down = True
+            for group in groups:
+                await orchestrator.stop(self._fleet.on(*group))
+            self._clients.shards.check_disks()
+            await self._downtime()
+            orchestrator.is_shutting_down = False
+            await self._start_staggered(hosts)
 
-    async def close_shell(self) -> None:
-        """Stop the observers, which must hand off their writes."""
-        await self._check_shells()
-        await self._stop(self._fleet.observers)
-
-    async def lose_shell(self) -> None:
-        """Let the observers vanish silently. The cluster counts as healthy throughout."""
-        await self._check_shells()
-        self._fleet.isolate(shell.host for shell in self._fleet.observers)
-        await self._fleet.kill(self._fleet.observers)
-        await trio.sleep(15)
-
-    async def _check_shells(self) -> None:
-        await self.recover()
-        for shell in self._fleet.observers:
-            if shell.node.shards().held or shell.node.mine(range(100)):
-                raise ViolationError(f"the observer {shell.name} has taken work")
-
-    # Faults.
-
-    async def kill_process(self) -> None:
-        """Kill a process, which its supervisor restarts."""
-        await self.recover()
-        await self._kill_and_restart(self._random.choice(self._fleet.running))
-        await self.recover()
+    # Accidents.
 
     async def kill_one_by_one(self) -> None:
         """Make a rolling restart of an application that does not handle `SIGTERM`."""
-        await self.recover()
-        for process in self._shuffled(self._fleet.running)[:3]:
-            await self._kill_and_restart(process)
-        await self.recover()
-
-    async def preempt_host(self) -> None:
-        """Take a host away without notice. Its address stays silent until the host returns."""
-        await self.recover()
-        host = self._random.choice(self._fleet.hosts())
-        heal = self._fleet.isolate([host])
-        await self._kill(self._fleet.on(host))
-        await trio.sleep(self._random.choice([5, 20, 40]))
-        replacement = self._replacement(host)
-        if replacement == host:
-            heal()
-        await self._ready(self._spawn_hosts([replacement]))
-        await self.recover()
+        for host in self._shuffled(self._fleet.hosts())[:3]:
+            await self._injector.crash(self._fleet.on(host))
 
     async def partition(self) -> None:
         """Split the hosts in two, and restart a process meanwhile."""
-        await self.recover()
-        hosts = self._shuffled(self._fleet.hosts())
+        hosts, orchestrator = self._shuffled(self._fleet.hosts()), self._orchestrator
         side = {*hosts[: self._random.randint(1, len(hosts) // 2)]}
-        heal = self._fleet.isolate(side)
-        self._split()
-        self._clients.partition = Partition(current_time(), side)
-        await trio.sleep(self._random.choice([2, 8, 18]))
-        candidates = [each for each in self._fleet.running if self._can_rejoin(each, side)]
-        minority = [each for each in candidates if each.host in side]
-        if candidates:
-            process = self._random.choice(minority or candidates)
-            await self._random.choice([self._stop, self._kill])([process])
-            await self._downtime()
-            await self._ready([self._spawn(process.host, process.worker)])
-        await trio.sleep(self._random.choice([3, 8]))
-        self._clients.partition = None
-        heal()
-        await self.recover()
+        with self._timeline.fault(f"partition of the hosts {side}", is_split=True):
+            heal = self._fleet.isolate(side)
+            self._clients.partition = Partition(side)
+            await trio.sleep(self._random.choice([2, 8, 18]))
+            candidates = [each for each in self._fleet.running if self._can_rejoin(each, side)]
+            if candidates:
+                minority = [each for each in candidates if each.host in side]
+                process = self._random.choice(minority or candidates)
+                is_killed = self._setup.is_durable and self._random.random() < 0.5
+                await (orchestrator.kill if is_killed else orchestrator.stop)([process])
+                await self._downtime()
+                await self._start(process.host)
+            await trio.sleep(self._random.choice([3, 12]))
+            self._clients.partition = None
+            heal()
+            await orchestrator.wait_until_ready()
 
     async def overwrite_bursts(self) -> None:
-        """Overwrite the same keys at several hosts, during an outage of one host and after it."""
-        await self.recover()
-        hosts = self._shuffled(self._fleet.hosts())[:3]
-        writers = [self._random.choice(self._fleet.on(host)) for host in hosts]
-        heal = self._fleet.isolate(hosts[:1])
-        self._split()
-        for process in self._shuffled(writers):
-            await self._clients.overwrite(process)
-        await self._downtime()
-        heal()
-        await self._clients.overwrite(self._random.choice(writers))
-        await self.recover()
+        """Overwrite the same keys at several hosts, during outages of one host and after them."""
+        with self._timeline.fault("outages with bursts of writes", is_split=True):
+            for _ in range(3 if self._setup.is_small else 1):
+                writers = self._shuffled(self._fleet.running)[:3]
+                heal = self._fleet.isolate([writers[0].host])
+                for process in self._shuffled(writers):
+                    await self._write_burst(process)
+                await self._downtime()
+                heal()
+                await self._write_burst(self._random.choice(writers))
+                await trio.sleep(self._random.choice([0.1, 1]))
 
-    async def power_failure(self, lost_disk: int | None = None) -> None:
-        """Kill all processes at once in a burst of writes, and start them from their disks."""
-        await self.recover()
+    async def _write_burst(self, process: Process) -> None:
+        await self._clients.values.check_all(process)
+        await self._clients.maps.check_all(process)
+        self._clients.values.change_all(process)
+        self._clients.maps.overwrite(process)
+        self._clients.values.change_all(process)
+        await trio.sleep(0.1)
+
+    async def restore_lost_member(self) -> None:
+        """Lose a member, reset its counters in stages, and restore its last, unsent increments.
+
+        Each stage adds to the archive of counter parts, without which the restore counts too much.
+        """
+        values, victim = self._clients.values, self._random.choice(self._fleet.running)
+        counters = [values.create(Counter) for _ in range(3)]
+        for counter in counters * 2:
+            values.change(victim, counter, "add")
+        await self._recovery.recover()
+        heal = self._fleet.isolate([victim.host])
+        for counter in counters:
+            values.change(victim, counter, "add")
+        path = await self._clients.restores.back_up(victim, sharded=False)
+        heal()
+        await self._injector.crash([victim], "lost_disk")
+        await self._recovery.declare_disks_gone()
+        for counter in counters:
+            process = self._random.choice(self._fleet.running)
+            values.change(process, counter, self._random.choice(["remove", "drop"]))
+            await trio.sleep(3)
+        await process.node.restore(path)
+
+    async def power_failure(self, *lost_disks: Process) -> None:
+        """Kill all processes at once, and start them from their disks."""
         hosts = self._fleet.hosts()
-        if lost_disk is not None:
-            # `sync` does not wait for the disks of other members, unlike a sharded write.
-            self._clients.pauses_plain_writes = True
-            await trio.sleep(2)
-        async with trio.open_nursery() as nursery:
-            for process in self._fleet.running * 2:
-                nursery.start_soon(self._write_sharded_forever, process)
-            await trio.sleep(min(1.0, 20 * self._setup.commit_seconds))
-            nursery.cancel_scope.cancel()
-        if lost_disk is not None:
-            await self._write_until_first_acknowledgement(lost_disk)
-        self._split()
-        await self._kill(self._fleet.running)
-        self._clients.pauses_plain_writes = False
-        await self._start_staggered([host for host in hosts if host != lost_disk])
-        if lost_disk is not None:
-            workers = range(self._setup.workers)
-            await self._ready(
-                [self._spawn(lost_disk, each, loses_disk=not each) for each in workers]
-            )
-        await self.recover()
+        with self._timeline.fault(f"power failure, destroying {[*lost_disks]}", is_split=True):
+            uncommitted_since = current_time() - COMMIT_DELAY_SECONDS - 2 * SLOW_COMMIT_SECONDS
+            await self._orchestrator.kill(self._fleet.running, lost_disks)
+            if lost_disks:
+                self._clients.ledger.excuse_losses(1, uncommitted_since)
+            await self._start_staggered(hosts)
 
     async def power_failure_with_a_lost_disk(self) -> None:
         """Make a power failure that destroys the disk of one process."""
-        await self.power_failure(self._random.choice(self._fleet.hosts()))
-
-    async def _write_until_first_acknowledgement(self, host: int) -> None:
-        """Write sharded entries at `host`, and return while other commits may still be running."""
-        process = next(each for each in self._fleet.running if each.host == host)
-
-        async def write() -> None:
-            await self._clients.put_new_sharded(process)
-            nursery.cancel_scope.cancel()
-
-        await trio.sleep(3 * self._setup.commit_seconds)
-        async with trio.open_nursery() as nursery:
-            for _ in range(12):
-                nursery.start_soon(write)
-
-    async def _write_sharded_forever(self, process: Process) -> None:
-        while True:
-            await trio.sleep(self._setup.commit_seconds * self._random.random())
-            await self._clients.sharded_request(process)
-
-    # Recovery.
-
-    async def recover(self) -> None:
-        """Wait until the cluster has recovered, and check all data."""
-        fleet, clients = self._fleet, self._clients
-        await self._until(self._is_membership_settled, "the members list each other as alive")
-        await self._remove_lost_members()
-        clients.healthy_since = min(clients.healthy_since, current_time() + SHARDED_LAG_SECONDS)
-        began, clients.pauses_plain_writes = current_time(), True
-        for process in (*fleet.observers, *fleet.running):
-            await process.node.sync(acks="all", timeout=WAIT_TIMEOUT_SECONDS)
-            clients.on_safe(process)
-        clients.synced_at, clients.pauses_plain_writes = began, False
-        clients.check_counter(fleet.running)
-        for process in fleet.running:
-            clients.check_plain(process, [*clients.plain.writes])
-        await trio.sleep(SHARDED_LAG_SECONDS)
-        clients.split_at = math.inf
-        await self._until(
-            lambda: not any(each.node.shards().lacking for each in fleet.running),
-            "`lacking` returns to 0",
-            interval=0.5,
-        )
-        reader = self._random.choice(fleet.running)
-        await clients.check_sharded(reader, [*clients.sharded.writes], WAIT_TIMEOUT_SECONDS)
-
-    async def await_expired_names(self) -> None:
-        """Stop the clients, and check that every name with a deadline disappears everywhere."""
-        running = self._fleet.running
-        self._clients.is_idle = True
-        # A deadline from a data directory waits until a clock has been stable for ten minutes.
-        for _ in range(630 if self._setup.has_disks else 30):
-            await trio.sleep(1)
-            if not (names := [name for each in running for name in each.node.names("quota/")]):
-                return
-        raise ViolationError(f"names have outlived their deadlines: {sorted({*names})}")
-
-    def _is_membership_settled(self) -> bool:
-        names = {process.name for process in self._fleet.running}
-        return all(
-            process.node is not None and self._names(process, "alive", "suspect") == names
-            for process in self._fleet.running
-        )
-
-    def _names(self, process: Process, *states: str) -> set[str]:
-        members = process.node.members()
-        return {each.name for each in members if each.state in states and not each.observer}
-
-    async def _remove_lost_members(self) -> None:
-        """Run `force-leave` on the newest member, as the manual says for members that are lost."""
-        names, self._lost_names = self._lost_names, []
-        running = self._fleet.running
-
-        def still_listed() -> list[str]:
-            return [n for n in names if any(n in self._names(each, "failed") for each in running)]
-
-        if names and self._setup.sets_expected and self._random.random() < 0.5:
-            return
-        await trio.sleep(2 * bool(names))
-        for name in still_listed():
-            try:
-                running[-1].node.force_leave(name)
-            except ValueError as error:
-                raise ViolationError(f"force-leave failed at {running[-1].name}: {error}") from None
-        await self._until(lambda: not still_listed(), "force-leave takes effect everywhere")
+        await self.power_failure(self._random.choice(self._fleet.running))
 
     # Steps.
 
-    def _spawn(self, host: int, worker: int, *, loses_disk: bool = False) -> Process:
-        self._clients.healthy_since = math.inf
-        return self._fleet.spawn(host, worker, loses_disk=loses_disk)
-
-    def _spawn_hosts(self, hosts: Iterable[int]) -> list[Process]:
-        return [self._spawn(host, each) for host in hosts for each in range(self._setup.workers)]
-
     async def _start_staggered(self, hosts: list[int]) -> None:
-        started = []
         for host in self._shuffled(hosts):
+            await self._start(host)
             await self._downtime()
-            started += self._spawn_hosts([host])
-        await self._ready(started)
-
-    async def _ready(self, processes: list[Process]) -> None:
-        await self._until(lambda: all(each.is_ready for each in processes), "new members are ready")
-
-    async def _stop(self, processes: Iterable[Process]) -> None:
-        async def stop(process: Process) -> None:
-            with trio.move_on_after(MAX_LEAVE_SECONDS) as timeout:
-                await self._fleet.stop(process)
-            if timeout.cancelled_caught:
-                raise ViolationError(f"{process.name} has not left after {MAX_LEAVE_SECONDS} s")
-            self._clients.on_safe(process)
-
-        self._clients.healthy_since = math.inf
-        async with trio.open_nursery() as nursery:
-            for process in [*processes]:
-                nursery.start_soon(stop, process)
-
-    async def _kill(self, processes: Iterable[Process]) -> None:
-        processes = [*processes]
-        self._clients.healthy_since = math.inf
-        if not self._setup.has_fixed_names:
-            self._lost_names += [process.name for process in processes]
-        await self._fleet.kill(processes)
-
-    async def _kill_and_restart(self, process: Process) -> None:
-        await self._kill([process])
-        await self._downtime()
-        await self._ready([self._spawn(process.host, process.worker)])
-
-    def _split(self) -> None:
-        self._clients.healthy_since = math.inf
-        self._clients.split_at = min(self._clients.split_at, current_time())
+        await self._orchestrator.wait_until_ready()
 
     def _replacement(self, host: int) -> int:
         """Return the host on which the processes of `host` start again."""
@@ -379,7 +304,7 @@ class Operator:
             for other in self._fleet.running
             if other is not process and (other.host in side) == (process.host in side)
         ]
-        if setup.has_disks and setup.has_fixed_names:
+        if setup.is_durable:
             return True
         return any(
             other.host == process.host
@@ -395,13 +320,3 @@ class Operator:
 
     async def _downtime(self) -> None:
         await trio.sleep(self._random.choice(DOWNTIMES_SECONDS))
-
-    async def _until(
-        self, is_done: Callable[[], bool], what: str, interval: float = POLL_SECONDS
-    ) -> None:
-        deadline = current_time() + WAIT_TIMEOUT_SECONDS
-        while not is_done():
-            if current_time() > deadline:
-                states = {p.name: p.node and p.node.readiness.reason for p in self._fleet.running}
-                raise ViolationError(f"timed out waiting until {what}; readiness: {states}")
-            await trio.sleep(interval)

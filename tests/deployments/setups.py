@@ -5,14 +5,20 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-SLOW_LINK_BYTES_PER_SECOND = 60_000
+SLOW_LINK_BYTES_PER_SECOND = 40_000
 """With this bandwidth, the data of a `is_large` setup takes several seconds to cross a link."""
+
+SLOW_LINK_DELAY_SECONDS = 0.04
+
+SLOW_COMMIT_SECONDS = 0.3
 
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
     """The setup of one history."""
 
+    is_small: bool
+    """Whether the history has few members, and the low thresholds of `history.SMALL_THRESHOLDS`."""
     has_disks: bool
     has_fixed_names: bool
     """Whether a process restarts with its name, host and disk, as in a StatefulSet. Otherwise its
@@ -31,23 +37,51 @@ class Setup:
     loss: float
     commit_seconds: float
     """How long a disk takes to commit a transaction."""
+    has_zones: bool
+    """Whether the hosts alternate between two zones."""
+    handicap: str
+    """What sets every third host apart: "slow link", "slow disk", "no disk" or "nothing"."""
 
     @classmethod
-    def draw(cls, random: Random) -> Setup:
+    def draw(cls, random: Random, *, is_small: bool) -> Setup:
         """Return a random setup."""
-        workers = random.choice([1, 1, 1, 2])
+        workers, has_disks = random.choice([1, 1, 1, 2]), random.random() < 0.6
+        hosts = {1: [2, 3, 3, 3, 4], 2: [2]} if is_small else {1: [3, 4, 5], 2: [2, 3]}
+        handicaps = ["nothing", "slow link", "slow link"]
+        handicaps += ["slow disk", "slow disk", "no disk"] * has_disks
         return cls(
-            has_disks=random.random() < 0.5,
-            has_fixed_names=random.random() < 0.6,
-            seeds=random.choice(["one", "one", "several", "dns"]),
-            hosts=random.choice([2, 3, 3, 3, 4, 5] if workers == 1 else [2, 2, 3]),
+            is_small=is_small,
+            has_disks=has_disks,
+            has_fixed_names=random.random() < 0.75,
+            seeds=random.choice(["one", "several", "dns", "dns"]),
+            hosts=random.choice(hosts[workers]),
             workers=workers,
-            is_large=random.random() < 0.3,
+            is_large=random.random() < 0.15,
             sets_expected=random.random() < 0.4,
             loss=random.choice([0, 0, 0.01]),
-            commit_seconds=random.choice([0.001, 0.02, 0.2]),
-            uses_shards=random.random() < 0.7,
+            commit_seconds=random.choice([0.001, 0.02, 0.1]),
+            uses_shards=random.random() < 0.8,
+            has_zones=random.random() < 0.2,
+            handicap=random.choice(handicaps),
         )
+
+    def handicap_of(self, host: int) -> str:
+        return self.handicap if host % 3 == 1 else "nothing"
+
+    def has_disk(self, host: int) -> bool:
+        return self.has_disks and self.handicap_of(host) != "no disk"
+
+    def tags_of(self, host: int) -> dict[str, str]:
+        return {"zone": self.site_of(host)} if self.has_zones else {}
+
+    def site_of(self, host: int) -> str:
+        """Return the zone of `host`, or the host itself if there are no zones."""
+        return f"zone{host % 2}" if self.has_zones else f"host{host}"
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether every process restarts from its data directory."""
+        return self.has_disks and self.has_fixed_names and self.handicap != "no disk"
 
     @property
     def size(self) -> int:

@@ -10,7 +10,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
@@ -22,19 +22,23 @@ from threading import Event
 import trio
 
 from coterie.node.errors import leaf_exceptions
-from tests.deployments.clients import Clients, ViolationError
-from tests.deployments.history import OPERATIONS_PER_HISTORY
-from tests.deployments.operations import WAIT_TIMEOUT_SECONDS, Operator
+from tests.deployments.allowances import WAIT_TIMEOUT_SECONDS
+from tests.deployments.clients import Clients
+from tests.deployments.fleet import Process
+from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
-from tests.soak.fleet import Fleet, Process
+from tests.deployments.timeline import Timeline, ViolationError
+from tests.soak.fleet import RealFleet
 
 CONCURRENT_HISTORIES = 3
 """A history spends most of its time waiting for timeouts, so several can share a host."""
 
+MAX_OPERATIONS = 3
+
 LOCAL_EVERY = 5
 """A history whose seed is a multiple of this number has `Config.local` workers on one host."""
 
-LOCAL_OPERATIONS = ("recycle_workers", "kill_process", "rolling_restart", "full_stop")
+LOCAL_OPERATIONS = ("recycle_workers", "recycle_workers+kill", "rolling_restart", "full_stop")
 
 BALLAST = {f"key {number}": f"{number}".ljust(25_000) for number in range(200)}
 """The additional entries of a large setup, in both a replicated map and a sharded map."""
@@ -64,10 +68,10 @@ def run_deployments(seed: int, seconds: float) -> list[str]:
 
             def plan(available: list[str], turns: Iterator[int] = turns) -> str | None:
                 turn = next(turns)
-                if turn == max(OPERATIONS_PER_HISTORY) or (turn and is_over()):
+                if turn == MAX_OPERATIONS or (turn and is_over()):
                     return None
-                name = min(reversed(available), key=started.__getitem__)
-                started[name] += 1
+                name = min(reversed(available), key=lambda each: started[_base_name(each)])
+                started[_base_name(name)] += 1
                 return name
 
             findings += run_history(next(seeds), plan)
@@ -92,37 +96,39 @@ def fixed_plan(operations: Iterable[str]) -> Plan:
 def run_history(seed: int, plan: Plan, **overrides: object) -> list[str]:
     """Run a history and return its violations. `overrides` replace fields of the drawn setup."""
     random, is_local = Random(f"deployment {seed}"), seed % LOCAL_EVERY == 0
-    setup = replace(Setup.draw(random), loss=0, commit_seconds=0.02, **overrides)
+    setup = replace(Setup.draw(random, is_small=False), loss=0, commit_seconds=0.02, **overrides)
     if is_local:
-        setup = replace(setup, has_fixed_names=True, workers=1, sets_expected=False)
+        setup = replace(
+            setup, has_fixed_names=True, workers=1, sets_expected=False, handicap="nothing"
+        )
     directory = Path(tempfile.mkdtemp(prefix="coterie-soak-"))
-    clients, performed, failures = Clients(setup, Random(f"clients {seed}")), [], []
+    counts, performed, failures = Counter(), [], []
+
+    def log_step(line: str) -> None:
+        with (directory / "operations").open("a") as file:
+            print(time.strftime("%T"), line, file=file)
 
     async def perform() -> None:
         async with trio.open_nursery() as nursery:
-            with closing(Fleet(setup, nursery, clients.run, directory, is_local=is_local)) as fleet:
+            with closing(RealFleet(setup, nursery, directory, is_local=is_local)) as fleet:
+                timeline = Timeline(fleet, log_step)
+                timeline.counts = counts
+                clients = Clients(timeline, Random(f"clients {seed}"), directory)
                 try:
-                    await operate(fleet, Operator(setup, fleet, clients, random))
+                    await operate(fleet, Operator(timeline, clients, random))
                 finally:
                     nursery.cancel_scope.cancel()
 
-    async def operate(fleet: Fleet, operator: Operator) -> None:
+    async def operate(fleet: RealFleet, operator: Operator) -> None:
         await operator.start_cluster()
         if setup.is_large:
             await _write_ballast(fleet.running[0])
-        while name := plan(_possible(operator.available(), is_local=is_local)):
+        while name := plan(_list_possible(operator, is_local=is_local)):
             performed.append(name)
-            with (directory / "operations").open("a") as file:
-                print(
-                    time.strftime("%T"), f"(trio time {trio.current_time():.3f})", name, file=file
-                )
-            await getattr(operator, name)()
-        await operator.recover()
-        for process in fleet.running:
-            if setup.is_large:
-                await _check_ballast(process)
-            if malformed := process.node.statistics().dropped.get("malformed"):
-                raise ViolationError(f"{process.name} dropped {malformed} malformed messages")
+            await operator.perform(name)
+        await operator.finish()
+        for process in fleet.running if setup.is_large else ():
+            await _check_ballast(process)
 
     try:
         trio.run(perform)
@@ -133,14 +139,21 @@ def run_history(seed: int, plan: Plan, **overrides: object) -> list[str]:
     command = " ".join(["--history", str(seed), "--operations", *performed])
     outcome = f"FAILED, logs in {directory}" if failures else "passed"
     kind = "Config.local, " * is_local
-    print(f"{command}: {outcome}\n  {kind}{setup}\n  {dict(clients.counts)}", flush=True)
+    print(f"{command}: {outcome}\n  {kind}{setup}\n  {dict(counts)}", flush=True)
     if not failures:
         shutil.rmtree(directory)
     return [f"history {seed}: {failure}" for failure in failures]
 
 
-def _possible(available: Sequence[str], *, is_local: bool) -> list[str]:
-    return [name for name in available if not is_local or name in LOCAL_OPERATIONS]
+def _list_possible(operator: Operator, *, is_local: bool) -> list[str]:
+    available = operator.available()
+    if is_local:
+        return [name for name in LOCAL_OPERATIONS if _base_name(name) in available]
+    return [operator.draw([name]) for name in available]
+
+
+def _base_name(operation: str) -> str:
+    return operation.partition("+")[0]
 
 
 async def _write_ballast(process: Process) -> None:

@@ -1,11 +1,12 @@
-"""Real processes on loopback addresses, with the interface of the simulated `Fleet`."""
+"""Real processes on loopback addresses, for the deployment suite."""
 
 from __future__ import annotations
 
 import multiprocessing
 import shutil
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from secrets import randbelow, token_hex
@@ -15,44 +16,35 @@ import trio
 from coterie.gossip import Address
 from coterie.node import Config, Node
 from coterie.node.configuration.key_derivation import new_secret
-from tests.deployments.clients import ViolationError
+from tests.deployments.fleet import MAX_HOSTS, Fleet, Process
 from tests.deployments.setups import Setup
+from tests.deployments.timeline import ViolationError
 from tests.node.workers import clean_up
 from tests.ports import reserve_ports
 from tests.soak.remote import Channel, Remote
 from tests.soak.worker import STARTED, run_worker
 
-MAX_HOSTS = 100
-
 FORK_SERVER = multiprocessing.get_context("forkserver")
 """Starts a worker without the delay of its imports, so that a restart can be very quick."""
-FORK_SERVER.set_forkserver_preload(["tests.soak.worker"])
+FORK_SERVER.set_forkserver_preload(["tests.soak.worker", "tests.deployments.clients"])
 
 
-@dataclass(eq=False)
-class Process:
+@dataclass(eq=False, kw_only=True, repr=False)
+class RealProcess(Process):
     """One run of a worker."""
 
-    name: str
-    host: int
-    worker: int
-    spawned_at: float
     child: BaseProcess
     channel: Channel
-    node: Remote | None = None
-    """The node, from the end of its start until the process is stopped."""
-    is_killed: bool = False
-    program_scope: trio.CancelScope = field(default_factory=trio.CancelScope)
-    stop_requested: trio.Event = field(default_factory=trio.Event)
-    exited: trio.Event = field(default_factory=trio.Event)
 
-    @property
-    def is_ready(self) -> bool:
-        return self.node is not None and self.node.readiness.ready
+    def call(self, function, *arguments):
+        return self.channel.call([(function, (arguments, {}))])
+
+    async def call_async(self, function, *arguments):
+        return await self.channel.call_async([(function, (arguments, {}))])
 
 
-class Fleet:
-    """The running processes. Each runs `program`, which must return after `stop_requested`.
+class RealFleet(Fleet):
+    """Worker processes on this machine.
 
     Each host is an address `127.0.x.y`. A cut between hosts needs `fault_injection`, which is the
     only setting that differs from the simulated suite.
@@ -66,72 +58,64 @@ class Fleet:
         self,
         setup: Setup,
         nursery: trio.Nursery,
-        program: Callable[[Process], Awaitable[None]],
         directory: Path,
         *,
         is_local: bool,
     ) -> None:
-        self._setup, self._nursery, self._program = setup, nursery, program
+        super().__init__(setup, nursery)
         self._directory = directory
         self._application = f"soak-{token_hex(4)}" if is_local else None
         self._secret = new_secret()
         self._network = f"127.0.{1 + randbelow(250)}"
         self._ports = reserve_ports(setup.workers)
-        self._unused_hosts = iter(range(setup.hosts, MAX_HOSTS))
         self._cuts: list[set[int]] = []
-        self._spawned: list[Process] = []
-        self.running: list[Process] = []
-        """The processes that have been spawned, and were neither stopped nor killed."""
-        self.observers: list[Process] = []
-        """Always empty, because only the simulated histories open shells."""
 
     def close(self) -> None:
         """Kill the remaining processes, and remove their discovery files."""
-        for process in self._spawned:
+        for process in self.processes:
             process.child.kill()
             process.child.join()
         if self._application:
             clean_up(self._application)
-
-    def hosts(self) -> list[int]:
-        """Return the hosts that have a running process."""
-        return sorted({process.host for process in self.running})
-
-    def on(self, *hosts: int) -> list[Process]:
-        """Return the running processes on `hosts`."""
-        return [process for process in self.running if process.host in hosts]
-
-    def new_host(self) -> int:
-        """Return a host that has never been used."""
-        return next(self._unused_hosts)
 
     def _address(self, host: int, worker: int) -> Address:
         return Address(f"{self._network}.{host + 1}", self._ports[worker])
 
     # Processes.
 
-    def spawn(self, host: int, worker: int, *, loses_disk: bool = False) -> Process:
-        """Start a process, without waiting for its node."""
-        setup, disk = self._setup, self._directory / f"data-{host}-{worker}"
+    def destroy_disk(self, host: int, worker: int) -> None:
+        shutil.rmtree(self._directory / f"data-{host}-{worker}", ignore_errors=True)
+
+    def spawn(self, host: int, worker: int, *, observer: bool = False) -> Process:
+        setup, disk = self.setup, self._directory / f"data-{host}-{worker}"
         name = f"host{host}-{worker}" if setup.has_fixed_names else f"pod-{token_hex(3)}"
-        if loses_disk or not setup.has_fixed_names:
-            shutil.rmtree(disk, ignore_errors=True)
-        self._publish_hosts({*self.hosts(), host})
-        config = self._config(name, host, worker, disk)
-        log = self._directory / f"{len(self._spawned):02}-{name}.log"
+        if not setup.has_fixed_names:
+            self.destroy_disk(host, worker)
+        if not observer:
+            self._publish_hosts({*self.hosts(), host})
+        config = replace(self._config(name, host, worker, disk), observer=observer)
+        log = self._directory / f"{len(self.processes):02}-{name}.log"
         pipe, other_end = FORK_SERVER.Pipe()
         arguments = other_end, config, self._blocked(host), log
         child = FORK_SERVER.Process(target=run_worker, args=arguments, daemon=True)
-        process = Process(name, host, worker, trio.current_time(), child, Channel(pipe))
+        process = RealProcess(
+            name=name,
+            host=host,
+            worker=worker,
+            is_observer=observer,
+            has_disk=setup.has_disk(host) and not observer,
+            has_stored_data=disk.exists(),
+            child=child,
+            channel=Channel(pipe),
+        )
         with other_end:
             child.start()
-        self._spawned.append(process)
-        self.running.append(process)
+        self.processes.append(process)
         self._nursery.start_soon(self._supervise, process, pipe)
         return process
 
     def _config(self, name: str, host: int, worker: int, disk: Path) -> Config:
-        setup = self._setup
+        setup = self.setup
         if self._application:
             shared_disk = self._directory / "data" if setup.has_disks else None
             return Config.local(self._application, data_dir=shared_disk, fault_injection=True)
@@ -144,7 +128,8 @@ class Fleet:
             bind=str(self._address(host, worker)),
             join=[*dict.fromkeys(join)],
             secret=self._secret,
-            data_dir=disk if setup.has_disks else None,
+            data_dir=disk if setup.has_disk(host) else None,
+            tags=setup.tags_of(host),
             expected=setup.size if setup.sets_expected else None,
             fault_injection=True,
         )
@@ -158,41 +143,28 @@ class Fleet:
     async def _supervise(self, process: Process, pipe) -> None:
         with pipe:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._run_program, process)
+                nursery.start_soon(self._serve, process)
                 await process.channel.run()
                 await trio.lowlevel.wait_readable(process.child.sentinel)
                 process.child.join()
                 code = process.child.exitcode
-                if not process.is_killed and (code or process in self.running):
+                if not process.is_killed and (code or not process.stop_requested.is_set()):
                     raise ViolationError(f"{process.name} exited with status {code}")
-        process.exited.set()
+                nursery.cancel_scope.cancel()
+        self._on_exit(process)
 
-    async def _run_program(self, process: Process) -> None:
-        with process.program_scope:
-            process.name = await process.channel.result(STARTED)
-            process.node = Remote(process.channel, Node)
-            await self._program(process)
-            process.node = None
-            process.child.terminate()
+    async def _serve(self, process: RealProcess) -> None:
+        process.name = await process.channel.result(STARTED)
+        await self._run_program(process, Remote(process.channel, Node))
+        process.child.terminate()
 
-    async def stop(self, process: Process) -> None:
-        """End the program of a process, send `SIGTERM`, and wait until the process has exited."""
-        self.running.remove(process)
+    def stop(self, processes: Iterable[Process]) -> None:
+        super().stop(processes)
         self._publish_hosts(self.hosts())
-        process.stop_requested.set()
-        await process.exited.wait()
 
-    async def kill(self, processes: Iterable[Process]) -> None:
-        """Send `SIGKILL` to `processes`, and wait until they have exited."""
-        processes = [*processes]
-        for process in processes:
-            self.running.remove(process)
-            process.node, process.is_killed = None, True
-            process.program_scope.cancel()
-            process.child.kill()
+    def _send_kill(self, process: RealProcess) -> None:
+        process.child.kill()
         self._publish_hosts(self.hosts())
-        for process in processes:
-            await process.exited.wait()
 
     # The network.
 
@@ -212,13 +184,15 @@ class Fleet:
         return heal
 
     def _apply_cuts(self) -> None:
-        for process in self.running:
-            Remote(process.channel, Node).block(self._blocked(process.host))
+        for process in self.alive:
+            # A leaver may have closed its pipe.
+            with suppress(EOFError, OSError):
+                Remote(process.channel, Node).block(self._blocked(process.host))
 
     def _blocked(self, host: int) -> list[Address]:
         return [
             self._address(other, worker)
             for other in range(MAX_HOSTS)
-            for worker in range(self._setup.workers)
+            for worker in range(self.setup.workers)
             if any((host in cut) != (other in cut) for cut in self._cuts)
         ]

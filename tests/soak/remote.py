@@ -13,15 +13,15 @@ from multiprocessing.connection import Connection
 
 import trio
 
-from coterie.crdt import LWWMap, PNCounter
+from coterie.crdt import LWWMap
 from coterie.node import ShardedMap
-from tests.deployments.clients import ViolationError
+from tests.deployments.timeline import ViolationError
 from tests.soak.worker import STARTED
 
 RESPONSE_TIMEOUT_SECONDS = 30.0
 """How long a worker may take to respond to a synchronous call."""
 
-VALUE_TYPES = {"map": LWWMap, "sharded": ShardedMap, "counter": PNCounter}
+VALUE_TYPES = {"map": LWWMap, "sharded": ShardedMap}
 """The methods of a node that open a live value, and the type of that value."""
 
 
@@ -105,9 +105,3 @@ class Remote:
             return self._channel.call(steps)
 
         return method
-
-    def __contains__(self, key: object) -> bool:
-        return self.__getattr__("__contains__")(key)
-
-    def __delitem__(self, key: object) -> None:
-        self.__getattr__("__delitem__")(key)

@@ -7,6 +7,7 @@ import inspect
 import logging
 import os
 import signal
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import MappingProxyType
@@ -76,10 +77,10 @@ async def _receive_calls(pipe: Connection, node: Node, nursery: trio.Nursery) ->
 
 
 def _evaluate(result, steps):
-    """Apply `steps`, each an attribute name and the arguments for calling it, or None."""
+    """Apply `steps`, each an attribute name or a function, with the arguments of a call or None."""
     try:
         for name, arguments in steps:
-            result = getattr(result, name)
+            result = partial(name, result) if callable(name) else getattr(result, name)
             if arguments is not None:
                 result = result(*arguments[0], **arguments[1])
     except Exception as error:  # noqa: BLE001  # the caller raises the error

@@ -1,0 +1,80 @@
+"""Every precondition and allowance of the deployment suite. The code refers to them by number.
+
+The orchestrator waits for readiness, and for nothing else unless it is listed here.
+
+Preconditions:
+
+P1. Faults do not overlap: between two faults, the cluster recovers. Only `kill_one_by_one`,
+    `partition` and `power_failure_with_a_lost_disk` combine several.
+P2. A kill needs another host that is ready, or data directories that outlive their processes.
+P3. A pause, an outage or the downtime of a host ends before a starting member gives up on its
+    cluster (DATA-9). In the longer `partition`, a process restarts only if it finds its disk or
+    another member. The hosts in `join` always return.
+P4. Scaling leaves two hosts and a majority of `expected`. `partition` needs an `expected` that
+    covers all members. All hosts have equally many workers (SHARD-4).
+P5. Clocks are correct, and all members run this release.
+P6. Writes to one sharded key do not overlap. A key with a TTL is written once (DATA-24, SHARD-12).
+    Grow-only and bounded counters are never dropped (DATA-16).
+P7. A deadline is extended or cancelled only by a member that has all earlier changes to the name.
+    Only quotas get concurrent deadlines.
+P8. A recovery forces the lost members to leave, and the final erasure declares their disks gone.
+
+Allowances:
+
+A1. A call may fail from the start of a fault until `AFTERMATH_SECONDS` after its end, or if too few
+    members were ready throughout the call. A shutdown counts as a fault until all members are back.
+A2. A ready member may lack a replicated write for `replication_lag`, not counting faults. A write
+    that is in the member's causal context must be visible at once.
+A3. A fault may destroy a write with no more promised copies than the fault destroys, if no
+    running member has the write (DATA-1, SHARD-3). A power failure that destroys a disk may also
+    take the replicated writes of the last `COMMIT_DELAY_SECONDS` plus two commits.
+A4. A *split* is a pause or outage above `MAX_BRIEF_FAULT_SECONDS`, or a time without a ready host.
+    During a split and its aftermath, sharded reads may miss the writes since its start (SHARD-1),
+    and a sharded write or `acks="all"` promises only one copy.
+A5. A member that becomes ready during a split may lack any data until the aftermath is over
+    (DATA-9). If it has no stored data, it makes no sharded calls until then (SHARD-14).
+A6. Near a fault, a leave or a start need not restore the second replica. In a split, a leaver may
+    keep its data on its disk (DATA-2). A sharded write may take `replication_lag` to reach a second
+    host or zone.
+A7. An expiry may be off by `EXPIRY_TOLERANCE_SECONDS`. Of two writes within
+    `TIMESTAMP_TOLERANCE_SECONDS`, either may win.
+A8. An erasure may be incomplete near a fault, or wait for members that started or stopped.
+A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
+A10. After a fault, rights of a bounded counter may have no heir (DATA-42 to DATA-48).
+A11. A member counts toward the copies that other members promise from `DISCOVERY_SECONDS` after it
+    has become ready, not counting faults.
+
+Real processes cannot be inspected at one instant, so the soak omits `promises.py`, and pauses.
+"""
+
+from tests.deployments.setups import Setup
+
+AFTERMATH_SECONDS = 5.0
+
+MAX_BRIEF_FAULT_SECONDS = 1.0
+
+DISCOVERY_SECONDS = 0.5
+
+COMMIT_DELAY_SECONDS = 1.0
+
+EXPIRY_TOLERANCE_SECONDS = 0.25
+
+TIMESTAMP_TOLERANCE_SECONDS = 0.05
+
+WAIT_TIMEOUT_SECONDS = 100.0
+
+MAX_START_SECONDS = 11.0
+"""The default of the setting `ready_timeout`, plus the wait for a counter lane."""
+
+MAX_LEAVE_SECONDS = 30.0
+"""The default grace period of Kubernetes."""
+
+
+def call_timeout(setup: Setup) -> float:
+    """Return the timeout of every call: the default, unless transfers saturate the links."""
+    return 30.0 if setup.is_large else 5.0
+
+
+def replication_lag(setup: Setup) -> float:
+    """Return the seconds that a write may take to reach the members that did not acknowledge it."""
+    return 15.0 if setup.is_large else 5.0

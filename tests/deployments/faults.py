@@ -1,0 +1,87 @@
+"""The faults that strike at a random moment of a rollout or a shutdown."""
+
+from __future__ import annotations
+
+from random import Random
+
+import trio
+
+from tests.deployments.allowances import MAX_BRIEF_FAULT_SECONDS
+from tests.deployments.fleet import Process
+from tests.deployments.orchestrator import Orchestrator
+from tests.deployments.timeline import Timeline
+
+FAULTS = ("kill", "lost_host", "lost_disk", "outage", "pause")
+
+DELAYS_SECONDS = (0.003, 0.03, 0.3, 2)
+"""The scales of the time between a step of an operation and the fault."""
+
+DURATIONS_SECONDS = (0.3, 1, 1, 4, 4, 7)
+
+DOWNTIMES_SECONDS = (0.05, 0.3, 1, 3, 6)
+
+
+class Injector:
+    """Injects a fault, and restarts the processes that it has killed."""
+
+    def __init__(self, timeline: Timeline, orchestrator: Orchestrator, random: Random) -> None:
+        self._timeline, self._orchestrator, self._random = timeline, orchestrator, random
+        self._fleet, self._setup = timeline.fleet, timeline.setup
+
+    async def inject(self, fault: str, countdown: trio.CancelScope) -> None:
+        """Inject `fault` shortly after a random step, or after `countdown` has been cancelled."""
+        random = self._random
+        with countdown:
+            for _ in range(random.randrange(3 * self._setup.size)):
+                await self._timeline.next_step.wait()
+        await trio.sleep(random.random() * random.choice(DELAYS_SECONDS))
+        # The latest process in each place stands for its disk.
+        places = {(p.host, p.worker): p for p in self._fleet.processes if not p.is_observer}
+        members = [each for each in places.values() if each in self._fleet.alive]
+        if not members or (fault == "lost_disk" and self._orchestrator.is_shutting_down):
+            members = [*places.values()]
+        expendable = [p for p in members if self._setup.is_durable or self._has_other_host(p.host)]
+        if fault in ("outage", "pause") or not expendable:
+            await self._interrupt(random.choice(members), is_pause=fault == "pause")
+            return
+        victims = [random.choice(expendable)]
+        if fault == "lost_host":
+            victims = [each for each in places.values() if each.host == victims[0].host]
+        await self.crash(victims, fault)
+
+    def _has_other_host(self, host: int) -> bool:
+        others = (self._fleet.on(other) for other in self._fleet.hosts() if other != host)
+        return any(all(each.is_ready for each in processes) for processes in others)
+
+    async def _interrupt(self, victim: Process, *, is_pause: bool) -> None:
+        seconds = self._random.choice(DURATIONS_SECONDS)
+        hosts = [victim.host]
+        if self._random.random() < 0.3:
+            # This separates the new hosts of a rollout from the old ones.
+            hosts = sorted({each.host for each in self._fleet.alive if each.host >= victim.host})
+        what = f"pause of {victim}" if is_pause else f"outage of the hosts {hosts}"
+        is_split = seconds > MAX_BRIEF_FAULT_SECONDS
+        with self._timeline.fault(f"{what} for {seconds} s", is_split=is_split):
+            if is_pause:
+                await self._fleet.pause([victim], seconds)
+            else:
+                heal = self._fleet.isolate(hosts)
+                await trio.sleep(seconds)
+                heal()
+
+    async def crash(self, victims: list[Process], fault: str = "kill") -> None:
+        """Kill `victims`, which share a host, and wait until their replacements are ready."""
+        fleet, orchestrator, host = self._fleet, self._orchestrator, victims[0].host
+        restarted = [each for each in victims if each in fleet.running]
+        with self._timeline.fault(f"{fault} of {victims}", is_split=not self._has_other_host(host)):
+            orchestrator.failed_host = host
+            # A lost host is silent, whereas the port of a killed process refuses datagrams.
+            heal = fleet.isolate([host] if fault == "lost_host" else [])
+            alive = [each for each in victims if each in fleet.alive]
+            await orchestrator.kill(alive, lost_disks=[] if fault == "kill" else victims)
+            await trio.sleep(self._random.choice(DOWNTIMES_SECONDS))
+            heal()
+            orchestrator.failed_host = None
+            for process in [] if orchestrator.is_shutting_down else restarted:
+                orchestrator.spawn(host, process.worker)
+            await orchestrator.wait_until_ready()

@@ -1,0 +1,197 @@
+"""Simulated hosts on which processes with whole nodes start, leave and die."""
+
+from __future__ import annotations
+
+import socket
+from base64 import b64encode
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+
+import trio
+from trio._core._run import GLOBAL_RUN_CONTEXT
+
+from coterie.gossip import Address
+from coterie.node import Config, Node
+from coterie.node.coordination.handles import runtime_of
+from coterie.node.runtime import Runtime
+from coterie.node.system import install_system_factory
+from coterie.sim import Faults
+from coterie.sim.app import CrashedError
+from coterie.sim.app.network import Wire
+from coterie.sim.app.runner import SimulatedResolver, current_run, now
+from coterie.sim.app.system import AppHost
+from coterie.sim.environment.random_streams import derive_bytes
+from tests.deployments.fleet import MAX_HOSTS, Fleet, Process
+from tests.deployments.setups import (
+    SLOW_COMMIT_SECONDS,
+    SLOW_LINK_BYTES_PER_SECOND,
+    SLOW_LINK_DELAY_SECONDS,
+    Setup,
+)
+
+SERVICE_NAME = "members.service"
+
+current_process: ContextVar[Process | None] = ContextVar("current_process", default=None)
+"""The process to which the running task belongs."""
+
+
+@dataclass(eq=False, kw_only=True, repr=False)
+class SimulatedProcess(Process):
+    """A process whose memory and disk can be inspected, even after it has exited."""
+
+    slot: AppHost
+    """The address and the disk."""
+    files: dict
+    """The contents of the disk that the process started with."""
+    runtime: Runtime
+
+    def call(self, function, *arguments):
+        return function(self.node, *arguments)
+
+    async def call_async(self, function, *arguments):
+        return await function(self.node, *arguments)
+
+
+class SimulatedFleet(Fleet):
+    """Processes on simulated hosts."""
+
+    is_simulated = True
+
+    def __init__(self, setup: Setup, nursery: trio.Nursery) -> None:
+        super().__init__(setup, nursery)
+        self._run = run = current_run()
+        addresses = [
+            Address(f"10.0.0.{host + 1}", 7847 + worker)
+            for host in range(MAX_HOSTS)
+            for worker in range(setup.workers)
+        ]
+        faults = Faults(loss=setup.loss, bandwidth=SLOW_LINK_BYTES_PER_SECOND * setup.is_large)
+        self._wire = Wire(addresses, run.seed, faults, run.trace)
+        self._slots = {
+            str(address): AppHost(index, address, run.seed, self._wire, run.trace)
+            for index, address in enumerate(addresses)
+        }
+        install_system_factory(lambda config: self._slots[config.bind].boot(config))
+        trio.socket.set_custom_hostname_resolver(ServiceResolver(self))
+        nursery.start_soon(self._wire.run)
+
+    def _slot(self, host: int, worker: int) -> AppHost:
+        return self._slots[f"10.0.0.{host + 1}:{7847 + worker}"]
+
+    # Processes.
+
+    def spawn(self, host: int, worker: int, *, observer: bool = False) -> Process:
+        setup, slot = self.setup, self._slot(host, worker)
+        name = f"host{host}-{worker}"
+        if not setup.has_fixed_names:
+            name = "pod-" + derive_bytes(self._run.seed, "name", len(self.processes), size=3).hex()
+            self.destroy_disk(host, worker)
+        is_slow = setup.handicap_of(host) == "slow disk"
+        slot.flush_seconds = SLOW_COMMIT_SECONDS if is_slow else setup.commit_seconds
+        self._slow_down_links(host, slot)
+        # The workers of a host find each other, as in a local cluster.
+        join = [str(self._slot(seed, 0).address) for seed in setup.seed_hosts] or [SERVICE_NAME]
+        join += [str(sibling.slot.address) for sibling in self.on(host)]
+        config = Config(
+            name=name,
+            bind=str(slot.address),
+            join=[*dict.fromkeys(join)],
+            secret=b64encode(derive_bytes(self._run.seed, "secret")),
+            data_dir="data" if setup.has_disk(host) else None,
+            tags=setup.tags_of(host),
+            expected=setup.size if setup.sets_expected else None,
+            observer=observer,
+        )
+        node = Node(config)
+        process = SimulatedProcess(
+            name=name,
+            host=host,
+            worker=worker,
+            is_observer=observer,
+            has_disk=setup.has_disk(host) and not observer,
+            has_stored_data=any(slot.files.values()),
+            slot=slot,
+            files=slot.files,
+            runtime=runtime_of(node),
+        )
+        self.processes.append(process)
+        self._nursery.start_soon(self._run_process, process, node)
+        return process
+
+    async def _run_process(self, process: SimulatedProcess, node: Node) -> None:
+        current_process.set(process)
+        try:
+            if not process.is_killed:
+                async with node:
+                    await self._run_program(process, node)
+                process.slot.system.has_exited = True
+        except* CrashedError:
+            pass
+        self._on_exit(process)
+
+    def _send_kill(self, process: SimulatedProcess) -> None:
+        if process.slot.system is not None:
+            process.slot.system.crash()
+
+    def destroy_disk(self, host: int, worker: int) -> None:
+        self._slot(host, worker).files = {}
+
+    async def pause(self, processes: list[Process], seconds: float) -> None:
+        """Run no task of `processes` for `seconds`, as after `SIGSTOP`. Datagrams queue up."""
+        pause = _Pause(processes)
+        trio.lowlevel.add_instrument(pause)
+        try:
+            await trio.sleep(seconds)
+        finally:
+            trio.lowlevel.remove_instrument(pause)
+            GLOBAL_RUN_CONTEXT.runner.runq.extend(pause.tasks)
+
+    # The network.
+
+    def _slow_down_links(self, host: int, slot: AppHost) -> None:
+        network = self._wire.network
+        slow = replace(network.faults, delay=SLOW_LINK_DELAY_SECONDS, jitter=0.005)
+        for other in self.processes:
+            handicaps = map(self.setup.handicap_of, (host, other.host))
+            if other.host != host and "slow link" in handicaps:
+                network.set_link(slot.index, other.slot.index, slow)
+                network.set_link(other.slot.index, slot.index, slow)
+
+    def isolate(self, hosts: Iterable[int]) -> Callable[[], object]:
+        hosts, network = {*hosts}, self._wire.network
+        inside = frozenset(
+            self._slot(host, worker).index for host in hosts for worker in range(self.setup.workers)
+        )
+        outside = frozenset(range(len(self._slots))) - inside
+        name = f"{sorted(hosts)} at {now()}"
+        blocked = dict.fromkeys(sorted(inside), outside) | dict.fromkeys(sorted(outside), inside)
+        network.cut(name, blocked, now(), 0, refuses=False)
+        return lambda: network.cuts.pop(name)
+
+
+class _Pause(trio.abc.Instrument):
+    """Takes the tasks of some processes out of trio's run queue as soon as they enter it."""
+
+    def __init__(self, processes: list[Process]) -> None:
+        self._processes = processes
+        self.tasks: list[trio.lowlevel.Task] = []
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        if task.context.get(current_process) in self._processes:
+            GLOBAL_RUN_CONTEXT.runner.runq.remove(task)
+            self.tasks.append(task)
+
+
+class ServiceResolver(SimulatedResolver):
+    """Resolves every name to the first workers of all hosts, like a headless Service."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+
+    async def getaddrinfo(self, *_, **__):
+        await trio.lowlevel.checkpoint()
+        return [
+            (socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_UDP, "", (f"10.0.0.{host + 1}", 0))
+            for host in self._fleet.hosts()
+        ]

@@ -1,0 +1,175 @@
+"""Names with deadlines: leases whose deadlines change, and quotas that all members write."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from trio import current_time
+
+from tests.deployments.fleet import Process
+from tests.deployments.ledger import Write
+from tests.deployments.workloads.base import Workload
+from tests.deployments.workloads.containers import (
+    MAX_ITEMS,
+    Container,
+    Counter,
+    Map,
+    NestedMap,
+    Set,
+)
+
+LEASE_TTLS_SECONDS = (1, 2, 4, 8)
+
+QUOTA_TTL_SECONDS = 2
+
+ACTIVE_LEASES = 4
+
+
+class Reading(NamedTuple):
+    items: set[int]
+    ttl: float | None
+    is_listed: bool
+
+
+EMPTY = Reading(set(), None, is_listed=False)
+
+
+class LeaseState(NamedTuple):
+    """The state of a lease after a change."""
+
+    change: Write
+    items: set[int]
+    deadline: Write | None
+    """The call of `expire` that is in effect."""
+
+    def allows(self, found: Reading, began: float) -> bool:
+        if self.deadline is None:
+            return found == (self.items, None, True)
+        earliest, latest = self.deadline.earliest_expiry, self.deadline.latest_expiry
+        if began > latest:
+            return found == EMPTY
+        if current_time() >= earliest:
+            return found.items <= self.items
+        is_ttl_right = earliest - current_time() <= (found.ttl or math.inf) <= latest - began
+        return found.items == self.items and found.is_listed and is_ttl_right
+
+
+class Leases(Workload):
+    """Changes each name in sequence (P7), so that its contents and deadline are known exactly."""
+
+    def __init__(self, *arguments) -> None:
+        super().__init__(*arguments)
+        self._leases: dict[Container, list[LeaseState]] = {}
+
+    async def request(self, process: Process) -> None:
+        active = [*self._leases][-ACTIVE_LEASES:]
+        self._check(process, active + self._sample(self._leases, 3))
+        if not active or self._random.random() < 0.25:
+            lease = self._random.choice([Counter, Map, Set, NestedMap])(self._unique("lease"))
+            self._leases[lease] = []
+            self._change(process, lease, "add", self._random.choice(LEASE_TTLS_SECONDS))
+        is_known = self._ledger.knowledge_of(process)
+        for lease in self._sample(active, 2):
+            states = self._leases[lease]
+            if len(states) < MAX_ITEMS and all(is_known(state.change) for state in states):
+                action = self._random.choice(["add", "add", "expire", "expire", "drop", "empty"])
+                ttl = self._random.choice([None, None, None, 3000, *LEASE_TTLS_SECONDS])
+                self._change(process, lease, action, ttl)
+
+    def _change(self, process: Process, lease: Container, action: str, ttl: float | None) -> None:
+        states = self._leases[lease]
+        _, items, deadline = states[-1] if states else (None, set(), None)
+        if deadline and current_time() > deadline.latest_expiry:
+            action, items, deadline = "add", set(), None
+        elif deadline and current_time() >= deadline.earliest_expiry:
+            return
+        write = self._ledger.write(process, _change, lease, action, len(states), ttl, ttl=ttl)
+        if deadline and write.ended >= deadline.earliest_expiry:
+            # A real process was so slow that the change may have come before or after the deadline.
+            del self._leases[lease]
+        if action != "expire":
+            items = {len(states), *(items if action == "add" else ())}
+        if ttl or action != "add":
+            deadline = write if ttl else None
+        states.append(LeaseState(write, items, deadline))
+
+    async def check_all(self, process: Process) -> None:
+        self._check(process, [*self._leases])
+
+    def _check(self, process: Process, leases: list[Container]) -> None:
+        is_known, began = self._ledger.knowledge_of(process), current_time()
+        for lease in leases:
+            states = self._leases[lease]
+            if all(is_known(state.change) for state in states):
+                self._timeline.counts["checked reads"] += 1
+                if not states[-1].allows(found := process.call(_read, lease), began):
+                    self._fail(
+                        f"{lease} is {found} at {process}, but should have {states[-1].items} until"
+                        f" the expiry of {states[-1].deadline}: {[s.change for s in states[-4:]]}"
+                    )
+
+
+class Hit(NamedTuple):
+    """An increment of a quota. Its write has a TTL if the writer has also set a deadline."""
+
+    write: Write
+    outlives: list[Write]
+    """The deadlines that the writer knew, and that had passed."""
+
+
+class Quotas(Workload):
+    """Increments a counter at all members, and calls `expire` whenever `ttl` is None."""
+
+    def __init__(self, *arguments) -> None:
+        super().__init__(*arguments)
+        self._quotas: dict[Container, list[Hit]] = {}
+        self._hits = 0
+
+    async def request(self, process: Process) -> None:
+        await self.check_all(process)
+        quota = Counter(f"quota {self._hits // 20};")
+        self._hits += 1
+        hits, is_known = self._quotas.setdefault(quota, []), self._ledger.knowledge_of(process)
+        passed = [w for w, _ in hits if w.latest_expiry < current_time() and is_known(w)]
+        write = self._ledger.write(process, _hit, quota, len(hits))
+        write.ttl = write.value
+        hits.append(Hit(write, passed))
+
+    async def check_all(self, process: Process) -> None:
+        is_known, began = self._ledger.knowledge_of(process), current_time()
+        for quota, hits in self._quotas.items():
+            if not all(is_known(hit.write) for hit in hits):
+                continue
+            found, deadlines = process.call(_read, quota), [w for w, _ in hits if w.ttl]
+            if found != EMPTY and all(each.latest_expiry < began for each in deadlines):
+                self._fail(f"{quota} is {found} at {process}, after the expiry of {deadlines[-3:]}")
+            passed = {each for each in deadlines if each.earliest_expiry <= current_time()}
+            for item, (write, outlives) in enumerate(hits):
+                if item not in found.items and passed.issubset(outlives):
+                    self._fail(f"{quota} at {process} has lost {write} early: {deadlines[-3:]}")
+
+
+def _read(node, container: Container) -> Reading:
+    name = container.name
+    return Reading(container.read(node), node.ttl(name), name in node.names(name))
+
+
+def _change(node, lease: Container, action: str, item: int, ttl: float | None) -> str:
+    while action == "empty" and lease.remove(node):
+        pass
+    if action in ("drop", "empty"):
+        lease.drop(node)
+    if action != "expire":
+        lease.add(node, item)
+    if (ttl or action == "expire") and node.names(lease.name):
+        node.expire(lease.name, ttl)
+    return action
+
+
+def _hit(node, quota: Container, item: int) -> float | None:
+    quota.add(node, item)
+    if node.ttl(quota.name) is not None or not node.names(quota.name):
+        return None
+    node.expire(quota.name, QUOTA_TTL_SECONDS)
+    return QUOTA_TTL_SECONDS

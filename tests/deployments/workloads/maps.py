@@ -1,0 +1,89 @@
+"""A replicated map and a register, in which the last write wins."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from trio import current_time
+
+from coterie.node import NodeError
+from tests.deployments.fleet import Process
+from tests.deployments.ledger import Write, allowed_values
+from tests.deployments.workloads.base import HOT_KEYS, Workload
+
+REGISTER = "register"
+"""The key that stands for the register."""
+
+READY_TIMEOUT_SECONDS = 10.0
+"""The default of the setting `ready_timeout`."""
+
+
+class Maps(Workload):
+    """Puts, overwrites and deletes entries, with and without a TTL."""
+
+    def __init__(self, *arguments) -> None:
+        super().__init__(*arguments)
+        self._writes: dict[str, list[Write]] = defaultdict(list)
+
+    def fill(self, process: Process) -> None:
+        for key, value in self._initial_entries().items():
+            self._write(process, key, value)
+
+    async def request(self, process: Process) -> None:
+        self._check(process, self._sample(self._writes, 20))
+        self._write(process, *self._draw_map_write())
+        if self._random.random() < 0.3:
+            self._write(process, REGISTER, self._unique("value"))
+
+    def overwrite(self, process: Process) -> None:
+        """Overwrite a few keys so often that they are pulled in compacted form, and delete one."""
+        for _ in range(50 if self._setup.is_small else 700):
+            key = f"burst {self._random.randrange(HOT_KEYS)}"
+            self._write(process, key, self._unique("value"))
+        self._write(process, key, None)
+
+    def write_before_exit(self, process: Process) -> None:
+        """Make some last writes. The largest burst does not fit in a push."""
+        for _ in range(self._random.choice([0, 1, 1, 1, 10])):
+            self._write(process, f"last {self._random.randrange(20)}", self._unique("value", 3000))
+
+    def _write(self, process: Process, key: str, value, ttl: float | None = None) -> None:
+        write = self._ledger.write(process, _put, key, value, ttl, ttl=ttl)
+        if write.dots:
+            self._writes[key].append(write)
+
+    def check_start(self, process: Process) -> None:
+        """Check that a node that has just started does not take old data for absent."""
+        try:
+            found = process.node.map("plain").setdefault("old 0", "default")
+        except NodeError as error:
+            if current_time() - process.spawned_at < READY_TIMEOUT_SECONDS:
+                self._timeline.on_failed_call(process, process.spawned_at, error)
+        else:
+            if found == "default":
+                self._fail(f"{process} has started without the data, and `setdefault` replaced it")
+
+    async def check_all(self, process: Process) -> None:
+        self._check(process, [*self._writes])
+
+    def _check(self, process: Process, keys: list[str]) -> None:
+        is_known, began = self._ledger.knowledge_of(process), current_time()
+        self._timeline.counts["checked reads"] += len(keys)
+        for key, found in zip(keys, process.call(_get_many, keys), strict=True):
+            if found not in allowed_values(self._writes[key], is_known, began):
+                self._fail(f"{key!r} is {found!r:.20} at {process}, after {self._writes[key][-3:]}")
+
+
+def _put(node, key: str, value, ttl: float | None):
+    if key == REGISTER:
+        node.register(REGISTER).set(value)
+    elif value is None:
+        node.map("plain").pop(key, None)
+    else:
+        node.map("plain").put(key, value, ttl=ttl)
+    return value
+
+
+def _get_many(node, keys: list[str]) -> list:
+    table = node.map("plain")
+    return [node.register(key).value if key == REGISTER else table.get(key) for key in keys]
