@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -48,3 +49,23 @@ async def run_in_thread_or_inline(function: Callable[..., T], *args: Any, **opti
         return await run_in_thread(function, *args, **options)
     except ThreadStartError:
         return function(*args)
+
+
+@trio.lowlevel.enable_ki_protection
+async def run_uncancellable(function: Callable[[], T]) -> T:
+    """Call `function` like `run_in_thread_or_inline`, but without a limiter or a checkpoint.
+
+    This suits commits, for which `trio.to_thread.run_sync` costs about as much CPU time as SQLite.
+    """
+    resume = partial(
+        trio.lowlevel.current_trio_token().run_sync_soon,
+        trio.lowlevel.reschedule,
+        trio.lowlevel.current_task(),
+    )
+    with WorkerWatchdog():
+        try:
+            trio.lowlevel.start_thread_soon(function, resume)
+        except RuntimeError:
+            return function()
+        result: T = await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+        return result
