@@ -20,7 +20,7 @@ from coterie.crdt.store_format import (
 )
 from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SHARD_PREFIX, Persistence
 from coterie.gossip.sharding import shard_numbers
-from coterie.gossip.sharding.replicas import COMPLETE_MARKER_KEY
+from coterie.gossip.sharding.replicas import COMPLETE_MARKER_KEY, RETAINED_MARKER_KEY
 
 MERGE_SLICE_KEYS = 500
 """Number of keys in each merged range. A range takes a few milliseconds."""
@@ -40,7 +40,7 @@ def summary_keys() -> list[bytes]:
     shards = [
         SHARD_PREFIX + shard_id.to_bytes(2, "big") + key
         for shard_id in range(shard_numbers.SHARDS)
-        for key in (CONTEXT_RECORD_KEY, COMPLETE_MARKER_KEY)
+        for key in (CONTEXT_RECORD_KEY, COMPLETE_MARKER_KEY, RETAINED_MARKER_KEY)
     ]
     return [IDENTITY_KEY, *(DATA_PREFIX + key for key in contexts), *shards]
 

@@ -9,7 +9,7 @@ from coterie.gossip.peer_context import PeerContext
 
 from .announcements import Inventory
 from .placement import Placement, union
-from .shard_numbers import has_shard
+from .shard_numbers import all_shards, has_shard
 
 
 class Departures:
@@ -31,6 +31,8 @@ class Departures:
         """For each member that has stopped, a bitmap of its shards that no member is known to have.
         Announcements can lag, so a loss is certain only when a shard has to be rebuilt.
         """
+        self._once_sufficient = 0
+        """A bitmap of the shards that this member has seen sufficiently replicated."""
 
     def update(self) -> None:
         """Compare the running participants with those of the previous call."""
@@ -38,7 +40,10 @@ class Departures:
         inventories = {name: announcements.inventory_of(name) for name in running}
         for name, inventory in self._diskless.items():
             if name not in running or inventories[name].epoch != inventory.epoch:
-                self._orphaned[name] = self._orphaned.get(name, 0) | inventory.shards
+                written = inventory.shards & ~inventory.empty
+                self._orphaned[name] = self._orphaned.get(name, 0) | written
+        if self._once_sufficient != all_shards() and self._placement.knows_participants:
+            self._once_sufficient |= all_shards() & ~self._placement.insufficiently_replicated()
         self._diskless = {
             name: inventory
             for name, inventory in inventories.items()
@@ -48,8 +53,11 @@ class Departures:
         remaining = {name: shards & ~available for name, shards in self._orphaned.items()}
         self._orphaned = {name: shards for name, shards in remaining.items() if shards}
 
-    def on_rebuilt(self, shard_id: int) -> None:
+    def on_rebuilt(self, shard_id: int, *, has_writes: bool) -> None:
         """Report the members that had the last complete replicas of a shard that was rebuilt."""
+        if has_writes and not has_shard(self._once_sufficient, shard_id):
+            # A new cluster's first writes reach all holders before their replicas are complete.
+            return
         owners = [name for name, shards in self._orphaned.items() if has_shard(shards, shard_id)]
         for name in owners:
             del self._orphaned[name]

@@ -228,7 +228,7 @@ class ShardRestore:
         """Wait briefly for new replicas, which serve reads only once they are complete."""
         restored = union(1 << shard_id for shard_id in self._positions)
         with trio.move_on_after(MAX_COMPLETION_SECONDS):
-            while restored and restored & self._calls.placement().below_replication_factor():  # noqa: ASYNC110
+            while restored and restored & self._calls.placement().insufficiently_replicated():  # noqa: ASYNC110
                 await trio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def _replicate(self, snapshots: Snapshots) -> None:

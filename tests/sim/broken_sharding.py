@@ -41,6 +41,7 @@ def acks_write_before_replication(patch):
         original(self, request._replace(required_acks=1), *args)
 
     patch.setattr(WriteExecutor, "_start_job", patched)
+    patch.setattr(executor, "MAX_LAG_WAIT_NS", 0)
 
 
 def new_replica_is_complete_immediately(patch):

@@ -9,11 +9,11 @@ from coterie.gossip import Peer
 from tests.gossip.virtual_network import SECOND, VirtualNetwork, address_of
 
 
-def time_leave(net: VirtualNetwork, peer: Peer) -> float:
+def time_leave(net: VirtualNetwork, peer: Peer, limit: float = 5) -> float:
     """Make `peer` leave, and return how many seconds it took."""
     began = net.now
     net.leave(peer)
-    net.until(lambda: peer.phase == "left", 5)
+    net.until(lambda: peer.phase == "left", limit)
     return (net.now - began) / SECOND
 
 
@@ -53,8 +53,17 @@ def test_isolated_member_leaves_after_the_timeout() -> None:
     net = VirtualNetwork()
     peers = net.cluster(3)
     peers[0].set("s").add("x")
+    net.run(5)
     net.cut(["n0"], ["n1", "n2"])
-    assert 2 < time_leave(net, peers[0]) <= 3.1
+    assert 1 < time_leave(net, peers[0]) <= 3.1
+
+
+def test_isolated_member_with_the_only_copy_leaves_after_the_longest_handoff() -> None:
+    net = VirtualNetwork()
+    peers = net.cluster(3)
+    peers[0].set("s").add("x")
+    net.cut(["n0"], ["n1", "n2"])
+    assert 25 <= time_leave(net, peers[0], limit=30) <= 25.2
 
 
 def test_leave_completes_under_packet_loss() -> None:

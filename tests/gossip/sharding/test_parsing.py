@@ -13,13 +13,14 @@ from coterie.crdt.keys import encode_key
 from coterie.crdt.shard import Shard
 from coterie.crdt.values import pack
 from coterie.gossip.sharding import shard_numbers
+from coterie.gossip.sharding.executor import NO_DOT, WriteRequest
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.requests import SHARD_RPC_KIND, RequestType
 from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
 from coterie.gossip.sharding.transfers import Move
-from coterie.gossip.sharding.writes import Unreachable
+from coterie.gossip.sharding.writes import PendingWrite, Stored, Unreachable
 from tests.gossip.sharding.cluster import ShardedCluster
 from tests.gossip.virtual_network import SECOND, WALL
 
@@ -105,6 +106,7 @@ REQUESTS = {
     "compare hashes": [8, [0], [b"12345678"]],
     "census": [9, b"table", b"\1"],
     "list replicas": [10],
+    "await replicas": [12, "id"],
 }
 
 
@@ -121,6 +123,11 @@ def write(peer, _to, now, **options):
 
 def increment(peer, to, now):
     write(peer, to, now, operation=Operation.INCREMENT)
+
+
+def await_replicas(peer, to, now):
+    pending = PendingWrite(WriteRequest(*PUT[1:]), now, now + SECOND, ignore)
+    peer.shard_coordinator._writer._await_replicas(pending, to, Stored(NO_DOT, None, SECOND), now)
 
 
 def read(peer, _to, now):
@@ -185,6 +192,8 @@ ENTRIES = [[KEY, pack([1])]]
 
 RESPONSES = {
     "stored": (write, RequestType.PUT, [1, "replica", 1, None]),
+    "stored with lagging replicas": (write, RequestType.PUT, [1, "replica", 1, None, SECOND]),
+    "replicated": (await_replicas, RequestType.AWAIT_REPLICAS, []),
     "stored without a result": (write, RequestType.PUT, [1, "replica", 1]),
     "superseded": (write, RequestType.PUT, [2, STAMP, True]),
     "superseded without a flag": (write, RequestType.PUT, [2, STAMP]),

@@ -1,0 +1,110 @@
+"""Tracks which replicas of a leaving member the members that stay have received.
+
+A replica is *endangered* until one member that stays has confirmed its data. An announcement is no
+confirmation: during an outage, two leaving members would each rely on the other's replica.
+
+Once all holders have confirmed, the replica is dropped, unless the shard would then be on too few
+members, hosts or zones. Otherwise, members that stop in turn would move all data to the last disk.
+Such a replica is *retained* in the data directory instead (`replicas.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from coterie.gossip.member import LEFT, has_disk
+from coterie.gossip.peer_context import PeerContext
+
+from .placement import Placement
+from .replicas import ShardReplica, ShardReplicas
+from .shard_numbers import has_shard
+
+
+class LeaveProgress:
+    """Records the confirmations that a leaving member receives, and reports what is left to do."""
+
+    def __init__(self, shared: PeerContext, placement: Placement, replicas: ShardReplicas) -> None:
+        self._membership = shared.membership
+        self._placement = placement
+        self._replicas = replicas
+
+    def record(self, replica: ShardReplica, version: int, names: Collection[str]) -> None:
+        """Record that the members `names`, which stay, have all data of `version` of `replica`."""
+        running = self._placement.running
+        if takers := {name: running[name].epoch for name in names if name in running}:
+            replica.taken_version, replica.taken_by = version, takers
+
+    def _is_taken(self, replica: ShardReplica) -> bool:
+        """Return whether a member has confirmed `replica`, and has not failed since.
+
+        Later writes that other members execute do not count, because the executor has them too.
+        """
+        return replica.taken_version >= replica.written_version and any(
+            claim.epoch == replica.taken_by[claim.name]
+            and (claim.state.running or (claim.state is LEFT and not claim.accuser))
+            for claim in filter(None, map(self._membership.get, replica.taken_by))
+        )
+
+    def is_on_all_holders(self, shard_id: int) -> bool:
+        """Return whether the current holders of a shard have all confirmed the local replica."""
+        placement, replica = self._placement, self._replicas.by_shard[shard_id]
+        holders = placement.holders(shard_id)
+        return (
+            bool(holders)
+            and replica.taken_version >= replica.written_version
+            and all(placement.running[name].epoch == replica.taken_by.get(name) for name in holders)
+        )
+
+    def is_finished(self) -> bool:
+        """Return whether only replicas are left that the holders have, and that are to be kept."""
+        needed = self._placement.dependent_on_self()
+        return all(
+            has_shard(needed, shard_id) and self.is_on_all_holders(shard_id)
+            for shard_id in self._replicas.by_shard
+        )
+
+    def has_transferable_replicas(self) -> bool:
+        """Return whether holders lack data that they can accept without an absent member."""
+        replicas = self._replicas
+        reachable = replicas.stored() & ~self._placement.unreachable()
+        return replicas.has_data() and bool(reachable or self.endangered_shards())
+
+    def endangered_shards(self) -> list[int]:
+        """Return the shards whose local replica no member that stays has confirmed."""
+        replicas = self._replicas
+        if not replicas.has_data():
+            return []
+        return [
+            shard_id
+            for shard_id, replica in replicas.by_shard.items()
+            if not self._is_taken(replica)
+            and (replica.has_current_writes() or has_shard(replicas.once_complete, shard_id))
+        ]
+
+    def has_endangered_writes(self) -> bool:
+        """Return whether an endangered replica has an entry or a tombstone."""
+        stored = self._replicas.by_shard
+        return any(len(stored[shard_id].shard) for shard_id in self.endangered_shards())
+
+    def has_unique_entries(self) -> bool:
+        """Return whether this member has entries that no other member is known to have.
+
+        Members that are leaving too count only if no member stays.
+        """
+        placement, me = self._placement, self._membership.me.name
+        placement.refresh()
+        self._replicas.measure()
+        others = (placement.sites.keys() or placement.running.keys()) - {me}
+        return any(
+            self._replicas.by_shard[shard_id].size.entries
+            and others.isdisjoint(placement.complete_replica_members(shard_id))
+            for shard_id in self.endangered_shards()
+        )
+
+    def retain_taken_replicas(self) -> None:
+        """Mark the complete replicas that other members keep up to date from now on as retained."""
+        replicas = self._replicas
+        if has_disk(self._membership.me.extensions):
+            for shard_id, replica in replicas.by_shard.items():
+                if has_shard(replicas.once_complete, shard_id) and self._is_taken(replica):
+                    replicas.retain(shard_id)
