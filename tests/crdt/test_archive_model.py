@@ -1,178 +1,155 @@
-"""A model of the archive that replaces the tombstones of counter lanes without an owner.
+"""Checks the archive of counter parts against a model that remembers every change and reset.
 
-The model shares no code with `coterie.gossip.replication.archived_parts`. Any earlier state of any
-member can return at any time, which covers copied directories, backups and delayed datagrams. Any
-member may archive any tombstone, even while its owner runs, so no rule relies on a timeout.
+Any earlier state of any member can return at any time, which covers copied directories, backups and
+delayed datagrams. Any member may archive any tombstone, even while its owner runs, so no rule
+relies on a timeout.
 """
 
-import copy
 import itertools
 import random
+from typing import NamedTuple
 
 import pytest
 
-ARCHIVE = "archive"
+from coterie.crdt import PNCounter
+from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
+from tests.crdt.lane_owner import LaneOwner
+from tests.planting import Bug
 
-UNSAFE_VARIANTS = (
-    "remove tombstones without a record",
-    "remove the archive later",
-    "discard a part that returns",
-    "overwrite a part that returns",
-    "read one version of the archive",
-    "archive the latest totals instead of the greatest",
-)
+NAMES = "ab"
+
+ARCHIVE = "gossip.replication.archived_parts:ArchivedParts"
+
+UNSAFE_VARIANTS = {
+    "remove tombstones without a record": Bug(f"{ARCHIVE}._archive_slice", "(writes,", "([],"),
+    "forget the earlier totals": Bug(f"{ARCHIVE}._archive_slice", "self.totals_of(block)", "{}"),
+    "forget the decrements": Bug(f"{ARCHIVE}._archive_slice", "= up, down", "= up, 0"),
+    "discard a part that returns": Bug(
+        "crdt.erasure:restore_tombstone",
+        "[(key, (up, down, up, down), 0)], (), concurrent=True",
+        "[], [key]",
+    ),
+    "overwrite a part that returns": Bug(
+        "crdt.erasure:restore_tombstone",
+        "(up, down, up, down), 0)], (), concurrent=True",
+        "(*max(write[3] for write in store.entries[key])[:2], up, down), 0)], ()",
+    ),
+    "read one version of the archive": Bug(f"{ARCHIVE}.totals_of", "(block))", "(block)[:1])"),
+    "archive the latest totals instead of the greatest": Bug(
+        "crdt.part_archive:merge_totals", "**later", "**right"
+    ),
+}
 
 
-class Member:
-    """A causal dot store with one counter. A part is `(total, amount reset)`."""
+class Image(NamedTuple):
+    """An earlier state of a member."""
 
-    def __init__(self, variant, dots, *, is_old_release=False):
-        self.variant, self.dots, self.is_old_release = variant, dots, is_old_release
-        self.leaves, self.seen = {}, frozenset()
-        self.own_parts = ()
-        # Only the oracle reads the individual increments, and those that a reset has observed.
-        self.increments = self.cancelled = frozenset()
+    snapshot: list
+    changes: frozenset
+    cancelled: frozenset
+
+
+class Member(LaneOwner):
+    """A member, with the changes that it has seen and those that a reset has observed."""
+
+    def __init__(self, number):
+        super().__init__(number)
+        self.changes = self.cancelled = frozenset()
 
     def image(self):
-        """Return a process that starts from a copy of this state, and owns no lane."""
-        image = copy.copy(self)
-        image.own_parts = ()
-        return image
+        return Image(self.snapshot(), self.changes, self.cancelled)
 
-    def write(self, key, payload, *, concurrent=False):
-        dot = next(self.dots)
-        self.seen |= {dot}
-        kept = self.leaves[key] if concurrent else {}
-        self.leaves = {**self.leaves, key: {} if payload is None else {**kept, dot: payload}}
-        return dot
+    def add(self, name, amount):
+        counter = self.store.open(name, PNCounter)
+        (counter.increment if amount > 0 else counter.decrement)(abs(amount))
+        self.changes |= {(name, amount, object())}
 
-    def parts(self):
-        return {
-            key: tuple(map(max, zip(*versions.values(), strict=True)))
-            for key, versions in self.leaves.items()
-            if versions and key != ARCHIVE
-        }
-
-    def tombstones(self):
-        return {key: total for key, (total, reset) in self.parts().items() if total == reset}
-
-    def archived(self):
-        versions = [*self.leaves.get(ARCHIVE, {}).values()]
-        if self.variant == "read one version of the archive":
-            versions = versions[:1]
-        return dict(sorted(item for version in versions for item in version.items()))
-
-    def increment(self, amount=1):
-        total, reset = self.parts().get(self.own_parts and self.own_parts[-1], (0, 0))
-        if total == reset:
-            total = reset = 0
-            self.own_parts += (next(self.dots),)
-        self.increments |= {(self.write(self.own_parts[-1], (total + amount, reset)), amount)}
-
-    def reset(self):
-        for key, (total, reset) in self.parts().items():
-            if total > reset:
-                self.write(key, (total, total))
-        self.cancelled |= self.increments
-
-    def collect(self):
-        for key in self.tombstones().keys() & self.own_parts:
-            self.write(key, None)
+    def reset(self, name):
+        self.store.open(name, PNCounter).reset()
+        self.cancelled |= {change for change in self.changes if change[0] == name}
 
     def archive(self):
-        if self.is_old_release:
-            return
-        totals = [*self.archived().items(), *self.tombstones().items()]
-        if self.variant != "archive the latest totals instead of the greatest":
-            totals.sort()
-        if self.variant == "remove the archive later" and not self.tombstones():
-            self.write(ARCHIVE, None)
-        elif self.variant != "remove tombstones without a record":
-            self.write(ARCHIVE, dict(totals))
-        for key in self.tombstones():
-            self.write(key, None)
+        """Remove the tombstones of the own lane, and archive all others."""
+        while self.store.truncate_log(self.store.context.copy()):
+            pass
+        self.run_pending()
+        while on_due := self.timers.pop("archive", None):
+            on_due(0)
 
-    def merge(self, other):
-        leaves = {}
-        for key in {**self.leaves, **other.leaves}:
-            ours, theirs = self.leaves.get(key, {}), other.leaves.get(key, {})
-            leaves[key] = {dot: ours[dot] for dot in ours if dot in theirs or dot not in other.seen}
-            leaves[key] |= {dot: theirs[dot] for dot in theirs if dot not in self.seen}
-        self.leaves = leaves
-        self.seen |= other.seen
-        self.increments |= other.increments
-        self.cancelled |= other.cancelled
-        if not self.is_old_release:
-            self.restore_tombstones()
+    def merge(self, image):
+        self.merge_snapshot(image.snapshot)
+        self.changes |= image.changes
+        self.cancelled |= image.cancelled
 
-    def restore_tombstones(self):
-        archived = self.archived()
-        for key, (total, reset) in self.parts().items():
-            if not reset < archived.get(key, 0) < total:
-                continue
-            if self.variant == "discard a part that returns":
-                self.write(key, None)
-            elif self.variant == "overwrite a part that returns":
-                self.write(key, (total, archived[key]))
-            else:
-                self.write(key, (archived[key], archived[key]), concurrent=True)
+    def value(self, name):
+        return self.store.open(name, PNCounter).value
 
-    def expected(self):
-        return sum(amount for _, amount in self.increments - self.cancelled)
-
-    def is_exact(self):
-        return sum(total - reset for total, reset in self.parts().values()) == self.expected()
+    def expected(self, name):
+        return sum(amount for each, amount, _ in self.changes - self.cancelled if each == name)
 
 
-def is_history_exact(seed, variant=None):
-    """Run a random history. An old release must be exact once it has synced with a new member."""
-    rng, dots = random.Random(seed), itertools.count(1)
-    members = [Member(variant, dots, is_old_release=index == 3) for index in range(4)]
-    images = [members[0].image()]
-    for _ in range(100):
-        member = members[index := rng.randrange(4)]
-        action = rng.choice(["increment", "merge"] * 3 + ["reset", "archive"] * 2 + ["collect"])
-        if rng.random() < 0.03:
-            member = members[index] = Member(variant, dots, is_old_release=index == 3)
-            action = "merge"
-        if action == "merge":
-            member.merge(rng.choice(rng.choice([images, images[-15:]])))
-        else:
-            getattr(member, action)()
-        images.append(reader := member.image())
-        if member.is_old_release:
-            reader, upgraded = member.image(), Member(variant, dots)
-            upgraded.merge(reader)
-            reader.merge(upgraded)
-        if not reader.is_exact():
+def is_history_exact(seed):
+    rng, numbers = random.Random(seed), itertools.count(1)
+    worker, *members = (Member(next(numbers)) for _ in range(4))
+    images, names = [worker.image()], NAMES[: rng.choice([1, 2])]
+    # The worker learns of no reset, so all its later changes continue the archived parts.
+    versions = []
+    for _ in range(6):
+        worker.add(rng.choice(names), rng.choice([1, 1, -100]))
+        versions.append(worker.image())
+    for step in range(36):
+        index = rng.randrange(3)
+        if rng.random() < 0.05:
+            members[index] = Member(next(numbers))
+        member = members[index]
+        match rng.choice(["receive", "merge", "reset", "archive"] * 3 + ["add"] * (seed % 4)):
+            case "receive":
+                member.merge(rng.choice(versions[: 2 + step // 6][-2:]))
+            case "add":
+                member.add(rng.choice(names), rng.choice([1, 1, -100]))
+            case "merge":
+                member.merge(rng.choice(rng.choice([images, images[-10:]])))
+            case "reset":
+                member.reset(rng.choice(names))
+            case "archive":
+                member.archive()
+        member.run_pending()
+        images.append(member.image())
+        if any(member.value(name) != member.expected(name) for name in names):
             return False
-    return True
+    for member in members:
+        for image in rng.sample(images, 3):
+            member.merge(image)
+            member.archive()
+        member.merge(versions[-1])
+    return all(each.value(name) == each.expected(name) for each in members for name in names)
 
 
-@pytest.mark.parametrize("histories", [150, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("histories", [120, pytest.param(3000, marks=pytest.mark.long)])
 def test_archive_keeps_counters_exact(histories):
-    assert all(map(is_history_exact, range(histories)))
+    assert [seed for seed in range(histories) if not is_history_exact(seed)] == []
 
 
 @pytest.mark.parametrize("variant", UNSAFE_VARIANTS)
 def test_model_catches_unsafe_variant(variant):
-    assert not all(is_history_exact(seed, variant) for seed in range(3000))
+    with UNSAFE_VARIANTS[variant].planted():
+        assert not all(map(is_history_exact, range(400)))
 
 
 def test_no_exact_rule_can_forget_the_totals():
-    """Two histories end in the same states, but the counter must have different values."""
+    """Two histories differ only in the archive, but the counter must have different values."""
 
     def run(sent, unsent):
-        dots = itertools.count(1)
-        worker, survivor = (Member("remove tombstones without a record", dots) for _ in range(2))
-        worker.increment(sent)
-        survivor.merge(worker)
-        worker.increment(unsent)
-        survivor.reset()
+        worker, survivor = Member(1), Member(2)
+        worker.add("a", sent)
+        survivor.merge(worker.image())
+        worker.add("a", unsent)
+        survivor.reset("a")
         survivor.archive()
-        states = [(member.leaves, member.seen) for member in (worker, survivor)]
-        survivor.merge(worker)
-        return states, survivor.expected()
+        assert all(key.startswith(INTERNAL_KEY_PREFIX) for key in survivor.store.entries)
+        states = worker.store.digest(), survivor.store.context.copy()
+        survivor.merge(worker.image())
+        return states, survivor.value("a")
 
     (states, value), (other_states, other_value) = run(5, 3), run(6, 2)
     assert states == other_states

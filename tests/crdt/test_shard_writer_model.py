@@ -1,125 +1,195 @@
-"""A model of the writer IDs that processes pass on, so that the context of a shard stays small.
+"""Checks the writer IDs of shards against a model that remembers every write.
 
-The model has one shard, and shares no code with `coterie.crdt.shard_writer`. Any earlier state can
-return, as a directory or in a backup, and a process can drop its replica at any time. The oracle
-identifies each write by a number that is unique even if its dot is not.
+Any earlier state can return, as a directory or in a backup, and a process can miss writes or drop
+its replicas at any time. The model identifies each write by its value, even if its dot is reused.
 """
 
 import itertools
 import random
+from contextlib import ExitStack
 from typing import NamedTuple
 
 import pytest
 
-UNSAFE_VARIANTS = (
-    "reuse the ID that a graceful stop left on the disk",
-    "keep writing after the handoff",
-    "continue from the local context",
-    "count the predecessor's dots as seen",
-    "accept a handoff twice",
-    "forget the IDs without live writes",
-)
+from coterie.crdt.keys import encode_key
+from coterie.crdt.shard import decode_missing
+from coterie.gossip.sharding import writer_table
+from coterie.gossip.sharding.replicas import ShardReplicas
+from tests.crdt.lane_owner import LaneOwner
+from tests.planting import Bug
+
+SHARDS = (0, 1)
+
+KEYS = [*map(encode_key, "abc")]
+
+LANES = "gossip.replication.lanes:Lanes"
+
+UNSAFE_VARIANTS = {
+    "park the ID with its lane": [
+        Bug(f"{LANES}._hand_off", " and not record.acceptors", ""),
+        Bug("gossip.replication.lanes:_parse", " and not acceptors", ""),
+    ],
+    "keep writing after the handoff": [
+        Bug(
+            f"{LANES}._hand_off",
+            "record = ",
+            "self.writer.writer_ids[self._created] = writer_id; record = ",
+        )
+    ],
+    "pass on the ID without its counters": [
+        Bug("crdt.shard_writer:WriterId.encode", "self.counters", "{}")
+    ],
+    "continue from the local context": [
+        Bug(
+            "crdt.shard:Shard.write",
+            "dot or self._next_dot()",
+            "dot[0], self.seen.last(dot[0]) + 1",
+        )
+    ],
+    "count the predecessor's dots as seen": [
+        Bug("crdt.shard:Shard.write", "counter, counter", "1, counter")
+    ],
+    "forget the IDs without live writes": [
+        Bug("crdt.shard:Shard.load", "seen.merge(saved)", "pass")
+    ],
+}
 
 
-class Replica(NamedTuple):
-    live: frozenset = frozenset()
-    """The live writes, as `(dot, key, number)`."""
-    seen: frozenset = frozenset()
+@pytest.fixture(autouse=True)
+def put_all_writers_in_the_table(monkeypatch):
+    monkeypatch.setattr(writer_table, "MIN_SHARDS_PER_WRITER", 1)
+
+
+class Model(NamedTuple):
+    """The writes that a replica has seen, as `(key, value)`."""
+
     written: frozenset = frozenset()
     overwritten: frozenset = frozenset()
 
-    def write(self, dot, key, number):
-        write, replaced = (dot, key, number), {write for write in self.live if write[1] == key}
-        live = self.live - replaced | {write}
-        return Replica(live, self.seen | {dot}, self.written | {write}, self.overwritten | replaced)
 
-    def merge(self, other):
-        live = self.live & other.live
-        live |= {write for write in self.live if write[0] not in other.seen}
-        live |= {write for write in other.live if write[0] not in self.seen}
-        return Replica(live, *map(frozenset.union, self[1:], other[1:]))
-
-    def is_exact(self):
-        return self.live == self.written - self.overwritten
+class Directory(NamedTuple):
+    snapshot: list
+    records: dict
+    models: dict
 
 
-class Process:
-    def __init__(self, variant, numbers, replica=None, parked=None):
-        self.variant, self.numbers = variant, numbers
-        self.replica = replica or Replica()
-        self.last_dot = next(numbers), 0
-        self.handoffs = []
-        if parked and variant == "reuse the ID that a graceful stop left on the disk":
-            self.last_dot = parked
+class Process(LaneOwner):
+    """A process with real shard replicas, and a model of each replica."""
 
-    def write(self, key):
-        (writer, counter), seen = self.last_dot, self.replica.seen
-        if self.variant == "continue from the local context":
-            counter = max((number for name, number in seen if name == writer), default=0)
-        elif self.variant == "count the predecessor's dots as seen":
-            seen |= {(writer, number) for number in range(1, counter + 1)}
-        elif self.variant == "forget the IDs without live writes":
-            writers = {name for (name, _), _, _ in self.replica.live}
-            seen = frozenset(dot for dot in seen if dot[0] in writers)
-        self.last_dot = writer, counter + 1
-        self.replica = self.replica._replace(seen=seen).write(
-            self.last_dot, key, next(self.numbers)
-        )
+    def __init__(self, number, directory):
+        super().__init__(number)
+        self.records, self.models = dict(directory.records), dict(directory.models)
+        store = self.store
+        self.replicas = ShardReplicas(store.replica, store.clock, self._save, self.lanes.writer)
+        self.replicas.load(directory.records)
+        self.merge_snapshot(directory.snapshot)
+        self.lanes.acquire(0)
+        self.run_pending()
 
-    def release(self):
-        released = self.last_dot
-        if self.variant != "keep writing after the handoff":
-            self.last_dot = next(self.numbers), 0
-        return released
+    def _save(self, key, record):
+        self.records[key] = record
+        if record is None:
+            del self.records[key]
 
-    def accept(self):
-        if self.handoffs:
-            is_kept = self.variant == "accept a handoff twice"
-            self.last_dot = self.handoffs[-1] if is_kept else self.handoffs.pop()
+    def copy_directory(self):
+        return Directory(self.snapshot(), dict(self.records), dict(self.models))
+
+    def shard(self, shard_id):
+        return self.replicas.get_or_create(shard_id).shard
+
+    def write(self, shard_id, key, value):
+        self.replicas.write(shard_id, key, value, stamp=value)
+        written, overwritten = self.models[shard_id]
+        replaced = {write for write in written if write[0] == key}
+        self.models[shard_id] = Model(written | {(key, value)}, overwritten | replaced)
+
+    def merge(self, shard_id, other):
+        data = other.shard(shard_id).encode_missing(self.shard(shard_id).seen)
+        self.replicas.merge_missing(shard_id, decode_missing(data))
+        merged = map(frozenset.union, self.models[shard_id], other.models[shard_id])
+        self.models[shard_id] = Model(*merged)
+
+    def drop(self, shard_id):
+        self.shard(shard_id)
+        self.replicas.drop(shard_id)
+        self.models[shard_id] = Model()
+
+    def hand_off(self, successor):
+        """Pass the lanes to `successor`, or park them if it is None."""
+        self.lanes.stop_acquiring(0)
+        self.lanes.hand_off_all(successor and successor.claim, ())
+        self.run_pending()
+
+    def is_exact(self, shard_id):
+        live = {(key, value) for key in KEYS for *_, value in self.shard(shard_id).writes(key)}
+        return live == self.models[shard_id].written - self.models[shard_id].overwritten
 
 
-def is_history_exact(seed, variant=None):
-    rng, numbers = random.Random(seed), itertools.count()
-    processes = [Process(variant, numbers) for _ in range(3)]
-    disks = [(Replica(), None)]
-    for _ in range(80):
-        process = processes[index := rng.randrange(3)]
-        match rng.choice(["write", "merge"] * 3 + ["hand off", "accept", "drop", "stop", "save"]):
+EMPTY_DIRECTORY = Directory([], {}, dict.fromkeys(SHARDS, Model()))
+
+
+def is_history_exact(seed):
+    rng, numbers = random.Random(seed), itertools.count(1)
+    directories, dots = [EMPTY_DIRECTORY], []
+    processes = [Process(next(numbers), EMPTY_DIRECTORY) for _ in range(3)]
+    actions = ["write"] * 8 + ["merge"] * 4
+    actions += ["replace", "restart"] * 2 + ["hand off", "drop", "stop", "restore"]
+    for _ in range(60):
+        process, other = rng.sample(processes, 2)
+        index, shard_id = processes.index(process), rng.choice([0, *SHARDS])
+        match rng.choice(actions):
             case "write":
-                process.write(rng.randrange(3))
+                process.write(shard_id, key := rng.choice(KEYS), next(numbers))
+                dots.append((shard_id, process.shard(shard_id).last_dot(key)))
             case "merge":
-                sources = [other.replica for other in processes] + [rng.choice(disks)[0]]
-                process.replica = process.replica.merge(rng.choice(sources))
+                process.merge(shard_id, other)
             case "hand off":
-                rng.choice(processes).handoffs.append(process.release())
-            case "accept":
-                process.accept()
+                process.hand_off(other)
+                other.merge_snapshot(process.snapshot())
+            case "replace":
+                successor = processes[index] = Process(next(numbers), rng.choice(directories))
+                process.hand_off(successor)
+                successor.merge_snapshot(process.snapshot())
+                directories.append(process.copy_directory())
             case "drop":
-                process.replica = Replica()
-            case "save":
-                disks.append((process.replica, None))
+                process.drop(shard_id)
+            case "restore":
+                directory = rng.choice(directories)
+                process.merge_snapshot(directory.snapshot)
+                process.merge(shard_id, Process(next(numbers), directory))
+            case "restart":
+                directories.append(process.copy_directory())
+                processes[index] = Process(next(numbers), directories[-1])
             case "stop":
-                disks.append((process.replica, process.release()))
-                processes[index] = Process(variant, numbers, *rng.choice(disks))
-        if not process.replica.is_exact():
+                process.hand_off(None)
+                directories.append(process.copy_directory())
+                processes[index] = Process(next(numbers), rng.choice(directories[-3:]))
+        if not all(map(processes[index].is_exact, SHARDS)):
             return False
-    return True
+    return len({*dots}) == len(dots)
 
 
-@pytest.mark.parametrize("histories", [300, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("histories", [50, pytest.param(3000, marks=pytest.mark.long)])
 def test_handoff_loses_and_resurrects_no_write(histories):
-    assert all(map(is_history_exact, range(histories)))
+    assert [seed for seed in range(histories) if not is_history_exact(seed)] == []
 
 
 @pytest.mark.parametrize("variant", UNSAFE_VARIANTS)
 def test_model_catches_unsafe_variant(variant):
-    assert not all(is_history_exact(seed, variant) for seed in range(300))
+    with ExitStack() as bugs:
+        for bug in UNSAFE_VARIANTS[variant]:
+            bugs.enter_context(bug.planted())
+        assert not all(map(is_history_exact, range(200)))
 
 
-def test_parked_id_loses_the_writes_of_both_copies_of_a_directory():
+def test_copies_of_a_directory_write_under_different_ids():
     """A lone member cannot tell a restart from a restored snapshot, so it needs a new ID."""
-    numbers = itertools.count()
-    first, second = (Process(UNSAFE_VARIANTS[0], numbers, parked=("id", 0)) for _ in range(2))
-    first.write("a")
-    second.write("b")
-    assert not first.replica.merge(second.replica).live
+    original = Process(1, EMPTY_DIRECTORY)
+    original.write(0, KEYS[0], 1)
+    original.hand_off(None)
+    first, second = (Process(number, original.copy_directory()) for number in (2, 3))
+    assert first.lanes.writer.lane == second.lanes.writer.lane
+    first.write(0, KEYS[1], 2)
+    second.write(0, KEYS[2], 3)
+    first.merge(0, second)
+    assert len(first.shard(0)) == 3
