@@ -50,8 +50,8 @@ class Clients:
         self._timeline, self._setup, self._random = timeline, timeline.setup, random
         self._fleet = timeline.fleet
         self._fleet.program, self._fleet.on_left = self._run, self._on_left
-        self.ledger, self._promises = Ledger(timeline), Promises(timeline)
-        shared = timeline, self.ledger, self._promises, random
+        self.ledger, self.promises = Ledger(timeline), Promises(timeline)
+        shared = timeline, self.ledger, self.promises, random
         self.maps, self.values, self.shards = Maps(*shared), Values(*shared), Shards(*shared)
         self.erasures, self.restores = Erasures(*shared), Restores(*shared, directory=directory)
         self._replicated = self.maps, Leases(*shared), Quotas(*shared), Caches(*shared), self.values
@@ -141,7 +141,7 @@ class Clients:
     def _on_left(self, process: Process) -> None:
         timeline, began = self._timeline, process.stopped_at
         timeline.record_step(f"{process} has left")
-        self._promises.check_handoff(process, self._due_at_exit[process])
+        self.promises.check_handoff(process, self._due_at_exit[process])
         if not process.is_observer:
             self.shards.check_replicas(f"{process} has left", began, -math.inf)
         # The member that took the writes may have been killed since (A3).
@@ -206,7 +206,7 @@ class Clients:
         timeline.counts["acknowledged syncs"] += 1
         copies = self._count_promised_copies(process, acks, began)
         if writes := [write for write in writes if write.dots]:
-            self._promises.check_sync(process, acks, writes, copies, began)
+            self.promises.check_sync(process, acks, writes, copies, began)
         for write in writes if copies else ():
             write.acknowledge(copies)
         is_split = partition is not None and partition is self.partition

@@ -26,6 +26,7 @@ ACCIDENTS = (
     "partition",
     "overwrite_bursts",
     "restore_lost_member",
+    "restore_lost_cluster",
     "power_failure",
     "power_failure_with_a_lost_disk",
 )
@@ -52,7 +53,7 @@ class Operator:
         """Return the operations that are possible now (P4). The likelier ones are repeated."""
         setup, hosts = self._setup, len(self._fleet.hosts())
         names = ["rolling_restart", "surge_rollout", "blue_green", "recycle_workers"] * 2
-        names += ["kill_one_by_one", "overwrite_bursts", "overwrite_bursts"]
+        names += ["kill_one_by_one", "restore_lost_cluster", "overwrite_bursts", "overwrite_bursts"]
         names += ["restore_lost_member"] * setup.is_small
         names += ["scale_out"] * (hosts <= setup.hosts)
         names += ["scale_in"] * 2 * bool(self._removable_hosts())
@@ -262,6 +263,26 @@ class Operator:
             values.change(process, counter, self._random.choice(["remove", "drop"]))
             await trio.sleep(3)
         await process.node.restore(path)
+
+    async def restore_lost_cluster(self) -> None:
+        """Lose all members and disks just after a backup, and restore it into a new cluster."""
+        await self.recycle_workers()
+        for observer in [each for each in self._fleet.alive if each.is_observer]:
+            await self._orchestrator.stop([observer])
+        await self._recovery.recover()
+        fleet, hosts = self._fleet, self._fleet.hosts()
+        path = await self._clients.restores.back_up(self._random.choice(fleet.running))
+        with self._timeline.fault("loss of the cluster", is_split=True):
+            fleet.kill(fleet.running)
+            for process in fleet.processes:
+                await process.exited.wait()
+                fleet.destroy_disk(process.host, process.worker)
+            await self._start(*hosts)
+            await self._recovery.wait_for_membership()
+            await self._random.choice(fleet.running).node.restore(path, take_rights=True)
+        await self._recovery.recover()
+        self._clients.resume()
+        self._timeline.record_step("the traffic resumes")
 
     async def power_failure(self, *lost_disks: Process) -> None:
         """Kill all processes at once, and start them from their disks."""

@@ -11,14 +11,15 @@ from functools import wraps
 
 from trio import current_time
 
-from coterie.crdt import CausalContext
-from coterie.crdt.fragment import Entry
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.fragment import Entry, dot_of
 from coterie.crdt.keys import encode_key
 from coterie.crdt.shard import decode_fragment, encoded_value
 from coterie.crdt.values import DELETED, unpack
 from coterie.gossip.lifecycle.saved_state import load_store, summarize, summary_keys
-from coterie.gossip.persistence import SHARD_PREFIX
+from coterie.gossip.persistence import SHARD_PREFIX, Persistence
 from coterie.gossip.sharding.names import map_prefix
+from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.shard_numbers import shard_of
 from tests.deployments.ledger import Write
 from tests.deployments.simulated_fleet import SimulatedProcess as Process
@@ -163,6 +164,11 @@ class Promises:
             if len({each.host for each in holders}) < writes[0].copies:
                 self._fail(f"after the shutdown, only {holders} have saved {key!r}: {writes}")
 
+    def is_all_saved(self) -> bool:
+        """Return whether a restart of each running member would load exactly what it has now."""
+        running = self._fleet.running if self._fleet.is_simulated else []
+        return all(_matches_disk(process) for process in running if process.has_disk)
+
     # Erasure.
 
     @_if_simulated
@@ -178,6 +184,26 @@ class Promises:
                 entries = [(key, each.writes(key)) for each in shards for key in each.all_keys()]
                 if text in repr((peer.store.entries, peer.store.log, entries)):
                     self._fail(f"{event}, but {text!r} is in the memory of {process}")
+
+
+def _matches_disk(process: Process) -> bool:
+    peer, store = process.runtime.peer, load_store(_records(process))
+    replicas = ShardReplicas("reader", store.clock, None)
+    replicas.load(Persistence(_records(process)).take_shards())
+    return _outline(store, replicas) == _outline(peer.store, peer.rebalancer.replicas)
+
+
+def _outline(store: Store, replicas: ShardReplicas) -> dict:
+    """Return the causal context and the live dots of `store`, and of each replica."""
+
+    def outline(context: CausalContext, entries: Iterable[Entry]) -> tuple[set, set]:
+        return {*context.spans()}, {dot_of(write) for entry in entries for write in entry}
+
+    outlines = {"store": outline(store.context, store.entries.values())}
+    for number, replica in replicas.by_shard.items():
+        if (shard := replica.shard).seen:
+            outlines[number] = outline(shard.seen, map(shard.writes, shard.all_keys()))
+    return outlines
 
 
 def _dots(writes: Iterable[Write]) -> CausalContext:

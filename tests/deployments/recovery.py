@@ -78,7 +78,9 @@ class Recovery:
     async def check_agreement(self) -> None:
         nodes = [each.node for each in self._fleet.running]
         await self._wait_until(lambda: len({n.digest() for n in nodes}) == 1, "the digests agree")
-        self._timeline.log("the digests agree")
+        await self._wait_until(
+            self._clients.promises.is_all_saved, "the disks match the memory", 0.5
+        )
         await self._wait_until(self._clients.values.has_exact_rights, "all rights have one owner")
         for node in nodes:
             if count := node.statistics().dropped.get("malformed"):

@@ -191,6 +191,8 @@ class ServiceResolver(SimulatedResolver):
 
     async def getaddrinfo(self, *_, **__):
         await trio.lowlevel.checkpoint()
+        if not self._fleet.running:
+            raise socket.gaierror(socket.EAI_NONAME, "the service has no endpoints")
         return [
             (socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_UDP, "", (f"10.0.0.{host + 1}", 0))
             for host in self._fleet.hosts()

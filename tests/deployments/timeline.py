@@ -77,14 +77,16 @@ class Timeline:
         period.ended = current_time() + AFTERMATH_SECONDS
         self.record_step(f"end of the {description}")
 
-    async def wait_until(self, is_done: Callable[[], bool], what: str) -> None:
+    async def wait_until(
+        self, is_done: Callable[[], bool], what: str, interval: float = POLL_SECONDS
+    ) -> None:
         """Poll `is_done`, and fail after a long time (A9)."""
         began = current_time()
         while not is_done():
             if (waited := current_time() - began) > WAIT_TIMEOUT_SECONDS:
                 states = {p: p.node and p.node.readiness.reason for p in self.fleet.running}
                 self.fail(f"timed out waiting until {what}; readiness: {states}")
-            with trio.move_on_after(max(POLL_SECONDS, waited / 10)):
+            with trio.move_on_after(max(interval, waited / 10)):
                 await self.next_step.wait()
 
     def has_fault_since(self, time: float) -> bool:

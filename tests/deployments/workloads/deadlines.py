@@ -39,6 +39,7 @@ class LeaseState(NamedTuple):
     """The state of a lease after a change."""
 
     change: Write
+    container: Container
     items: set[int]
     deadline: Write | None
     """The call of `expire` that is in effect."""
@@ -60,13 +61,13 @@ class Leases(Workload):
 
     def __init__(self, *arguments) -> None:
         super().__init__(*arguments)
-        self._leases: dict[Container, list[LeaseState]] = {}
+        self._leases: dict[str, list[LeaseState]] = {}
 
     async def request(self, process: Process) -> None:
         active = [*self._leases][-ACTIVE_LEASES:]
         self._check(process, active + self._sample(self._leases, 3))
         if not active or self._random.random() < 0.25:
-            lease = self._random.choice([Counter, Map, Set, NestedMap])(self._unique("lease"))
+            lease = self._unique("lease")
             self._leases[lease] = []
             self._change(process, lease, "add", self._random.choice(LEASE_TTLS_SECONDS))
         is_known = self._ledger.knowledge_of(process)
@@ -77,14 +78,19 @@ class Leases(Workload):
                 ttl = self._random.choice([None, None, None, 3000, *LEASE_TTLS_SECONDS])
                 self._change(process, lease, action, ttl)
 
-    def _change(self, process: Process, lease: Container, action: str, ttl: float | None) -> None:
+    def _change(self, process: Process, lease: str, action: str, ttl: float | None) -> None:
         states = self._leases[lease]
-        _, items, deadline = states[-1] if states else (None, set(), None)
+        _, old, items, deadline = states[-1] if states else (None, None, set(), None)
         if deadline and current_time() > deadline.latest_expiry:
             action, items, deadline = "add", set(), None
         elif deadline and current_time() >= deadline.earliest_expiry:
             return
-        write = self._ledger.write(process, _change, lease, action, len(states), ttl, ttl=ttl)
+        # A name that has expired or was dropped is free for any type.
+        new = old
+        if not items or action in ("drop", "empty"):
+            other = self._random.choice([Counter, Map, Set, NestedMap])(lease)
+            new = self._random.choice([old or other, other])
+        write = self._ledger.write(process, _change, old, new, action, len(states), ttl, ttl=ttl)
         if deadline and write.ended >= deadline.earliest_expiry:
             # A real process was so slow that the change may have come before or after the deadline.
             del self._leases[lease]
@@ -92,20 +98,21 @@ class Leases(Workload):
             items = {len(states), *(items if action == "add" else ())}
         if ttl or action != "add":
             deadline = write if ttl else None
-        states.append(LeaseState(write, items, deadline))
+        states.append(LeaseState(write, new, items, deadline))
 
     async def check_all(self, process: Process) -> None:
         self._check(process, [*self._leases])
 
-    def _check(self, process: Process, leases: list[Container]) -> None:
+    def _check(self, process: Process, leases: list[str]) -> None:
         is_known, began = self._ledger.knowledge_of(process), current_time()
         for lease in leases:
             states = self._leases[lease]
             if all(is_known(state.change) for state in states):
                 self._timeline.counts["checked reads"] += 1
-                if not states[-1].allows(found := process.call(_read, lease), began):
+                if not states[-1].allows(found := process.call(_read, states[-1].container), began):
                     self._fail(
-                        f"{lease} is {found} at {process}, but should have {states[-1].items} until"
+                        f"{states[-1].container} is {found} at {process}, but should have"
+                        f" {states[-1].items} until"
                         f" the expiry of {states[-1].deadline}: {[s.change for s in states[-4:]]}"
                     )
 
@@ -155,11 +162,13 @@ def _read(node, container: Container) -> Reading:
     return Reading(container.read(node), node.ttl(name), name in node.names(name))
 
 
-def _change(node, lease: Container, action: str, item: int, ttl: float | None) -> str:
-    while action == "empty" and lease.remove(node):
+def _change(
+    node, old: Container, lease: Container, action: str, item: int, ttl: float | None
+) -> str:
+    while action == "empty" and old.remove(node):
         pass
     if action in ("drop", "empty"):
-        lease.drop(node)
+        old.drop(node)
     if action != "expire":
         lease.add(node, item)
     if (ttl or action == "expire") and node.names(lease.name):

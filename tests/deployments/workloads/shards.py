@@ -8,6 +8,7 @@ from collections import defaultdict, deque
 import trio
 from trio import current_time
 
+from coterie.gossip.sharding.operations import Operation
 from coterie.node import CopiesUnreachable
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write, allowed_values
@@ -18,7 +19,7 @@ NAME = "sharded"
 
 
 class Shards(Workload):
-    """Puts, overwrites, deletes, reads and lists entries."""
+    """Puts, overwrites, increments, deletes, reads and lists entries."""
 
     def __init__(self, *arguments) -> None:
         super().__init__(*arguments)
@@ -32,10 +33,21 @@ class Shards(Workload):
                 nursery.start_soon(self._write, process, key, value)
 
     async def request(self, process: Process) -> None:
-        if self._timeline.may_use_shards(process):
+        if not self._timeline.may_use_shards(process):
+            return
+        if self._random.random() < 0.8 or self._timeline.has_split_since(current_time()):
             await self._write(process, *self._draw_map_write())
+            return
+        # An increment has a known result only if the previous write is certain.
+        writes = self._writes[key := f"count {self._random.randrange(2)}"]
+        if writes and writes[-1].copies == COPIES:
+            await self._write(process, key, writes[-1].value + 1, is_increment=True)
+        else:
+            await self._write(process, key, 1000 * (len(writes) + 1))
 
-    async def _write(self, process: Process, key: str, value, ttl: float | None = None) -> None:
+    async def _write(
+        self, process: Process, key: str, value, ttl: float | None = None, *, is_increment=False
+    ) -> None:
         if key in self._busy_keys:
             return
         timeline, table, began = self._timeline, process.node.sharded(NAME), current_time()
@@ -44,6 +56,8 @@ class Shards(Workload):
         try:
             if value is None:
                 await table.delete(key, timeout=self._timeout)
+            elif is_increment:
+                await table.write(key, 1, None, self._timeout, Operation.INCREMENT)
             else:
                 await table.put(key, value, ttl=ttl, timeout=self._timeout)
         except CopiesUnreachable as error:
