@@ -43,7 +43,9 @@ A8. An erasure may be incomplete near a fault, or wait for members that started 
 A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
 A10. After a fault, rights of a bounded counter may have no heir (DATA-42 to DATA-48).
 A11. A member counts toward the copies that other members promise from `DISCOVERY_SECONDS` after it
-    has become ready, not counting faults.
+    has become ready, not counting faults. A saved session must reach all of those members only if
+    the saving member is ready, and no fault is near.
+A12. Near a fault, a node may start without the data after `SEED_WAIT_SECONDS`, but is not ready.
 
 Real processes cannot be inspected at one instant, so the soak omits `promises.py`, and pauses.
 """
@@ -55,6 +57,8 @@ AFTERMATH_SECONDS = 5.0
 MAX_BRIEF_FAULT_SECONDS = 1.0
 
 DISCOVERY_SECONDS = 0.5
+
+SEED_WAIT_SECONDS = 1.49
 
 COMMIT_DELAY_SECONDS = 1.0
 

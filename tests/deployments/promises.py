@@ -182,7 +182,7 @@ class Promises:
             if process in self._fleet.alive and (peer := process.runtime.peer):
                 shards = [each.shard for each in peer.rebalancer.replicas.by_shard.values()]
                 entries = [(key, each.writes(key)) for each in shards for key in each.all_keys()]
-                if text in repr((peer.store.entries, peer.store.log, entries)):
+                if text in repr((peer.store.entries, peer.store.removals, peer.store.log, entries)):
                     self._fail(f"{event}, but {text!r} is in the memory of {process}")
 
 
@@ -199,7 +199,9 @@ def _outline(store: Store, replicas: ShardReplicas) -> dict:
     def outline(context: CausalContext, entries: Iterable[Entry]) -> tuple[set, set]:
         return {*context.spans()}, {dot_of(write) for entry in entries for write in entry}
 
-    outlines = {"store": outline(store.context, store.entries.values())}
+    outlines = {
+        "store": outline(store.context, [*store.entries.values(), *store.removals.values()])
+    }
     for number, replica in replicas.by_shard.items():
         if (shard := replica.shard).seen:
             outlines[number] = outline(shard.seen, map(shard.writes, shard.all_keys()))

@@ -7,6 +7,7 @@ from collections import defaultdict
 from trio import current_time
 
 from coterie.node import NodeError
+from tests.deployments.allowances import SEED_WAIT_SECONDS
 from tests.deployments.fleet import Process
 from tests.deployments.ledger import Write, allowed_values
 from tests.deployments.workloads.base import HOT_KEYS, Workload
@@ -54,6 +55,9 @@ class Maps(Workload):
 
     def check_start(self, process: Process) -> None:
         """Check that a node that has just started does not take old data for absent."""
+        has_given_up = current_time() - process.spawned_at > SEED_WAIT_SECONDS
+        if has_given_up and self._timeline.has_fault_since(process.spawned_at):
+            return
         try:
             found = process.node.map("plain").setdefault("old 0", "default")
         except NodeError as error:

@@ -60,7 +60,7 @@ class Values(Workload):
         writes = {kind: self._change_any(process, kind) for kind in self._sample(self._current, 3)}
         if write := writes.get(containers.Sessions):
             await process.call_async(_wait_like_a_session, write.dots, self._timeout)
-            if not self._timeline.has_fault_since(write.began):
+            if process.ready_at <= write.began and not self._timeline.has_fault_since(write.began):
                 call = f"the save of a session at {process}"
                 self._promises.check_everywhere(process, call, [write], write.began)
 
