@@ -92,6 +92,8 @@ class OpenBatch:
         self.token = ref(token)
         self.originals: dict[bytes, tuple[Entry, Entry]] = {}
         """The live writes and the removals of every modified key, from before the batch."""
+        self.accessed_names: set[str] = set()
+        """The names with deadlines that the block has used."""
         self.is_aborted = False
         """Whether the batch was rolled back because the node needed the store while it was open."""
         self._caller = caller

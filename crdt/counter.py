@@ -40,7 +40,7 @@ from .fragment import PAYLOAD, Entry, Payload
 from .kernel import check_replica
 from .keys import after_prefix
 from .lanes import SEPARATOR
-from .mutation_lock import REJECT_IF_REENTRANT, mutator
+from .mutation_lock import REJECT_IF_REENTRANT, value_mutator
 from .replicated import Delta, Replicated
 from .schema import Kind
 
@@ -159,6 +159,8 @@ class Counter(Replicated):
 
     def _parts(self) -> Sums | list[bytes]:
         """Return the cached sums, or the keys of the parts if there are only a few."""
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         kernel = self._kernel
         if not self._prefix and len(kernel.entries) <= MAX_UNCACHED_PARTS:
             return [*kernel.entries]
@@ -197,7 +199,7 @@ class GCounter(Counter):
     NAME = "gcounter"
     __slots__ = ()
 
-    @mutator()
+    @value_mutator()
     def increment(self, n: int = 1) -> Delta:
         """Add `n`, and return the delta.
 
@@ -210,6 +212,10 @@ class GCounter(Counter):
         if n == 0:
             return self._change([])
         full_key = self._prefix + self.replica.encode()
+        if self._name_prefix in self._kernel._timed_names:
+            # A hidden part must stay intact, because it may be revealed again.
+            while full_key not in self._kernel.entries and self._kernel._live_writes(full_key):
+                full_key += b"+"
         total = self._total(self._kernel.entries.get(full_key, ())) + n
         # Test a cheap upper bound first, and compute the exact value only near the limit.
         if self._magnitude_at_last_merge() + total > MAX_COUNTER_TOTAL:
@@ -255,7 +261,7 @@ class PNCounter(Counter):
     NAME = "counter"
     __slots__ = ()
 
-    @mutator()
+    @value_mutator()
     def increment(self, n: int = 1) -> Delta:
         """Add `n`, and return the delta.
 
@@ -266,7 +272,7 @@ class PNCounter(Counter):
         """
         return self._add(n, 0)
 
-    @mutator()
+    @value_mutator()
     def decrement(self, n: int = 1) -> Delta:
         """Subtract `n`, and return the delta.
 
@@ -277,7 +283,7 @@ class PNCounter(Counter):
         """
         return self._add(0, n)
 
-    @mutator()
+    @value_mutator()
     def reset(self) -> Delta:
         """Undo exactly the updates that this replica has seen, and return the delta."""
         keys = [self._prefix + key for key in self._keys()]
@@ -473,7 +479,7 @@ class BoundedCounter(Counter):
     NAME = "bounded"
     __slots__ = ()
 
-    @mutator()
+    @value_mutator()
     def increment(self, n: int = 1) -> Delta:
         """Add `n` to the value and to this replica's rights, and return the delta.
 
@@ -487,7 +493,7 @@ class BoundedCounter(Counter):
         check_total(row.increments + n, self.value + n)
         return self._write_row(row._replace(increments=row.increments + n))
 
-    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    @value_mutator(if_reentrant=REJECT_IF_REENTRANT)
     def decrement(self, n: int = 1) -> Delta:
         """Subtract `n` from the value and from this replica's rights, and return the delta.
 
@@ -502,7 +508,7 @@ class BoundedCounter(Counter):
         check_total(row.decrements + n)
         return self._write_row(row._replace(decrements=row.decrements + n))
 
-    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    @value_mutator(if_reentrant=REJECT_IF_REENTRANT)
     def transfer(self, n: int, to: str) -> Delta:
         """Transfer rights to a different replica, and return the delta.
 
@@ -525,7 +531,7 @@ class BoundedCounter(Counter):
         check_total(dict(row.transfers)[to])
         return self._write_row(row)
 
-    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    @value_mutator(if_reentrant=REJECT_IF_REENTRANT)
     def inherit(self, replica: str) -> Delta:
         """Claim the rights of `replica`, which must have stopped writing, and return the delta.
 

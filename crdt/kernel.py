@@ -98,6 +98,10 @@ def check_replica(name: object) -> str:
     return name
 
 
+def _ignore_name(_name: str) -> None:
+    pass
+
+
 class Change:
     """A planned update to the tables of a kernel, which is applied atomically."""
 
@@ -154,6 +158,12 @@ class Kernel:
         """Called with a missing key before a default is written. A starting node raises."""
         self.lanes: LaneWriter | None = None
         """In a cluster, the lane in which this replica increments counters."""
+        self._timed_names: dict[bytes, str] = {}
+        """In a cluster, the names that have a deadline or have just expired, by key prefix."""
+        self._before_access: Callable[[str], None] = _ignore_name
+        """Hides a name in `_timed_names` if its deadline has passed."""
+        self._before_write: Callable[[str], None] = _ignore_name
+        """Called before the application updates a name in `_timed_names`."""
         self.join_count = 0
         """Increases with every join. The leaves of other replicas can grow only through a join."""
         self._joins_since_prune = 0
@@ -258,7 +268,7 @@ class Kernel:
         writes: list[NewWrite] = []
         removals: list[bytes] = []
         for key in keys:
-            tombstone = self.schema.leaf_type(key).tombstone_for(self.entries[key])
+            tombstone = self.schema.leaf_type(key).tombstone_for(self._live_writes(key))
             if tombstone is None:
                 removals.append(key)
             else:
@@ -438,6 +448,10 @@ class Kernel:
 
     def _writes_of(self, key: bytes) -> Entry:
         """Return the writes of `key` that take part in a join. A store includes its removals."""
+        return self.entries.get(key, ())
+
+    def _live_writes(self, key: bytes) -> Entry:
+        """Return the live writes of `key`. A store includes the writes that it hides."""
         return self.entries.get(key, ())
 
     def _set_writes(self, key: bytes, entry: Entry) -> None:

@@ -83,6 +83,11 @@ def split(path: bytes, start: int = 0) -> tuple[bytes, int]:
     return path[start:end].replace(_ESCAPED, _ZERO), end + 2
 
 
+def first_component(path: bytes) -> bytes:
+    """Return the first component of a valid `path`, still escaped and terminated."""
+    return path[: path.find(_END) + len(_END)]
+
+
 def count_components(paths: Iterable[bytes], start: int) -> int:
     """Count the distinct components at offset `start` of the valid `paths`."""
     return len({path[start : path.index(_END, start)] for path in paths})

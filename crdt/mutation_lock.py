@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
 from .errors import CrdtError
@@ -77,6 +77,10 @@ class MutationLock:
             if self.deferred:
                 self.run_deferred()
 
+    def read(self, method: Callable[..., Any], value: Any) -> Any:
+        """Call `method`, which creates no update, on `value` under the lock."""
+        return self.change(method, value)
+
     def defer(self, call: DeferredCall) -> Any:
         """Defer `call` until the interrupted mutation finishes, and return a placeholder result.
 
@@ -120,7 +124,9 @@ class _Unraisable:
         raise self._error
 
 
-def mutator(*, if_reentrant: object = EMPTY_DELTA) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def mutator(
+    *, if_reentrant: object = EMPTY_DELTA, of_value: bool = False
+) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Decorate a mutating method so that it runs under the object's `_lock`.
 
     If `_lock` is None, the method is called directly, because the caller is node code that is
@@ -129,6 +135,7 @@ def mutator(*, if_reentrant: object = EMPTY_DELTA) -> Callable[[Callable[P, T]],
     Args:
         if_reentrant: The value to return when the call is deferred, or one of the sentinels
             `EMPTY_DELTA`, `REJECT_IF_REENTRANT` and `RUN_INLINE`.
+        of_value: The method belongs to a `Replicated` value, whose name may have expired.
     """
 
     def decorate(original: Callable[P, T]) -> Callable[P, T]:
@@ -136,8 +143,18 @@ def mutator(*, if_reentrant: object = EMPTY_DELTA) -> Callable[[Callable[P, T]],
         vars(method)["if_reentrant"] = if_reentrant
 
         @wraps(method)
+        def after_expiry_check(value: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if (name := value._kernel._timed_names.get(value._name_prefix)) is not None:
+                value._kernel._before_access(name)
+            return method(value, *args, **kwargs)
+
+        @wraps(method)
         def change(value: Any, /, *args: Any, **kwargs: Any) -> Any:
             lock: MutationLock | None = value._lock
+            if of_value and value._name_prefix in value._kernel._timed_names:
+                if lock is not None:
+                    return lock.change(after_expiry_check, value, args, kwargs)
+                return after_expiry_check(value, *args, **kwargs)
             if lock is not None:
                 return lock.change(method, value, args, kwargs)
             if kwargs or len(args) > 1:
@@ -148,3 +165,7 @@ def mutator(*, if_reentrant: object = EMPTY_DELTA) -> Callable[[Callable[P, T]],
         return change  # type: ignore[return-value]
 
     return decorate
+
+
+value_mutator = partial(mutator, of_value=True)
+"""Decorates a method that updates a replicated value."""

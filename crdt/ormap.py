@@ -19,7 +19,7 @@ from typing import Any, ClassVar, TypeVar
 from .builtin_methods import StoredKey
 from .counter import PNCounter
 from .keys import decode_key, encode_component, encode_key
-from .mutation_lock import mutator
+from .mutation_lock import value_mutator
 from .orset import EWFlag, ORSet
 from .paths import check, leaf_type, require_type, section, sections
 from .registers import LWWRegister, MVRegister
@@ -77,7 +77,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         """Return a live view of the flag at `key`."""
         return self._open(key, EWFlag)
 
-    @mutator()
+    @value_mutator()
     def delete(self, key: Key) -> Delta:
         """Recursively delete everything this replica has seen under `key`, and return the delta.
 
@@ -115,6 +115,8 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         return self.value == other if isinstance(other, dict) else NotImplemented
 
     def __contains__(self, key: object) -> bool:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         try:
             path = self._prefix + encode_component(encode_key(key))  # type: ignore[arg-type]
         except (TypeError, ValueError):
@@ -123,10 +125,14 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         return self._kernel.key_index.any_key(path) is not None
 
     def __len__(self) -> int:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         return self._kernel.key_index.names(self._prefix)
 
     def __iter__(self) -> Iterator[StoredKey]:
         """Iterate over a snapshot of the keys, in order."""
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         names = [name for name, _ in sections(self._kernel.key_index, self._prefix)]
         return map(decode_key, dict.fromkeys(names))
 
@@ -137,6 +143,8 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         If a key was created concurrently with several types, the first type in this list is shown:
         counter, flag, register, mvregister, set, map.
         """
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         values: dict[Key, Any] = {}
         # Use an explicit stack, because maps can nest deeper than Python's recursion limit.
         maps = [(self._prefix, values)]
@@ -164,6 +172,8 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         return check(key, cls.INSIDE)
 
     def _open(self, key: Key, kind: type[T]) -> T:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         path = section(self._prefix, key, kind)
         require_type(self._kernel.key_index, path, self._kernel.schema.INSIDE)
         value = kind.view_of(self._kernel, path, self._root)

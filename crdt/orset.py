@@ -22,7 +22,7 @@ from .errors import CrdtError
 from .expiry import latest_value
 from .fragment import Payload
 from .keys import after_prefix
-from .mutation_lock import REJECT_IF_REENTRANT, mutator
+from .mutation_lock import REJECT_IF_REENTRANT, value_mutator
 from .replicated import Delta, Replicated
 from .schema import Kind
 from .values import (
@@ -62,7 +62,7 @@ class ORSet(Replicated, SetMethods):
     NAME = "set"
     __slots__ = ()
 
-    @mutator()
+    @value_mutator()
     def add(self, element: Value, ttl: float | timedelta | None = None) -> Delta:  # type: ignore[override]
         """Add `element`, and return the delta.
 
@@ -77,7 +77,7 @@ class ORSet(Replicated, SetMethods):
         key = self._prefix + element_to_key(element)
         return self._write(key, None if ttl is None else self._expiring_payload(key, b"", ttl))
 
-    @mutator()
+    @value_mutator()
     def remove(self, element: Value) -> Delta:  # type: ignore[override]
         """Remove `element`, and return the delta.
 
@@ -89,18 +89,18 @@ class ORSet(Replicated, SetMethods):
             raise KeyError(element)
         return self._change([], [self._prefix + key])
 
-    @mutator()
+    @value_mutator()
     def discard(self, element: Value) -> Delta:  # type: ignore[override]
         """Remove `element` if it is present, and return the delta."""
         key = element_to_key(element)
         return self._change([], [self._prefix + key] if self._has(key) else [])
 
-    @mutator()
+    @value_mutator()
     def clear(self) -> Delta:  # type: ignore[override]
         """Remove every element that this replica has seen, and return the delta."""
         return self._change([], [self._prefix + key for key in self._keys()])
 
-    @mutator(if_reentrant=REJECT_IF_REENTRANT)
+    @value_mutator(if_reentrant=REJECT_IF_REENTRANT)
     def pop(self) -> Value:
         """Remove an element and return it. Several replicas can pop the same element.
 
@@ -113,20 +113,20 @@ class ORSet(Replicated, SetMethods):
                 return key_to_element(key)
         raise KeyError("cannot pop from an empty set")
 
-    @mutator()
+    @value_mutator()
     def _add_all(self, keys: ElementKeys) -> Delta:
         return self._change([(self._prefix + key, None, 0) for key in keys])
 
-    @mutator()
+    @value_mutator()
     def _discard_all(self, keys: ElementKeys) -> Delta:
         return self._change([], [self._prefix + key for key in keys if self._has(key)])
 
-    @mutator()
+    @value_mutator()
     def _keep_common(self, others: list[ElementKeys]) -> Delta:
         removed = [key for key in self._keys() if any(key not in other for other in others)]
         return self._change([], [self._prefix + key for key in removed])
 
-    @mutator()
+    @value_mutator()
     def _toggle_all(self, keys: ElementKeys) -> Delta:
         is_present = {self._prefix + key: self._has(key) for key in keys}
         writes = [(key, None, 0) for key in is_present if not is_present[key]]
@@ -148,6 +148,8 @@ class ORSet(Replicated, SetMethods):
         return latest_value(self._entry(key), self.clock) is not DELETED
 
     def __len__(self) -> int:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         return self._kernel.count(self._prefix)
 
     def __iter__(self) -> Iterator[Value]:
@@ -159,6 +161,8 @@ class ORSet(Replicated, SetMethods):
 
         This suits slow consumers. Elements added or removed during iteration may or may not appear.
         """
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
         low = self._prefix
         keys = self._kernel.key_index.walk(low, after_prefix(low))
         return (key_to_element(key[len(low) :]) for key in keys)
@@ -201,12 +205,12 @@ class EWFlag(Replicated):
     NAME = "flag"
     __slots__ = ()
 
-    @mutator()
+    @value_mutator()
     def enable(self) -> Delta:
         """Enable the flag, and return the delta."""
         return self._write(self._prefix, None)
 
-    @mutator()
+    @value_mutator()
     def disable(self) -> Delta:
         """Undo every enable that this replica has seen, and return the delta."""
         return self._change([], [self._prefix] if self.value else [])

@@ -19,6 +19,7 @@ from coterie.crdt.store_format import (
     read_baseline,
 )
 from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SHARD_PREFIX, Persistence
+from coterie.gossip.replication.saved_deadlines import SavedDeadlines
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.replicas import COMPLETE_MARKER_KEY, RETAINED_MARKER_KEY
 
@@ -79,6 +80,7 @@ def key_ranges(source: Store, target: Store) -> Iterator[tuple[Range, Fragment]]
     """Yield all of `source` as a range sync would deliver it to `target`."""
     if source.context.baseline is not NO_BASELINE:
         target.learn_baseline(source.context.baseline)
+    deadlines = SavedDeadlines(target)
     keys = sorted({*source.entries, *source.removals, *source.extra_contexts})
     for start in range(0, len(keys) or 1, MERGE_SLICE_KEYS):
         end = start + MERGE_SLICE_KEYS
@@ -92,4 +94,7 @@ def key_ranges(source: Store, target: Store) -> Iterator[tuple[Range, Fragment]]
             if key_context != NO_KEY_CONTEXT:
                 key_contexts[key] = key_context
         bounds = keys[start] if start else b"", keys[end] if end < len(keys) else None
-        yield bounds, Fragment(entries, source.context, key_contexts)
+        fragment = Fragment(entries, source.context, key_contexts)
+        deadlines.read(fragment)
+        yield bounds, fragment
+        deadlines.on_merged(fragment)

@@ -1,31 +1,32 @@
-"""The replicated state of `Node.expire`: the deadlines of names, and markers of expired deadlines.
+"""The replicated state of `Node.expire`: the deadlines of names, and their cutoffs.
 
 A deadline is an entry in a last-writer-wins map, and a cancellation deletes the entry. An expiry
 instead removes only the writes that it has observed, so that a concurrent deadline stays in force.
-
-An expiry also leaves a *marker*, which lets a member that was away tell an expiry from a
-cancellation or an extension. A marker is a tombstone in a second map, with the timestamp of the
-deadline that expired. Like any tombstone, it is collected once all members have seen it.
 """
 
 from __future__ import annotations
 
 from coterie.crdt import LWWMap, Store
-from coterie.crdt.clock import MAX_TIMESTAMP
 from coterie.crdt.fragment import PAYLOAD, STAMP, Entry, NewWrite, Write
-from coterie.crdt.keys import encode_component, encode_key, split
+from coterie.crdt.keys import encode_component, encode_key
 from coterie.crdt.paths import section
 from coterie.crdt.store import INTERNAL
 from coterie.crdt.values import DELETED
 from coterie.gossip.timing import MILLISECOND
 
+from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, encode_cutoffs, merge_cutoffs
+
 DEADLINES_MAP = INTERNAL + "ends"
 """Name of the map of deadlines, which are in milliseconds since the Unix epoch."""
 
 MARKERS_MAP = INTERNAL + "ended"
-"""Name of the map of markers. It sorts first, so a range sync delivers it before the deadlines."""
+"""Name of the map in which release 0.5 marks expired deadlines; see `legacy_expiry.py`."""
+
+CUTOFFS_MAP = INTERNAL + "cutoffs"
+"""Name of the map of cutoffs. It sorts first, so a range sync delivers it before the deadlines."""
 
 DEADLINES_SECTION = section(b"", DEADLINES_MAP, LWWMap)
+CUTOFFS_SECTION = section(b"", CUTOFFS_MAP, LWWMap)
 MARKERS_SECTION = section(b"", MARKERS_MAP, LWWMap)
 
 
@@ -38,9 +39,18 @@ def deadline_key(name: str) -> bytes:
     return DEADLINES_SECTION + encode_key(name)
 
 
+def cutoffs_key(name: str) -> bytes:
+    return CUTOFFS_SECTION + encode_key(name)
+
+
+def is_deadline(write: Write) -> bool:
+    """Return whether `write` sets a deadline, as opposed to cancelling one."""
+    return type(write[PAYLOAD]) is int and write[PAYLOAD] >= 0
+
+
 def is_deadline_or_marker(key: bytes, name: str, *, is_prefix: bool) -> bool:
     """Return whether the store key `key` belongs to `name`, or to a name with that prefix."""
-    keys = deadline_key(name), MARKERS_SECTION + encode_key(name)
+    keys = deadline_key(name), cutoffs_key(name), MARKERS_SECTION + encode_key(name)
     return key.startswith(keys) if is_prefix else key in keys
 
 
@@ -51,7 +61,7 @@ def due_at(deadline: Write) -> int:
 
 
 class Deadlines:
-    """Reads and writes the deadlines and the markers in a store."""
+    """Reads and writes the deadlines and the cutoffs in a store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -60,19 +70,27 @@ class Deadlines:
         """Return the concurrent deadlines and cancellations of `name`, latest first."""
         return self._store.entries.get(deadline_key(name), ())
 
-    def current(self, name: str) -> Write | None:
-        """Return the deadline that is in force for `name`."""
-        writes = self.writes(name)
-        return writes[0] if writes and type(writes[0][PAYLOAD]) is int else None
+    def leaves(self, name: str) -> tuple[Entry, Entry]:
+        """Return the result of `writes`, and the encoded cutoffs of `name`."""
+        get, encoded = self._store.entries.get, encode_key(name)
+        return get(DEADLINES_SECTION + encoded, ()), get(CUTOFFS_SECTION + encoded, ())
 
-    def set(self, name: str, at: int | None) -> None:
-        """Replace the deadline of `name` with the time `at`. None cancels the deadline."""
+    def current(self, name: str) -> Write | None:
+        """Return the deadline of `name`, even if it has passed."""
+        writes = self.writes(name)
+        return writes[0] if writes and is_deadline(writes[0]) else None
+
+    def set(self, name: str, at: int | None, after: int = 0) -> Entry:
+        """Replace the deadline of `name` with the time `at`. None cancels the deadline.
+
+        Return the new leaf, whose timestamp is later than `after`.
+        """
         store, encoded = self._store, encode_key(name)
         key = DEADLINES_SECTION + encoded
         # The timestamp exceeds that of the marker, so the marker cannot refer to this deadline.
         earlier = store.entries.get(key, ()) + store.entries.get(MARKERS_SECTION + encoded, ())
-        stamp = store.clock.tick(max(earlier)[STAMP] if earlier else 0)
-        store.write(key, DELETED if at is None else at // MILLISECOND, stamp)
+        stamp = store.clock.tick(max(after, max(earlier)[STAMP]) if earlier else after)
+        return store.write(key, DELETED if at is None else at // MILLISECOND, stamp)[0]
 
     def move(self, name: str, deadline: Write, offset: int) -> None:
         """Move `deadline` by `offset` nanoseconds. A later change by another member still wins."""
@@ -80,17 +98,16 @@ class Deadlines:
         with self._store.unlimited():
             self._store.write(deadline_key(name), corrected, deadline[STAMP])
 
-    def marker(self, name: str) -> int:
-        """Return the timestamp of the marker of `name`, or 0 if there is no marker."""
-        writes = self._store.entries.get(MARKERS_SECTION + encode_key(name))
-        return writes[0][STAMP] if writes else 0
+    def cutoffs(self, name: str) -> Cutoffs:
+        return decode_cutoffs(self._store.entries.get(cutoffs_key(name), ()))
 
-    def new_marker(self, name: str, deadline: Write) -> NewWrite:
-        """Return the write that marks `deadline` as expired."""
-        stamp = max(deadline[STAMP], min(self.marker(name) + 1, MAX_TIMESTAMP))
-        return MARKERS_SECTION + encode_key(name), DELETED, stamp
+    def cutoffs_write(self, name: str, cutoffs: Cutoffs) -> NewWrite:
+        """Return the write that replaces the cutoffs of `name`."""
+        # Readers merge all concurrent values, so the timestamp has no meaning.
+        return cutoffs_key(name), encode_cutoffs(cutoffs), 1
 
-    def is_under_marker(self, key: bytes) -> bool:
-        """Return whether the store key `key` belongs to a name that has a marker."""
-        encoded_name, _ = split(key)
-        return MARKERS_SECTION + encoded_name in self._store.entries
+    def add_cutoff(self, name: str, cutoff: Cutoff) -> None:
+        """Merge `cutoff` into the stored cutoffs of `name`."""
+        stored = self.cutoffs(name)
+        if (merged := merge_cutoffs([*stored.values(), cutoff])) != stored:
+            self._store.write(*self.cutoffs_write(name, merged))

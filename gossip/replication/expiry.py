@@ -213,6 +213,10 @@ class EntryExpiry:
     # Correcting local writes made under a wrong clock.
 
     @property
+    def is_time_confirmed(self) -> bool:
+        return self._clock.is_confirmed
+
+    @property
     def has_clock_steps(self) -> bool:
         return bool(self._clock.steps)
 

@@ -31,20 +31,28 @@ class ExpiryRaces:
         self._store = store
         self._expired: OrderedDict[str, tuple[int, range]] = OrderedDict()
         """When to forget each name, and the counters of the local updates under its deadline."""
+        self.unscheduled: dict[str, range] = {}
+        """The expiries since the last step. A read can notice an expiry between two steps."""
         self._queried: set[str] = set()
-        """The names in `_expired` for which `ttl` has returned None."""
+        """The remembered names for which `ttl` has returned None."""
 
-    def on_expired(self, name: str, known_after: int, now: int) -> None:
+    def on_expired(self, name: str, known_after: int) -> None:
         """Record an expiry. The deadline arrived after the local update `known_after`."""
         counters = range(known_after + 1, self._store.context.last(self._store.replica) + 1)
-        self._expired[name] = now + RACE_WINDOW_NS, counters[-MAX_RACING_UPDATES:]
-        self._expired.move_to_end(name)
+        self.unscheduled[name] = counters[-MAX_RACING_UPDATES:]
+
+    def run_pending(self, now: int) -> None:
+        """Start the time for which the latest expiries are remembered."""
+        for name, counters in self.unscheduled.items():
+            self._expired[name] = now + RACE_WINDOW_NS, counters
+            self._expired.move_to_end(name)
+        self.unscheduled = {}
         if "forget" not in self._timers:
             self._forget(now)
 
     def on_no_deadline(self, name: str) -> None:
         """Record that `ttl` has returned None for `name`."""
-        if name in self._expired:
+        if name in self._expired or name in self.unscheduled:
             self._queried.add(name)
 
     def is_race(self, name: str) -> bool:
@@ -52,7 +60,7 @@ class ExpiryRaces:
         if name not in self._queried:
             return False
         store, prefix = self._store, data_prefix(name)
-        _, counters = self._expired[name]
+        counters = self.unscheduled[name] if name in self.unscheduled else self._expired[name][1]
         log = store.log.get(store.replica, {})
         logged = (log[counter] for counter in counters if counter in log)
         truncated = (

@@ -13,7 +13,8 @@ from coterie.crdt.counter import reset_total
 from coterie.crdt.erasure import ERASED_PARTS
 from coterie.crdt.expiry import is_expired
 from coterie.crdt.fragment import NO_KEY_CONTEXT, PAYLOAD, Entry, Fragment, KeyContext, dots
-from coterie.crdt.keys import decode_key, encode_key, split
+from coterie.crdt.hidden_writes import uncovered
+from coterie.crdt.keys import decode_key, encode_key, first_component, split
 from coterie.crdt.part_archive import ARCHIVED_PARTS
 from coterie.crdt.paths import leaf_type, section
 from coterie.crdt.range_sync import Range
@@ -30,7 +31,13 @@ from coterie.crdt.rewrite import (
 from coterie.crdt.store_format import INTERNAL, INTERNAL_KEY_PREFIX
 from coterie.crdt.values import REMOVED
 from coterie.gossip.member import Claim
-from coterie.gossip.replication.deadlines import DEADLINES_SECTION, Deadlines, deadline_key
+from coterie.gossip.replication.deadlines import (
+    CUTOFFS_SECTION,
+    DEADLINES_SECTION,
+    Deadlines,
+    deadline_key,
+)
+from coterie.gossip.replication.saved_deadlines import SavedDeadlines
 from coterie.gossip.sharding.names import NAMES_SECTION, registered_name
 from coterie.gossip.timing import MILLISECOND
 
@@ -45,7 +52,7 @@ RESTORE_SLICE_ENTRIES = 100
 MAX_RANGE_KEYS = 512
 """Maximum number of live keys in a range, so that a small backup cannot stall a large store."""
 
-PER_NAME_SECTIONS = (DEADLINES_SECTION, NAMES_SECTION)
+PER_NAME_SECTIONS = (CUTOFFS_SECTION, DEADLINES_SECTION, NAMES_SECTION)
 """The internal maps whose entries belong to the name in their key."""
 
 PORTABLE_SECTIONS = (*PER_NAME_SECTIONS, section(b"", INTERNAL + "requests", LWWMap))
@@ -115,6 +122,7 @@ class StoreRestore:
         self.imports = Imports()
         self.sharded_names: list[str] = []
         self._saved_deadlines: dict[str, int | None] = {}
+        self._expiries = SavedDeadlines(store)
         self.skipped = 0
         self.gaps = CausalContext()
         """The dots of the skipped values. They stay out of the causal context, so that other
@@ -130,6 +138,7 @@ class StoreRestore:
         """Read the backup's metadata. Raises `CrdtError` if the backup is malformed."""
         for _, fragment in ranges(map(self._read_manifest, self._chunks())):
             self.known = fragment.known
+            self._expiries.read(fragment)
             for key, entry in fragment.entries.items():
                 if key.startswith(IMPORTS_SECTION):
                     self.imports.read(key, entry)
@@ -226,8 +235,14 @@ class StoreRestore:
     def _preview_entry(self, key: bytes, leaves: list[LeafVersions], tally: Tally) -> None:
         name, clock, options = name_of(key), self._store.clock, self._options
         live = {leaf.key: leaf.live for leaf in leaves if leaf.live}
-        saved = {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
-        merged = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+        saved = self._expiries.unexpired(
+            key, {leaf.key: leaf.saved for leaf in leaves if leaf.saved}
+        )
+        merged = self._expiries.unexpired(
+            key, {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+        )
+        if (hidden := self._store._hidden.names.get(first_component(key))) is not None:
+            live, merged = uncovered(live, hidden.bounds), uncovered(merged, hidden.bounds)
         if options.only is not None and (saved or merged != live):
             tally.found.add(name)
         before = content_of(key, live, clock) if live else None
@@ -292,6 +307,9 @@ class StoreRestore:
                 and self.is_included(key, fragment.entries.get(key, ()))
             }
             yield span, Fragment(entries, known, key_contexts)
+            self._expiries.on_merged(
+                Fragment({each.key: each.saved for each in leaves if each.saved})
+            )
 
     # The rewrite.
 
@@ -308,10 +326,14 @@ class StoreRestore:
         finished_name = None
         for index, (key, group) in enumerate(groupby(leaves, lambda leaf: entry_key(leaf[0]))):
             saved = {leaf: entry for leaf, entry in group if self.is_included(leaf, entry)}
+            saved = self._expiries.unexpired(key, saved)
             if saved and not key.startswith(INTERNAL_KEY_PREFIX):
+                store._before_access(name_of(key))
                 keys = store.keys(key) if leaf_type(key) in COUNTER_TYPES else [key]
                 live = {leaf: store.entries.get(leaf, ()) for leaf in keys}
                 rewrite = self._plan_rewrite(key, live, saved)
+                if rewrite.writes or rewrite.amount:
+                    store._before_write(name_of(key))
                 if rewrite.content is not None and name_of(key) != finished_name:
                     finished_name = name_of(key)
                     self._rewrite_deadline(finished_name)

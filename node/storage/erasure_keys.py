@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from coterie.crdt.erasure import keys_to_erase
+from coterie.crdt.erasure import keys_to_erase, leaf_filter
 from coterie.gossip import Peer
-from coterie.gossip.replication.deadlines import deadline_key
+from coterie.gossip.replication.deadlines import cutoffs_key, deadline_key
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
 from coterie.node.storage.sharded_erasure import ErasureTarget
 
@@ -23,10 +23,12 @@ def store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
         if target.is_prefix or not is_sharded(peer, target.name):
             raise
         return []
+    is_selected = leaf_filter(target.name, target.key, prefix=target.is_prefix)
+    keys += filter(is_selected, peer.store._hidden.all_keys())
     if target.key is None:
         # A deadline contains its name, and would also apply to later writes.
-        deadline = deadline_key(target.name)
-        keys += peer.store.keys(deadline) if target.is_prefix else [deadline]
+        for record in (deadline_key(target.name), cutoffs_key(target.name)):
+            keys += peer.store.keys(record) if target.is_prefix else [record]
     # An empty prefix matches internal names too, but shards need their state to be erased.
     return [key for key in keys if not key.startswith(SHARDING_STATE_PREFIX)]
 
@@ -42,9 +44,9 @@ def recovered_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
     except ValueError:
         # The name has been reused for a type without keys.
         return []
-    running, entries = peer.roster.running_replicas(), peer.store.entries
+    running = peer.roster.running_replicas()
     return [
         key
         for key in keys
-        if any(replica not in running for _, replica, _, _ in entries.get(key, ()))
+        if any(replica not in running for _, replica, _, _ in peer.store._live_writes(key))
     ]

@@ -179,11 +179,11 @@ class DataChecker:
             replica.last_modeled = counter
             dot = store.replica, counter
             key = log[counter]
-            entry = store.entries.get(key, ())
+            entry = store._live_writes(key)
             write = next((write for write in entry if dot_of(write) == dot), None)
             seen = union(store.context, store.extra_context_of(key))
-            if write is not None and len(entry) > 1:
-                # The write did not replace the other live writes of its key.
+            if len(entry) > (write is not None):
+                # The update did not replace the other live writes of its key.
                 siblings = [other for other in dots_of(entry) if other != dot]
                 spans = CausalContext((writer, number, number) for writer, number in siblings)
                 seen = CausalContext(seen.beyond(spans))
@@ -210,7 +210,7 @@ class DataChecker:
         """Check the keys that changed in the last step of a process."""
         replica, store = self._replicas[host.index], peer.store
         self.lanes.on_step(host, peer, now)
-        dropped = [key for key in replica.hidden if key not in store.entries]
+        dropped = [key for key in replica.hidden if not store._live_writes(key)]
         replica.touched.update(dict.fromkeys(dropped))
         replica.hidden = dict(store.expiries.hidden)
         if store.version == replica.version and not dropped:
@@ -248,7 +248,7 @@ class DataChecker:
             self._report.checked(Rule.NO_INVENTED_WRITE, Rule.NO_RESURRECTION, Rule.NO_LOST_WRITE)
             self._check_live_writes(host, replica, key, context, now)
             self._check_missing_writes(host, replica, key, context, now)
-            replica.live[key] = replica.store.entries.get(key, ())
+            replica.live[key] = replica.store._live_writes(key)
         replica.touched.clear()
         replica.context = context
 
@@ -256,7 +256,7 @@ class DataChecker:
         self, host: Host, replica: Replica, key: bytes, context: CausalContext, now: int
     ) -> None:
         """Check that every write under `key` is in the model, and has not been replaced."""
-        entry = replica.store.entries.get(key, ())
+        entry = replica.store._live_writes(key)
         for write in entry:
             dot = dot_of(write)
             update = self._updates.get(dot)
@@ -291,7 +291,7 @@ class DataChecker:
         ahead = store.extra_context_of(key)
         known = union(context, ahead) if ahead else context
         known_removals = union(known, sync_context) if sync_context else known
-        live = dots_of(store.entries.get(key, ()))
+        live = dots_of(store._live_writes(key))
         were_live = dots_of(replica.live.get(key, ()))
         for dot in (*were_live, *self._take_new_dots(replica, key, context)):
             update = self._updates.get(dot)
@@ -348,7 +348,7 @@ class DataChecker:
 
     def may_differ(self, store: Store, other: Store, now: int) -> bool:
         """Return whether two stores that have seen the same updates differ only in exempt keys."""
-        return self._differs_in_exempt_keys(store, other.entries, now)
+        return self._differs_in_exempt_keys(store, _live_leaves(other), now)
 
     def _differs_in_exempt_keys(self, store: Store, other: Mapping[bytes, Entry], now: int) -> bool:
         def visible(entries: Mapping[bytes, Entry], key: bytes) -> Entry:
@@ -357,8 +357,9 @@ class DataChecker:
 
         is_different = False
         differing = []
-        for key in sorted({*store.entries, *other}):
-            entry, other_entry = visible(store.entries, key), visible(other, key)
+        leaves = _live_leaves(store)
+        for key in sorted({*leaves, *other}):
+            entry, other_entry = visible(leaves, key), visible(other, key)
             if not values_equal(entry, other_entry):
                 is_different = True
                 if not self._differ_in_losers(store, key, entry, other_entry):
@@ -416,7 +417,7 @@ class DataChecker:
         context_hash = blake2b(repr([*context.spans()]).encode(), digest_size=16).digest()
         digest = peer.digest()
         if context_hash not in self._state_by_context:
-            self._state_by_context[context_hash] = digest, host.name, dict(peer.store.entries)
+            self._state_by_context[context_hash] = digest, host.name, _live_leaves(peer.store)
         expected, other, entries = self._state_by_context[context_hash]
         self._report.checked(Rule.EQUAL_STATE, Rule.DISTINCT_DIGESTS)
         if digest != expected and not self._differs_in_exempt_keys(peer.store, entries, now):
@@ -491,7 +492,7 @@ def is_syncing(store: Store) -> bool:
     return store.range_merger.progress is not None or any(
         dot not in store.context
         for key in store.extra_contexts
-        for dot in dots_of(store.entries.get(key, ()))
+        for dot in dots_of(store._live_writes(key))
     )
 
 
@@ -606,6 +607,11 @@ class BatchesChecker:
         if is_exhausted and client._progress is not reader.exhausted_sync:
             reader.exhausted_sync = client._progress
             reader.split_by_sync = [b for b in self._batches if b.is_partial(peer.store)]
+
+
+def _live_leaves(store: Store) -> dict[bytes, Entry]:
+    """Return a copy of all leaves, with the hidden writes of expired names."""
+    return store.entries | {key: store._live_writes(key) for key in store._hidden.all_keys()}
 
 
 def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from coterie.crdt import CausalContext
-from coterie.crdt.context import Dot
 from coterie.crdt.fragment import dot_of
-from coterie.crdt.keys import encode_key
-from coterie.gossip.replication.deadlines import MARKERS_SECTION, Deadlines, data_prefix, due_at
+from coterie.gossip.replication.deadlines import Deadlines, cutoffs_key, data_prefix, due_at
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
-from coterie.sim.invariants.exemptions import Exemptions, Process
+from coterie.sim.invariants.exemptions import Exemptions, Origin, Process
 
 
 @dataclass(slots=True)
@@ -29,13 +28,20 @@ class Deadline:
     """The context after each later request that cancelled or changed the deadline."""
 
 
+class Drop(NamedTuple):
+    """The irreversible expiry of a name."""
+
+    origin: Origin
+    due_at: int
+
+
 class NameDeadlines:
     """The deadlines of all names."""
 
     def __init__(self, exemptions: Exemptions) -> None:
         self._exemptions = exemptions
         self._deadlines: dict[str, list[Deadline]] = {}
-        self._drops: set[Dot] = set()
+        self._drops: set[tuple[str, int]] = set()
 
     def record(self, process: Process, name: str, after: int | None, now: int) -> None:
         """Record that a client of `process` set the deadline of `name`, or cancelled it."""
@@ -49,28 +55,51 @@ class NameDeadlines:
             assigned_at = due_at(stored) - WALL_CLOCK_START_NS if stored else now + after
             deadlines.append(Deadline(process, now, now + after, assigned_at, context))
 
-    def take_drops(self, process: Process, now: int) -> Iterator[tuple[str, Dot]]:
-        """Yield the name and the dot of each new drop by `process` that a deadline allows."""
+    def take_drops(self, process: Process, now: int) -> Iterator[tuple[str, Drop]]:
+        """Yield each new irrevocable cutoff of `process` that a deadline allows, with its name."""
         store = process.peer.store
         for name, deadlines in self._deadlines.items():
-            # A drop ends with a marker. The earlier slices of a large drop leave the deadline.
-            dots = [*map(dot_of, store.entries.get(MARKERS_SECTION + encode_key(name), ()))]
-            last = store.context.last(store.replica)
-            key = store.log.get(store.replica, {}).get(last, b"")
-            is_removal = key.startswith(data_prefix(name)) and not store.is_visible(key)
-            if is_removal and Deadlines(store).current(name):
-                dots.append((store.replica, last))
-            for dot in dots:
-                is_new = dot[0] == store.replica and dot not in self._drops
-                if is_new and any(self._is_due(d, process, now) for d in deadlines):
-                    self._drops.add(dot)
-                    yield name, dot
+            for time, cutoff in Deadlines(store).cutoffs(name).items():
+                if not cutoff.is_irrevocable or (name, time) in self._drops:
+                    continue
+                # Only a write after the deadline allows a drop despite an extension (DATA-49).
+                is_final = bool(cutoff.resumed)
+                if any(self._is_due(d, process, now, is_final=is_final) for d in deadlines):
+                    self._drops.add((name, time))
+                    origin = Origin(process, now, dot_of(store.entries[cutoffs_key(name)][0]))
+                    yield name, Drop(origin, due_at(cutoff.deadline) - WALL_CLOCK_START_NS)
 
-    def _is_due(self, deadline: Deadline, process: Process, now: int) -> bool:
-        """Return whether `process` may act on `deadline`."""
+    def may_remove(self, drop: Drop, change: Origin) -> bool:
+        """Return whether `drop` may remove a change whose writer has not seen the drop."""
+        return change.at <= drop.due_at + self._exemptions.slack or self._has_wrong_time()
+
+    def hidden_names(self, process: Process) -> set[str]:
+        """Return the names of which a client of `process` does not see all writes."""
+        store = process.peer.store
+        for name in self._deadlines:
+            store._before_access(name)
+        return {name for name in self._deadlines if store._hidden.keys(data_prefix(name))}
+
+    def is_hiding(self, process: Process, name: str, now: int) -> bool:
+        """Return whether `process` hides writes of `name`, and a deadline allows that."""
+        store = process.peer.store
+        if name not in self._deadlines or name not in self.hidden_names(process):
+            return False
+        is_final = any(cutoff.is_final for cutoff in Deadlines(store).cutoffs(name).values())
+        return self._has_wrong_time() or any(
+            self._is_due(deadline, process, now, is_final=is_final)
+            for deadline in self._deadlines[name]
+        )
+
+    def _has_wrong_time(self) -> bool:
+        return any(process.had_wrong_time for process in self._exemptions.by_replica.values())
+
+    def _is_due(self, deadline: Deadline, process: Process, now: int, *, is_final: bool) -> bool:
+        """Return whether `process` may act on `deadline`. With `is_final`, ignore extensions."""
         exemptions, seen = self._exemptions, process.peer.store.context
         # A writer that corrects the deadline writes it again, concurrently with its replacement.
-        if not deadline.writer.had_wrong_time and any(map(seen.covers, deadline.replacements)):
+        is_replaced = not is_final and any(map(seen.covers, deadline.replacements))
+        if is_replaced and not deadline.writer.had_wrong_time:
             return False
         latest = now + exemptions.slack
         if deadline.due_at <= latest or exemptions.most_clocks_were_wrong(deadline.set_at):

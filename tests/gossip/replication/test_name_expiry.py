@@ -6,8 +6,9 @@ from random import Random
 import pytest
 
 from coterie.crdt import GCounter
-from coterie.gossip.replication.deadlines import DEADLINES_SECTION, MARKERS_SECTION, data_prefix
-from coterie.gossip.replication.late_writes import MAX_DROPPED_KEYS_PER_SLICE
+from coterie.gossip.lifecycle.saved_state import key_ranges, load_store
+from coterie.gossip.replication.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, data_prefix
+from coterie.gossip.replication.expiry import MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.timing import SECOND
 from tests.gossip.virtual_network import VirtualNetwork, address_of
 
@@ -25,6 +26,16 @@ def count(net, peer, seconds=10):
 
 def values(net):
     return {peer.counter("quota").value for peer in net.peers.values()}
+
+
+def is_clean(net):
+    """Return whether no member hides writes or stores cutoffs."""
+    stores = [peer.store for peer in net.peers.values()]
+    return not any(store._hidden.names or store.count(CUTOFFS_SECTION) for store in stores)
+
+
+def restart(net, name):
+    return net.peer(name, join=[address_of("n0"), address_of("n1")], recovered={**net.disks[name]})
 
 
 def cluster(size=3, **options):
@@ -74,7 +85,7 @@ def test_late_write_of_any_type_expires_and_leaves_no_state(write):
     net.heal()
     net.run(30)
     assert [peer.names() for peer in (a, b, c)] == [{}] * 3
-    sections = DEADLINES_SECTION, MARKERS_SECTION
+    sections = DEADLINES_SECTION, CUTOFFS_SECTION
     assert not [key for key in b.store.entries if key.startswith(sections)]
 
 
@@ -123,9 +134,10 @@ def test_stored_deadline_that_waits_for_a_trusted_clock_blocks_no_new_deadline()
     b.counter("new").increment()
     expire(net, b, "new", 1)
     net.run(3)
-    assert [*a.names()] == ["quota"]
-    net.run(600)
     assert not a.names()
+    assert [*a.store._hidden.names] == [data_prefix("quota")]
+    net.run(660)
+    assert is_clean(net)
 
 
 def test_late_increment_of_a_killed_member_expires():
@@ -135,30 +147,25 @@ def test_late_increment_of_a_killed_member_expires():
     net.run(0.2)
     net.kill("n4")
     net.run(1)
-    assert values(net) == {0, 101}
+    assert values(net) == {0}
     net.heal()
     net.run(30)
     assert values(net) == {0}
 
 
-@pytest.mark.parametrize("elements", [1, 3 * MAX_DROPPED_KEYS_PER_SLICE])
-def test_late_write_of_a_leaving_member_that_missed_the_marker_expires(elements):
-    net, (a, _, c) = cluster()
-    a.set("name").add("early")
-    expire(net, a, "name", 2)
-    net.run(1.99)
+def test_late_write_of_a_leaving_member_expires():
+    net, (a, _, c) = nearly_expired()
+    net.run(0.9)
     net.cut(["n0", "n1"], ["n2"])
-    net.run(0.02)
-    net.heal()
-    c.set("name").update(range(elements))
-    assert c.ttl("name") == 0
+    c.counter("quota").increment(100)
     net.leave(c)
-    net.until(lambda: c.phase == "left", 1)
-    net.run(5)
+    net.run(0.3)
+    net.heal()
+    net.run(30)
     assert not a.names()
 
 
-def test_write_that_overtakes_the_marker_survives():
+def test_write_that_overtakes_the_expiry_survives():
     net, (_, b, c) = nearly_expired()
     net.blocked = lambda source, target: (source, target) == (address_of("n0"), address_of("n2"))
     net.run(1.01)
@@ -171,7 +178,7 @@ def test_write_that_overtakes_the_marker_survives():
 
 @pytest.mark.parametrize("writer", ["n0", "n1"])
 @pytest.mark.parametrize("elements", [1, 100])
-def test_writes_that_precede_the_marker_in_a_pull_response_survive(writer, elements):
+def test_writes_that_precede_the_expiry_in_a_pull_response_survive(writer, elements):
     net, (a, b, _) = cluster()
     a.set("name").add("early")
     expire(net, a, "name", 2)
@@ -189,33 +196,6 @@ def test_writes_that_precede_the_marker_in_a_pull_response_survive(writer, eleme
     c = net.peer("n2", join=[address_of("n0")], recovered=dict(net.disks["n2"]))
     net.run(30)
     assert [set(peer.set("name")) for peer in (a, b, c)] == [set(range(elements))] * 3
-
-
-def receive_write_before_marker(net, writer, receiver):
-    """Deliver only a write of the next window, just before `receiver` takes over the drop."""
-    net.cut(["n0", "n1"], ["n2"])
-    net.run(5.9)
-    writer.counter("quota").increment(100)
-    keys = dict.fromkeys(writer.store.keys(data_prefix("quota")), ())
-    for _, message in writer.store.encode_messages(keys, 1000):
-        receiver.store.join(receiver.store.decode(message))
-    assert receiver.counter("quota").value == 101
-
-
-def test_takeover_waits_for_the_marker_that_a_write_has_overtaken():
-    net, (_, b, c) = nearly_expired()
-    receive_write_before_marker(net, b, c)
-    net.run(0.3)
-    net.heal()
-    net.run(30)
-    assert values(net) == {100}
-
-
-def test_takeover_does_not_wait_forever_for_a_missing_update():
-    net, (_, b, c) = nearly_expired()
-    receive_write_before_marker(net, b, c)
-    net.run(5)
-    assert not c.names()
 
 
 def test_write_of_a_member_that_never_knew_the_deadline_keeps_its_own_deadline():
@@ -277,4 +257,168 @@ def test_expired_names_are_dropped_in_slices(names, entries):
     while sizes[-1]:
         net.step()
         sizes.append(peer.store.count())
-    assert max(a - b for a, b in pairwise(sizes)) <= MAX_DROPPED_KEYS_PER_SLICE + 1
+    assert max(a - b for a, b in pairwise(sizes)) <= MAX_EXPIRED_KEYS_PER_SLICE + 1
+
+
+READS = {
+    "counter": [lambda value: value.value],
+    "bounded": [lambda value: value.rights],
+    "flag": [bool],
+    "register": [lambda value: value.value],
+    "mvregister": [lambda value: value.value],
+    "set": [len, list, lambda value: "k" in value, lambda value: [*value.walk()]],
+    "map": [len, list, lambda value: value.get("k"), lambda value: [*value.prefix("k")]],
+    "ormap": [len, list, lambda value: value.get("k"), lambda value: value.value],
+}
+WRITES = {
+    "counter": lambda value: value.increment(),
+    "bounded": lambda value: value.increment(),
+    "flag": lambda value: value.enable(),
+    "register": lambda value: value.set(1),
+    "mvregister": lambda value: value.set(1),
+    "set": lambda value: value.add("k"),
+    "map": lambda value: value.put("k", 1),
+    "ormap": lambda value: value.counter("k").increment(),
+}
+
+
+@pytest.mark.parametrize("kind", READS)
+def test_open_value_expires_without_waiting_for_a_timer(kind):
+    net, (peer,) = cluster(1)
+    *read_values, written = (getattr(peer, kind)(f"v{n}") for n in range(len(READS[kind]) + 1))
+    for number, value in enumerate([*read_values, written]):
+        WRITES[kind](value)
+        expire(net, peer, f"v{number}", 0.5)
+    once = written.value
+    net.clock_offsets["n0"] += SECOND // 2
+    assert not any(read(value) for read, value in zip(READS[kind], read_values, strict=True))
+    WRITES[kind](written)
+    net.run(20)
+    assert (written.value, len(peer.names())) == (once, 1)
+    assert is_clean(net)
+
+
+@pytest.mark.parametrize("seconds", [None, 1000])
+@pytest.mark.parametrize("isolated", ["n0", "n2"])
+def test_member_that_missed_an_extension_only_hides_the_name(isolated, seconds):
+    net, (_, b, _) = nearly_expired()
+    net.cut([isolated], {*net.peers} - {isolated})
+    expire(net, b, "quota", seconds)
+    net.run(30)
+    assert (net.peers[isolated].names(), net.peers[isolated].ttl("quota")) == ({}, None)
+    assert not restart(net, isolated).names()
+    net.run(30)
+    net.heal()
+    net.run(40)
+    assert values(net) == {1}
+    assert is_clean(net)
+
+
+def test_increment_after_a_deadline_that_its_writer_never_knew_survives():
+    net, (a, _, c) = cluster()
+    c.counter("quota").increment(100)
+    net.run(1)
+    net.cut(["n0", "n1"], ["n2"])
+    expire(net, a, "quota", 2)
+    net.run(3)
+    c.counter("quota").increment()
+    net.run(1)
+    restart(net, "n2")
+    net.heal()
+    net.run(40)
+    assert values(net) == {1}
+
+
+@pytest.mark.parametrize("name", ["n0", "n2"])
+def test_write_under_a_fast_clock_destroys_nothing(name):
+    net, (a, _, _) = cluster()
+    count(net, a, 100)
+    net.run(1)
+    net.clock_offsets[name] += 86400 * SECOND
+    net.peers[name].counter("quota").increment()
+    net.run(30)
+    assert values(net) == {2}
+    assert a.ttl("quota") == pytest.approx(69 * SECOND, rel=0.02)
+    net.run(90)
+    assert values(net) == {0}
+
+
+def test_windows_do_not_accumulate_while_a_member_is_absent():
+    net, (a, b, _) = cluster()
+    net.cut(["n0", "n1"], ["n2"])
+    for _ in range(20):
+        count(net, a, 1)
+        count(net, b, 1)
+        net.run(0.5)
+        assert a.counter("quota").value == b.counter("quota").value == 2
+        net.run(0.6)
+    assert len([*a.store._hidden.all_keys()]) <= 4
+    net.heal()
+    net.run(40)
+    assert values(net) == {0}
+    assert is_clean(net)
+
+
+def test_new_member_receives_hidden_writes_and_reveals_them_after_an_extension():
+    net, (_, _, c) = nearly_expired()
+    net.cut(["n0", "n1", "n3"], ["n2"])
+    expire(net, c, "quota", 1000)
+    net.run(10)
+    new = net.peer("n3", join=[address_of("n0")])
+    net.run(10)
+    assert not new.names()
+    assert new.store.digest() == net.peers["n0"].store.digest()
+    net.heal()
+    net.run(40)
+    assert values(net) == {1}
+
+
+def test_batch_that_is_rolled_back_is_not_a_write_after_the_deadline():
+    net, (a, b, _) = nearly_expired()
+    net.cut(["n0"], ["n1", "n2"])
+    expire(net, b, "quota", 1000)
+    net.run(2)
+    with pytest.raises(ZeroDivisionError), a.store.batch():
+        a.counter("quota").increment(a.counter("quota").increment() and 1 // 0)
+    net.run(2)
+    net.heal()
+    net.run(30)
+    assert values(net) == {1}
+
+
+def test_batch_after_the_deadline_starts_a_new_value():
+    net, (_, b, _) = nearly_expired()
+    net.run(0.5)
+    net.clock_offsets["n1"] += SECOND * 3 // 4
+    with b.store.batch():
+        b.counter("quota").increment(10)
+        b.counter("quota").increment(10)
+    net.run(20)
+    assert values(net) == {20}
+
+
+def test_drop_cancels_the_deadline_of_an_empty_value():
+    net, (a, _, _) = nearly_expired()
+    a.counter("quota").reset()
+    with pytest.raises(KeyError):
+        a.drop("quota")
+    a.counter("quota").increment()
+    net.run(10)
+    assert values(net) == {1}
+
+
+def test_overdue_deadline_in_a_merged_directory_ends_only_the_saved_writes():
+    old, (_, b) = nearly_expired(2)
+    b.counter("quota").increment(10)
+    old.run(0.5)
+    net = VirtualNetwork(seed=7)
+    peer = net.peer("other")
+    net.run(60)
+    peer.counter("quota").increment(100)
+    merge, ranges = peer.begin_restore(), key_ranges(load_store(old.disks["n0"]), peer.store)
+    assert merge.begin()
+    while merge.merge_next_range(ranges):
+        pass
+    merge.end(net.now)
+    net.run(30)
+    assert values(net) == {100}
