@@ -22,6 +22,7 @@ Bounds = Mapping[str, int]
 
 
 def is_covered(write: Write, bounds: Bounds) -> bool:
+    """Return whether `bounds` covers `write`, which a selective restore may have renamed."""
     _, replica, counter, _ = write
     return counter <= bounds.get(original_replica(replica), 0)
 
@@ -83,6 +84,7 @@ class HiddenWrites:
         return [*self.names[prefix].keys] if prefix in self.names else []
 
     def all_keys(self) -> Iterator[bytes]:
+        """Iterate over the keys of all names that have hidden writes."""
         return (key for name in self.names.values() for key in name.keys)
 
     def __contains__(self, key: bytes) -> bool:

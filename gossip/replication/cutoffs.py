@@ -7,6 +7,7 @@ writer stores the result of that merge, so no member's contribution is lost.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from coterie.crdt.clock import MAX_TIMESTAMP
@@ -21,7 +22,7 @@ class Cutoff(NamedTuple):
     deadline: Write
     held: Bounds
     """The writes that some member held when the deadline passed on its clock."""
-    resumed: Bounds = {}
+    resumed: Bounds = MappingProxyType({})
     """The last expired write of each replica that has written after the deadline. This overrides
     `held`, because a member with a slower clock may have received the later writes in time.
     """

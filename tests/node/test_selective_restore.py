@@ -11,6 +11,7 @@ from coterie.crdt import GCounter
 from coterie.gossip.restore.manifest import manifest_members
 from coterie.gossip.restore.provenance import Provenance
 from coterie.node import BackupError, Config, Node, RestoreReport, internal_api
+from coterie.node.data.subscriptions import EntryDeleted
 from coterie.node.storage.backup import SHARDED_HEADER, read_chunks
 from coterie.sim.app import SimulatedCluster
 from tests.node.coordination.test_sharded_faults import simulated
@@ -136,6 +137,45 @@ async def test_deadline_is_restored_with_its_name(path):
         await trio.sleep(25)
         assert [*node.names()] == ["permanent", "unselected"]
         assert await node.restore(path, undelete=True) == 0
+
+
+@pytest.mark.parametrize("only", [None, ["quota"]])
+@simulated
+async def test_overdue_deadline_in_a_backup_ends_only_the_saved_writes(path, only):
+    async with started(1, 2) as (cluster, lost):
+        cluster["n1"].counter("quota").increment(100)
+        await cluster.converged(timeout=60)
+        lost.expire("quota", 5)
+        await lost.backup(path)
+        async with started(2) as (_, node):
+            await trio.sleep(60)
+            await node.restore(path, only=only)
+            assert (node.names(), node.ttl("quota")) == ({}, None)
+            node.counter("quota").increment()
+            await trio.sleep(60)
+            assert node.counter("quota").value == 1
+
+
+@simulated
+async def test_hidden_writes_are_not_undeleted_and_can_be_erased(path):
+    async with started(1) as (cluster, node):
+        node.map("cart")["old"] = 1
+        node.expire("cart", 20)
+        await cluster.leave("n0")
+        await cluster.restart("n0")
+        node = cluster["n0"]
+        watch = node.watch("cart")
+        await anext(watch)
+        assert await anext(watch) == EntryDeleted("cart", "old")
+        node.map("cart")["new"] = 1
+        await node.backup(path)
+        del node.map("cart")["new"]
+        assert await node.restore(path, undelete=True) == 1
+        assert node.map("cart") == {"new": 1}
+        store = internal_api.peer(node).store
+        assert [*store._hidden.all_keys()]
+        await node.erase("cart")
+        assert not [key for key in (*store.entries, *store.removals) if b"cart" in key]
 
 
 @pytest.mark.parametrize("only", [None, ["quota"]])
