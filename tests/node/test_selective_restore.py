@@ -24,7 +24,6 @@ both_kinds = pytest.mark.parametrize("kind", ["map", "sharded"])
 def few_shards(monkeypatch):
     """Make the maps share their shards."""
     monkeypatch.setattr("coterie.gossip.sharding.shard_numbers.SHARDS", 4)
-    monkeypatch.setattr("coterie.node.coordination.sharded.SHARDS", 4)
 
 
 @pytest.fixture(autouse=True)
