@@ -20,11 +20,14 @@ from .keys import after_prefix, first_component
 Bounds = Mapping[str, int]
 """A version vector, which covers each replica's writes to one name up to a counter."""
 
+OTHER_REPLICAS = ""
+"""A key of `Bounds` that stands for all replicas without a key of their own."""
+
 
 def is_covered(write: Write, bounds: Bounds) -> bool:
     """Return whether `bounds` covers `write`, which a selective restore may have renamed."""
     _, replica, counter, _ = write
-    return counter <= bounds.get(original_replica(replica), 0)
+    return counter <= bounds.get(original_replica(replica), bounds.get(OTHER_REPLICAS, 0))
 
 
 def uncovered(leaves: Mapping[bytes, Entry], bounds: Bounds) -> dict[bytes, Entry]:

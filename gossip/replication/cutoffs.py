@@ -115,4 +115,6 @@ def _parse(value: Any) -> Iterator[Cutoff]:
 
 
 def _are_bounds(*values: dict[Any, Any]) -> bool:
-    return all(type(k) is str and type(v) is int for value in values for k, v in value.items())
+    return all(
+        type(k) is str and k and type(v) is int for value in values for k, v in value.items()
+    )

@@ -25,15 +25,21 @@ from typing import Protocol
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.clock import MAX_TIMESTAMP
+from coterie.crdt.context import MAX_COUNTER
 from coterie.crdt.fragment import PAYLOAD, STAMP, Entry, NewWrite, Write
-from coterie.crdt.hidden_writes import Bounds, bounds_of, is_covered
+from coterie.crdt.hidden_writes import OTHER_REPLICAS, Bounds, bounds_of, is_covered
 from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS
-from coterie.gossip.timing import MILLISECOND
+from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, expired_writes, merge_cutoffs
 from .deadlines import Deadlines, cutoffs_key, data_prefix, deadline_key, due_at, is_deadline
 
 NOT_EXPIRED = -1
+
+REPORT_PERIOD_NS = 10 * SECOND
+"""For this long after a deadline, the cutoffs of other members may be incomplete, so a member also
+hides the writes that arrive. This delays a new write at worst, and never removes one.
+"""
 
 
 class DeadlineClock(Protocol):
@@ -73,6 +79,8 @@ class ExpiredName:
     """The time of the latest cutoff that applies. All earlier cutoffs apply too."""
     remaining: Entry = ()
     """The deadlines and cancellations that have not expired, latest first."""
+    hides_arrivals: bool = False
+    """Whether all writes of other replicas are hidden; see `REPORT_PERIOD_NS`."""
     barrier: CausalContext | None = None
     """The updates that must be stable before the next step. None after `cutoffs` has changed."""
 
@@ -117,6 +125,8 @@ class ExpiredNames:
         state = self.expired.get(name)
         if state is None:
             return False
+        if state.hides_arrivals and not self._awaits_reports(state):
+            return True
         latest = state.cutoffs.get(state.expired_at)
         is_rewound = latest is not None and not self._has_passed(latest.deadline, latest, state)
         return is_rewound or state.leaves != self._deadlines.leaves(name)
@@ -131,7 +141,11 @@ class ExpiredNames:
             self.expired.pop(name, None)
         elif stored or name in self.expired or (upcoming and self._clock.time_left(writes[0]) <= 0):
             state, upcoming = self._derive(name, leaves)
-            self._hidden.set_bounds(prefix, expired_writes(state.cutoffs, state.expired_at))
+            bounds, replica = expired_writes(state.cutoffs, state.expired_at), self._store.replica
+            state.hides_arrivals = self._awaits_reports(state)
+            if state.hides_arrivals:
+                bounds = {OTHER_REPLICAS: MAX_COUNTER, replica: bounds.get(replica, 0)}
+            self._hidden.set_bounds(prefix, bounds)
             if state.cutoffs or stored:
                 self.expired[name] = state
             else:
@@ -189,6 +203,12 @@ class ExpiredNames:
         if (state.cutoffs, state.expired_at) == (previous.cutoffs, previous.expired_at):
             state.barrier = previous.barrier
         return state, tuple(upcoming)
+
+    def _awaits_reports(self, state: ExpiredName) -> bool:
+        latest = state.cutoffs.get(state.expired_at)
+        if latest is None or latest.is_final or state.remaining:
+            return False
+        return self._store.clock.current_time() < due_at(latest.deadline) + REPORT_PERIOD_NS
 
     def _has_passed(self, deadline: Write, cutoff: Cutoff | None, state: ExpiredName) -> bool:
         if cutoff is not None and cutoff.is_confirmed:
@@ -348,7 +368,7 @@ class ExpiredNames:
         deadlines = state.remaining if latest is not None and latest.is_final else state.leaves[0]
         self._write(name, merged, deadlines)
         if not self._store.in_batch:
-            # The same writes stay hidden, so a full refresh is not needed.
+            # The same writes have expired, so a full refresh is not needed.
             state.cutoffs, state.unpublished, state.barrier = merged, [], None
             state.leaves = self._deadlines.leaves(name)
             if state.remaining:

@@ -157,9 +157,9 @@ async def test_overdue_deadline_in_a_backup_ends_only_the_saved_writes(path, onl
 
 @simulated
 async def test_hidden_writes_are_not_undeleted_and_can_be_erased(path):
-    async with started(1) as (cluster, node):
-        node.map("cart")["old"] = 1
-        node.expire("cart", 20)
+    async with started(1) as (cluster, first):
+        first.map("cart")["old"] = 1
+        first.expire("cart", 20)
         await cluster.leave("n0")
         await cluster.restart("n0")
         node = cluster["n0"]

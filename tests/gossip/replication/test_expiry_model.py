@@ -17,7 +17,7 @@ from coterie.gossip.replication.expired_names import ExpiredNames
 from coterie.gossip.timing import SECOND
 
 NAME = "cart"
-BEFORE, DEADLINE, AFTER, EXTENDED = (seconds * SECOND for seconds in (10, 20, 30, 1000))
+BEFORE, DEADLINE, AFTER, EXTENDED = (seconds * SECOND for seconds in (10, 20, 25, 1000))
 
 
 class Member:

@@ -135,7 +135,7 @@ def test_stored_deadline_that_waits_for_a_trusted_clock_blocks_no_new_deadline()
     expire(net, b, "new", 1)
     net.run(3)
     assert not a.names()
-    assert [*a.store._hidden.names] == [data_prefix("quota")]
+    net.until(lambda: [*a.store._hidden.names] == [data_prefix("quota")], 10)
     net.run(660)
     assert is_clean(net)
 
@@ -371,6 +371,17 @@ def test_new_member_receives_hidden_writes_and_reveals_them_after_an_extension()
     net.heal()
     net.run(40)
     assert values(net) == {1}
+
+
+def test_member_that_joins_just_after_the_deadline_never_shows_the_name():
+    net, (_, b, _) = nearly_expired()
+    b.counter("quota").increment()
+    net.kill("n0")
+    net.run(1.1)
+    new = net.peer("a", join=[address_of("n1")])
+    while not new.readiness.ready:
+        net.step()
+        assert not new.names()
 
 
 def test_batch_that_is_rolled_back_is_not_a_write_after_the_deadline():
