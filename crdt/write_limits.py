@@ -9,11 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
+from .codec import pack_small
 from .errors import OverLimit, StoreFull
 from .fragment import PAYLOAD, TOMBSTONE_TYPES, Entry, NewWrite, Payload
 from .paths import leaf_type
 from .shard import encoded_value
-from .values import DELETED, pack, packable
+from .values import DELETED, packable
+
+MAX_LEAF_OVERHEAD_BYTES = 48
+"""Maximum size of the timestamp, the dot and the headers of an encoded leaf."""
 
 
 @dataclass(kw_only=True)
@@ -26,10 +30,32 @@ class WriteLimits:
     """Maximum size of a payload in bytes. None means unlimited."""
     full: Callable[[], str] = lambda: ""
     """Returns why the store is full, or "" if it is not. A full store rejects growing writes."""
+    unmeasured_bytes: int | None = None
+    """An upper bound of the data that was added since the store's size was measured. Measuring
+    costs more than a write, so `full` can skip it while this is small. None disables the count.
+    """
+
+    def admits(self, key: bytes, payload: Payload) -> bool:
+        """Return whether a write is clearly within the limits, so that it needs no `check`."""
+        if self.full() or (self.key is not None and len(key) > self.key):
+            return False
+        if self.value is None and self.unmeasured_bytes is None:
+            return True
+        size = len(pack_small(payload)) + MAX_LEAF_OVERHEAD_BYTES
+        if self.unmeasured_bytes is not None:
+            self.unmeasured_bytes += len(key) + size
+        return self.value is None or size <= self.value
+
+    def count_leaves(self, leaves: dict[bytes, Entry]) -> None:
+        """Add `leaves`, which a local change or a merge has stored, to `unmeasured_bytes`."""
+        if self.unmeasured_bytes is not None:
+            self.unmeasured_bytes += len(pack_small(leaves)) + MAX_LEAF_OVERHEAD_BYTES * len(leaves)
 
     def check(self, entries: Mapping[bytes, Entry], writes: Iterable[NewWrite]) -> None:
         """Raise `OverLimit` if a write exceeds a limit, or `StoreFull` if it grows a full store."""
         full_reason = self.full()
+        if not full_reason and self.key is None and self.value is None:
+            return
         for key, payload, _ in writes:
             if _is_tombstone(key, payload):
                 continue
@@ -41,7 +67,7 @@ class WriteLimits:
         """Raise `OverLimit` if `key` or `payload` is too large."""
         if self.key is not None and len(key) > self.key:
             raise OverLimit(f"a key of {len(key)} bytes exceeds the max_key limit of {self.key}")
-        if self.value is not None and (size := len(pack(packable(payload)))) > self.value:
+        if self.value is not None and (size := len(pack_small(packable(payload)))) > self.value:
             raise OverLimit(f"a value of {size} bytes exceeds the max_value limit of {self.value}")
 
 

@@ -89,3 +89,30 @@ def test_entry_beyond_max_key_can_be_deleted():
         change_settings(node, max_key=20)
         del node.map("m")["k" * 100]
         assert not node.names()
+
+
+@pytest.mark.parametrize("source", ["put", "update", "sharded", "other member"])
+def test_distant_memory_limit_is_not_measured_until_data_approaches_it(source, monkeypatch):
+    with (
+        BlockingNode(config("a", memory_limit=1_000_000)) as node,
+        BlockingNode(config("b", join=[str(node.address)])) as other,
+    ):
+        entries = node.map("m")
+        entries["first"] = 0
+        with monkeypatch.context() as patch:
+            patch.delattr("coterie.crdt.leaf_hashes.LeafHashes.measure")
+            for number in range(1000):
+                entries[str(number)] = number
+        large = bytes(550_000)
+        for key in "ab":
+            if source == "update":
+                entries.update({key: large})
+            else:
+                targets = {"put": node.map, "sharded": node.sharded, "other member": other.map}
+                targets[source]("large").put(key, large)
+        other.sync(acks=2, timeout=20)
+        # The size catches up by one slice of keys per write.
+        for _ in range(3):
+            entries["first"] = 0
+        with pytest.raises(StoreFull):
+            entries["last"] = 0
