@@ -24,6 +24,7 @@ import trio
 from coterie.crdt import Store
 from coterie.gossip import Address, Peer
 from coterie.gossip.lifecycle import saved_state
+from coterie.gossip.sharding.shard_numbers import all_shards
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.driver import clock
@@ -212,7 +213,13 @@ class LocalStartup:
         """Return the IDs of the subdirectories whose shards a temporary member can recover."""
         assert self._shared_dir is not None
         found = map(summaries.get, map(self._shared_dir.path, self._shared_dir.numbers()))
-        return {summary.directory_id for summary in found if summary and summary.has_shards}
+        # Retained replicas add nothing to a member that has every shard.
+        has_every_shard = self._peer.rebalancer.replicas.once_complete == all_shards()
+        return {
+            summary.directory_id
+            for summary in filter(None, found)
+            if summary.has_shards and not (has_every_shard and summary.has_only_retained_shards)
+        }
 
     def _warn_unreadable(self, path: Path, error: Exception) -> None:
         if path not in self._unreadable:

@@ -33,6 +33,8 @@ class Summary(NamedTuple):
     directory_id: str
     context: CausalContext
     has_shards: bool
+    has_only_retained_shards: bool
+    """Whether all replicas were handed off, so that other directories have newer ones."""
 
 
 def summary_keys() -> list[bytes]:
@@ -54,7 +56,10 @@ def summarize(records: Mapping[bytes, bytes]) -> Summary:
         store.learn_baseline(read_baseline(baseline, hash_record))
     context = store.decode(records.get(DATA_PREFIX + CONTEXT_RECORD) or store.summary()).known
     persistence = Persistence(records)
-    return Summary(persistence.former_directory_id(), context, bool(persistence.take_shards()))
+    shards = persistence.take_shards()
+    is_retained = all(key[:2] + RETAINED_MARKER_KEY in shards for key in shards if key)
+    is_retained &= not any(key[2:] == COMPLETE_MARKER_KEY for key in shards)
+    return Summary(persistence.former_directory_id(), context, bool(shards), is_retained)
 
 
 def load_store(records: Mapping[bytes, bytes]) -> Store:

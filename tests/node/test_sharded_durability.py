@@ -111,6 +111,7 @@ async def test_entries_survive_a_lost_disk_after_an_orderly_shutdown(lost):
         for name in cluster.names:
             await cluster.restart(name, lose_disk=name == lost)
         await ready(cluster, *cluster.names)
+        assert count_entries(cluster, *cluster.names) >= 2 * len(ENTRIES)
         assert await read(cluster["n2"]) == ENTRIES
 
 
