@@ -12,10 +12,10 @@ from functools import wraps
 from trio import current_time
 
 from coterie.crdt import CausalContext, Store
-from coterie.crdt.fragment import Entry, dot_of
+from coterie.crdt.fragment import PAYLOAD, Entry, dot_of
 from coterie.crdt.keys import encode_key
 from coterie.crdt.shard import decode_fragment, encoded_value
-from coterie.crdt.values import DELETED, unpack
+from coterie.crdt.values import DELETED, REMOVED, unpack
 from coterie.gossip.lifecycle.saved_state import load_store, summarize, summary_keys
 from coterie.gossip.persistence import SHARD_PREFIX, Persistence
 from coterie.gossip.sharding.names import map_prefix
@@ -197,7 +197,8 @@ def _outline(store: Store, replicas: ShardReplicas) -> dict:
     """Return the causal context and the live dots of `store`, and of each replica."""
 
     def outline(context: CausalContext, entries: Iterable[Entry]) -> tuple[set, set]:
-        return {*context.spans()}, {dot_of(write) for entry in entries for write in entry}
+        writes = (write for entry in entries for write in entry if write[PAYLOAD] is not REMOVED)
+        return {*context.spans()}, {*map(dot_of, writes)}
 
     outlines = {
         "store": outline(store.context, [*store.entries.values(), *store.removals.values()])
