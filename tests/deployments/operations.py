@@ -54,6 +54,11 @@ class Operator:
         setup, hosts = self._setup, len(self._fleet.hosts())
         names = ["rolling_restart", "surge_rollout", "blue_green", "recycle_workers"] * 2
         names += ["kill_one_by_one", "restore_lost_cluster", "overwrite_bursts", "overwrite_bursts"]
+        names += (
+            ["blue_green"]
+            * 10
+            * (setup.handicaps_new_hosts and max(self._fleet.hosts()) < setup.hosts)
+        )
         names += ["restore_lost_member"] * setup.is_small
         names += ["scale_out"] * (hosts <= setup.hosts)
         names += ["scale_in"] * 2 * bool(self._removable_hosts())

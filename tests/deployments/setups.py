@@ -8,7 +8,9 @@ from random import Random
 SLOW_LINK_BYTES_PER_SECOND = 40_000
 """With this bandwidth, the data of a `is_large` setup takes several seconds to cross a link."""
 
-SLOW_LINK_DELAY_SECONDS = 0.04
+DISTANT_LINK_DELAY_SECONDS = 0.04
+
+DISTANT_LINK_BYTES_PER_SECOND = 150_000
 
 SLOW_COMMIT_SECONDS = 0.3
 
@@ -40,7 +42,11 @@ class Setup:
     has_zones: bool
     """Whether the hosts alternate between two zones."""
     handicap: str
-    """What sets every third host apart: "slow link", "slow disk", "no disk" or "nothing"."""
+    """What sets some hosts apart: "slow link", "slow disk", "no disk" or "nothing"."""
+    handicaps_new_hosts: bool
+    """Whether all later hosts have the handicap, as in a move to another site, so that only slow
+    members stay in a rollout. Otherwise every third host has it.
+    """
 
     @classmethod
     def draw(cls, random: Random, *, is_small: bool) -> Setup:
@@ -63,10 +69,12 @@ class Setup:
             uses_shards=random.random() < 0.8,
             has_zones=random.random() < 0.2,
             handicap=random.choice(handicaps),
+            handicaps_new_hosts=random.random() < 0.35,
         )
 
     def handicap_of(self, host: int) -> str:
-        return self.handicap if host % 3 == 1 else "nothing"
+        is_affected = host >= self.hosts if self.handicaps_new_hosts else host % 3 == 1
+        return self.handicap if is_affected else "nothing"
 
     def has_disk(self, host: int) -> bool:
         return self.has_disks and self.handicap_of(host) != "no disk"

@@ -24,9 +24,10 @@ from coterie.sim.app.system import AppHost
 from coterie.sim.environment.random_streams import derive_bytes
 from tests.deployments.fleet import MAX_HOSTS, Fleet, Process
 from tests.deployments.setups import (
+    DISTANT_LINK_BYTES_PER_SECOND,
+    DISTANT_LINK_DELAY_SECONDS,
     SLOW_COMMIT_SECONDS,
     SLOW_LINK_BYTES_PER_SECOND,
-    SLOW_LINK_DELAY_SECONDS,
     Setup,
 )
 
@@ -151,10 +152,15 @@ class SimulatedFleet(Fleet):
 
     def _slow_down_links(self, host: int, slot: AppHost) -> None:
         network = self._wire.network
-        slow = replace(network.faults, delay=SLOW_LINK_DELAY_SECONDS, jitter=0.005)
+        slow = replace(
+            network.faults,
+            delay=DISTANT_LINK_DELAY_SECONDS,
+            jitter=0.005,
+            bandwidth=network.faults.bandwidth or DISTANT_LINK_BYTES_PER_SECOND,
+        )
         for other in self.processes:
-            handicaps = map(self.setup.handicap_of, (host, other.host))
-            if other.host != host and "slow link" in handicaps:
+            handicaps = [*map(self.setup.handicap_of, (host, other.host))]
+            if handicaps.count("slow link") == 1:
                 network.set_link(slot.index, other.slot.index, slow)
                 network.set_link(other.slot.index, slot.index, slow)
 
