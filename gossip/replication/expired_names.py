@@ -200,13 +200,18 @@ class ExpiredNames:
         own = [cutoff for cutoff in own if cutoff.time <= state.expired_at]
         state.cutoffs = merge_cutoffs([*stored.values(), *own]) if own else stored
         state.unpublished = own if state.cutoffs != stored else []
+        state.hides_arrivals = previous.hides_arrivals and state.expired_at == previous.expired_at
         if (state.cutoffs, state.expired_at) == (previous.cutoffs, previous.expired_at):
             state.barrier = previous.barrier
         return state, tuple(upcoming)
 
     def _awaits_reports(self, state: ExpiredName) -> bool:
         latest = state.cutoffs.get(state.expired_at)
-        if latest is None or latest.is_final or state.remaining:
+        if latest is None or latest.resumed.keys() - {self._store.replica}:
+            return False
+        # A local write must not reveal anything.
+        is_continued = state.hides_arrivals and self._store.replica in latest.resumed
+        if (latest.is_final or state.remaining) and not is_continued:
             return False
         return self._store.clock.current_time() < due_at(latest.deadline) + REPORT_PERIOD_NS
 

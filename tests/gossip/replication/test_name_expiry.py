@@ -384,6 +384,19 @@ def test_member_that_joins_just_after_the_deadline_never_shows_the_name():
         assert not new.names()
 
 
+def test_first_write_after_the_deadline_reveals_no_late_write():
+    net, (_, b, c) = nearly_expired()
+    net.cut(["n0"], ["n1"], ["n2"])
+    c.counter("quota").increment(100)
+    keys = dict.fromkeys(c.store.keys(data_prefix("quota")), ())
+    messages = [message for _, message in c.store.encode_messages(keys, 1000)]
+    net.run(1.1)
+    for message in messages:
+        b.store.join(b.store.decode(message))
+    count(net, b)
+    assert b.counter("quota").value == 1
+
+
 def test_batch_that_is_rolled_back_is_not_a_write_after_the_deadline():
     net, (a, b, _) = nearly_expired()
     net.cut(["n0"], ["n1", "n2"])
