@@ -46,6 +46,16 @@ class ExpiryQueue:
             half = MAX_CHUNK_ITEMS // 2
             chunks[number : number + 1] = chunk[:half], chunk[half:]
 
+    def add_many(self, deadlines: dict[bytes, int]) -> None:
+        """Insert each key with its expiry time. An empty queue needs only one sort."""
+        if self._chunks:
+            for key, expires_at in deadlines.items():
+                self.add(expires_at, key)
+        else:
+            items = sorted([time.to_bytes(TIME_BYTES) + key for key, time in deadlines.items()])
+            size = MAX_CHUNK_ITEMS // 2
+            self._chunks += [items[start : start + size] for start in range(0, len(items), size)]
+
     def discard(self, expires_at: int, key: bytes) -> None:
         """Remove a pair if it is present."""
         item, chunks = expires_at.to_bytes(TIME_BYTES) + key, self._chunks
