@@ -145,6 +145,10 @@ class KeyIndex:
         """Drop the index because any key may have changed. The next read rebuilds it."""
         self._index_slot = []
 
+    def count_stale(self) -> int:
+        """Count the changes that an existing index has not processed yet."""
+        return sum([len(each.backlog or ()) + len(each.changed_keys) for each in self._index_slot])
+
     def advance(self) -> bool:
         """Insert `SORT_SLICE_KEYS` keys if more than that are pending. Return whether it did."""
         all_keys = self._all_keys()

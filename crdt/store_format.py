@@ -162,6 +162,8 @@ BATCH_RECORD = b"t"
 RANGE_RECORD = b"r"
 BASELINE_RECORD = b"b"
 BASELINE_HASH_RECORD = b"m"
+EVICTED_RECORD = b"e"
+"""The dots of `TRUNCATED_RECORD` that may not be stable. Releases up to 0.5.0 ignore the record."""
 
 COMPACT_LEAF_TAG = b"\x04"
 """The first byte of a compact leaf record, which holds a single write. Such a leaf has no extra
