@@ -40,11 +40,6 @@ class MemberProgress:
     _target: CausalContext | None = None
     """An earlier value of `reported`, which is retained until the local context covers it."""
 
-    @property
-    def has_uncommitted(self) -> bool:
-        """Whether the member may have reported updates that are not on its disk yet."""
-        return self.has_disk and self.committed is not self.reported
-
     def record(self, updates: CausalContext, durability: Durability) -> None:
         """Record that the member has `updates`."""
         self.seen = _union(self.seen, updates)
