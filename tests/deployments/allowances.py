@@ -4,9 +4,9 @@ The orchestrator waits for readiness, and for nothing else unless it is listed h
 
 Preconditions:
 
-P1. Faults do not overlap: between two faults, the cluster recovers. Only `kill_one_by_one`,
-    `partition` and `power_failure_with_a_lost_disk` combine several. The cluster also recovers
-    before the backup of `restore_lost_member` and `restore_lost_cluster`, and after the latter.
+P1. Between two faults, the cluster recovers. Only the operations in `ACCIDENTS` combine several.
+    It also recovers before the backups of `restore_lost_member` and `restore_lost_cluster`, and
+    after the latter. A recovery pauses the clients.
 P2. A kill needs another host that is ready, or data directories that outlive their processes.
 P3. A pause, an outage or the downtime of a host ends before a starting member gives up on its
     cluster (DATA-9). In the longer `partition`, a process restarts only if it finds its disk or

@@ -54,7 +54,9 @@ class Clients:
         shared = timeline, self.ledger, self.promises, random
         self.maps, self.values, self.shards = Maps(*shared), Values(*shared), Shards(*shared)
         self.erasures, self.restores = Erasures(*shared), Restores(*shared, directory=directory)
-        self._replicated = self.maps, Leases(*shared), Quotas(*shared), Caches(*shared), self.values
+        self._replicated = [self.maps, self.values, Caches(*shared)]
+        if self._setup.uses_counters:
+            self._replicated += Leases(*shared), Quotas(*shared)
         self._maintenance = random.choice(
             [None, self.erasures.erase_latest, self.erasures.erase_latest, self.restores.request]
         )

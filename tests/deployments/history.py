@@ -24,7 +24,7 @@ from tests.deployments.clients import Clients
 from tests.deployments.operations import Operator
 from tests.deployments.setups import Setup
 from tests.deployments.simulated_fleet import SimulatedFleet, current_process
-from tests.deployments.timeline import STEP_MARK, Timeline, ViolationError
+from tests.deployments.timeline import STEP_MARK, Timeline
 
 OPERATIONS_PER_HISTORY = (1, 1, 2)
 
@@ -70,9 +70,7 @@ def run_history(seed: int, operations: Sequence[str] = (), **setup: object) -> H
         try:
             run(_main, history, random, operations, Path(directory), seed=seed)
         except Exception as error:  # noqa: BLE001  # a crash of a node is a finding too
-            first = min(leaf_exceptions(error), key=lambda e: not isinstance(e, ViolationError))
-            is_violation = isinstance(first, ViolationError)
-            history.failure = history.failure or (str if is_violation else _with_origin)(first)
+            history.failure = history.failure or _with_origin(next(iter(leaf_exceptions(error))))
     gc.collect()
     history.cpu_seconds = time.process_time() - started
     return history
@@ -96,6 +94,7 @@ async def _main(
                 await operator.perform(history.operations[-1])
             await operator.finish()
         finally:
+            history.failure = history.failure or timeline.violation
             history.counts["virtual seconds"] = round(trio.current_time())
             fleet.kill(fleet.alive)
         nursery.cancel_scope.cancel()

@@ -23,6 +23,7 @@ from tests.deployments.workloads.containers import Counter
 
 ACCIDENTS = (
     "kill_one_by_one",
+    "crash_loop",
     "partition",
     "overwrite_bursts",
     "restore_lost_member",
@@ -62,9 +63,9 @@ class Operator:
         names += ["restore_lost_member"] * setup.is_small
         names += ["scale_out"] * (hosts <= setup.hosts)
         names += ["scale_in"] * 2 * bool(self._removable_hosts())
-        names += ["partition"] * (hosts <= setup.hosts or not setup.sets_expected)
+        names += ["partition"] * 2 * (hosts <= setup.hosts or not setup.sets_expected)
         if setup.is_durable:
-            names += ["rolling_restart", "full_stop", "ordered_stop"] * 2
+            names += ["rolling_restart", "full_stop", "ordered_stop", "crash_loop"] * 2
             names += ["power_failure", "power_failure_with_a_lost_disk"]
         return names
 
@@ -203,6 +204,13 @@ class Operator:
         """Make a rolling restart of an application that does not handle `SIGTERM`."""
         for host in self._shuffled(self._fleet.hosts())[:3]:
             await self._injector.crash(self._fleet.on(host))
+
+    async def crash_loop(self) -> None:
+        """Kill one process repeatedly, so that it loads what it has compacted at earlier starts."""
+        host = self._random.choice(self._fleet.hosts())
+        for _ in range(3):
+            await self._injector.crash(self._fleet.on(host)[-1:])
+            await trio.sleep(self._random.choice([0.3, 1]))
 
     async def partition(self) -> None:
         """Split the hosts in two, and restart a process meanwhile."""

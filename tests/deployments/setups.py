@@ -35,6 +35,8 @@ class Setup:
     """Whether the data is large for the links."""
     uses_shards: bool
     """Whether clients use a sharded map. Without one, members start and leave much sooner."""
+    uses_counters: bool
+    """Without counters and shards, a leaver needs no successor, which could hide a bad handoff."""
     sets_expected: bool
     loss: float
     commit_seconds: float
@@ -55,6 +57,7 @@ class Setup:
         hosts = {1: [2, 3, 3, 3, 4], 2: [2]} if is_small else {1: [3, 4, 5], 2: [2, 3]}
         handicaps = ["nothing", "slow link", "slow link"]
         handicaps += ["slow disk", "slow disk", "no disk"] * has_disks
+        is_minimal = random.random() < 0.2
         return cls(
             is_small=is_small,
             has_disks=has_disks,
@@ -66,10 +69,11 @@ class Setup:
             sets_expected=random.random() < 0.4,
             loss=random.choice([0, 0, 0.01]),
             commit_seconds=random.choice([0.001, 0.02, 0.1]),
-            uses_shards=random.random() < 0.8,
+            uses_shards=random.random() < 0.9 and not is_minimal,
+            uses_counters=not is_minimal,
             has_zones=random.random() < 0.2,
             handicap=random.choice(handicaps),
-            handicaps_new_hosts=random.random() < 0.35,
+            handicaps_new_hosts=random.random() < (0.6 if is_minimal else 0.25),
         )
 
     def handicap_of(self, host: int) -> str:

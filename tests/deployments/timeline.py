@@ -43,6 +43,8 @@ class Timeline:
     def __init__(self, fleet: Fleet, log: Callable[[str], object]) -> None:
         self.fleet, self.setup, self._log = fleet, fleet.setup, log
         self.counts: Counter[str] = Counter()
+        self.violation = ""
+        """The first violation. Its exception can get lost in the crash of the node."""
         self.faults: list[FaultPeriod] = []
         self.last_step_at = -math.inf
         self.next_step = trio.Event()
@@ -55,8 +57,9 @@ class Timeline:
 
     def fail(self, problem: str) -> None:
         """Raise `ViolationError`, without waiting for the nodes to leave."""
+        self.violation = self.violation or f"at {current_time():.3f}, {problem}"
         self.fleet.kill(self.fleet.alive)
-        raise ViolationError(f"at {current_time():.3f}, {problem}")
+        raise ViolationError(self.violation)
 
     def log(self, text: str) -> None:
         self._log(f"{current_time():8.3f} {text}")
@@ -81,6 +84,8 @@ class Timeline:
         self, is_done: Callable[[], bool], what: str, interval: float = POLL_SECONDS
     ) -> None:
         """Poll `is_done`, and fail after a long time (A9)."""
+        if self.violation:
+            raise ViolationError(self.violation)
         began = current_time()
         while not is_done():
             if (waited := current_time() - began) > WAIT_TIMEOUT_SECONDS:

@@ -12,7 +12,9 @@ from tests.deployments.ledger import Ledger
 from tests.deployments.promises import Promises
 from tests.deployments.timeline import Timeline
 
-HOT_KEYS = 8
+HOT_KEYS = 5
+
+COLD_KEYS = 10
 
 TTLS_SECONDS = (3, 8, 20, 3000)
 
@@ -24,7 +26,7 @@ class Workload(ABC):
         self._timeline, self._ledger, self._promises = timeline, ledger, promises
         self._random, self._setup, self._fail = random, timeline.setup, timeline.fail
         self._timeout = call_timeout(timeline.setup)
-        self._serials = count()
+        self._serials, self._cold_steps = count(), count()
 
     @abstractmethod
     async def request(self, process: Process) -> None:
@@ -43,17 +45,19 @@ class Workload(ABC):
     def _draw_map_write(self) -> tuple[str, str | None, float | None]:
         """Return a key, a value or None for a delete, and a TTL."""
         draw, value = self._random.random(), self._unique("value")
-        if draw < 0.15:
+        if draw < 0.1:
             return self._unique("expiring"), value, self._random.choice(TTLS_SECONDS)
-        if draw < 0.3:
+        if draw < 0.2:
             return self._unique("new"), value, None
-        if draw < 0.4:
-            # A hot key would be overwritten before a delete could be undone.
-            return f"cold {self._random.randrange(HOT_KEYS)}", None, None
-        return f"hot {self._random.randrange(HOT_KEYS)}", None if draw < 0.55 else value, None
+        if draw < 0.65:
+            # A hot key would be overwritten before anyone saw that a delete was undone. A cold key
+            # is created, and much later overwritten and deleted, usually by different members.
+            number, step = divmod(next(self._cold_steps), 3)
+            return f"cold {number + COLD_KEYS * (step == 2)}", None if step == 1 else value, None
+        return f"hot {self._random.randrange(HOT_KEYS)}", None if draw < 0.75 else value, None
 
     def _initial_entries(self) -> dict[str, str]:
         size = 4000 if self._setup.is_large else 0
         keys = [f"old {number}" for number in range(24 if self._setup.is_small else 80)]
-        keys += [f"cold {number}" for number in range(HOT_KEYS)]
+        keys += [f"cold {number}" for number in range(COLD_KEYS)]
         return {key: self._unique("value", size) for key in keys}

@@ -32,7 +32,8 @@ class Maps(Workload):
 
     async def request(self, process: Process) -> None:
         self._check(process, self._sample(self._writes, 20))
-        self._write(process, *self._draw_map_write())
+        for _ in range(self._random.choice([1, 1, 2])):
+            self._write(process, *self._draw_map_write())
         if self._random.random() < 0.3:
             self._write(process, REGISTER, self._unique("value"))
 

@@ -49,6 +49,8 @@ class Values(Workload):
         super().__init__(*arguments)
         self._values: list[Value] = []
         kinds = [*COMMON_KINDS, *self._sample(OTHER_KINDS, 5)]
+        if not self._setup.uses_counters:
+            kinds = [containers.MultiValueRegister, containers.Set, containers.Sessions]
         self._current = {kind: self.create(kind) for kind in kinds}
 
     def create(self, kind: type[Container]) -> Value:
