@@ -317,10 +317,10 @@ class Sender:
 
     # Acknowledgements.
 
-    def on_ack(self, ack: SegmentAck, now: int, *, resumed_at: int = 0) -> None:
+    def on_ack(self, ack: SegmentAck, now: int, *, excused: range = range(0)) -> None:
         """Update the RTT and the window, and detect the losses that `ack` reveals.
 
-        A datagram that was sent before `resumed_at` yields no RTT.
+        A datagram whose time of sending is in `excused` yields no RTT.
         """
         if ack.highest > self.number:
             return
@@ -333,7 +333,7 @@ class Sender:
         self.timeouts = 0
         self._timer_base = self.acked_at = now
         newest = acked.get(ack.highest) or late.get(ack.highest)
-        if newest is not None and not newest.may_delay_ack and newest.sent_at >= resumed_at:
+        if newest is not None and not newest.may_delay_ack and newest.sent_at not in excused:
             self._latest_rtt = now - newest.sent_at
             self.congestion.seed_base_rtt(self._rtt.distance(self.name))
             self._rtt.record_exchange(self.name, self._latest_rtt)
