@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from coterie.crdt import Store
 from coterie.crdt.range_sync import Range
 
-MAX_HASHED_KEYS_PER_SLICE = 8192
+MAX_HASHED_KEYS_PER_SLICE = 4096
 """Maximum number of keys to hash in one slice, which takes a few milliseconds."""
 
 

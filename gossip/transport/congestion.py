@@ -135,6 +135,15 @@ class CongestionController:
         """Restart from the minimum window, after repeated timeouts without any ack."""
         self.window = MIN_WINDOW_BYTES
 
+    def on_outage(self, now: int) -> None:
+        """Return to slow start, and disregard the loss of all datagrams sent before `now`.
+
+        Each timeout halves the threshold. Without this reset, the window would grow by only one
+        datagram per round trip once the link is back.
+        """
+        self._slow_start_threshold = MAX_WINDOW_BYTES
+        self._reduced_at = now - 1
+
     def undo_loss(self) -> None:
         """Restore the window, because all datagrams that were presumed lost have arrived."""
         if self._before_loss is not None:

@@ -42,6 +42,9 @@ DATAGRAM_OVERHEAD_BYTES = 128
 MIN_REORDER_WINDOW_NS = MILLISECOND
 """Minimum time to wait for a datagram that a later datagram has overtaken."""
 
+MIN_OUTAGE_TIMEOUTS = 3
+"""Number of consecutive timeouts from which the cause is presumed to be an outage."""
+
 MAX_TIMEOUTS = 10
 """Number of consecutive timeouts after which all queued data is abandoned."""
 
@@ -146,6 +149,8 @@ class Sender:
         self._latest_rtt = self._reorder_window = 0
         self._timer_base = 0
         """The time from which the retransmission timeout runs."""
+        self._may_resume = False
+        """Whether `on_reachable` may send a datagram. Each timeout of an outage allows one."""
         self._is_stream_turn = False
         self._initial_window = INITIAL_WINDOW_BYTES
         self._flow_ends_at = 0
@@ -426,11 +431,26 @@ class Sender:
             while self._in_flight:
                 self._lose_oldest(now)
             self.congestion.on_blackout()
-        elif self._has_data():
+        else:
+            self._elicit_ack(now)
+        self._may_resume = self.timeouts >= MIN_OUTAGE_TIMEOUTS
+        if self._may_resume:
+            self.congestion.on_outage(now)
+        self._timer_base = now
+
+    def on_reachable(self, now: int) -> None:
+        """Test whether an outage is over, ahead of the backoff. The caller must `flush`."""
+        if self.timeouts and self._may_resume:
+            self._may_resume = False
+            self.congestion.on_outage(now)
+            self._elicit_ack(now)
+
+    def _elicit_ack(self, now: int) -> None:
+        """Send one datagram regardless of the window."""
+        if self._has_data():
             self._send_next(now)
         elif self._segments:
             self._retransmit(self._oldest(), now)
-        self._timer_base = now
 
     def abandon(self) -> None:
         """Discard everything that is queued or in flight."""
