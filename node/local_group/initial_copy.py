@@ -1,0 +1,79 @@
+"""Fills a new subdirectory with the replicated data of another process on this host.
+
+Copying records costs half as much as a download, and costs the running processes nothing. The copy
+precedes the join, so it cannot delay a probe either. The node then starts as if it had stopped at
+the moment of the snapshot. It has its own identity, because only the store's records are copied.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from coterie.crdt.store_format import CONTEXT_RECORD
+from coterie.gossip.lifecycle.saved_state import summarize, summary_keys
+from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY
+from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
+from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
+from coterie.node.storage.disk import DATABASE_FILE, Disk
+from coterie.node.storage.encryption import DiskKey
+from coterie.node.storage.snapshot import read_snapshot
+from coterie.node.system import gc_paused
+
+MIN_COPIED_BYTES = 2 * 1024 * 1024
+"""The data in a smaller database is downloaded within a few tenths of a second."""
+
+
+async def copy_initial_data(disk: Disk, shared_dir: SharedDataDir) -> None:
+    """Commit the data of a running process to `disk` and add it to `recovered`, if `disk` is new.
+
+    After an error, `disk` stays empty, and the node downloads the data instead.
+    """
+    if IDENTITY_KEY in disk.recovered or DATA_PREFIX + CONTEXT_RECORD in disk.recovered:
+        return
+    source = max(shared_dir.in_use, key=_database_size, default=None)
+    if source is None or _database_size(source) < MIN_COPIED_BYTES:
+        return
+    with suppress(*RECOVERY_ERRORS), gc_paused():
+        records = await run_in_thread_or_inline(_read_store, source, shared_dir.secrets)
+        await disk.write({**records})
+        disk.recovered.update(records)
+    # The WAL has grown to the size of the data.
+    await disk.scrub()
+
+
+async def has_unknown_directory(shared_dir: SharedDataDir, known_ids: Iterable[str]) -> bool:
+    """Return whether a process that has not joined yet may hold a copy of the data.
+
+    An erasure must wait for that process. `known_ids` has the IDs of the directories that belong
+    to members or were wiped.
+    """
+    paths = [shared_dir.path(number) for number in shared_dir.numbers_in_care() if number]
+
+    def read_ids() -> Counter[str]:
+        disk_keys = [*map(DiskKey, shared_dir.secrets)]
+        # Several directories may have the empty ID, because a copy precedes the identity.
+        ids: Counter[str] = Counter()
+        for path in paths:
+            with suppress(*RECOVERY_ERRORS):
+                ids[summarize(read_snapshot(path, disk_keys, [IDENTITY_KEY])).directory_id] += 1
+        return ids
+
+    return bool(paths and await run_in_thread_or_inline(read_ids) - Counter(known_ids))
+
+
+def _database_size(directory: Path) -> int:
+    with suppress(OSError):
+        return (directory / DATABASE_FILE).stat().st_size
+    return 0
+
+
+def _read_store(directory: Path, secrets: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Return the store's records, or nothing if shards may account for the database's size."""
+    disk_keys = [*map(DiskKey, secrets)]
+    if summarize(read_snapshot(directory, disk_keys, summary_keys())).has_shards:
+        return {}
+    records = read_snapshot(directory, disk_keys)
+    return {key: value for key, value in records.items() if key.startswith(DATA_PREFIX)}
