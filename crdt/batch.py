@@ -266,6 +266,8 @@ class BatchIndex:
         needed to complete the batches involved.
         """
         plan = self.plan_pull(context, peer_context)
+        while plan.advance():
+            pass
         keys = plan.next_keys(MAX_PULL_KEYS)
         return Missing(keys, has_more=len(keys) < len(plan.unsent) or not plan.is_exhaustive)
 

@@ -33,7 +33,7 @@ beyond the baseline.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, chain, pairwise, repeat
+from itertools import accumulate, chain, pairwise, repeat, starmap
 from operator import itemgetter, sub
 from typing import Any
 
@@ -227,7 +227,7 @@ def decode(
     entries = _decode_entries(live_spans, keys, stamps, payloads, schema)
     by_key = _decode_key_contexts(key_contexts, replicas, schema)
     # The sender must have seen every write it sends, either globally or for that key.
-    if not all(seen.holds(*span) for span in live_spans):
+    if not all(starmap(seen.holds, live_spans)):
         for key, entry in entries.items():
             require(is_seen(entry, seen, by_key.get(key, NO_KEY_CONTEXT).beyond))
     # The receiver copies `known` for each key that has dots beyond it, except in a full state.
@@ -247,12 +247,16 @@ def _decode_spans(flat: Any, replicas: Sequence[str]) -> list[Span]:
     require(len(numbers) % 3 == 0)
     ends: dict[int, int] = {}
     spans = []
-    for offset in range(0, len(numbers), 3):
-        index, low, length = numbers[offset : offset + 3]
-        require(0 <= index < len(replicas))
-        require(ends.get(index, -1) + 1 < low and 0 <= length <= MAX_COUNTER - low)
-        ends[index] = low + length
-        spans.append((replicas[index], low, low + length))
+    fields = iter(numbers)
+    # The writes of a key range have unrelated dots, so this loop can run once per write.
+    for index, low, length in zip(fields, fields, fields, strict=True):
+        high = low + length
+        if not (
+            0 <= index < len(replicas) and ends.get(index, -1) + 1 < low <= high <= MAX_COUNTER
+        ):
+            raise malformed()
+        ends[index] = high
+        spans.append((replicas[index], low, high))
     return spans
 
 
@@ -273,8 +277,13 @@ def _decode_entries(
     require(sum(high - low + 1 for _, low, high in live) == count)
     stamps = unpack_stamps(stamps, count)
     payloads = schema.check_columns(keys, stamps, unpack_payloads(payloads, count))
-    replicas = chain.from_iterable(repeat(name, high - low + 1) for name, low, high in live)
-    counters = chain.from_iterable(range(low, high + 1) for _, low, high in live)
+    replicas: Iterable[str]
+    counters: Iterable[int]
+    if len(live) == count:
+        replicas, counters = map(itemgetter(0), live), map(itemgetter(1), live)
+    else:
+        replicas = chain.from_iterable(repeat(name, high - low + 1) for name, low, high in live)
+        counters = chain.from_iterable(range(low, high + 1) for _, low, high in live)
     writes = list(zip(stamps, replicas, counters, payloads, strict=True))
     entries: dict[bytes, Entry] = dict(zip(keys, zip(writes), strict=True))
     return entries if len(entries) == count else _group_by_key(keys, writes)

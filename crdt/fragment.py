@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
-from itertools import compress
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -137,12 +136,14 @@ def dots(entry: Entry) -> CausalContext:
 
 
 def possible_tombstones(leaves: Mapping[bytes, Entry]) -> Iterator[bytes]:
-    """Return the keys whose greatest write is not a plain value, such as a delete or counter part.
-
-    The loop runs in C, so it quickly finds the few tombstones among many leaves.
-    """
-    payloads = map(itemgetter(PAYLOAD), map(itemgetter(0), leaves.values()))
-    return compress(leaves, map(TOMBSTONE_TYPES.__contains__, map(type, payloads)))
+    """Return the keys whose greatest write is a delete or a counter part."""
+    return (
+        key
+        for key, entry in leaves.items()
+        if type(payload := entry[0][PAYLOAD]) in TOMBSTONE_TYPES
+        # A pair is a write with a TTL, which is visible until its type changes to `Expired`.
+        and (type(payload) is not tuple or len(payload) != 2)
+    )
 
 
 def append_span(spans: list[Span], span: Span) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeVar
 
 from sortedcontainers import SortedList
 
-from .expiry import ExpiryIndex
+from .expiry import NO_LIMIT, ExpiryIndex
 from .keys import after_prefix, count_components, shortest_separator
 
 V = TypeVar("V")
@@ -149,6 +149,11 @@ class KeyIndex:
         """Count the changes that an existing index has not processed yet."""
         return sum([len(each.backlog or ()) + len(each.changed_keys) for each in self._index_slot])
 
+    def build(self) -> None:
+        """Sort many keys in one step, which costs a fifth as much as the slices of `advance`."""
+        if len(self._all_keys()) > SORT_SLICE_KEYS:
+            self._current()
+
     def advance(self) -> bool:
         """Insert `SORT_SLICE_KEYS` keys if more than that are pending. Return whether it did."""
         all_keys = self._all_keys()
@@ -157,7 +162,7 @@ class KeyIndex:
             pending = len(index.backlog or ()) + len(index.changed_keys)
         if pending <= SORT_SLICE_KEYS:
             return False
-        index = self._check_out()
+        index = self._check_out(SORT_SLICE_KEYS)
         if index.backlog is None:
             index.backlog = list(all_keys)
         self._update_keys(index, index.backlog[-SORT_SLICE_KEYS:])
@@ -344,13 +349,13 @@ class KeyIndex:
             return self._current()
         return index
 
-    def _check_out(self) -> Index:
-        """Check out the index with its changed keys moved to `backlog`, or start a new index."""
+    def _check_out(self, max_backlog: int = NO_LIMIT) -> Index:
+        """Check out the index and move changed keys to its `backlog`, or start a new index."""
         with suppress(IndexError):
             index = self._index_slot.pop()
             if index.backlog is not None and index.changed_keys is self.changed_keys:
                 index.checkouts += 1
-                while index.changed_keys:
+                while index.changed_keys and len(index.backlog) < max_backlog:
                     index.backlog.append(index.changed_keys.popitem()[0])
                 return index
         index = Index()

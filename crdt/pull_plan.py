@@ -5,16 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from itertools import chain, islice
 
-from .context import CausalContext, Span
+from .context import CausalContext, Dot, Span
+from .fragment import append_span
 
 DotsByKey = dict[bytes, tuple[Span, ...]]
+
+SCAN_SLICE_DOTS = 8192
+"""Number of log entries that `PullPlan.advance` scans per call. Takes a few milliseconds."""
 
 
 class PullPlan:
     """The logged updates that a peer is missing, grouped by key.
 
     The plan has the keys that the peer was missing at the start. Later updates add dots to these
-    keys but no further keys, so that a busy writer does not occupy the peer forever.
+    keys but no further keys, so that a busy writer does not occupy the peer forever. The plan can
+    be used once `advance` has returned False.
 
     Args:
         log: The key of each update, by replica and counter.
@@ -37,18 +42,34 @@ class PullPlan:
         self._remaining_dots = max_dots
         self._scanned = peer_context.copy()
         """The dots that the peer has, and the dots in the next two tables."""
-        self._first_counters: dict[str, dict[bytes, int]] = {}
-        """The first scanned counter, by replica and key. Most keys of an import have no other."""
-        self._other_counters: dict[str, dict[bytes, list[int]]] = {}
+        self._first_dots: dict[bytes, Dot] = {}
+        """The first scanned dot of each key. Most keys of an import have no other."""
+        self._other_dots: dict[bytes, list[Dot]] = {}
+        self._unscanned = [*context.beyond(peer_context)][::-1]
+        """The initially missing dots that `advance` has yet to scan, last first."""
         self._delivered_batches = peer_context.copy()
         """Contains every batch that the peer has, or will have once the sent keys arrive."""
         self.is_exhaustive = True
         """Whether each key has all of its missing dots, as of the latest call of `update`."""
         self.is_stale = False
         """Whether the log lacks dots that the plan needs. The peer must then pull again."""
-        self.update(context)
-        self.unsent = dict.fromkeys(chain.from_iterable(self._first_counters.values()))
+        self.unsent: dict[bytes, None] = {}
         """The keys that remain to be sent, in the order of the log."""
+
+    def advance(self) -> bool:
+        """Scan a slice of the dots that were missing at the start. Return whether more remain."""
+        budget = min(SCAN_SLICE_DOTS, self._remaining_dots)
+        while self._unscanned and budget:
+            replica, low, high = self._unscanned.pop()
+            count = min(high - low + 1, budget)
+            self.unsent.update(self._scan(replica, low, low + count - 1))
+            budget -= count
+            self._remaining_dots -= count
+            if low + count <= high:
+                self._unscanned.append((replica, low + count, high))
+        if self._unscanned and not self._remaining_dots:
+            self._unscanned, self.is_exhaustive = [], False
+        return bool(self._unscanned)
 
     def update(self, context: CausalContext) -> None:
         """Scan the dots that have entered the local `context` since the previous call."""
@@ -61,28 +82,31 @@ class PullPlan:
                 self.is_exhaustive = False
                 return
 
-    def _scan(self, replica: str, low: int, high: int) -> None:
-        log = self._log.get(replica, {})
-        first = self._first_counters.setdefault(replica, {})
-        others = self._other_counters.setdefault(replica, {})
+    def _scan(self, replica: str, low: int, high: int) -> dict[bytes, None]:
+        """Add the dots from `low` to `high` to their keys, and return the keys that had none."""
+        log, first_dots = self._log.get(replica, {}), self._first_dots
+        new_keys: dict[bytes, None] = {}
         for counter in range(low, high + 1):
             key = log.get(counter)
             if key is None:
                 self.is_stale = True
-            elif first.setdefault(key, counter) != counter:
-                others.setdefault(key, []).append(counter)
+            elif key in first_dots:
+                self._other_dots.setdefault(key, []).append((replica, counter))
+            else:
+                first_dots[key], new_keys[key] = (replica, counter), None
         self._scanned.add_span(replica, low, high)
+        return new_keys
 
     def next_keys(self, max_keys: int) -> DotsByKey:
         """Return `max_keys` unsent keys, and the other keys of their batches, with their dots."""
         keys = dict.fromkeys(islice(self.unsent, max_keys))
-        for replica, first in self._first_counters.items():
-            log = self._log.get(replica, {})
-            # The batches of a truncated dot are no longer known.
-            if [key for key in keys if key in first and first[key] not in log]:
-                self.is_stale = True
         self._complete_batches(keys)
-        return {key: self._dots_of(key) for key in keys}
+        dots_by_key = {key: self._dots_of(key) for key in keys}
+        for replica, low, _ in chain.from_iterable(dots_by_key.values()):
+            # The batches of a truncated dot are no longer known.
+            if low not in self._log.get(replica, ()):
+                self.is_stale = True
+        return dots_by_key
 
     def _complete_batches(self, keys: dict[bytes, None]) -> None:
         """Extend `keys` transitively with every batch that changed them and that the peer needs."""
@@ -103,18 +127,14 @@ class PullPlan:
                         pending.append(key)
 
     def _dots_of(self, key: bytes) -> tuple[Span, ...]:
+        if key not in self._first_dots:
+            return ()
         spans: list[Span] = []
-        for replica, first in self._first_counters.items():
-            if key not in first:
-                continue
-            low, *counters = sorted([first[key], *self._other_counters[replica].get(key, ())])
-            high = low
-            for counter in counters:
-                if counter > high + 1:
-                    spans.append((replica, low, high))
-                    low = counter
-                high = counter
-            spans.append((replica, low, high))
+        for replica, counter in sorted([self._first_dots[key], *self._other_dots.get(key, ())]):
+            if spans:
+                append_span(spans, (replica, counter, counter))
+            else:
+                spans.append((replica, counter, counter))
         return tuple(spans)
 
     def mark_sent(self, keys: DotsByKey) -> None:

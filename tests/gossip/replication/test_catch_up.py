@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from random import Random
 
 import pytest
 
-from coterie.crdt import CausalContext, Store
+from coterie.crdt import CausalContext, HybridClock, LWWMap, Store, pull_plan
 from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
-from coterie.gossip.replication import pull_responses
+from coterie.gossip.replication import pull_responses, range_sync_server
 from coterie.gossip.replication.flow_control import STREAM_WINDOW
 from coterie.gossip.replication.fragments import as_exhaustive
 from coterie.gossip.replication.pull_client import MAX_COMPACTED_ATTEMPTS
@@ -55,6 +56,14 @@ def burst(peer, write, *, keys=20, writes=1500):
         write(peer, str(random.randrange(keys)))
 
 
+def step_until(net, condition):
+    for _ in range(10_000):
+        net.step()
+        if condition():
+            return
+    pytest.fail("the condition was not met")
+
+
 def pulled_bytes(net):
     return sum(peer.statistics().bytes_received for peer in net.peers.values())
 
@@ -97,10 +106,7 @@ def test_compacted_updates_are_relayed_with_whole_batches(restarts, monkeypatch)
     ((_, push),) = relay.store.encode_messages(relay.store.take_unsent(), 1000)
     assert reader.store.is_missing_batches(relay.store.decode(push))
     net.heal()
-    for _ in range(10_000):
-        net.step()
-        if reader.map("n0"):
-            break
+    step_until(net, lambda: reader.map("n0"))
     assert reader.map("n0").value == writer.map("n0").value
     assert reader.store.range_merger.completed_syncs == restarts
 
@@ -201,3 +207,58 @@ def test_continuous_batches_do_not_restart_the_range_sync_of_a_new_member():
         assert sum(newcomer.map("n0").values()) == 0
     assert newcomer.store.range_merger.completed_syncs == 1
     assert newcomer.statistics().bytes_received < 700_000
+
+
+@pytest.mark.parametrize("write", [put, increment, toggle, transfer])
+def test_too_many_overwritten_keys_use_a_range_sync_unless_they_have_batches(write, monkeypatch):
+    monkeypatch.setattr(pull_responses, "MAX_COMPACTED_KEYS", 10)
+    monkeypatch.setattr(pull_plan, "SCAN_SLICE_DOTS", 50)
+    net, peers = isolated_peers(3)
+    for peer in peers:
+        burst(peer, write, writes=200)
+    net.run(1)
+    net.heal()
+    net.until(net.has_same_data, 10)
+    assert any(peer.store.range_merger.completed_syncs for peer in peers) == (write is not transfer)
+
+
+def test_preferred_range_sync_merges_on_arrival_until_a_batch_appears(monkeypatch):
+    monkeypatch.setattr(pull_responses, "MAX_COMPACTED_KEYS", 10)
+    monkeypatch.setattr(range_sync_server, "MAX_RESPONSE_KEYS", 5)
+    net, (writer, reader) = isolated_peers(2)
+    burst(writer, put, keys=200, writes=600)
+    pull = Pull(1, STREAM_WINDOW, b"", accepts_compacted=1)
+    for_old_member = pull_responses.choose_response(writer.store, pull, reader.context(), 5)
+    assert isinstance(for_old_member, pull_responses.LogResponse)
+    net.run(1)
+    net.heal()
+    step_until(net, lambda: reader.map("m"))
+    assert len(reader.map("m")) < 50
+    with writer.store.batch():
+        writer.map("m").update({"!": 1, "~": 1})
+    writer.store.take_unsent()
+    step_until(net, lambda: "~" in reader.map("m"))
+    assert "!" in reader.map("m")
+
+
+def test_cost_of_planning_does_not_depend_on_the_number_of_writers():
+    def count_lines(writers):
+        store, lines = Store("server", HybridClock()), []
+        for number in range(writers):
+            writer = Store(str(number), HybridClock())
+            writer.open(str(number), LWWMap).update({str(key): 1 for key in range(500 // writers)})
+            store.join(writer.fragment_of(writer.take_unsent()))
+
+        def trace(*_):
+            lines.append(None)
+            return trace
+
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            assert len(store.missing_updates(CausalContext()).keys) == 500
+        finally:
+            sys.settrace(previous)
+        return len(lines)
+
+    assert count_lines(50) < 1.5 * count_lines(1)

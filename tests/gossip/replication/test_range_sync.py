@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.crdt import CausalContext
+from coterie.crdt import CausalContext, leaf_hashes
 from coterie.crdt.codec import encode
 from coterie.crdt.fragment import Fragment
 from coterie.crdt.store_format import STORE
@@ -22,6 +22,7 @@ from coterie.gossip.wire.messages import (
     Delta,
     RangeData,
     RangeHashRequest,
+    RangeHashResponse,
     RangeRequest,
 )
 from tests.gossip.frames import frame
@@ -280,3 +281,31 @@ def test_fetch_returns_exactly_the_unlisted_leaves():
     (section,) = friend.take_received(RangeData)
     assert section[:-1] == (5, 1, 0, b"", b"", pack_bits([False, True]))
     assert peer.store.decode(section.fragment).entries.keys() == peer.store.entries.keys() - {first}
+
+
+def test_repeated_hash_request_keeps_its_progress(monkeypatch):
+    monkeypatch.setattr(range_hashes, "MAX_HASHED_KEYS_PER_SLICE", 1)
+    net, peer, friend = peer_with_entries()
+    peer.map("m").update({f"{number:05}": 1 for number in range(40)})
+    net.run(0.1)
+    ends = [*peer.store.key_index.bounds(1, 100), b""]
+    for session in range(1, 20):
+        friend.sends(peer, RangeHashRequest(session, pack_bounds(ends), bytes(8 * len(ends))))
+        net.run(0.005)
+    assert friend.take_received(RangeHashResponse)
+
+
+def test_comparison_uses_cached_hashes_for_every_kind_of_leaf(monkeypatch):
+    _, peer, _ = peer_with_entries()
+    store, entries = peer.store, peer.map("m")
+    for key in ("00000", "new", "new"):
+        entries.put(key, store.version, ttl=60)
+        store.digest()
+    del entries["00001"]
+    store.digest()
+    expected = {key: leaf_hashes._hash_of(key, entry) for key, entry in store.entries.items()}
+    monkeypatch.delattr(leaf_hashes, "_leaf_hash")
+    assert dict(store.hashes.leaf_hashes(b"", None)) == expected
+    keys = sorted(expected)
+    hashes = store.hashes.range_hashes(b"", [*keys[1:], b""], len(keys))
+    assert hashes == [expected[key].to_bytes(16)[:8] for key in keys]

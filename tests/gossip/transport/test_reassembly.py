@@ -145,7 +145,7 @@ def test_chunk_outside_the_stream_is_dropped(net):
     for chunk in announcement("new", 2):
         friend.sends(peer, chunk)
     assert "new" not in net.views()["n0"]
-    assert peer.statistics().dropped == {"unknown": 2}
+    assert peer.statistics().dropped == {"malformed": 2}
 
 
 def test_chunks_from_before_and_after_a_restart_are_not_combined(net):
