@@ -22,6 +22,7 @@ from coterie.crdt.erasure import remove_hidden_values, remove_invisible_leaves
 from coterie.crdt.store_format import clear_decoder_caches
 from coterie.gossip import Peer
 from coterie.node.driver import clock
+from coterie.node.initial_copy import has_unknown_directory
 from coterie.node.local_group.orphan_erasure import wipe_orphan
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.logs.events import log_event
@@ -84,6 +85,11 @@ class LocalErasure:
         awaited = self._peer.stability.awaited(clock()) if has_tombstones else []
         # The requester may not have received the recovered writes yet.
         has_keys = has_tombstones or bool(recovered_keys(self._peer, self._target))
+        if self._shared_dir is not None and not has_keys:
+            roster = self._peer.roster
+            running = [process.directory_id for process in roster.processes().values()]
+            absent = [directory.id for directory in roster.absent_directories()]
+            has_keys = await has_unknown_directory(self._shared_dir, running + absent + directories)
         return Confirmation(has_keys, awaited, directories)
 
     async def _receive_removals(self, requester: str, removed: CausalContext) -> None:

@@ -149,8 +149,6 @@ class Sender:
         self._latest_rtt = self._reorder_window = 0
         self._timer_base = 0
         """The time from which the retransmission timeout runs."""
-        self._may_resume = False
-        """Whether `on_reachable` may send a datagram. Each timeout of an outage allows one."""
         self._is_stream_turn = False
         self._initial_window = INITIAL_WINDOW_BYTES
         self._flow_ends_at = 0
@@ -433,15 +431,17 @@ class Sender:
             self.congestion.on_blackout()
         else:
             self._elicit_ack(now)
-        self._may_resume = self.timeouts >= MIN_OUTAGE_TIMEOUTS
-        if self._may_resume:
+        if self.is_in_outage:
             self.congestion.on_outage(now)
         self._timer_base = now
 
+    @property
+    def is_in_outage(self) -> bool:
+        return self.timeouts >= MIN_OUTAGE_TIMEOUTS
+
     def on_reachable(self, now: int) -> None:
         """Test whether an outage is over, ahead of the backoff. The caller must `flush`."""
-        if self.timeouts and self._may_resume:
-            self._may_resume = False
+        if self.is_in_outage:
             self.congestion.on_outage(now)
             self._elicit_ack(now)
 

@@ -271,7 +271,7 @@ def test_expiring_entries_count_toward_size_until_dropped(time):
     assert 2000 < store.hashes.measure() < 2200
     expire(store)
     assert 0 < store.hashes.measure() < 100
-    assert not store.hashes._expiring_sizes
+    assert not store.hashes._range_only
 
 
 def test_expired_write_reappears_when_the_clock_moves_back(time):
