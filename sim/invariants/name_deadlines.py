@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from coterie.crdt import CausalContext
 from coterie.crdt.fragment import dot_of
+from coterie.gossip.replication.cutoffs import Cutoffs
 from coterie.gossip.replication.deadlines import Deadlines, cutoffs_key, data_prefix, due_at
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.invariants.exemptions import Exemptions, Origin, Process
@@ -42,6 +43,8 @@ class NameDeadlines:
         self._exemptions = exemptions
         self._deadlines: dict[str, list[Deadline]] = {}
         self._drops: set[tuple[str, int]] = set()
+        self._cutoffs: dict[tuple[str, str], Cutoffs] = {}
+        """The cutoffs by replica and name, as of the replica's previous step."""
 
     def record(self, process: Process, name: str, after: int | None, now: int) -> None:
         """Record that a client of `process` set the deadline of `name`, or cancelled it."""
@@ -59,14 +62,19 @@ class NameDeadlines:
         """Yield each new irrevocable cutoff of `process` that a deadline allows, with its name."""
         store = process.peer.store
         for name, deadlines in self._deadlines.items():
-            for time, cutoff in Deadlines(store).cutoffs(name).items():
-                if not cutoff.is_irrevocable or (name, time) in self._drops:
+            previous = self._cutoffs.get((store.replica, name), {})
+            self._cutoffs[store.replica, name] = stored = Deadlines(store).cutoffs(name)
+            updates = store._writes_of(cutoffs_key(name))
+            for time, cutoff in (stored or previous).items() if updates else ():
+                # A confirmed cutoff can also be removed together with its name.
+                is_irrevocable = cutoff.is_irrevocable if stored else cutoff.is_confirmed
+                if not is_irrevocable or (name, time) in self._drops:
                     continue
                 # Only a write after the deadline allows a drop despite an extension (DATA-49).
                 is_final = bool(cutoff.resumed)
                 if any(self._is_due(d, process, now, is_final=is_final) for d in deadlines):
                     self._drops.add((name, time))
-                    origin = Origin(process, now, dot_of(store.entries[cutoffs_key(name)][0]))
+                    origin = Origin(process, now, dot_of(updates[0]))
                     yield name, Drop(origin, due_at(cutoff.deadline) - WALL_CLOCK_START_NS)
 
     def may_remove(self, drop: Drop, change: Origin) -> bool:
