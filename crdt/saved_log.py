@@ -47,7 +47,8 @@ class SavedLog:
         """Forget the entries of the dots in `spans`, and delete their records."""
         for replica, low, high in spans:
             entries = self._entries[replica]
-            for counter in filter(entries.__contains__, range(low, high + 1)):
+            last = min(high, self._context.last(replica))
+            for counter in filter(entries.__contains__, range(low, last + 1)):
                 if (key := entries[counter]) is None:
                     self.unsaved[log_record_key(replica, counter)] = None
                 else:
@@ -71,6 +72,10 @@ class SavedLog:
     def record_all(self) -> None:
         """Add a record for every implied entry."""
         self.record_replaced([*self._implying_writes], {})
+
+    def new_dots(self, context: CausalContext, truncated: CausalContext) -> CausalContext:
+        """Return the dots that `extend` would add."""
+        return CausalContext(CausalContext(context.beyond(self._context)).beyond(truncated))
 
     def extend(
         self,

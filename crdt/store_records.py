@@ -8,13 +8,15 @@ stays in the store because every write updates it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import filterfalse
 from operator import methodcaller
 from typing import Protocol, Self
 
 from .batch import BatchIndex
 from .codec import encode, pack_small
 from .context import NO_BASELINE, Baseline, CausalContext, Span
-from .fragment import Entry, Fragment, KeyContext, dot_of, dots
+from .evicted_log import EvictedLog
+from .fragment import Entry, Fragment, KeyContext, dot_of, dots, union
 from .kernel import Change
 from .leaf_hashes import LeafHashes, RangeMerger
 from .range_sync import RangeContext, RangeSyncProgress
@@ -24,6 +26,7 @@ from .store_format import (
     BASELINE_RECORD,
     COMPACT_LEAF_TAG,
     CONTEXT_RECORD,
+    EVICTED_RECORD,
     INTERNAL_KEY_PREFIX,
     LEAF_RECORD,
     RANGE_RECORD,
@@ -43,6 +46,14 @@ MIN_SHARING_LEAVES = 8
 
 MAX_SHARED_CONTEXTS = 4096
 """Limits those records, which accumulate if a gap in the store's context never closes."""
+
+MAX_SAVED_OVERWRITES = 2048
+"""If more of the updates in a commit have already been overwritten, it saves no log entries. Each
+would need a record, so a slow commit would make the next commit larger and slower still.
+"""
+
+MAX_EXTRA_UNSAVED_KEYS = 10_000
+"""By how much the unsaved keys may outnumber the store's keys before `coalesce` examines them."""
 
 _is_internal_key = methodcaller("startswith", INTERNAL_KEY_PREFIX)
 
@@ -71,6 +82,7 @@ class StoreState(Protocol):
     range_merger: RangeMerger
     batches: BatchIndex
     _truncated: CausalContext
+    _evicted: EvictedLog
     _plan: Change
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
@@ -112,6 +124,11 @@ class StoreRecords:
         self._ranges: dict[bytes, CausalContext] = {}
         """The contexts of the range records on disk, by record key."""
         self._saved_baseline = NO_BASELINE
+        self._omitted = CausalContext()
+        """The dots that are in the store's log, but are saved as evicted."""
+        self._has_evicted_record = False
+        self._possibly_saved: set[bytes] | None = None
+        """Includes every key that has a record. Only `coalesce` sets it, until the next save."""
 
     def add_batch(self, replica: str, first: int, last: int) -> None:
         """Schedule a record for the batch that consists of `replica`'s dots `first` to `last`."""
@@ -119,12 +136,33 @@ class StoreRecords:
 
     def delete_batch(self, replica: str, first: int) -> None:
         """Schedule the deletion of the record of `replica`'s batch that starts at `first`."""
-        self._unsaved_batches[batch_record_key(replica, first)] = None
+        name = batch_record_key(replica, first)
+        if self._unsaved_batches.get(name):
+            del self._unsaved_batches[name]
+        elif (replica, first) not in self._omitted:
+            self._unsaved_batches[name] = None
 
     def delete_log_entries(self, span: Span) -> None:
         """Schedule the deletion of the log records for the truncated dots in `span`."""
         self._to_delete.append(span)
         self.has_truncated = True
+
+    def coalesce(self) -> None:
+        """Reduce the unsaved changes to one for each key that is in the store or on the disk."""
+        store = self._store
+        tables = store.entries, store.removals, store.extra_contexts
+        keys: Iterable[bytes] = store.unsaved
+        if (saved := self._possibly_saved) is not None:
+            # A key that has come and gone since the last save needs no deletion.
+            gone = set(keys).difference(saved)
+            for table in tables:
+                gone = gone.difference(table)
+            keys = filterfalse(gone.__contains__, keys)
+        elif len(store.unsaved) > len(store.entries) + MAX_EXTRA_UNSAVED_KEYS:
+            self._possibly_saved = set(keys).union(*tables)
+        # The records of the unsaved dots are built from the log.
+        store.unsaved = {key: [] for key in keys}
+        self._to_delete = [*CausalContext(self._to_delete).spans()]
 
     def take(self, prefix: bytes) -> list[Record]:
         """Return the pending records with `prefix` before each key, and mark them as saved."""
@@ -142,10 +180,9 @@ class StoreRecords:
             records += baseline_records(baseline)
             # The saved truncated dots may be encoded relative to the previous baseline.
             self.has_truncated = True
+        self._omit_overwrites()
         if self.has_truncated:
-            truncated = Fragment({}, store._truncated, batches=store.batches.truncated_batches())
-            data = encode(STORE, truncated, relative=truncated.known.baseline is baseline)
-            records.append((TRUNCATED_RECORD, data))
+            records += self._truncation_records()
         records += self._log_records()
         if self._ranges or store.range_merger.unsaved_ranges:
             records += self._range_records()
@@ -165,6 +202,34 @@ class StoreRecords:
             self._to_delete, self.has_truncated, self._unsaved_batches = own_state
             self._log.unsaved = log_records
             raise
+
+    def _omit_overwrites(self) -> None:
+        """Save the new dots as evicted if too many of them would need log records."""
+        store = self._store
+        if sum(map(len, store.log.values())) <= MAX_SAVED_OVERWRITES:
+            return
+        new_dots = self._log.new_dots(store.context, store._truncated)
+        if new_dots.count_dots() > len(store.unsaved) + MAX_SAVED_OVERWRITES:
+            self.has_truncated = True
+            self._omitted = union(self._omitted, new_dots)
+            batches = self._unsaved_batches
+            self._unsaved_batches = {name: None for name in batches if batches[name] is None}
+
+    def _truncation_records(self) -> Iterator[Record]:
+        """Yield the records of the dots that the saved log lacks."""
+        store = self._store
+        truncated, evicted = store._truncated, store._evicted.dots
+        batches = store.batches.truncated_batches()
+        if self._omitted:
+            self._omitted = CausalContext(self._omitted.beyond(truncated))
+            truncated, evicted = union(truncated, self._omitted), union(evicted, self._omitted)
+            batches = sorted({*batches, *store.batches.latest()})
+        is_relative = truncated.baseline is store.context.baseline
+        fragment = Fragment({}, truncated, batches=batches)
+        yield TRUNCATED_RECORD, encode(STORE, fragment, relative=is_relative)
+        if evicted or self._has_evicted_record:
+            self._has_evicted_record = bool(evicted)
+            yield EVICTED_RECORD, encode(STORE, Fragment({}, evicted)) if evicted else None
 
     def _share_extra_contexts(self) -> None:
         """Schedule a range record for each extra context that many unsaved leaves have in common.
@@ -195,7 +260,8 @@ class StoreRecords:
         store, log = self._store, self._log
         log.truncate(self._to_delete)
         log.record_replaced(store.unsaved, store.entries)
-        log.extend(store.log, store.entries, store.context, store._truncated)
+        unlogged = union(store._truncated, self._omitted) if self._omitted else store._truncated
+        log.extend(store.log, store.entries, store.context, unlogged)
         if store.range_merger.progress is not None and store.extra_contexts:
             # If any record were missing, release 0.4.0 would also log the writes of the unfinished
             # range sync, and would never truncate them.
@@ -228,6 +294,7 @@ class StoreRecords:
         self._store.range_merger.unsaved_ranges = []
         self._to_delete = []
         self._log.unsaved = {}
+        self._possibly_saved = None
         self._unsaved_batches = {}
         self.has_truncated = False
 
@@ -241,6 +308,9 @@ class StoreRecords:
             )
             store.learn_baseline(self._saved_baseline)
         saved = read_records(records, prefix, store.decode)
+        if prefix + EVICTED_RECORD in records:
+            store._evicted.dots = store.decode(records[prefix + EVICTED_RECORD]).known.copy()
+            self._has_evicted_record = True
         draft = store._draft()
         plan = draft._plan
         draft.context.merge(saved.context)

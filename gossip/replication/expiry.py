@@ -26,6 +26,7 @@ from coterie.crdt.values import is_expiring
 from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
+from coterie.gossip.work_pacer import WorkPacer
 
 MAX_EXPIRED_KEYS_PER_SLICE = 200
 """Maximum number of keys to process in one slice, which takes a few milliseconds."""
@@ -35,6 +36,11 @@ EXPIRED_RETENTION_NS = 60 * SECOND
 
 This equals the maximum drift of a clock that other members follow. Afterwards, only the write's dot
 is replicated. It is also the interval between checks of whether an expiry is confirmed.
+"""
+
+MAX_RETAINED_KEYS = 10_000
+"""Beyond this many keys, the retention of the oldest ends early. A minute's worth of short-lived
+entries could otherwise take many times the memory of the live entries.
 """
 
 CLOCK_CHECK_INTERVAL_NS = SECOND
@@ -64,6 +70,13 @@ class ExpiryBounds(NamedTuple):
 NOTHING_EXPIRED = ExpiryBounds(0, 0)
 
 
+class RetainedKey(NamedTuple):
+    key: bytes
+    due_at: int
+    grace_until: int
+    """The retention does not end before this time, however many keys are retained."""
+
+
 class Proof(IntEnum):
     """What shows that the expiry time of a write has passed."""
 
@@ -76,7 +89,8 @@ class Proof(IntEnum):
 class EntryExpiry:
     """Hides and drops the expired entries of the local store."""
 
-    def __init__(self, timers: Timers, store: Store, clock: ClusterClock) -> None:
+    def __init__(self, timers: Timers, store: Store, clock: ClusterClock, pacer: WorkPacer) -> None:
+        self._pacer = pacer
         self._timers = timers.scope(EntryExpiry)
         self._store = store
         self._clock = clock
@@ -84,8 +98,10 @@ class EntryExpiry:
         self._next_clock_check = 0
         self._scheduled_expiry: int | None = None
         """The expiry time for which the timer is set."""
-        self._retained: deque[tuple[int, bytes]] = deque()
-        """Keys with expired writes that cannot be dropped yet, each with its next check time."""
+        self._retained: deque[RetainedKey] = deque()
+        """The keys whose writes could not be dropped when they expired, oldest first."""
+        self._unconfirmed: deque[tuple[int, bytes]] = deque()
+        """The keys that have outlasted their retention, each after its next check time."""
         self._untrusted_writes = store.context.copy()
         """The writes made before the last start or host sleep. The clock may have been set since,
         so they are not dropped until the clock is trusted.
@@ -143,7 +159,9 @@ class EntryExpiry:
         if expires_at is not None:
             delays.append(expires_at - self._clock())
         if self._retained:
-            check_at, _ = self._retained[0]
+            delays.append(self._first_retention_end() - now)
+        if self._unconfirmed:
+            check_at, _ = self._unconfirmed[0]
             delays.append(check_at - now)
         # Wait at least a millisecond, so that other work gets a turn.
         if delays:
@@ -155,22 +173,33 @@ class EntryExpiry:
         if self._clock.steps is not self._handled_steps:
             self._on_clock_step(now)
             return
-        store = self._store
-        store.expiries.hide(MAX_EXPIRED_KEYS_PER_SLICE)
+        store, max_keys = self._store, MAX_EXPIRED_KEYS_PER_SLICE * self._pacer.slices
+        store.expiries.hide(max_keys)
         # Keep the index up to date, or the next read would have to process all hidden keys.
         store.key_index.advance()
         # Drop nothing until the writer of an entry has had time to correct its expiry.
         bounds = NOTHING_EXPIRED if "correct" in self._timers else self._bounds()
         new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
-        for _ in range(min(MAX_EXPIRED_KEYS_PER_SLICE, len(store.newly_expired))):
+        for _ in range(min(max_keys, len(store.newly_expired))):
             key, _ = store.newly_expired.popitem()
-            self._drop(key, new_bounds, now, at_once=False)
-        for _ in range(MAX_EXPIRED_KEYS_PER_SLICE):
-            if not self._retained or self._retained[0][0] > now:
+            if not self._drop(key, new_bounds, at_once=False):
+                self._retained.append(
+                    RetainedKey(key, now + EXPIRED_RETENTION_NS, self._grace_until)
+                )
+        for _ in range(max_keys):
+            if self._retained and self._first_retention_end() <= now:
+                key = self._retained.popleft().key
+            elif self._unconfirmed and self._unconfirmed[0][0] <= now:
+                _, key = self._unconfirmed.popleft()
+            else:
                 break
-            _, key = self._retained.popleft()
-            self._drop(key, bounds, now, at_once=True)
+            if not self._drop(key, bounds, at_once=True):
+                self._unconfirmed.append((now + EXPIRED_RETENTION_NS, key))
         self._set_timer(now)
+
+    def _first_retention_end(self) -> int:
+        first = self._retained[0]
+        return first.grace_until if len(self._retained) > MAX_RETAINED_KEYS else first.due_at
 
     def has_expired(self, expires_at: int, write: Dot) -> bool:
         """Return whether the time `expires_at`, which was set by `write`, has certainly passed."""
@@ -198,17 +227,17 @@ class EntryExpiry:
             self._untrusted_writes = CausalContext()
         return ExpiryBounds(self._clock.conservative_time(), self._clock.confirmed_time())
 
-    def _drop(self, key: bytes, bounds: ExpiryBounds, now: int, *, at_once: bool) -> None:
+    def _drop(self, key: bytes, bounds: ExpiryBounds, *, at_once: bool) -> bool:
+        """Drop the expired writes of `key` if possible, and return whether none remain."""
         store = self._store
         if self.repairs_caches:
             CacheEntries.repair(store, key)
         writes = store.entries.get(key, ())
         is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
         certain = bounds.own if is_own else bounds.foreign
-        if not store.drop_expired(
+        return store.drop_expired(
             key, include_unstable=at_once, confirmed_ns=certain, exempt=self._untrusted_writes
-        ):
-            self._retained.append((now + EXPIRED_RETENTION_NS, key))
+        )
 
     # Correcting local writes made under a wrong clock.
 

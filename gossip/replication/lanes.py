@@ -274,7 +274,7 @@ class Lanes:
         for lane in (self._created, *self._owned):
             if lane not in tombstones:
                 continue
-            keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE)]
+            keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE * self._shared.pacer.slices)]
             self._store.remove_tombstones(keys)
             for key in keys:
                 del tombstones[lane][key]

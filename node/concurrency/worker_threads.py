@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import trio
@@ -51,20 +51,40 @@ async def run_in_thread_or_inline(function: Callable[..., T], *args: Any, **opti
         return function(*args)
 
 
+class _ResultWaiter(WorkerWatchdog):
+    """Resumes the calling task in the first turn of the loop after a worker thread has finished.
+
+    `run_sync_soon` alone takes a second turn, and each turn includes a step of a busy application.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._token = trio.lowlevel.current_trio_token()
+        self._task = trio.lowlevel.current_task()
+        self._outcome: Any = None
+
+    def deliver(self, outcome: Any) -> None:
+        """Accept the outcome of the work, in the worker thread."""
+        self._outcome = outcome
+        with suppress(trio.RunFinishedError):
+            self._token.run_sync_soon(self.after_io_wait, 0)
+
+    def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002  # part of trio's interface
+        if self._outcome is not None:
+            trio.lowlevel.reschedule(self._task, self._outcome)
+            self._outcome = None
+
+
 @trio.lowlevel.enable_ki_protection
 async def run_uncancellable(function: Callable[[], T]) -> T:
     """Call `function` like `run_in_thread_or_inline`, but without a limiter or a checkpoint.
 
     This suits commits, for which `trio.to_thread.run_sync` costs about as much CPU time as SQLite.
     """
-    resume = partial(
-        trio.lowlevel.current_trio_token().run_sync_soon,
-        trio.lowlevel.reschedule,
-        trio.lowlevel.current_task(),
-    )
-    with WorkerWatchdog():
+    waiter = _ResultWaiter()
+    with waiter:
         try:
-            trio.lowlevel.start_thread_soon(function, resume)
+            trio.lowlevel.start_thread_soon(function, waiter.deliver)
         except RuntimeError:
             return function()
         result: T = await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)

@@ -1,0 +1,90 @@
+"""Makes background work keep pace with the updates that cause it.
+
+Background jobs, such as truncation and expiry, work in slices to keep pauses short. One slice per
+wakeup is not enough: if a task writes 5,000 entries between two checkpoints, and each wakeup
+expires 200 of them, the rest piles up without limit. A larger slice only moves the threshold.
+
+In each wakeup, a job with a backlog may therefore run one more slice for every `UPDATES_PER_SLICE`
+updates since the previous wakeup. The application cannot write meanwhile, so it slows down to the
+rate that its node sustains, as with the assists of Go's garbage collector. The rule counts updates
+instead of measuring time, and never waits for a disk or another member.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import Store
+
+from .timing import SECOND
+
+UPDATES_PER_SLICE = 100
+"""A slice of any job must handle the work of at least twice this many updates, so that a backlog
+shrinks while the updates continue.
+"""
+
+IDLE_AFTER_NS = SECOND
+"""A busy period ends after this long without a wakeup that has earned a slice."""
+
+
+class WorkPacer:
+    """Tells the background jobs of one member how many slices they may run."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.slices = 1
+        """The number of slices that each job may run now. It is 1 outside a wakeup."""
+        self.max_slices = 2**62
+        """A driver may lower this to read its socket more often. It must then repeat the wakeup for
+        as long as `credit` remains and a timer is due, and clear `credit` afterwards.
+        """
+        self.credit = 0
+        """The earned slices that `max_slices` has held back."""
+        self.busy_slices = 0
+        """The number of slices that the current busy period has earned, or 0 outside of one."""
+        self.counted_version = store.version
+        """The store's version at the latest `end_wakeup`. An idle wakeup need not be counted."""
+        self._counted_writes = self._counted_merges = self._extra_updates = 0
+        self._unindexed_updates = 0
+        self._idle_at: int | None = None
+
+    def add_updates(self, count: int) -> None:
+        """Account for a change that causes as much work as `count` further updates."""
+        self._extra_updates += count
+
+    @property
+    def new_writes(self) -> int:
+        """The number of local writes since the previous wakeup."""
+        return self._store._last_counter - self._counted_writes
+
+    @property
+    def has_many_writes(self) -> bool:
+        """Whether the local writes since the previous wakeup amount to a slice."""
+        return self._store._last_counter - self._counted_writes >= UPDATES_PER_SLICE
+
+    def begin_wakeup(self, now: int) -> None:
+        """Set `slices` from the local and merged updates since the previous wakeup."""
+        store = self._store
+        updates = store._last_counter - self._counted_writes + self._extra_updates
+        updates += store._merged_updates - self._counted_merges
+        self._unindexed_updates += updates
+        if (earned := updates // UPDATES_PER_SLICE) > 0:
+            # A single large update is no reason for a long pause, because idle time may follow it.
+            self.credit += min(earned, self.busy_slices)
+            self.busy_slices += earned
+            self._idle_at = None
+        elif self._idle_at is None:
+            self._idle_at = now + IDLE_AFTER_NS
+        elif now >= self._idle_at:
+            self.busy_slices = 0
+        if self._unindexed_updates >= UPDATES_PER_SLICE:
+            # The indexes have no timer, because they normally wait for idle time.
+            self._unindexed_updates = 0
+            store._trim_indexes(1 + self.credit)
+        if self.credit:
+            self.slices = min(1 + self.credit, self.max_slices)
+            self.credit -= min(self.credit, self.slices)
+
+    def end_wakeup(self) -> None:
+        """Skip the jobs' own updates, or each slice of a large removal would enlarge the next."""
+        store = self._store
+        self._counted_writes, self._counted_merges = store._last_counter, store._merged_updates
+        self.slices, self._extra_updates, self.counted_version = 1, 0, store.version
