@@ -23,6 +23,7 @@ from coterie.crdt.expiry import latest_value
 from coterie.crdt.keys import decode_key
 from coterie.crdt.store import INTERNAL, parse_key
 from coterie.crdt.values import DELETED, key_to_element
+from coterie.gossip.replication.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, data_prefix
 from coterie.node.data.ormap_mirror import MIN_MIRRORED_LEAVES, ORMapMirror
 from coterie.node.data.subscriptions import (
     MAX_PENDING,
@@ -52,6 +53,9 @@ The agent has to encode the whole map for its client. Changes during the pause a
 encoding takes a bounded share of the agent's time instead of slowing down each write.
 """
 
+HIDDEN_NAMES_MARK = "."
+"""Starts a position at which expired names were hidden. Base64 decoding skips this character."""
+
 
 def is_user_name(name: str) -> bool:
     return not name.startswith(INTERNAL)
@@ -70,12 +74,15 @@ class Watchers:
         self._prune_threshold = 64
         self._mirrors: WeakValueDictionary[bytes, ORMapMirror] = WeakValueDictionary()
         """The mirrors by section. A mirror lives as long as a watcher uses it."""
+        self._store: crdt.Store | None = None
+        self._expired_keys: set[bytes] = set()
+        """The hidden keys of expired names, whose removal the watchers have been told of."""
 
     def add(self, watcher: Watcher) -> None:
         """Notify `watcher` of changes until it is closed or garbage-collected."""
         if len(self._by_name) + len(self._by_prefix) > self._prune_threshold:
             self._prune()
-        watcher._registry = self
+        watcher._registry, self._store = self, watcher._store
         self._index_for(watcher).setdefault(watcher.prefix, WeakSet()).add(watcher)
         if not watcher._is_exact and len(watcher.prefix) not in self._prefix_lengths:
             self._prefix_lengths = sorted([*self._prefix_lengths, len(watcher.prefix)])
@@ -104,6 +111,16 @@ class Watchers:
         """Notify the matching watchers that the store's `key` has changed."""
         for observer in self.unfiltered:
             observer.notice(key)
+        store, leaf = self._store, key
+        if store is None:
+            return
+        is_hidden = store._hidden.names and key not in store.entries and key in store._hidden
+        if key in self._expired_keys:
+            # An expired key is hidden first and removed later, which is one change to a reader.
+            if not is_hidden:
+                self._expired_keys.discard(key)
+            if not store.is_visible(key):
+                return
         name, kind, section = parse_key(key)
         if kind is crdt.ORMap:
             if (mirror := self._mirrors.get(section)) is not None:
@@ -120,6 +137,8 @@ class Watchers:
         if matches and is_user_name(name):
             for watcher in matches:
                 watcher.notice(key)
+            if is_hidden:
+                self._expired_keys.add(leaf)
 
 
 class Watcher(Reader[Change]):
@@ -157,6 +176,8 @@ class Watcher(Reader[Change]):
         self._needs_snapshot = True
         self._delivered = crdt.CausalContext()
         """The store's causal context at the last moment when the subscriber was caught up."""
+        self._had_hidden_names = False
+        """Whether the store had hidden names at that moment, or at any later read."""
         self.ready.set()
         if since is not None:
             self._resume(since)
@@ -171,11 +192,28 @@ class Watcher(Reader[Change]):
         except (ValueError, crdt.CrdtError):
             raise ValueError(f"{since[:40]!r} is not a valid watch position") from None
         if changed is not None:
+            self._had_hidden_names = since.startswith(HIDDEN_NAMES_MARK)
+            if self._had_hidden_names:
+                changed += self._possibly_revealed_keys(changed)
             self._needs_snapshot = False
             for key in changed:
                 name, kind, section = parse_key(key)
                 if is_user_name(name) and self._matches(name):
                     self.notice(section if kind is crdt.ORMap else key)
+
+    def _possibly_revealed_keys(self, changed: list[bytes]) -> list[bytes]:
+        """Return the keys of the watched names whose deadlines or cutoffs are in `changed`.
+
+        A late extension reveals the keys of a hidden name without updating them.
+        """
+        names = dict.fromkeys(
+            str(decode_key(key.removeprefix(section)))
+            for key in changed
+            for section in (DEADLINES_SECTION, CUTOFFS_SECTION)
+            if key.startswith(section)
+        )
+        prefixes = map(data_prefix, filter(self._matches, names))
+        return [key for prefix in prefixes for key in self._store.keys(prefix)]
 
     def _matches(self, name: str) -> bool:
         return name == self.prefix if self._is_exact else name.startswith(self.prefix)
@@ -196,7 +234,8 @@ class Watcher(Reader[Change]):
 
         Changes that were read since the subscriber was last caught up may be delivered again.
         """
-        return urlsafe_b64encode(self._store.position(self._delivered)).decode("ascii")
+        mark = HIDDEN_NAMES_MARK if self._had_hidden_names or self._store._hidden.names else ""
+        return mark + urlsafe_b64encode(self._store.position(self._delivered)).decode("ascii")
 
     @property
     def caught_up(self) -> bool:
@@ -209,7 +248,9 @@ class Watcher(Reader[Change]):
 
     def _advance_position(self) -> None:
         if not self._pending and not self._missed:
-            self._delivered = self._store.context.copy()
+            self._delivered, self._had_hidden_names = self._store.context.copy(), False
+        if self._store._hidden.names:
+            self._had_hidden_names = True
 
     def notice(self, key: bytes) -> None:
         """Record that the watched `key` has changed."""
