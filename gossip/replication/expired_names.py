@@ -9,7 +9,7 @@
 4. Otherwise, the cutoff becomes final once it is confirmed and stable: every member has stopped
    extending the deadline, and all earlier extensions have arrived.
 5. The writes of a cutoff that is final and confirmed are removed. The cutoff itself is removed
-   once their removal is stable.
+   once their removal is stable, or in the same batch if nothing else is left of the name.
 
 `docs/explanation/replication.md` gives the reasons, and `test_expiry_model.py` checks the rules.
 They need no timer; `name_expiry.py` decides which member applies them, and when.
@@ -105,13 +105,21 @@ class ExpiredNames:
 
     # Hiding. These methods create no updates.
 
-    def recover(self, name: str) -> None:
-        """Process a name that was loaded from the disk, before anything is merged."""
+    def recover(self, name: str, saved_at: int | None = None) -> None:
+        """Process a name that was loaded from the disk, before anything is merged.
+
+        `saved_at` is the local time of the last commit, if it is known.
+        """
         deadline = self._deadlines.current(name)
         cutoffs = self._deadlines.cutoffs(name)
         cutoff = cutoffs.get(deadline[PAYLOAD]) if deadline else None
-        # A write after the deadline is always saved together with a cutoff.
-        if deadline is not None and (cutoff is None or cutoff.is_retracted):
+        # A write after the deadline is always saved together with a cutoff. However, a cutoff can
+        # also arrive before the deadline, from a member that is leaving or has a faster clock.
+        if deadline is not None and (
+            cutoff is None
+            or cutoff.is_retracted
+            or (saved_at is not None and saved_at < due_at(deadline) and not cutoff.is_confirmed)
+        ):
             self.upcoming[name] = (deadline,)
             self._store._timed_names[data_prefix(name)] = name
         if cutoffs:
@@ -257,6 +265,10 @@ class ExpiredNames:
             state = self.expired[name]
             final = [cutoff for cutoff in state.cutoffs.values() if cutoff.is_final]
             self._retract(name, [cutoff for cutoff in final if cutoff.time > state.expired_at])
+            # A deadline must follow the latest cutoff, which protects the writes made since.
+            earliest = (state.expired_at + 1) * MILLISECOND
+            if at is not None and 0 < earliest - at <= MIN_CLOCK_STEP_NS:
+                at = earliest
             # With an earlier timestamp, the write would look like an extension.
             self._deadlines.set(name, at, min(state.expired_at * MILLISECOND, MAX_TIMESTAMP))
         if not self._store.in_batch:
@@ -315,6 +327,8 @@ class ExpiredNames:
         state = self.expired[name]
         latest = state.cutoffs.get(state.expired_at)
         if is_stable and latest is not None and not latest.is_final:
+            if self._remove_whole_name(name, max_keys):
+                return Wait.NOTHING
             self._add(name, latest._replace(is_final=True))
         elif is_stable:
             state.barrier = None
@@ -342,6 +356,24 @@ class ExpiredNames:
                 return Wait.CONFIRMATION
         state.barrier = state.barrier or self._store.context.copy()
         return Wait.STABILITY
+
+    def _remove_whole_name(self, name: str, max_keys: int) -> bool:
+        """Remove `name` with its stable cutoffs in one batch, if possible. Return whether it was.
+
+        Cutoffs usually outlast their writes, or a member could lose them first and show the writes
+        again. A batch prevents that too, and saves a round of updates.
+        """
+        state, prefix = self.expired[name], data_prefix(name)
+        hidden = self._hidden.names.get(prefix)
+        if state.remaining or name in self.upcoming or not hidden or len(hidden.keys) > max_keys:
+            return False
+        # Any other write may be one that a member is about to add to the cutoff.
+        bounds = expired_writes(state.cutoffs, state.expired_at)
+        if not all(is_covered(write, bounds) for write in self._hidden.writes(prefix)):
+            return False
+        self._store.remove([*hidden.keys, deadline_key(name), cutoffs_key(name)])
+        self.refresh(name)
+        return True
 
     def _newly_confirmed(self, state: ExpiredName) -> Iterable[Cutoff]:
         for time, cutoff in state.cutoffs.items():

@@ -34,7 +34,7 @@ class Member:
         store.load({key: value for key, value in self.disk.items() if value is not None})
         self.names = ExpiredNames(store, self)
         store._before_write = self.names.before_write
-        self.names.recover(NAME)
+        self.names.recover(NAME, self.time)
         self.value = store.open(NAME, ORMap)
         self.refresh()
 

@@ -446,3 +446,23 @@ def test_overdue_deadline_in_a_merged_directory_ends_only_the_saved_writes():
     merge.end(net.now)
     net.run(30)
     assert values(net) == {100}
+
+
+def test_deadline_in_the_millisecond_of_the_previous_deadline_expires_too():
+    net, (peer,) = cluster(1)
+    for _ in range(2):
+        count(net, peer, 1e-9)
+    net.run(5)
+    assert values(net) == {0}
+
+
+def test_small_name_is_removed_in_one_batch_with_its_cutoff():
+    net, (a, _, _) = cluster()
+    a.set("name").add(1)
+    expire(net, a, "name", 1)
+    net.run(0.5)
+    before = a.store.context.last(a.store.replica)
+    net.run(20)
+    assert is_clean(net)
+    # One update confirms the cutoff, and three remove the element, the deadline and the cutoff.
+    assert a.store.context.last(a.store.replica) == before + 4
