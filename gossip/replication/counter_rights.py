@@ -27,6 +27,7 @@ from itertools import islice
 from coterie.crdt import BoundedCounter, CrdtError, Store
 from coterie.crdt.expiry import MAX_TTL_SECONDS
 from coterie.crdt.keys import encode_component, encode_key
+from coterie.crdt.paths import leaf_type
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import Claim, State, replica_name
 from coterie.gossip.peer_context import PeerContext
@@ -79,6 +80,10 @@ class CounterRights:
 
     def has_counters(self) -> bool:
         """Return True if a bounded counter exists, or if there are too many values to check."""
+        # An expired counter needs an heir too, because an extension may reveal it.
+        for index, key in enumerate(self._store._hidden.all_keys()):
+            if index >= MAX_BLOCKING_SCAN_VALUES or leaf_type(key) is BoundedCounter:
+                return True
         for index, counter in enumerate(self._store.values_of_type(BoundedCounter)):
             if index >= MAX_BLOCKING_SCAN_VALUES or counter is not None:
                 return True

@@ -466,3 +466,31 @@ def test_small_name_is_removed_in_one_batch_with_its_cutoff():
     assert is_clean(net)
     # One update confirms the cutoff, and three remove the element, the deadline and the cutoff.
     assert a.store.context.last(a.store.replica) == before + 4
+
+
+def test_write_that_follows_the_cutoff_of_a_leaver_expires_after_a_restart():
+    net, (a, b) = nearly_expired(2)
+    net.leave(b)
+    net.run(0.5)
+    a.counter("quota").increment(100)
+    net.run(0.3)
+    net.kill("n0")
+    net.run(30)
+    for _ in range(2):
+        assert not restart(net, "n0").names()
+        net.run(5)
+
+
+def test_rights_of_a_hidden_counter_pass_to_the_successor_of_a_leaver():
+    net, (a, b, c) = cluster()
+    c.bounded("seats").increment(5)
+    expire(net, c, "seats", 3)
+    net.run(1)
+    net.cut(["n0"], ["n1", "n2"])
+    expire(net, a, "seats", 1000)
+    net.run(10)
+    net.leave(c)
+    net.run(6)
+    net.heal()
+    net.run(40)
+    assert b.bounded("seats").rights == 5
