@@ -30,7 +30,7 @@ with BlockingNode(config) as node:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-def test_member_catches_up_from_an_empty_a_recent_and_an_old_directory(tmp_path, monkeypatch):
+def test_member_catches_up_from_an_empty_an_old_and_a_recent_directory(tmp_path, monkeypatch):
     with BlockingNode(Config(name="a", bind="127.0.0.1:0")) as node:
         sessions, store = node.map("sessions"), node._runtime.peer.store
 
@@ -46,7 +46,8 @@ def test_member_catches_up_from_an_empty_a_recent_and_an_old_directory(tmp_path,
             batch = {os.urandom(16).hex(): os.urandom(175).hex() for _ in range(500)}
             sessions.update(batch, ttl=TTL_SECONDS - start)
         until(lambda: not store.log, 300)
-        run_member(grace_seconds=600, range_syncs=1, max_bytes=600 * SESSIONS)
-        run_member(grace_seconds=0, range_syncs=0, max_bytes=SESSIONS)
+        # Each grace period starts when that run leaves, and so applies to the next run.
+        run_member(grace_seconds=0, range_syncs=1, max_bytes=600 * SESSIONS)
         until(lambda: not store.log, 300)
-        run_member(grace_seconds=0, range_syncs=1, max_bytes=SESSIONS)
+        run_member(grace_seconds=600, range_syncs=1, max_bytes=SESSIONS)
+        run_member(grace_seconds=600, range_syncs=0, max_bytes=SESSIONS)
