@@ -17,7 +17,7 @@ P5. Clocks are correct, and all members run this release.
 P6. Writes to one sharded key do not overlap. A key with a TTL is written once (DATA-24, SHARD-12).
     Grow-only and bounded counters are never dropped (DATA-16).
 P7. A deadline is extended or cancelled only by a member that has all earlier changes to the name.
-    Only quotas get concurrent deadlines.
+    Only quotas get concurrent deadlines. Both are read only by members that have all changes.
 P8. A recovery forces the lost members to leave, and the final erasure declares their disks gone.
 
 Allowances:
@@ -34,9 +34,10 @@ A4. A *split* is a pause or outage above `MAX_BRIEF_FAULT_SECONDS`, or a time wi
     and a sharded write or `acks="all"` promises only one copy.
 A5. A member that becomes ready during a split may lack any data until the aftermath is over
     (DATA-9). If it has no stored data, it makes no sharded calls until then (SHARD-14).
-A6. Near a fault, a leave or a start need not restore the second replica. In a split, a leaver may
-    keep its data on its disk (DATA-2). A sharded write may take `replication_lag` to reach a second
-    host or zone.
+    Such a member erases nothing, and restores and sharded increments do not start in a split.
+A6. Near a fault, a leave or a start need not restore the second replica, and a leaver need not pass
+    on its lanes and rights. In a split, a leaver may keep its data on its disk (DATA-2). A sharded
+    write may take `replication_lag` to reach a second host or zone.
 A7. An expiry may be off by `EXPIRY_TOLERANCE_SECONDS`. Of two writes within
     `TIMESTAMP_TOLERANCE_SECONDS`, either may win.
 A8. An erasure may be incomplete near a fault, or wait for members that started or stopped.

@@ -89,6 +89,14 @@ class Promises:
     def check_handoff(self, leaver: Process, writes: list[Write]) -> None:
         """Check that the disk of `leaver` has `writes`, and that a member that stays has them."""
         timeline, began = self._timeline, leaver.stopped_at
+        if not leaver.is_observer and not timeline.has_fault_since(began):
+            # The final writes pass on lanes and rights, and have had no time to spread by chance.
+            dots = [
+                span
+                for span in _seen(leaver).spans()
+                if span[0] == leaver.runtime.peer.store.replica
+            ]
+            writes = [*writes, Write(leaver, "final writes", began, current_time(), dots=dots)]
         if not self._saved(leaver).covers(_dots(writes)):
             self._fail(f"{leaver} has left without committing its data")
         may_keep = timeline.setup.is_durable and leaver.has_disk and timeline.has_split_since(began)
