@@ -43,6 +43,7 @@ class LaneOwner:
             timing=Timing(),
             timers=self.timers,
             work=set(),
+            pacer=SimpleNamespace(slices=1),
             housekeeping=nullcontext,
         )
         self.lanes = Lanes(
