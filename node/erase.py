@@ -50,6 +50,7 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
     confirmations: Confirmations = {}
     delay = FIRST_RETRY_DELAY_SECONDS
     caught_up: set[Process] = set()
+    collected: set[str] = set()
     while True:
         if not caught_up.issuperset(roster.processes().values()):
             with trio.move_on_at((trio.current_time() + deadline) / 2):
@@ -74,7 +75,14 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
 
         missing = _missing_members(runtime, confirmations, sharded)
         ahead = {name for name, process in roster.processes().items() if process not in caught_up}
-        waiting = missing or ahead or _blocking_collection(runtime.active_peer(), confirmations)
+        collected.update(
+            each.name for each, sent in confirmations.items() if not sent.has_tombstones
+        )
+        waiting = (
+            missing
+            or ahead
+            or _blocking_collection(runtime.active_peer(), confirmations, collected)
+        )
         # The confirmations may have revealed that another member has just begun to use shards.
         has_new_work = bool(recovered) or roster.processes() != processes or sharded.is_needed()
         may_progress = has_new_work or not missing
@@ -171,8 +179,13 @@ def _missing_members(
     return names or uncleared.intersection(running)
 
 
-def _blocking_collection(peer: Peer, confirmations: Confirmations) -> set[str]:
-    """Return the members for which tombstones remain, or else the members that have tombstones."""
+def _blocking_collection(peer: Peer, confirmations: Confirmations, collected: set[str]) -> set[str]:
+    """Return the members for which tombstones remain, or else the members that have tombstones.
+
+    The members in `collected` had none in some round. The last round may just have been too short
+    for them, so they are named only if no other member is to blame.
+    """
     running = {name: confirmations[process] for name, process in peer.roster.processes().items()}
     awaited = {name for confirmation in running.values() for name in confirmation.awaited}
-    return awaited or {name for name in running if running[name].has_tombstones}
+    holders = {name for name in running if running[name].has_tombstones}
+    return awaited or holders - collected or holders

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from coterie import AsyncioNode, BlockingNode
-from coterie.node.concurrency import starvation
+from coterie.node.concurrency import node_lock, starvation
 from coterie.node.concurrency.starvation import StarvationGuard, Watchdog
 from coterie.node.concurrency.worker_threads import run_in_thread
 from tests.node.test_node import config
@@ -27,6 +27,9 @@ def interval():
 
 @pytest.fixture(autouse=True)
 def usual_interval():
+    # The interval belongs to the process, in which the adapters' shared node may still be running.
+    for lock in [*node_lock._locks]:
+        lock.starvation_guard.close()
     before = sys.getswitchinterval()
     sys.setswitchinterval(USUAL / 1e6)
     yield
