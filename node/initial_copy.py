@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from shutil import disk_usage
 
 from coterie.crdt.store_format import CONTEXT_RECORD
 from coterie.gossip.lifecycle.saved_state import summarize, summary_keys
-from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY
+from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SAVE_TIME_KEY
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.storage.disk import DATABASE_FILE, Disk
@@ -37,6 +38,10 @@ async def copy_initial_data(disk: Disk, shared_dir: SharedDataDir) -> None:
     if source is None or _database_size(source) < MIN_COPIED_BYTES:
         return
     with suppress(*RECOVERY_ERRORS), gc_paused():
+        # Unlike a download, the copy is in both the WAL and the database for a moment. The other
+        # processes may be copying too, and a full disk would stop those that are running.
+        if disk_usage(source).free < 2 * _database_size(source) * (1 + len(shared_dir.in_use)):
+            return
         records = await run_in_thread_or_inline(_read_store, source, shared_dir.secrets)
         await disk.write({**records})
         disk.recovered.update(records)
@@ -76,4 +81,6 @@ def _read_store(directory: Path, secrets: Sequence[bytes]) -> dict[bytes, bytes]
     if summarize(read_snapshot(directory, disk_keys, summary_keys())).has_shards:
         return {}
     records = read_snapshot(directory, disk_keys)
-    return {key: value for key, value in records.items() if key.startswith(DATA_PREFIX)}
+    # The time of the save shows which writes preceded the deadline of their name.
+    prefixes = DATA_PREFIX, SAVE_TIME_KEY
+    return {key: value for key, value in records.items() if key.startswith(prefixes)}

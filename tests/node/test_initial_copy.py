@@ -3,12 +3,15 @@
 import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
 
 from coterie import BlockingNode, Config
-from coterie.node import initial_copy
+from coterie.gossip.persistence import IDENTITY_KEY, SAVE_TIME_KEY
+from coterie.node import initial_copy, runtime
+from coterie.node.errors import NodeError
 from tests.node.test_sharded_erasure import files_with
 from tests.node.waiting import until
 
@@ -49,6 +52,34 @@ def test_data_is_downloaded_if_the_copy_fails(config, first, monkeypatch):
     monkeypatch.setattr(initial_copy, "read_snapshot", fail)
     with BlockingNode(config) as second:
         assert second.map("sessions").value == first.map("sessions").value
+
+
+def test_data_is_downloaded_if_the_copy_could_fill_the_disk(config, first, monkeypatch):
+    monkeypatch.setattr(initial_copy, "disk_usage", lambda _: SimpleNamespace(free=1000))
+    with BlockingNode(config) as second:
+        assert second.map("sessions").value == first.map("sessions").value
+        assert second.statistics().bytes_received > 100_000
+
+
+def test_copy_has_the_save_time_but_not_the_identity(tmp_path, monkeypatch):
+    records = {IDENTITY_KEY: bytes(32), SAVE_TIME_KEY: bytes(8)}
+    monkeypatch.setattr(initial_copy, "read_snapshot", lambda *_: records)
+    assert initial_copy._read_store(tmp_path, []).keys() == {SAVE_TIME_KEY}
+
+
+def test_start_that_was_interrupted_after_the_copy_can_be_repeated(config, first, monkeypatch):
+    async def copy_and_fail(*arguments):
+        await initial_copy.copy_initial_data(*arguments)
+        raise InterruptedError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(runtime, "copy_initial_data", copy_and_fail)
+        with pytest.raises(NodeError):
+            BlockingNode(config).start()
+    del first.map("sessions")["0"]
+    first.sync(acks=1, timeout=30)
+    with BlockingNode(config) as second:
+        assert second.map("sessions").keys() == SESSIONS.keys() - {"0"}
 
 
 def test_erasure_is_incomplete_until_the_copy_has_joined(config, first, tmp_path, monkeypatch):
