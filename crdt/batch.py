@@ -185,6 +185,11 @@ class BatchIndex:
                 batches[first] = last, counter
         self._latest[replica] = max(last, self._latest.get(replica, 0))
 
+    def end_of(self, replica: str, counter: int) -> int:
+        """Return the last counter of the batch with a logged dot, or `counter` if it is in none."""
+        batches = self._by_key.get(self._log[replica][counter], {}).get(replica, {})
+        return next((last for last, own in batches.values() if own == counter), counter)
+
     def truncate(self, key: bytes, replica: str, counter: int) -> int:
         """Update the index for a dot of `key` that is being truncated from the log.
 

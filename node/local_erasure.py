@@ -145,7 +145,10 @@ def _half_of_remaining_time() -> float:
 
 
 def _logged_dots(store: Store) -> CausalContext:
-    return CausalContext((name, 1, max(log)) for name, log in store.log.items() if log)
+    """Return the dots whose keys the store keeps until they are stable."""
+    logged = [(name, 1, max(log)) for name, log in store.log.items() if log]
+    evicted = [(name, 1, max(keys.values())) for name, keys in store._evicted.garbage.items()]
+    return CausalContext(logged + evicted)
 
 
 async def _wipe_files(disk: Disk) -> bool:

@@ -5,10 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from coterie.crdt import store, store_records
+from coterie.crdt import HybridClock, PNCounter, store, store_records
 from coterie.gossip import Timing
 from coterie.gossip.lifecycle.saved_state import load_store
 from coterie.gossip.replication import expiry, lanes
+from coterie.node.local_erasure import _logged_dots
 from tests.gossip.virtual_network import SECOND, VirtualNetwork
 
 STEP_WRITES = 600
@@ -180,3 +181,40 @@ def test_slow_member_cannot_grow_the_log_or_resurrect_a_key():
         assert dict(peer.map("m")) == {"a": 999, "b": 999}
         assert (len(peer.store.entries), log_length(peer)) == (2, 0)
         assert peer.store.stable.covers(peer.store.context)
+
+
+def test_evicted_dots_become_stable_after_a_restart_without_further_writes():
+    net = VirtualNetwork()
+    writer = net.peer("n0", recovered={})
+    net.run(5)
+    for number in range(200):
+        writer.map("m")["a"] = number
+    net.run(0.05)
+    assert b"de" in net.disks["n0"]
+    net.kill("n0")
+    writer = net.peer("n0", recovered=net.disks["n0"])
+    net.run(20)
+    assert writer.store.stable.covers(writer.store.context)
+
+
+@pytest.mark.parametrize(("evicted_dots", "is_recent"), [(1, False), (2, False), (2, True)])
+def test_message_cannot_expose_part_of_an_evicted_batch(evicted_dots, is_recent):
+    writer, slow = (store.Store(name, HybridClock()) for name in ("writer", "slow"))
+    with writer.batch():
+        for name in "ab":
+            writer.open(name, PNCounter).increment(100)
+    writer.open("a", PNCounter).increment()
+    writer._evict_log(evicted_dots)
+    key, spans = next(iter(writer.take_unsent().items()))
+    for _, message in writer.encode_messages({key: spans}, 1000, is_recent=is_recent):
+        slow.join(slow.decode(message))
+    assert not slow.entries
+
+
+def test_erasure_waits_for_an_evicted_removal():
+    writer = store.Store("writer", HybridClock())
+    writer.open("a", PNCounter).increment()
+    writer.drop("a")
+    writer._evict_log(2)
+    assert not writer.log
+    assert not writer.stable.covers(_logged_dots(writer))
