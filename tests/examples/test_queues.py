@@ -108,6 +108,7 @@ def broker(tmp_path_factory, monkeypatch):
     made.close()
 
 
+@pytest.mark.long
 def test_bridge_loses_no_message_when_broker_and_leader_are_killed(broker, example):
     site = example("message_queues")
     broadcasts = site.observer.broadcasts("from the queue")

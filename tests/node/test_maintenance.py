@@ -152,6 +152,8 @@ def test_erase_lists_members_that_have_not_confirmed(two):
     b._runtime.blocked.add(a.address)
     done = a.erase("m", timeout=1.0)
     assert (done.complete, "b" in done.waiting) == (False, True)
+    for node in two:
+        node._runtime.blocked.clear()
     a.counter("c").increment()
     with pytest.raises(ValueError, match="no keys"):
         a.erase("c", "k")

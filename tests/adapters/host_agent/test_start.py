@@ -89,6 +89,7 @@ def test_agent_serves_commands_and_probes(host):
             assert response.status == 200
 
 
+@pytest.mark.long
 def test_agent_leaves_after_a_short_command_despite_handover(host):
     command = host.start_worker(data_dir="data", handover=600)
     keys, agent = command("fill()"), host.agent
