@@ -33,6 +33,7 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, expired_writes, merge_cutoffs
 from .deadlines import Deadlines, cutoffs_key, data_prefix, deadline_key, due_at, is_deadline
+from .legacy_expiry import marked_cutoffs
 
 NOT_EXPIRED = -1
 
@@ -144,11 +145,12 @@ class ExpiredNames:
         writes, stored = leaves = self._deadlines.leaves(name)
         prefix = data_prefix(name)
         upcoming = writes[:1] if writes and is_deadline(writes[0]) else ()
-        if not writes and not stored:
+        dropped = self._dropped_by_old_member(name, writes)
+        if not writes and not stored and not dropped:
             self._hidden.set_bounds(prefix, {})
             self.expired.pop(name, None)
         elif stored or name in self.expired or (upcoming and self._clock.time_left(writes[0]) <= 0):
-            state, upcoming = self._derive(name, leaves)
+            state, upcoming = self._derive(name, leaves, dropped)
             bounds, replica = expired_writes(state.cutoffs, state.expired_at), self._store.replica
             state.hides_arrivals = self._awaits_reports(state)
             if state.hides_arrivals:
@@ -167,7 +169,17 @@ class ExpiredNames:
         else:
             self._store._timed_names.pop(prefix, None)
 
-    def _derive(self, name: str, leaves: tuple[Entry, Entry]) -> tuple[ExpiredName, Entry]:
+    def _dropped_by_old_member(self, name: str, writes: Entry) -> list[Cutoff]:
+        state = self.expired.get(name)
+        if state is None:
+            return []
+        passed = (cutoff for time, cutoff in state.cutoffs.items() if time <= state.expired_at)
+        revocable = [cutoff for cutoff in passed if not cutoff.is_irrevocable]
+        return marked_cutoffs(self._store, name, revocable + state.unpublished, writes)
+
+    def _derive(
+        self, name: str, leaves: tuple[Entry, Entry], dropped: list[Cutoff]
+    ) -> tuple[ExpiredName, Entry]:
         """Return the new state of `name`, and its upcoming deadlines."""
         writes, stored = leaves[0], decode_cutoffs(leaves[1])
         previous = self.expired.get(name) or ExpiredName()
@@ -205,6 +217,9 @@ class ExpiredNames:
                 else:
                     upcoming.append(cutoff.deadline)
 
+        if dropped:
+            state.expired_at = max(state.expired_at, *(cutoff.time for cutoff in dropped))
+            own = [*merge_cutoffs(own + dropped).values()]
         own = [cutoff for cutoff in own if cutoff.time <= state.expired_at]
         state.cutoffs = merge_cutoffs([*stored.values(), *own]) if own else stored
         state.unpublished = own if state.cutoffs != stored else []

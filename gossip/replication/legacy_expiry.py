@@ -10,7 +10,8 @@ overtake the marker. Such a write travels with its sender's full context, so its
 context until the marker arrives. A write is therefore late only if this member had it while its key
 had no extra context.
 
-This module and `ShortContexts.is_barrier` can go when protocol 5 is no longer supported.
+This module and `ShortContexts.is_barrier` can go when protocol 5 is no longer supported, except for
+`marked_cutoffs`, which serves stored markers.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ from sortedcontainers import SortedList
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.clock import MAX_TIMESTAMP
-from coterie.crdt.fragment import EMPTY_CONTEXT, STAMP, NewWrite, Write, dot_of
+from coterie.crdt.fragment import EMPTY_CONTEXT, STAMP, Entry, NewWrite, Write, dot_of
 from coterie.crdt.keys import after_prefix, encode_key, split
 from coterie.crdt.values import DELETED
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
+from .cutoffs import Cutoff
 from .deadlines import MARKERS_SECTION, Deadlines, data_prefix, deadline_key, due_at
 from .expiry import (
     MAX_EXPIRED_KEYS_PER_SLICE,
@@ -164,6 +166,20 @@ class MarkedDeadlines(Deadlines):
         """Return whether the store key `key` belongs to a name that has a marker."""
         encoded_name, _ = split(key)
         return MARKERS_SECTION + encoded_name in self._store.entries
+
+
+def marked_cutoffs(store: Store, name: str, cutoffs: list[Cutoff], writes: Entry) -> list[Cutoff]:
+    """Return those of the passed `cutoffs` whose deadlines a marker has ended, as irrevocable.
+
+    A member can miss a drop, and return after the upgrade. It then hides its late writes, and must
+    not mistake the removal of the deadline from `writes` for a cancellation.
+    """
+    marker = MarkedDeadlines(store).marker(name) if cutoffs else 0
+    return [
+        cutoff._replace(is_confirmed=True, is_final=True)
+        for cutoff in cutoffs
+        if marker >= cutoff.deadline[STAMP] and cutoff.deadline not in writes
+    ]
 
 
 class LegacyExpiry:

@@ -65,3 +65,20 @@ def test_takeover_does_not_wait_forever_for_a_missing_update():
     receive_write_before_marker(net, b, c)
     net.run(5)
     assert not c.names()
+
+
+def test_late_write_expires_if_its_member_returns_after_the_upgrade(monkeypatch):
+    net, (a, _, c) = nearly_expired()
+    net.cut(["n0", "n1"], ["n2"])
+    c.counter("quota").increment(10)
+    net.run(0.3)
+    net.kill("n2")
+    net.heal()
+    net.until(lambda: not a.names(), 30)
+    a.counter("quota").increment(100)
+    net.run(20)
+    monkeypatch.setattr(legacy_expiry, "CUTOFF_PROTOCOL", PROTOCOL)
+    c = common.restart(net, "n2")
+    net.run(60)
+    assert values(net) == {100}
+    assert not c.store.removals
