@@ -273,3 +273,16 @@ def test_likes_example_finds_the_planted_bug():
     assert "1 failed, 1 passed" in done.stdout, done.stdout
     assert "[/naive/7]" in done.stdout
     assert "[2, 2, 2] == [3, 3, 3]" in done.stdout
+
+
+def test_trace_does_not_depend_on_the_speed_of_the_host(monkeypatch):
+    async def main():
+        async with SimulatedCluster(2) as cluster:
+            cluster["n0"].counter("visits").increment()
+            await asyncio.sleep(1)
+
+    hashes = set()
+    for real_time in (0.0, float("inf")):
+        monkeypatch.setattr("coterie.node.concurrency.node_lock.monotonic", lambda t=real_time: t)
+        hashes.add(run(main, seed=1, backend="asyncio").trace_hash)
+    assert len(hashes) == 1
