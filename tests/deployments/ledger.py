@@ -90,7 +90,7 @@ class Ledger:
     def knowledge_of(self, process: Process) -> IsKnown:
         """Return a test for the writes that `process` claims to have, or must have by now."""
         timeline, context = self._timeline, context_of(process)
-        until = timeline.replicated_until()
+        until = timeline.replicated_until(is_observer=process.is_observer)
         if not process.is_ready or timeline.is_stranded(process, until):
             until = -math.inf
         return lambda write: write.acknowledged_at <= until or write.is_in(context)

@@ -133,14 +133,15 @@ class Timeline:
         """Return the full members that have existed at any moment since `time`."""
         return [p for p in self.fleet.processes if p.exited_at >= time and not p.is_observer]
 
-    def replicated_until(self) -> float:
+    def replicated_until(self, *, is_observer: bool = False) -> float:
         """Return the time up to which acknowledged writes must have reached all members (A2)."""
         lag = replication_lag(self.setup)
         until = current_time() - lag
         for fault in reversed(self.faults):
             if fault.ended >= until:
                 until = min(until, fault.began - lag)
-        return max(until, self.recovered_at)
+        # The `sync` of a recovery does not wait for observers.
+        return until if is_observer else max(until, self.recovered_at)
 
     def on_failed_call(self, process: Process, began: float, error: Exception, needed=1) -> None:
         """Fail unless a fault or a lack of `needed` members explains `error` (A1)."""
