@@ -33,7 +33,8 @@ A4. A *split* is a pause or outage above `MAX_BRIEF_FAULT_SECONDS`, or a time wi
     During a split and its aftermath, sharded reads may miss the writes since its start (SHARD-1),
     and a sharded write or `acks="all"` promises only one copy.
 A5. A member that becomes ready during a split may lack any data until the aftermath is over
-    (DATA-9). If it has no stored data, it makes no sharded calls until then (SHARD-14).
+    (DATA-9). If it has no stored data, it makes no sharded calls until then (SHARD-14). Its deletes
+    may lose to concurrent puts of a member that it believes to have left (DATA-25).
     Such a member erases nothing, and restores and sharded increments do not start in a split.
 A6. Near a fault, a leave or a start need not restore the second replica, and a leaver need not pass
     on its lanes and rights. In a split, a leaver may keep its data on its disk (DATA-2). A sharded

@@ -32,6 +32,8 @@ class Write:
     """When `sync` or a sharded call returned, or when the writer had left gracefully."""
     copies: int = 0
     """The number of promised copies: on full members, or for a sharded write, on hosts."""
+    may_lose_to: Sequence[Write] = ()
+    """The concurrent puts that may outlast this delete (A5)."""
 
     def __repr__(self) -> str:
         return (
@@ -133,4 +135,5 @@ def allowed_values(writes: Sequence[Write], is_known: IsKnown, began: float) -> 
             values.append(None)
         if known is None and is_known(write):
             known = write
+            values += [put.value for put in write.may_lose_to]
     return values if known else [*values, None]

@@ -9,7 +9,7 @@ from trio import current_time
 from coterie.node import NodeError
 from tests.deployments.allowances import SEED_WAIT_SECONDS
 from tests.deployments.fleet import Process
-from tests.deployments.ledger import Write, allowed_values
+from tests.deployments.ledger import Write, allowed_values, context_of
 from tests.deployments.workloads.base import HOT_KEYS, Workload
 
 REGISTER = "register"
@@ -51,6 +51,9 @@ class Maps(Workload):
 
     def _write(self, process: Process, key: str, value, ttl: float | None = None) -> None:
         write = self._ledger.write(process, _put, key, value, ttl, ttl=ttl)
+        if value is None and self._timeline.is_stranded(process, write.began):
+            seen = context_of(process)
+            write.may_lose_to = [put for put in self._writes[key] if not put.is_in(seen)]
         if write.dots:
             self._writes[key].append(write)
 
