@@ -134,8 +134,10 @@ class AckClient:
         self._last_id += 1
         frames: dict[object, bytes] = {}
         for member in members:
-            progress = self._progress.by_name.get(member.name)
-            if progress is None or member.newest < WRITE_ACK_PROTOCOL:
+            progress = self._progress.of(member)
+            # Without a report, a list of dots could be as long as the baseline.
+            needs_report = progress.reported is None and request.sent_at < self._lists_dots_until
+            if needs_report or member.newest < WRITE_ACK_PROTOCOL:
                 self._pushes.request_context(member)
                 continue
             requests = self._open.setdefault(member.name, {})

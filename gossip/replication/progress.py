@@ -26,9 +26,9 @@ class MemberProgress:
     The contexts only grow. They are replaced instead of modified, so records may share them.
     """
 
-    reported: CausalContext
+    reported: CausalContext | None = None
     """The latest causal context that the member has sent: all that it had at some moment."""
-    seen: CausalContext
+    seen: CausalContext = field(default_factory=CausalContext)
     """The updates in `reported`, and the updates that the member has acknowledged since."""
     committed: CausalContext = field(default_factory=CausalContext)
     """The part of `seen` that is on the member's disk. It is empty if the member has no disk."""
@@ -57,6 +57,8 @@ class MemberProgress:
         Under continuous writes, a member's newest context is always slightly ahead. An older
         context is therefore retained until the local context covers it.
         """
+        if self.reported is None:
+            return None
         if self._reached is self.reported or local.covers(self.reported):
             self._reached, self._target = self.reported, None
         elif self._target is None:
@@ -67,7 +69,7 @@ class MemberProgress:
 
 
 class ProgressTracker:
-    """Holds the `MemberProgress` of each listed member that has reported its causal context."""
+    """Holds the `MemberProgress` of the listed members."""
 
     def __init__(self, membership: Membership, store: Store) -> None:
         self._membership = membership
@@ -75,17 +77,21 @@ class ProgressTracker:
         self.by_name: dict[str, MemberProgress] = {}
         self._completed_syncs = 0
 
+    def of(self, member: Claim) -> MemberProgress:
+        """Return the record of `member`, creating an empty record if there is none."""
+        if member.name not in self.by_name:
+            self.by_name[member.name] = MemberProgress(has_disk=has_disk(member.extensions))
+        return self.by_name[member.name]
+
     def record_report(
         self, member: Claim, context: CausalContext, committed: CausalContext | None
     ) -> None:
         """Record the causal `context` of `member`, and its `committed` part if that is known."""
-        progress = self.by_name.get(member.name)
-        if progress is None:
-            self._store.batches.relist_truncated()
-            progress = MemberProgress(context, context, has_disk=has_disk(member.extensions))
-            self.by_name[member.name] = progress
-        elif context is not progress.reported:
-            if not context.covers(progress.reported):
+        progress = self.of(member)
+        if context is not progress.reported:
+            if progress.reported is None:
+                self._store.batches.relist_truncated()
+            elif not context.covers(progress.reported):
                 return
             has_acks = progress.seen is not progress.reported
             progress.seen = _union(progress.seen, context) if has_acks else context
@@ -115,7 +121,7 @@ class ProgressTracker:
     def relist_batches_for_unknown_members(self) -> None:
         """Make messages depend on the truncated batches, if some member may be missing them."""
         for member in self._membership.others():
-            if member.name not in self.by_name:
+            if member.name not in self.by_name or self.by_name[member.name].reported is None:
                 self._store.batches.relist_truncated()
                 return
 

@@ -15,9 +15,12 @@ def write_on_all(net, peers):
     net.run(0.01)
 
 
-def test_acknowledged_write_carries_no_context_although_all_members_write():
+@pytest.mark.parametrize("has_reports", [True, False])
+def test_acknowledged_write_carries_no_context_although_all_members_write(has_reports):
     net, (writer, *others) = settled_cluster(10)
     write_on_all(net, others)
+    if not has_reports:
+        writer._components.replication.progress.by_name.clear()
     writer.map("m")["key"] = 1
     net.request_acks(writer)
     net.run(0.005)
