@@ -12,7 +12,7 @@ from secrets import token_bytes
 from typing import Any
 
 from coterie.crdt import CrdtError
-from coterie.crdt.values import pack, unpack
+from coterie.crdt.core.values import pack, unpack
 from coterie.node.concurrency.real_clock import monotonic
 
 MAX_UNCHUNKED_BYTES = 65 * 1024

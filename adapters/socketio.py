@@ -25,8 +25,8 @@ from socketio.pubsub_manager import PubSubManager
 from coterie.adapters.long_messages import Reassembler, split_message
 from coterie.adapters.shared_node import shared_node
 from coterie.crdt import CrdtError
-from coterie.crdt.locks import RLock
-from coterie.crdt.values import pack, unpack
+from coterie.crdt.core.locks import RLock
+from coterie.crdt.core.values import pack, unpack
 from coterie.gossip import UserEvent, UserEventsLost
 from coterie.node.initial_data import may_block
 from coterie.node.threaded.base import listen, try_broadcast

@@ -29,8 +29,8 @@ from coterie.bench.measure import (
     summarize,
 )
 from coterie.crdt import Delta, LWWMap, ORSet, PNCounter
-from coterie.crdt.codec import encode
-from coterie.crdt.fragment import Fragment
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.fragment import Fragment
 from coterie.gossip import Address, Peer, Timing
 
 ENTRIES = 100_000

@@ -25,8 +25,8 @@ from coterie.bench.case_names import select_cases
 from coterie.bench.measure import Measurement, Progress, summarize
 from coterie.bench.overload_member import MARK_MAP, Mark, Options
 from coterie.crdt import LWWMap
-from coterie.crdt.paths import section
-from coterie.crdt.store_format import LEAF_RECORD
+from coterie.crdt.core.paths import section
+from coterie.crdt.store.formats import LEAF_RECORD
 from coterie.gossip.persistence import DATA_PREFIX
 from coterie.node.storage.disk import DATABASE_FILE
 

@@ -10,23 +10,31 @@ that have seen the same updates are in the same state:
     >>> b.merge(delta), b.value
     (True, frozenset({'milk'}))
 
-To read the code, start with `context.py`, which tracks the updates a replica has seen, and
-`kernel.py`, which implements the merge for all types and maps our terms to the literature.
-`fragment.py` defines what replicas exchange. `replicated.py` holds the base class of the types;
-each type only defines its keys and payloads. `store.py` holds all the named values of a node.
+The package has four layers, and each imports only the layers before it:
+
+1. `core` implements the merge for all types. Start with `context.py`, which tracks the updates a
+   replica has seen, and `kernel.py`, which also maps our terms to the literature.
+2. `types` has one file per data type. A type only defines its keys and payloads.
+3. `store` holds all the named values of a member, with the log that anti-entropy reads.
+4. `maintenance` backs up, restores and erases the data of a store.
 """
 
-from coterie.crdt.accessors import NamedValues
-from coterie.crdt.clock import HybridClock
-from coterie.crdt.context import CausalContext, Dot
-from coterie.crdt.counter import BoundedCounter, GCounter, PNCounter
-from coterie.crdt.errors import CrdtError, InsufficientRights, OutOfRange, OverLimit
-from coterie.crdt.guarded import Guarded
-from coterie.crdt.ormap import ORMap
-from coterie.crdt.orset import EWFlag, ORSet
-from coterie.crdt.registers import LWWMap, LWWRegister, MVRegister
-from coterie.crdt.replicated import Delta, Replicated
-from coterie.crdt.store import Store
+from coterie.crdt.core.clock import HybridClock
+from coterie.crdt.core.context import CausalContext, Dot
+from coterie.crdt.core.errors import CrdtError, InsufficientRights, OutOfRange, OverLimit
+from coterie.crdt.store.guarded import Guarded
+from coterie.crdt.store.store import Store
+from coterie.crdt.types.accessors import NamedValues
+from coterie.crdt.types.bounded_counter import BoundedCounter
+from coterie.crdt.types.ewflag import EWFlag
+from coterie.crdt.types.gcounter import GCounter
+from coterie.crdt.types.lwwmap import LWWMap
+from coterie.crdt.types.lwwregister import LWWRegister
+from coterie.crdt.types.mvregister import MVRegister
+from coterie.crdt.types.ormap import ORMap
+from coterie.crdt.types.orset import ORSet
+from coterie.crdt.types.pncounter import PNCounter
+from coterie.crdt.types.replicated import Delta, Replicated
 
 __all__ = [
     "BoundedCounter",

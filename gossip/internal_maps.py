@@ -10,17 +10,11 @@ from collections.abc import Callable
 from typing import Any
 
 from coterie.crdt import LWWMap, Store
-from coterie.crdt.context import Dot
-from coterie.crdt.keys import decode_key, encode_key
-from coterie.crdt.paths import section
-from coterie.crdt.store import INTERNAL, parse_key
-from coterie.crdt.values import (
-    DELETED,
-    Value,
-    detached,
-    is_expiring,
-    value_of,
-)
+from coterie.crdt.core.context import Dot
+from coterie.crdt.core.keys import decode_key, encode_key
+from coterie.crdt.core.paths import section
+from coterie.crdt.core.values import DELETED, Value, detached, is_expiring, value_of
+from coterie.crdt.store.store import INTERNAL, parse_key
 
 KeyCallback = Callable[[str | bytes], None]
 """Receives a key that has changed."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from shutil import disk_usage
 
-from coterie.crdt.store_format import CONTEXT_RECORD
+from coterie.crdt.store.formats import CONTEXT_RECORD
 from coterie.gossip.lifecycle.saved_state import summarize, summary_keys
 from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SAVE_TIME_KEY
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any
 
-from coterie.crdt.mutation_lock import mutator
+from coterie.crdt.core.mutation_lock import mutator
 from coterie.node.concurrency.node_lock import reads
 from coterie.node.configuration.config import checked_tags
 from coterie.node.runtime import Runtime

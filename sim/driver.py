@@ -16,7 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from coterie.crdt import CrdtError
-from coterie.crdt.shard import Shard
+from coterie.crdt.types.shard import Shard
 from coterie.gossip import (
     Address,
     MemberEvent,

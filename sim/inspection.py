@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from coterie.crdt import LWWMap
-from coterie.crdt.fragment import dot_of
+from coterie.crdt.core.fragment import dot_of
 from coterie.gossip import Peer
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host

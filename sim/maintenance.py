@@ -8,15 +8,15 @@ from __future__ import annotations
 from itertools import chain
 
 from coterie.crdt import LWWMap
-from coterie.crdt.backup import Backup, ranges
-from coterie.crdt.erasure import (
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.paths import section
+from coterie.crdt.maintenance.backup import Backup, ranges
+from coterie.crdt.maintenance.erasure import (
     delete_map_key,
     keys_to_erase,
     remove_invisible_leaves,
     write_barrier,
 )
-from coterie.crdt.keys import encode_key
-from coterie.crdt.paths import section
 from coterie.gossip.coordination.services import provider_of
 from coterie.gossip.restore.manifest import encode_manifest
 from coterie.gossip.restore.options import RestoreOptions

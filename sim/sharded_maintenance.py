@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from coterie.crdt import CausalContext
-from coterie.crdt.keys import encode_key
+from coterie.crdt.core.keys import encode_key
 from coterie.gossip.sharding.erasure import Selection, selector_for
 from coterie.gossip.sharding.names import map_prefix
 from coterie.gossip.sharding.shard_numbers import shard_of

@@ -7,7 +7,7 @@ from math import isnan
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from coterie.crdt import ORMap, Replicated
-from coterie.crdt.schema import TYPES
+from coterie.crdt.core.schema import TYPES
 
 T = TypeVar("T", bound=Replicated)
 

@@ -30,12 +30,19 @@ LARGE_EXTRAS = ("bench", "dask")
 
 TOOLS = "editables hatchling hypothesis pytest pytest-timeout pytest-trio pytest-xdist".split()
 
-SMOKE_TESTS = ("tests/test_smoke.py", "tests/test_extras.py", "tests/node/test_private_apis.py")
+SMOKE_TESTS = (
+    "tests/test_smoke.py",
+    "tests/test_extras.py",
+    "tests/node/concurrency/test_private_apis.py",
+)
 
 INTERPRETER_TESTS = ("tests/node/threaded/test_interpreter.py",)
 """The tests that depend most on the Python version."""
 
-DEPENDENCY_TESTS = ("tests/agent/http/test_conformance.py", "tests/node/test_config_warnings.py")
+DEPENDENCY_TESTS = (
+    "tests/agent/http/test_conformance.py",
+    "tests/node/configuration/test_warnings.py",
+)
 """The tests that depend most on the versions of h2, httptools and PyNaCl."""
 
 QUICK_FILTER = "not (extra_bench or extra_dask or vanished)"

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 
 class Bug(NamedTuple):
-    """A change to a function, such as `crdt.shard:Shard.write`."""
+    """A change to a function, such as `crdt.types.shard:Shard.write`."""
 
     function: str
     correct: str

@@ -117,8 +117,8 @@ def test_old_names_are_the_same_modules(site, tmp_path):
     program = """
 import node, crdt.counter, sim.app, gossip.members
 from coterie import Node
-import coterie.crdt.counter
-assert node.Node is Node and crdt.counter is coterie.crdt.counter, (node, crdt.counter)
+import coterie.crdt.types.counter
+assert node.Node is Node and crdt.counter is coterie.crdt.types.counter, (node, crdt.counter)
 print(node.__name__, node.__spec__.name)
 """
     assert run(site, program, tmp_path) == "coterie.node coterie.node"

@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any
 
 from coterie.adapters.shared_node import SharedNode, find_entry, replicated_writes, started_node
-from coterie.crdt.expiry import clamp_ttl
-from coterie.crdt.keys import encode_key
+from coterie.crdt.core.expiry import clamp_ttl
+from coterie.crdt.core.keys import encode_key
 from coterie.node import internal_api
 from coterie.node.coordination.replicated_cache import ReplicatedCache
 

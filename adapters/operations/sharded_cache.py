@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from coterie.adapters.shared_node import started_node, wait_during_start
-from coterie.crdt.expiry import clamp_ttl
+from coterie.crdt.core.expiry import clamp_ttl
 from coterie.gossip.sharding.operations import Operation
 from coterie.node import BlockingNode, internal_api
 from coterie.node.coordination.sharded import MAX_ENCODED_KEY_BYTES, Key

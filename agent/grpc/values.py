@@ -7,7 +7,7 @@ from typing import Any
 
 from coterie.agent.grpc.descriptors import messages
 from coterie.agent.grpc.framing import GrpcError, Status
-from coterie.crdt.values import element_to_key
+from coterie.crdt.core.values import element_to_key
 from coterie.node.data.json_values import to_json_key
 
 v1 = messages("coterie.proto")

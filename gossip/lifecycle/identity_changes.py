@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from coterie.gossip.coordination.services import ServiceCatalog
+from coterie.gossip.counters.rights import CounterRights
 from coterie.gossip.effects import WarningKind
 from coterie.gossip.identity import Identity
 from coterie.gossip.inbox import Inbox
@@ -14,7 +15,6 @@ from coterie.gossip.members.reconnect import Reconnect
 from coterie.gossip.messaging.broadcasts import Broadcasts
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
-from coterie.gossip.replication.counter_rights import CounterRights
 from coterie.gossip.timing import SECOND
 
 from .auto_naming import free_name

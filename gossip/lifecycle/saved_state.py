@@ -6,20 +6,20 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from coterie.crdt import BoundedCounter, CausalContext, HybridClock, Store
-from coterie.crdt.context import NO_BASELINE
-from coterie.crdt.fragment import NO_KEY_CONTEXT, Entry, Fragment, KeyContext
-from coterie.crdt.paths import leaf_type
-from coterie.crdt.range_sync import Range
-from coterie.crdt.shard import CONTEXT_RECORD_KEY
-from coterie.crdt.store_format import (
+from coterie.crdt.core.context import NO_BASELINE
+from coterie.crdt.core.fragment import NO_KEY_CONTEXT, Entry, Fragment, KeyContext
+from coterie.crdt.core.paths import leaf_type
+from coterie.crdt.core.range_sync import Range
+from coterie.crdt.store.formats import (
     BASELINE_HASH_RECORD,
     BASELINE_RECORD,
     CONTEXT_RECORD,
     LEAF_RECORD,
     read_baseline,
 )
+from coterie.crdt.types.shard import CONTEXT_RECORD_KEY
+from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
 from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SHARD_PREFIX, Persistence
-from coterie.gossip.replication.saved_deadlines import SavedDeadlines
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.replicas import COMPLETE_MARKER_KEY, RETAINED_MARKER_KEY
 

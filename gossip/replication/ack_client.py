@@ -14,9 +14,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
-from coterie.crdt.codec import encode as encode_fragment
-from coterie.crdt.fragment import Fragment
-from coterie.crdt.store_format import STORE
+from coterie.crdt.core.codec import encode as encode_fragment
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.store.formats import STORE
 from coterie.gossip.member import ALIVE, Claim, has_disk
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND

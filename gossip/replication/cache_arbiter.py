@@ -23,11 +23,11 @@ from typing import Any, NamedTuple
 import msgpack
 
 from coterie.crdt import CausalContext, CrdtError, LWWMap, Store
-from coterie.crdt.cache_entries import CacheEntries, Total
-from coterie.crdt.clock import MAX_TIMESTAMP
-from coterie.crdt.context import Dot
-from coterie.crdt.store_format import INTERNAL
-from coterie.crdt.values import Value
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+from coterie.crdt.core.context import Dot
+from coterie.crdt.core.values import Value
+from coterie.crdt.store.cache_entries import CacheEntries, Total
+from coterie.crdt.store.formats import INTERNAL
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc

@@ -9,7 +9,7 @@ directory are covered by `absences.py` instead.
 from __future__ import annotations
 
 from coterie.crdt import Store
-from coterie.crdt.values import Value
+from coterie.crdt.core.values import Value
 from coterie.gossip.cluster_clock import ClusterClock
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import FAILED, LEFT, Claim, has_disk

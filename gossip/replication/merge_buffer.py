@@ -7,8 +7,8 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from coterie.crdt import Store
-from coterie.crdt.fragment import Fragment
-from coterie.crdt.short_context import is_missing_dependencies, needs_full_context
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.store.short_context import is_missing_dependencies, needs_full_context
 
 MAX_BUFFERED_FRAGMENTS = 64
 """Maximum number of buffered fragments. The updates of an evicted fragment are pulled later."""

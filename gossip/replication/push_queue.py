@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from coterie.crdt import Store
-from coterie.crdt.codec import pack_small
-from coterie.crdt.context import Span
-from coterie.crdt.pull_plan import DotsByKey
+from coterie.crdt.core.codec import pack_small
+from coterie.crdt.core.context import Span
+from coterie.crdt.store.pull_plan import DotsByKey
 
 
 class PushQueue:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from coterie.crdt import Store
-from coterie.crdt.range_sync import Range
+from coterie.crdt.core.range_sync import Range
 
 MAX_HASHED_KEYS_PER_SLICE = 4096
 """Maximum number of keys to hash in one slice, which takes a few milliseconds."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import islice
 
 from coterie.crdt import CausalContext, Store
-from coterie.crdt.context import Span
+from coterie.crdt.core.context import Span
 from coterie.gossip.member import Claim
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.transport.send_queue import EXPRESS_LANE

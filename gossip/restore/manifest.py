@@ -7,9 +7,9 @@ which releases up to 0.4.0 ignore. Their own backups have no manifest.
 from __future__ import annotations
 
 from coterie.crdt import CausalContext
-from coterie.crdt.codec import encode
-from coterie.crdt.fragment import Fragment
-from coterie.crdt.store_format import STORE, decode_fragment
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.store.formats import STORE, decode_fragment
 from coterie.gossip.identity import directory_id
 from coterie.gossip.peer import Peer
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
 
-from coterie.crdt.keys import encode_key
+from coterie.crdt.core.keys import encode_key
 
 
 @dataclass(frozen=True, kw_only=True)

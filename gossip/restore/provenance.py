@@ -22,12 +22,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from coterie.crdt import CausalContext, LWWMap, Store
-from coterie.crdt.backup_join import original_replica
-from coterie.crdt.erasure import IMPORTS_MAP
-from coterie.crdt.fragment import PAYLOAD, Entry
-from coterie.crdt.keys import encode_key
-from coterie.crdt.paths import section
-from coterie.crdt.store import INTERNAL
+from coterie.crdt.core.context import original_replica
+from coterie.crdt.core.fragment import PAYLOAD, Entry
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.paths import section
+from coterie.crdt.maintenance.erasure import IMPORTS_MAP
+from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.identity import directory_id
 from coterie.gossip.member import LEFT, Claim, replica_name
 from coterie.gossip.peer import Peer

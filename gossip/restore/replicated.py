@@ -7,18 +7,17 @@ from itertools import groupby, islice
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
-from coterie.crdt.backup import ranges
-from coterie.crdt.backup_join import BackupJoin, was_restored
-from coterie.crdt.counter import reset_total
-from coterie.crdt.erasure import ERASED_PARTS
-from coterie.crdt.expiry import is_expired
-from coterie.crdt.fragment import NO_KEY_CONTEXT, PAYLOAD, Entry, Fragment, KeyContext, dots
-from coterie.crdt.hidden_writes import uncovered
-from coterie.crdt.keys import decode_key, encode_key, first_component, split
-from coterie.crdt.part_archive import ARCHIVED_PARTS
-from coterie.crdt.paths import leaf_type, section
-from coterie.crdt.range_sync import Range
-from coterie.crdt.rewrite import (
+from coterie.crdt.core.expiry import is_expired
+from coterie.crdt.core.fragment import NO_KEY_CONTEXT, PAYLOAD, Entry, Fragment, KeyContext, dots
+from coterie.crdt.core.keys import decode_key, encode_key, first_component, split
+from coterie.crdt.core.paths import leaf_type, section
+from coterie.crdt.core.range_sync import Range
+from coterie.crdt.core.values import REMOVED
+from coterie.crdt.maintenance.backup import ranges
+from coterie.crdt.maintenance.backup_join import BackupJoin, was_restored
+from coterie.crdt.maintenance.erasure import ERASED_PARTS
+from coterie.crdt.maintenance.part_archive import ARCHIVED_PARTS
+from coterie.crdt.maintenance.rewrite import (
     COUNTER_TYPES,
     Content,
     Leaves,
@@ -28,16 +27,17 @@ from coterie.crdt.rewrite import (
     plan_rewrite,
     visible_parts,
 )
-from coterie.crdt.store_format import INTERNAL, INTERNAL_KEY_PREFIX
-from coterie.crdt.values import REMOVED
-from coterie.gossip.member import Claim
-from coterie.gossip.replication.deadlines import (
+from coterie.crdt.store.formats import INTERNAL, INTERNAL_KEY_PREFIX
+from coterie.crdt.store.hidden_writes import uncovered
+from coterie.crdt.types.pncounter import reset_total
+from coterie.gossip.expiry.deadlines import (
     CUTOFFS_SECTION,
     DEADLINES_SECTION,
     Deadlines,
     deadline_key,
 )
-from coterie.gossip.replication.saved_deadlines import SavedDeadlines
+from coterie.gossip.expiry.saved_deadlines import SavedDeadlines
+from coterie.gossip.member import Claim
 from coterie.gossip.sharding.names import NAMES_SECTION, registered_name
 from coterie.gossip.timing import MILLISECOND
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from coterie.crdt.rewrite import Content, is_same
+from coterie.crdt.maintenance.rewrite import Content, is_same
 
 MAX_PROBLEMS = 100
 

@@ -6,11 +6,11 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
-from coterie.crdt.backup_join import BackupJoin
-from coterie.crdt.fragment import PAYLOAD, Entry, Fragment, Payload, dots, union
-from coterie.crdt.rewrite import Content, is_same
-from coterie.crdt.shard import Shard, is_visible
-from coterie.crdt.values import expiry_of, pack
+from coterie.crdt.core.fragment import PAYLOAD, Entry, Fragment, Payload, dots, union
+from coterie.crdt.core.values import expiry_of, pack
+from coterie.crdt.maintenance.backup_join import BackupJoin
+from coterie.crdt.maintenance.rewrite import Content, is_same
+from coterie.crdt.types.shard import Shard, is_visible
 from coterie.gossip.sharding.names import MAP_PREFIX_BYTES
 from coterie.gossip.sharding.operations import Operation
 

@@ -8,7 +8,7 @@ makes the next comparison with a replica that still has the writes start a repai
 An absent member may have writes that no running member has seen. It is therefore left an *order* in
 an internal map, which it executes and removes when it returns. An order holds only hashes.
 
-`node/storage/sharded_erasure.py` coordinates the members.
+`node/erasure/sharded.py` coordinates the members.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from coterie.crdt import Store
-from coterie.crdt.expiry import MAX_TTL_SECONDS
-from coterie.crdt.keys import encode_key
+from coterie.crdt.core.expiry import MAX_TTL_SECONDS
+from coterie.crdt.core.keys import encode_key
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND

@@ -10,9 +10,9 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from coterie.crdt import LWWMap, Store
-from coterie.crdt.keys import decode_key, encode_key, escape
-from coterie.crdt.paths import section
-from coterie.crdt.store import INTERNAL
+from coterie.crdt.core.keys import decode_key, encode_key, escape
+from coterie.crdt.core.paths import section
+from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.internal_maps import InternalMaps
 
 HASH_BYTES = 8

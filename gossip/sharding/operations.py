@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from coterie.crdt.values import pack, unpack
+from coterie.crdt.core.values import pack, unpack
 
 INTEGERS = range(-(2**63), 2**63)
 """The values that `Operation.INCREMENT` can produce."""

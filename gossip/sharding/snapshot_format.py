@@ -13,11 +13,11 @@ from base64 import b85decode, b85encode
 from collections.abc import Iterator
 
 from coterie.crdt import CausalContext, CrdtError, HybridClock
-from coterie.crdt.codec import decode, encode
-from coterie.crdt.fragment import Fragment, is_seen
-from coterie.crdt.keys import decode_key
-from coterie.crdt.shard import Shard
-from coterie.crdt.store_format import STORE, decode_fragment
+from coterie.crdt.core.codec import decode, encode
+from coterie.crdt.core.fragment import Fragment, is_seen
+from coterie.crdt.core.keys import decode_key
+from coterie.crdt.store.formats import STORE, decode_fragment
+from coterie.crdt.types.shard import Shard
 
 from . import shard_numbers
 from .names import MAP_PREFIX_BYTES

@@ -4,7 +4,7 @@ A *snapshot* is the state of a complete replica, including its causal context. A
 into a scratch `Shard`. A restore merges it into the replicas like the state of any other replica,
 so a write that they have already seen stays deleted, even after its tombstone has been purged.
 
-`node/storage/sharded_backup.py` and `sharded_restore.py` decide which requests to send.
+`node/backup/sharded_backup.py` and `sharded_restore.py` decide which requests to send.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from coterie.crdt import CausalContext
-from coterie.crdt.codec import encode
-from coterie.crdt.fragment import Fragment
-from coterie.crdt.shard import Shard
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.types.shard import Shard
 from coterie.gossip.peer_context import PeerContext
 
 from .comparison import COMPLETE, HAS_ALL, ComparisonResponse, parse_comparison

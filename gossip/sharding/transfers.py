@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext
-from coterie.crdt.shard import MissingWrites, Shard, decode_missing
+from coterie.crdt.types.shard import MissingWrites, Shard, decode_missing
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND

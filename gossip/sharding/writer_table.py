@@ -1,8 +1,8 @@
 """Stores the causal contexts of many shards as one table, on disk and in backups.
 
 A process that crashes, or stops without a successor, cannot pass on its writer ID
-(`coterie.crdt.shard_writer`). The ID then stays in up to 1,024 contexts. The table names each ID
-once, and needs a few bits for its counter in each shard. No information is lost.
+(`coterie.crdt.core.shard_writer`). The ID then stays in up to 1,024 contexts. The table names each
+ID once, and needs a few bits for its counter in each shard. No information is lost.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Container, Iterable
 
 from coterie.crdt import CausalContext, CrdtError
-from coterie.crdt.shard_writer import WriterId, parse_writer_id
-from coterie.crdt.values import pack, unpack
+from coterie.crdt.core.shard_writer import WriterId, parse_writer_id
+from coterie.crdt.core.values import pack, unpack
 
 MIN_SHARDS_PER_WRITER = 8
 """A writer in fewer shards gains nothing from the table. Each ID of release 0.4.0 has one shard."""

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import msgpack
 
-from coterie.crdt.keys import common_prefix_length
+from coterie.crdt.core.keys import common_prefix_length
 
 from .envelope import Dropped
 

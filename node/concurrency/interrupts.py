@@ -14,7 +14,7 @@ from functools import partial, wraps
 from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeVar
 
-from coterie.crdt.locks import InterruptSafeRLock
+from coterie.crdt.core.locks import InterruptSafeRLock
 
 P = ParamSpec("P")
 T = TypeVar("T")

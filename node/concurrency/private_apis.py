@@ -1,6 +1,7 @@
 """Wrappers around the private parts of the standard library and trio that a node depends on.
 
-None of these has a public equivalent. `tests/node/test_private_apis.py` fails if one changes.
+None of these has a public equivalent. `tests/node/concurrency/test_private_apis.py` fails if one
+changes.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from weakref import WeakSet, WeakValueDictionary
 import trio
 from trio._core._thread_cache import THREAD_CACHE
 
-from coterie.crdt.locks import RLock
+from coterie.crdt.core.locks import RLock
 
 is_owned: Callable[[object], bool] = methodcaller("_is_owned")
 """Return whether the calling thread holds the given `threading.RLock`.
@@ -35,7 +36,7 @@ def protect_weakref_callbacks() -> None:
 
 
 async def protect_entry_queue(token: trio.lowlevel.TrioToken) -> None:
-    """Give `token.run_sync_soon` a lock that an interrupt cannot leave held; see `crdt/locks.py`.
+    """Give `token.run_sync_soon` a lock that an interrupt cannot leave held.
 
     Otherwise the trio loop could never shut down. Call this before another thread has the token.
     """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.crdt.values import pack
+from coterie.crdt.core.values import pack
 
 LIMITER_STATS_TOPIC = "coterie.limits"
 """The topic of the query that collects the statistics."""

@@ -9,8 +9,8 @@ from typing import Any
 
 import trio
 
-from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
-from coterie.crdt.values import element_to_key, pack
+from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
+from coterie.crdt.core.values import element_to_key, pack
 from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.node.concurrency.node_lock import reads, uninterrupted
 from coterie.node.configuration.durations import NS, to_seconds

@@ -1,7 +1,7 @@
 """A cache that is fully replicated to all members. The cache adapters are built on it.
 
-`crdt/cache_entries.py` defines the entries, and how concurrent writes combine. This module adds the
-node's lock, eviction, and the wait for the member that orders adds and increments.
+`crdt/store/cache_entries.py` defines the entries, and how concurrent writes combine. This module
+adds the node's lock, eviction, and the wait for the member that orders adds and increments.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import trio
 
 from coterie.crdt import CausalContext, LWWMap, Store
-from coterie.crdt.cache_entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
-from coterie.crdt.expiry import clamp_ttl, ttl_nanoseconds
-from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
-from coterie.crdt.paths import section
-from coterie.crdt.values import normalise
-from coterie.crdt.write_order import WriteOrder
+from coterie.crdt.core.expiry import clamp_ttl, ttl_nanoseconds
+from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
+from coterie.crdt.core.paths import section
+from coterie.crdt.core.values import normalise
+from coterie.crdt.store.cache_entries import TOKEN_BYTES, TOTALS_SUFFIX, CacheEntries
+from coterie.crdt.store.write_order import WriteOrder
 from coterie.gossip.member import ALIVE, Claim
 from coterie.gossip.replication.cache_arbiter import AddRequest, Decision, IncrementRequest
 from coterie.node.concurrency.node_lock import reads

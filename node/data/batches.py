@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any
 
 from coterie.crdt import Store
-from coterie.crdt.mutation_lock import REJECT_IF_REENTRANT, mutator
+from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
 from coterie.node.concurrency.interrupts import interrupt_safe_contextmanager
 from coterie.node.concurrency.node_lock import NodeLock, SharedNodeLock, uninterrupted
 

@@ -13,10 +13,10 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from coterie.crdt import ORSet, Store
-from coterie.crdt.keys import decode_key
-from coterie.crdt.paths import walk
-from coterie.crdt.schema import TYPES
-from coterie.crdt.values import detached, key_to_element
+from coterie.crdt.core.keys import decode_key
+from coterie.crdt.core.paths import walk
+from coterie.crdt.core.schema import TYPES
+from coterie.crdt.core.values import detached, key_to_element
 
 MIN_MIRRORED_LEAVES = 16
 """A smaller map is cheap enough to copy for each event."""

@@ -16,7 +16,7 @@ from typing import Any
 from pydantic import BaseModel, TypeAdapter
 from pydantic_core import to_json, to_jsonable_python
 
-from coterie.crdt.values import SCALARS
+from coterie.crdt.core.values import SCALARS
 from coterie.node.data.typed_aliases import AliasResolver
 from coterie.node.data.typed_comparison import Comparison, Differences
 from coterie.node.data.typed_schema import SchemaFacts

@@ -20,7 +20,7 @@ from uuid import UUID
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from coterie.crdt.values import SCALARS
+from coterie.crdt.core.values import SCALARS
 from coterie.node.data.typed_schema import SchemaFacts, origin_of
 
 ABSENT: Any = object()

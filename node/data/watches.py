@@ -18,12 +18,12 @@ from weakref import WeakSet, WeakValueDictionary
 import trio
 
 from coterie import crdt
-from coterie.crdt import paths
-from coterie.crdt.expiry import latest_value
-from coterie.crdt.keys import decode_key
-from coterie.crdt.store import INTERNAL, parse_key
-from coterie.crdt.values import DELETED, key_to_element
-from coterie.gossip.replication.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, data_prefix
+from coterie.crdt.core import paths
+from coterie.crdt.core.expiry import latest_value
+from coterie.crdt.core.keys import decode_key
+from coterie.crdt.core.values import DELETED, key_to_element
+from coterie.crdt.store.store import INTERNAL, parse_key
+from coterie.gossip.expiry.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, data_prefix
 from coterie.node.data.ormap_mirror import MIN_MIRRORED_LEAVES, ORMapMirror
 from coterie.node.data.subscriptions import (
     MAX_PENDING,

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Any
 
 from coterie.crdt import CausalContext, PNCounter, Store
-from coterie.crdt.kernel import Kernel
+from coterie.crdt.core.kernel import Kernel
 from coterie.gossip.encryption import sessions
 from coterie.gossip.encryption.sessions import NONCE_SUFFIX_BYTES, Session, SessionTable
 from coterie.gossip.member import Claim, Recipient, State

@@ -14,7 +14,7 @@ from random import Random
 import msgpack
 
 from coterie.crdt import CrdtError
-from coterie.crdt.store import UnknownBaseline
+from coterie.crdt.store.store import UnknownBaseline
 from coterie.gossip import Peer
 from coterie.gossip.identity import Identity
 from coterie.gossip.member import Claim, Destination, State

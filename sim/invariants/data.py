@@ -21,11 +21,11 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
-from coterie.crdt.context import Dot, Span
-from coterie.crdt.expiry import EXPIRY_UNIT_NS, non_expiring
-from coterie.crdt.fragment import Entry, Write, dot_of, union
-from coterie.crdt.store import parse_key
-from coterie.crdt.values import DELETED, expiry_of, is_expiring
+from coterie.crdt.core.context import Dot, Span
+from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, non_expiring
+from coterie.crdt.core.fragment import Entry, Write, dot_of, union
+from coterie.crdt.core.values import DELETED, expiry_of, is_expiring
+from coterie.crdt.store.store import parse_key
 from coterie.gossip import Peer
 from coterie.gossip.commit_scheduler import MAX_COMMIT_DELAY_NS
 from coterie.gossip.replication.range_sync_client import MAX_SYNC_ATTEMPTS

@@ -1,6 +1,6 @@
 """Checks that each counter lane has one writer at a time.
 
-Breaking a rule of `coterie.gossip.replication.lanes` loses increments only in rare histories, and
+Breaking a rule of `coterie.gossip.counters.lanes` loses increments only in rare histories, and
 only then does the oracle notice. This checker detects the first write that breaks a rule, so a
 sweep finds the bug much sooner.
 """
@@ -8,11 +8,11 @@ sweep finds the bug much sooner.
 from __future__ import annotations
 
 from coterie.crdt import PNCounter, Store
-from coterie.crdt.counter import MAX_COUNTER_TOTAL
-from coterie.crdt.fragment import Write
-from coterie.crdt.lanes import lane_of
-from coterie.crdt.part_archive import locate
-from coterie.crdt.store import counter_part
+from coterie.crdt.core.fragment import Write
+from coterie.crdt.core.lanes import lane_of
+from coterie.crdt.maintenance.part_archive import locate
+from coterie.crdt.store.store import counter_part
+from coterie.crdt.types.counter import MAX_COUNTER_TOTAL
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report, Rule

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from coterie.crdt import CausalContext
-from coterie.crdt.fragment import dot_of
-from coterie.gossip.replication.cutoffs import Cutoffs
-from coterie.gossip.replication.deadlines import Deadlines, cutoffs_key, data_prefix, due_at
+from coterie.crdt.core.fragment import dot_of
+from coterie.gossip.expiry.cutoffs import Cutoffs
+from coterie.gossip.expiry.deadlines import Deadlines, cutoffs_key, data_prefix, due_at
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.invariants.exemptions import Exemptions, Origin, Process
 

@@ -18,11 +18,11 @@ from operator import or_
 from typing import NamedTuple
 
 from coterie.crdt import CrdtError, HybridClock
-from coterie.crdt.context import Dot
-from coterie.crdt.expiry import EXPIRY_UNIT_NS
-from coterie.crdt.keys import encode_key
-from coterie.crdt.shard import Shard, encoded_value
-from coterie.crdt.values import DELETED, expiry_of, unpack
+from coterie.crdt.core.context import Dot
+from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.values import DELETED, expiry_of, unpack
+from coterie.crdt.types.shard import Shard, encoded_value
 from coterie.gossip import Peer
 from coterie.gossip.member import ALIVE
 from coterie.gossip.persistence import WRITER_TABLE_KEY, Persistence

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 from coterie.crdt import Store
-from coterie.crdt.context import Span
+from coterie.crdt.core.context import Span
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report, Rule, Violation, invariant_of
 

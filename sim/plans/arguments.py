@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
-from coterie.crdt.values import normalise, pack
+from coterie.crdt.core.values import normalise, pack
 from coterie.gossip.members.tag_sync import encode_tags
 from coterie.gossip.wire.user_messages import (
     MAX_PAYLOAD,

@@ -12,7 +12,7 @@ import pytest
 from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.shared_values import SharedValues
-from coterie.crdt import expiry
+from coterie.crdt.core import expiry
 from tests.node.test_node import config
 from tests.node.waiting import until
 

@@ -6,8 +6,8 @@ import pytest
 
 from coterie.adapters.cachelib import CoterieCache
 from coterie.adapters.limits import CoterieStorage
-from coterie.crdt.errors import StoreFull
-from tests.node.test_full_node import change_settings
+from coterie.crdt.core.errors import StoreFull
+from tests.node.storage.test_full_node import change_settings
 
 
 @contextmanager

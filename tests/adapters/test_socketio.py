@@ -19,7 +19,7 @@ import socketio
 
 from coterie.adapters import socketio as adapter
 from coterie.adapters.socketio import AsyncCoterieManager, CoterieManager
-from coterie.crdt.values import pack
+from coterie.crdt.core.values import pack
 from tests.node.workers import clean_up
 
 TIMEOUT = 30

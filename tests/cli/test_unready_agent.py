@@ -6,7 +6,7 @@ from coterie.agent import attach
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.applications import find_socket
 from coterie.cli.subcommands import coordination
-from coterie.node.storage import backup
+from coterie.node.backup import backup
 from tests.cli.running import run_failing, run_ok, run_reporting
 from tests.node.sharded_cluster import member
 from tests.node.waiting import until

@@ -17,18 +17,18 @@ from coterie.crdt import (
     PNCounter,
     Store,
 )
-from coterie.crdt.counter import Part
-from coterie.crdt.fragment import PAYLOAD, STAMP, Entry, join_entries
-from coterie.crdt.keys import encode_key
-from coterie.crdt.values import Value
+from coterie.crdt.core.fragment import PAYLOAD, STAMP, Entry, join_entries
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.values import Value
+from coterie.crdt.types.pncounter import Part
 
 Join = Callable[..., Entry]
 
 
 def _join_with(patch: pytest.MonkeyPatch, mutant: Join) -> None:
     """Replace `join_entries` both for merging states and for joining deltas."""
-    patch.setattr("coterie.crdt.kernel.join_entries", mutant)
-    patch.setattr("coterie.crdt.fragment.join_entries", mutant)
+    patch.setattr("coterie.crdt.core.kernel.join_entries", mutant)
+    patch.setattr("coterie.crdt.core.fragment.join_entries", mutant)
 
 
 def drops_the_losing_sibling(patch: pytest.MonkeyPatch) -> None:
@@ -90,7 +90,7 @@ def sums_concurrent_resets(patch: pytest.MonkeyPatch) -> None:
         ups, downs, up_resets, down_resets = zip(*parts, strict=True)
         return max(ups), max(downs), sum(up_resets), sum(down_resets)
 
-    patch.setattr("coterie.crdt.counter._merge_parts", mutant)
+    patch.setattr("coterie.crdt.types.pncounter._merge_parts", mutant)
 
 
 def sums_concurrent_parts(patch: pytest.MonkeyPatch) -> None:
@@ -100,7 +100,7 @@ def sums_concurrent_parts(patch: pytest.MonkeyPatch) -> None:
         parts = [write[PAYLOAD] for write in entry] or [(0, 0, 0, 0)]
         return tuple(map(sum, zip(*parts, strict=True)))
 
-    patch.setattr("coterie.crdt.counter._merge_parts", mutant)
+    patch.setattr("coterie.crdt.types.pncounter._merge_parts", mutant)
 
 
 def deletes_only_the_first_level(patch: pytest.MonkeyPatch) -> None:
@@ -183,4 +183,4 @@ def drops_expired_writes_early(patch: pytest.MonkeyPatch) -> None:
 
 def hashes_expiring_writes(patch: pytest.MonkeyPatch) -> None:
     """Include expiring writes in the hashes that members compare."""
-    patch.setattr("coterie.crdt.leaf_hashes.non_expiring", lambda entry: entry)
+    patch.setattr("coterie.crdt.store.leaf_hashes.non_expiring", lambda entry: entry)

@@ -14,10 +14,10 @@ from typing import Any
 from hypothesis import strategies as st
 
 from coterie.crdt import HybridClock, ORSet, Store
-from coterie.crdt.context import CausalContext, Dot, Span
-from coterie.crdt.paths import section
-from coterie.crdt.store_format import decode_fragment
-from coterie.crdt.values import element_to_key
+from coterie.crdt.core.context import CausalContext, Dot, Span
+from coterie.crdt.core.paths import section
+from coterie.crdt.core.values import element_to_key
+from coterie.crdt.store.formats import decode_fragment
 from tests.crdt.messages import message
 
 SIZE = 4

@@ -17,9 +17,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from coterie.crdt import CrdtError, Delta, Replicated, Store
-from coterie.crdt.codec import encode
-from coterie.crdt.schema import TYPES
-from coterie.crdt.store_format import STORE, decode_fragment
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.schema import TYPES
+from coterie.crdt.store.formats import STORE, decode_fragment
 from tests.crdt import messages
 from tests.crdt.fuzz_seeds import clock, mutate_structure, seeds
 

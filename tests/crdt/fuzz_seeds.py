@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 
 from coterie.crdt import Delta, HybridClock, Store
-from coterie.crdt.schema import TYPES
+from coterie.crdt.core.schema import TYPES
 from tests.crdt.messages import message
 
 SEEDS = 40

@@ -5,10 +5,10 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 from coterie.crdt import HybridClock, Store
+from coterie.gossip.counters.lanes import Lanes
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.lifecycle.saved_state import key_ranges
 from coterie.gossip.member import DURABLE_FLAG, REPLICA_BYTES
-from coterie.gossip.replication.lanes import Lanes
 from coterie.gossip.timing import Timing
 
 

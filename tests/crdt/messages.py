@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coterie.crdt.codec import encode
-from coterie.crdt.context import CausalContext, Span
-from coterie.crdt.fragment import NO_KEY_CONTEXT, Entry, Fragment, KeyContext
-from coterie.crdt.store import Store
-from coterie.crdt.store_format import STORE
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.context import CausalContext, Span
+from coterie.crdt.core.fragment import NO_KEY_CONTEXT, Entry, Fragment, KeyContext
+from coterie.crdt.store.formats import STORE
+from coterie.crdt.store.store import Store
 
 
 def message(store: Store, keys: Mapping[bytes, tuple[Span, ...]]) -> bytes:

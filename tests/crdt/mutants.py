@@ -16,25 +16,24 @@ from hypothesis import Phase, settings
 from coterie.crdt import CrdtError
 from tests.crdt import broken_kernel as kernel
 from tests.crdt import broken_types as types
-from tests.crdt import (
-    test_batch,
-    test_bounded,
+from tests.crdt.core import (
     test_clock,
     test_codec,
     test_codec_writing,
     test_context,
-    test_counter,
-    test_durability,
     test_expiry,
-    test_flag,
     test_kernel,
     test_key_index,
+)
+from tests.crdt.store import test_batch, test_durability, test_store, test_sync_model
+from tests.crdt.types import (
+    test_bounded_counter,
+    test_counter,
+    test_ewflag,
     test_lwwmap,
     test_ormap,
     test_orset,
     test_registers,
-    test_store,
-    test_sync_model,
 )
 
 SETTINGS = "_hypothesis_internal_use_settings"
@@ -170,14 +169,16 @@ MUTANTS: list[Mutant] = [
         test_counter.test_reset_removes_observed_updates_and_keeps_concurrent_updates,
     ),
     Mutant(types.lets_removals_win, test_orset.test_add_survives_concurrent_remove),
-    Mutant(types.lets_disabling_win, test_flag.test_enable_survives_concurrent_disable),
+    Mutant(types.lets_disabling_win, test_ewflag.test_enable_survives_concurrent_disable),
     Mutant(
         types.deletes_only_the_first_level,
         test_ormap.test_delete_removes_observed_data_at_every_depth,
         ("register",),
     ),
-    Mutant(types.spends_without_rights, test_bounded.test_partitioned_replicas_cannot_oversell),
-    Mutant(types.keeps_transferred_rights, test_bounded.test_transfer_moves_rights),
+    Mutant(
+        types.spends_without_rights, test_bounded_counter.test_partitioned_replicas_cannot_oversell
+    ),
+    Mutant(types.keeps_transferred_rights, test_bounded_counter.test_transfer_moves_rights),
     Mutant(
         types.hides_concurrent_values,
         test_registers.test_concurrent_values_are_kept_until_the_next_write,

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 import msgpack
 
 from coterie.crdt import Delta
-from coterie.crdt.values import normalise
+from coterie.crdt.core.values import normalise
 
 Call = tuple[Any, ...]
 Path = tuple[tuple[str, str | bytes], ...]

@@ -8,9 +8,9 @@ to the same key that the update's writer had seen.
 from random import Random
 
 from coterie.crdt import LWWMap, ORSet
-from coterie.crdt.codec import encode
-from coterie.crdt.fragment import dot_of
-from coterie.crdt.store_format import STORE
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.fragment import dot_of
+from coterie.crdt.store.formats import STORE
 from coterie.gossip.replication.merge_buffer import MergeBuffer, Received
 from tests.crdt.cluster import new_store, pull
 

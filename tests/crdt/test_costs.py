@@ -19,11 +19,11 @@ from coterie.crdt import (
     OutOfRange,
     PNCounter,
 )
-from coterie.crdt.codec import MAX_EXTRA_CONTEXT_SPANS
-from coterie.crdt.context import MAX_COUNTER
-from coterie.crdt.counter import MAX_COUNTER_TOTAL
-from coterie.crdt.values import pack
-from tests.crdt.test_decoder_bounds import body
+from coterie.crdt.core.codec import MAX_EXTRA_CONTEXT_SPANS
+from coterie.crdt.core.context import MAX_COUNTER
+from coterie.crdt.core.values import pack
+from coterie.crdt.types.counter import MAX_COUNTER_TOTAL
+from tests.crdt.core.test_decoder_bounds import body
 
 
 def shuffled(size: int) -> tuple[ORSet, list[Delta]]:

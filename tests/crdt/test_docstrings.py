@@ -9,9 +9,9 @@ from importlib import import_module
 import pytest
 
 from coterie import crdt
-from coterie.crdt.schema import TYPES
+from coterie.crdt.core.schema import TYPES
 
-MODULES = [f"coterie.crdt.{module.name}" for module in pkgutil.iter_modules(crdt.__path__)]
+MODULES = [module.name for module in pkgutil.walk_packages(crdt.__path__, "coterie.crdt.")]
 
 
 @pytest.mark.parametrize("name", ["crdt", *MODULES])

@@ -34,7 +34,7 @@ from coterie.crdt import (
     PNCounter,
     Store,
 )
-from coterie.crdt.store_format import decode_fragment
+from coterie.crdt.store.formats import decode_fragment
 from tests.crdt.cluster import new_store, pull
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import SCALE

@@ -16,7 +16,7 @@ from coterie.node.configuration.loading import ENVIRONMENT
 from tests.agent.test_upgrade import later  # noqa: F401
 from tests.deploy.container import ROOT, instructions
 from tests.deploy.pods import manifests
-from tests.node.test_udp import UNSHARE, networks
+from tests.node.network.test_udp import UNSHARE, networks
 
 RELEASES = ["1.30", kubernetes_validate.latest_version()]
 DIRECTORY = ROOT / "deploy" / "kubernetes"

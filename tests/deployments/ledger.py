@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from trio import current_time
 
 from coterie.crdt import CausalContext
-from coterie.crdt.context import Span
+from coterie.crdt.core.context import Span
 from coterie.node import internal_api
 from coterie.node.coordination.handles import runtime_of
 from tests.deployments.allowances import EXPIRY_TOLERANCE_SECONDS, TIMESTAMP_TOLERANCE_SECONDS

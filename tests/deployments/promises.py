@@ -12,10 +12,10 @@ from functools import wraps
 from trio import current_time
 
 from coterie.crdt import CausalContext, Store
-from coterie.crdt.fragment import PAYLOAD, Entry, dot_of
-from coterie.crdt.keys import encode_key
-from coterie.crdt.shard import decode_fragment, encoded_value
-from coterie.crdt.values import DELETED, REMOVED, unpack
+from coterie.crdt.core.fragment import PAYLOAD, Entry, dot_of
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.values import DELETED, REMOVED, unpack
+from coterie.crdt.types.shard import decode_fragment, encoded_value
 from coterie.gossip.lifecycle.saved_state import load_store, summarize, summary_keys
 from coterie.gossip.persistence import SHARD_PREFIX, Persistence
 from coterie.gossip.sharding.names import map_prefix

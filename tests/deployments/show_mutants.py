@@ -33,7 +33,7 @@ MUTANTS = {
     ),
     # Metadata that is compacted repeatedly, or from incomplete state.
     "archive-forgets-earlier-totals": Bug(
-        "gossip.replication.archived_parts:ArchivedParts._archive_slice",
+        "gossip.counters.archived_parts:ArchivedParts._archive_slice",
         "self.totals_of(block)",
         "{}",
     ),
@@ -47,12 +47,12 @@ MUTANTS = {
     ),
     # Replaced concurrent writes, and names that are used again.
     "push-names-one-replaced-write": Bug(
-        "crdt.short_context:ShortContexts.before_write", "= foreign if", "= foreign[:1] if"
+        "crdt.store.short_context:ShortContexts.before_write", "= foreign if", "= foreign[:1] if"
     ),
     "drop-keeps-the-deadline": Bug(
-        "gossip.replication.name_expiry:NameExpiry.drop_now", "has_deadline or hidden", "hidden"
+        "gossip.expiry.name_expiry:NameExpiry.drop_now", "has_deadline or hidden", "hidden"
     ),
-    "reset-part-is-used-again": Bug("crdt.lanes:LaneWriter.new_part", "+= 1", "= 1"),
+    "reset-part-is-used-again": Bug("crdt.core.lanes:LaneWriter.new_part", "+= 1", "= 1"),
 }
 
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coterie.crdt import CrdtError, HybridClock, Store
-from coterie.crdt.orset import ORSet
+from coterie.crdt.types.orset import ORSet
 from coterie.gossip import Address, persistence
 from coterie.gossip.member import Claim, Recipient, State
 from coterie.gossip.persistence import Persistence

@@ -5,11 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from coterie.crdt import HybridClock, PNCounter, store, store_records
+from coterie.crdt import HybridClock, PNCounter
+from coterie.crdt.store import records as store_records
+from coterie.crdt.store import store
 from coterie.gossip import Timing
+from coterie.gossip.counters import lanes
+from coterie.gossip.expiry import entry_expiry as expiry
 from coterie.gossip.lifecycle.saved_state import load_store
-from coterie.gossip.replication import expiry, lanes
-from coterie.node.local_erasure import _logged_dots
+from coterie.node.erasure.participant import _logged_dots
 from tests.gossip.virtual_network import SECOND, VirtualNetwork
 
 STEP_WRITES = 600

@@ -12,7 +12,7 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode, Config
 from coterie.crdt import OverLimit
-from coterie.crdt.store import DROP_SLICE_LEAVES
+from coterie.crdt.store.store import DROP_SLICE_LEAVES
 from coterie.node import ConfigError
 from coterie.node.data.subscriptions import EntryPut, Snapshot
 from coterie.node.storage.checksum import CHECKSUM_KEY

@@ -27,7 +27,7 @@ def leaves_legacy_file_unencrypted(patch: Any) -> None:
     patch.setattr(disk, "encrypt_legacy_database", lambda *_: None)
 
 
-_AT_REST_TESTS = "tests/node/test_encryption_at_rest.py::"
+_AT_REST_TESTS = "tests/node/storage/test_encryption_at_rest.py::"
 
 CAUGHT_BY = {
     saves_keyring_as_plaintext: _AT_REST_TESTS

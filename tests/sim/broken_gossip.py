@@ -17,6 +17,7 @@ from coterie.gossip import (
 )
 from coterie.gossip.components import Components
 from coterie.gossip.encryption.secure_channel import SecureChannel
+from coterie.gossip.expiry.entry_expiry import EntryExpiry
 from coterie.gossip.latency.local_health import LocalHealth
 from coterie.gossip.member import Claim, State
 from coterie.gossip.members import membership
@@ -30,7 +31,6 @@ from coterie.gossip.persistence import Persistence
 from coterie.gossip.probing.probe_order import ProbeOrder
 from coterie.gossip.probing.prober import Prober
 from coterie.gossip.replication import range_sync_client
-from coterie.gossip.replication.expiry import EntryExpiry
 from coterie.gossip.replication.pull_client import PullClient
 from coterie.gossip.timing import SECOND, Timing
 from coterie.gossip.wire import claims
@@ -323,7 +323,7 @@ def never_drops_expired_entries(patch: Any) -> None:
 
 def hashes_expiring_entries(patch: Any) -> None:
     """Treat an entry that has expired at only one member as a difference to repair."""
-    patch.setattr("coterie.crdt.leaf_hashes.non_expiring", lambda entry: entry)
+    patch.setattr("coterie.crdt.store.leaf_hashes.non_expiring", lambda entry: entry)
 
 
 def withholds_locally_expired_writes(patch: Any) -> None:
@@ -355,7 +355,7 @@ _ACCUSATION_TESTS = "tests/gossip/members/test_accusations.py::"
 _SUSPICION_TESTS = "tests/gossip/members/test_suspicion.py::"
 _RANGE_SYNC_TESTS = "tests/gossip/replication/test_range_sync.py::"
 _WITNESS_TESTS = "tests/gossip/probing/test_witnesses.py::"
-_EXPIRY_TESTS = "tests/gossip/replication/test_expiry.py::"
+_EXPIRY_TESTS = "tests/gossip/expiry/test_entry_expiry.py::"
 
 CAUGHT_BY = {
     believes_any_accuser: _ACCUSATION_TESTS
@@ -376,8 +376,8 @@ CAUGHT_BY = {
     + "test_single_failure_claim_only_starts_a_suspicion",
     never_drops_expired_entries: _EXPIRY_TESTS
     + "test_expiry_drops_entries_without_extra_datagrams",
-    hashes_expiring_entries: "tests/crdt/test_expiry.py::test_digest_excludes_expiring_writes",
-    withholds_locally_expired_writes: "tests/crdt/test_expiry.py::"
+    hashes_expiring_entries: "tests/crdt/core/test_expiry.py::test_digest_excludes_expiring_writes",
+    withholds_locally_expired_writes: "tests/crdt/core/test_expiry.py::"
     "test_member_with_fast_clock_forwards_locally_expired_writes",
     range_match_never_goes_stale: _RANGE_SYNC_TESTS
     + "test_stale_delta_during_range_sync_does_not_resurrect_entry",

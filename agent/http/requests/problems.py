@@ -11,7 +11,7 @@ from typing import Any
 from starlette.responses import Response
 
 from coterie.crdt import CrdtError
-from coterie.crdt.errors import StoreFull
+from coterie.crdt.core.errors import StoreFull
 from coterie.node.errors import NodeClosed
 
 MEDIA_TYPE = "application/problem+json"

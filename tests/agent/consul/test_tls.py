@@ -9,7 +9,7 @@ from coterie.agent.access import tokens
 from tests.agent.certificates import make_ca, make_cert
 from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, until
 from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
-from tests.node.test_udp import networks
+from tests.node.network.test_udp import networks
 
 
 @pytest.fixture(scope="module")

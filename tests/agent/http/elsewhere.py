@@ -7,7 +7,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.node.test_udp import UNSHARE
+from tests.node.network.test_udp import UNSHARE
 from tests.node.waiting import until
 
 ADDRESSES = "10.9.0.2", "fd09::2"

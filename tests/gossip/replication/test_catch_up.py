@@ -7,9 +7,10 @@ from random import Random
 
 import pytest
 
-from coterie.crdt import CausalContext, HybridClock, LWWMap, Store, pull_plan
-from coterie.crdt.fragment import Fragment
-from coterie.crdt.store_format import INTERNAL_KEY_PREFIX
+from coterie.crdt import CausalContext, HybridClock, LWWMap, Store
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.store import pull_plan
+from coterie.crdt.store.formats import INTERNAL_KEY_PREFIX
 from coterie.gossip.replication import pull_responses, range_sync_server
 from coterie.gossip.replication.flow_control import STREAM_WINDOW
 from coterie.gossip.replication.fragments import as_exhaustive

@@ -2,10 +2,11 @@
 
 import pytest
 
-from coterie.crdt import CausalContext, leaf_hashes
-from coterie.crdt.codec import encode
-from coterie.crdt.fragment import Fragment
-from coterie.crdt.store_format import STORE
+from coterie.crdt import CausalContext
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.store import leaf_hashes
+from coterie.crdt.store.formats import STORE
 from coterie.gossip.replication import range_hashes, range_sync_client
 from coterie.gossip.replication.range_sync_client import (
     KEYS_PER_RANGE,

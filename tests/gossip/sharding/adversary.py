@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from heapq import heapreplace
 from random import Random
 
-from coterie.crdt.keys import encode_key
-from coterie.crdt.values import DELETED, unpack
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.values import DELETED, unpack
 from coterie.gossip import Timing
 from coterie.gossip.sharding.reads import AUTHORITATIVE, HAS_OWN_WRITES
 from coterie.gossip.sharding.shard_numbers import SHARDS, shard_of

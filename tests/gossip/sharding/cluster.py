@@ -1,7 +1,7 @@
 """A cluster on a virtual network, with blocking access to a sharded map."""
 
-from coterie.crdt.keys import encode_key
-from coterie.crdt.values import unpack
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.values import unpack
 from coterie.gossip import Timing
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.reads import AUTHORITATIVE

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from coterie.crdt.keys import encode_key
+from coterie.crdt.core.keys import encode_key
 from coterie.gossip.sharding import census, shard_numbers
 from coterie.gossip.sharding.rebalancing import Rebalancer
 from coterie.gossip.sharding.requests import RequestType, ShardRequests

@@ -8,10 +8,10 @@ from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
 from coterie.crdt import CausalContext, CrdtError, HybridClock
-from coterie.crdt.clock import MAX_TIMESTAMP
-from coterie.crdt.keys import encode_key
-from coterie.crdt.shard import Shard
-from coterie.crdt.values import pack
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+from coterie.crdt.core.keys import encode_key
+from coterie.crdt.core.values import pack
+from coterie.crdt.types.shard import Shard
 from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.executor import NO_DOT, WriteRequest
 from coterie.gossip.sharding.operations import Operation

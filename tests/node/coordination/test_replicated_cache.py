@@ -8,7 +8,7 @@ import pytest
 
 from coterie.adapters.operations.caches import _apply
 from coterie.crdt import OverLimit
-from coterie.crdt.cache_entries import CacheEntries
+from coterie.crdt.store.cache_entries import CacheEntries
 from coterie.node import internal_api
 from coterie.node.coordination import replicated_cache
 from coterie.node.coordination.replicated_cache import ReplicatedCache

@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from coterie.crdt.values import normalise, pack
+from coterie.crdt.core.values import normalise, pack
 from coterie.gossip import QueryAnswered
 from coterie.gossip.wire.user_messages import MAX_PAYLOAD
 from coterie.node.diagnosis.reachability import gather_reachability, unreached_payload

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coterie.gossip.replication.counter_rights import CounterRights
+from coterie.gossip.counters.rights import CounterRights
 from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import Outcome, run_plan
 from tests.sim import broken_data

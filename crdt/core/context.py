@@ -1,0 +1,412 @@
+"""Causal contexts, which record the updates that a replica has seen.
+
+Every update is identified by a **dot**, `(replica, counter)`. Each replica's counter starts at 1
+and never skips a number. A causal context is a set of dots, stored as a version vector with
+exceptions. For each replica it holds the counter up to which all dots have been seen, plus the
+sorted, disjoint ranges that arrived out of order. A replica without gaps costs one number, and each
+gap adds one range.
+
+Every restart of a node that writes creates a new replica, so contexts grow over the years. To keep
+them cheap, contexts can share a `Baseline`. They then store, copy, compare and send only the dots
+beyond the baseline.
+
+References: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), section 7.2
+(causal contexts); Gonçalves et al., "DottedDB" (2017), server-wide clocks.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from hashlib import blake2b
+from itertools import filterfalse
+from types import MappingProxyType
+
+from coterie.old_names import with_old_names
+
+from .errors import OutOfRange
+
+Dot = tuple[str, int]
+"""The unique ID of an update: (replica, counter). Counters start at 1."""
+
+MAX_COUNTER = 2**63 - 1
+"""Maximum counter of a dot. Fits a signed 64-bit integer and is unreachable in practice."""
+
+Span = tuple[str, int, int]
+"""Consecutive dots of one replica: (replica, first counter, last counter), both inclusive."""
+
+
+BASELINE_ID_BYTES = 8
+
+
+@with_old_names
+class Baseline:
+    """An immutable version vector that many contexts share. Its `id` is derived from its dots."""
+
+    __slots__ = ("checksum", "dot_count", "id", "vector")
+
+    def __init__(self, vector: Mapping[str, int], checksum: int) -> None:
+        self.vector = vector
+        self.checksum = checksum
+        """The XOR of the hashes of all spans."""
+        self.id = checksum.to_bytes(16, "big")[:BASELINE_ID_BYTES]
+        self.dot_count = sum(vector.values())
+
+
+NO_BASELINE = Baseline(MappingProxyType({}), 0)
+
+
+@lru_cache(4096)
+def _span_hash(replica: str, low: int, high: int) -> int:
+    """Hash a span. A context combines span hashes with XOR, so that spans can be removed again."""
+    text = f"{low} {high} {replica}".encode()
+    return int.from_bytes(blake2b(text, digest_size=16).digest(), "big")
+
+
+@with_old_names
+class CausalContext:
+    """A set of dots. Without gaps, a membership test costs one lookup and one comparison."""
+
+    __slots__ = ("_baseline", "_early", "_vector")
+
+    def __init__(self, spans: Iterable[Span] = (), baseline: Baseline = NO_BASELINE) -> None:
+        """Create a context that contains the dots of `baseline` and `spans`."""
+        self._baseline = baseline
+        self._vector: dict[str, int] = {}
+        """For each replica, the counter up to which all dots have been seen. A missing replica has
+        its counter from the baseline. No counter is lower than the baseline's.
+        """
+        self._early: dict[str, list[tuple[int, int]]] = {}
+        """The ranges that arrived out of order: sorted, not empty, and with a gap before each."""
+        for replica, low, high in spans:
+            self.add_span(replica, low, high)
+
+    def seen(self, replica: str) -> int:
+        """Return the counter up to which all dots of `replica` are in the set."""
+        seen = self._vector.get(replica)
+        return self._baseline.vector.get(replica, 0) if seen is None else seen
+
+    def __contains__(self, dot: Dot) -> bool:
+        replica, counter = dot
+        if 0 < counter <= self.seen(replica):
+            return True
+        if replica not in self._early:
+            return False
+        start, end = self._range_of(replica, counter)
+        return start <= counter <= end
+
+    def __bool__(self) -> bool:
+        return bool(self._vector or self._early or self._baseline.vector)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, CausalContext):
+            return NotImplemented
+        if self._baseline is not other._baseline or self._baseline is not NO_BASELINE:
+            return self.covers(other) and other.covers(self)
+        return self._vector == other._vector and self._early == other._early
+
+    __hash__ = None  # type: ignore[assignment]  # mutable
+
+    def __repr__(self) -> str:
+        spans = ", ".join(f"{r}:{low}-{high}" for r, low, high in self.spans())
+        return f"CausalContext({spans})"
+
+    def last(self, replica: str) -> int:
+        """Return the highest counter of `replica` in the set, or 0 if the replica has no dots."""
+        ranges = self._early.get(replica)
+        return ranges[-1][1] if ranges else self.seen(replica)
+
+    def advance(self, replica: str, events: int = 1) -> int:
+        """Add `events` new dots after the last dot of `replica`, and return the first new counter.
+
+        Raises:
+            OutOfRange: A counter would exceed `MAX_COUNTER`. No dots are added.
+        """
+        first = self.last(replica) + 1
+        last = first + events - 1
+        if last > MAX_COUNTER:
+            raise OutOfRange(f"replica {replica!r} has exhausted its dot counter")
+        if events:
+            self.add_span(replica, first, last)
+        return first
+
+    def add(self, dot: Dot) -> bool:
+        """Add `dot`, and return whether it was new."""
+        replica, counter = dot
+        return self.add_span(replica, counter, counter)
+
+    def add_span(self, replica: str, low: int, high: int) -> bool:
+        """Add `replica`'s dots from `low` to `high` inclusive, and return whether any was new."""
+        seen = self.seen(replica)
+        if high <= seen:
+            return False
+        if low > seen + 1 or replica in self._early:
+            ranges = self._early.setdefault(replica, [])
+            if not _insert(ranges, low, high):
+                return False
+            low, high = ranges[0]
+            if low > seen + 1:
+                return True
+            # The gap before the first range has been filled, so fold the range into the vector.
+            del ranges[0]
+            if not ranges:
+                del self._early[replica]
+        self._vector[replica] = high
+        return True
+
+    def merge(self, other: CausalContext) -> bool:
+        """Add all dots of `other`, and return whether any was new."""
+        # Adopt the larger baseline, so that its replicas do not have to be stored individually.
+        if len(other._baseline.vector) > len(self._baseline.vector):
+            if self.covers(other):
+                return False
+            joined = other.copy()
+            for span in self.beyond(other):
+                joined.add_span(*span)
+            self._baseline, self._vector = joined._baseline, joined._vector
+            self._early = joined._early
+            return True
+        changed = False
+        for replica, low, high in other._spans_beyond(self._baseline):
+            changed |= self.add_span(replica, low, high)
+        return changed
+
+    def covers(self, other: CausalContext) -> bool:
+        """Return whether this set is a superset of `other`."""
+        vector, early = self._vector, other._early
+        for replica, seen in other._vector.items():
+            if vector.get(replica, 0) < seen and not self.holds(replica, 1, seen):
+                return False
+        baseline = other._baseline
+        if baseline is not self._baseline and not all(
+            self.holds(replica, 1, seen)
+            for replica, seen in _differing(baseline.vector, self._baseline.vector)
+        ):
+            return False
+        return not early or all(
+            self.holds(replica, low, high) for replica in early for low, high in early[replica]
+        )
+
+    def holds(self, replica: str, low: int, high: int) -> bool:
+        """Return whether the set contains `replica`'s dots from `low` to `high` inclusive."""
+        if high <= self.seen(replica):
+            return True
+        start, end = self._range_of(replica, high)
+        return start <= low and high <= end
+
+    def _range_of(self, replica: str, counter: int) -> tuple[int, int]:
+        """Return the range of consecutive dots that contains the given dot.
+
+        If the dot is not in the set, return the empty range `(counter, counter - 1)`.
+        """
+        seen = self.seen(replica)
+        if counter <= seen:
+            return 1, seen
+        ranges = self._early.get(replica, ())
+        index = bisect_left(ranges, (counter + 1,)) - 1
+        low, high = ranges[index] if index >= 0 else (0, 0)
+        return (low, high) if counter <= high else (counter, counter - 1)
+
+    def ahead_of(self, base: CausalContext) -> CausalContext:
+        """Return the canonical set X with the fewest ranges such that `base ∪ X == base ∪ self`.
+
+        X contains the dots that are missing from `base`, and also the dots of `base` that lie
+        between them. This keeps X short even if `base` has many gaps. The result depends only on
+        `base` and on the union.
+        """
+        ahead = CausalContext()
+        for replica, low, high in self._spans_beyond(base._baseline):
+            # Trim the dots that `base` has from both ends of the span.
+            _, known_until = base._range_of(replica, low)
+            known_from, _ = base._range_of(replica, high)
+            first = max(low, known_until + 1)
+            last = known_from - 1 if (replica, high) in base else high
+            if first <= last:
+                previous = ahead.last(replica)
+                if previous and base.holds(replica, previous + 1, first - 1):
+                    first = previous + 1
+                ahead.add_span(replica, first, last)
+        return ahead
+
+    def beyond(self, other: CausalContext) -> Iterator[Span]:
+        """Yield the set difference `self - other` as spans, sorted by replica and counter."""
+        for replica in self._replicas(other._baseline):
+            # Fast path: almost always, neither side has gaps.
+            if replica not in self._early and replica not in other._early:
+                known, seen = other.seen(replica), self.seen(replica)
+                if known < seen:
+                    yield replica, known + 1, seen
+                continue
+            excluded = other._ranges(replica)
+            for low, high in self._ranges(replica):
+                # Start at the last excluded range that begins before `low`, which may overlap.
+                start = low
+                for index in range(max(0, bisect_left(excluded, (low,)) - 1), len(excluded)):
+                    excluded_low, excluded_high = excluded[index]
+                    if excluded_low > high:
+                        break
+                    if start < excluded_low:
+                        yield replica, start, excluded_low - 1
+                    start = max(start, excluded_high + 1)
+                if start <= high:
+                    yield replica, start, high
+
+    def common(self, other: CausalContext) -> CausalContext:
+        """Return the intersection of this set and `other`."""
+        # One set usually contains the other, and copying the smaller set preserves its baseline.
+        if self.covers(other):
+            return other.copy()
+        if other.covers(self):
+            return self.copy()
+        if self._baseline is other._baseline:
+            left, right = self.without_baseline(), other.without_baseline()
+            return CausalContext(left.beyond(CausalContext(left.beyond(right))), self._baseline)
+        return CausalContext(self.beyond(CausalContext(self.beyond(other))))
+
+    def count_dots(self) -> int:
+        """Return the size of the set. The cost does not depend on the size of the baseline."""
+        base = self._baseline.vector
+        ordered = sum([seen - base.get(replica, 0) for replica, seen in self._vector.items()])
+        early = sum([high - low + 1 for ranges in self._early.values() for low, high in ranges])
+        return self._baseline.dot_count + ordered + early
+
+    def without_baseline(self) -> CausalContext:
+        """Return a copy without the baseline, omitting replicas that have no dots beyond it."""
+        if self._baseline is NO_BASELINE:
+            return self.copy()
+        return CausalContext(self._spans_beyond(self._baseline))
+
+    def spans(self) -> Iterator[Span]:
+        """Return an iterator over the set's spans, sorted by replica and counter."""
+        return self._spans_beyond(NO_BASELINE)
+
+    def _spans_beyond(self, baseline: Baseline) -> Iterator[Span]:
+        """Return the spans that extend `baseline` to this set, which must cover `baseline`."""
+        if not self._early and self._baseline is NO_BASELINE:
+            vector = self._vector
+            return ((replica, 1, vector[replica]) for replica in sorted(vector))
+        known = baseline.vector
+        return (
+            (replica, low, high)
+            for replica in self._replicas(baseline)
+            for low, high in self._ranges(replica)
+            if high > known.get(replica, 0)
+        )
+
+    # Baselines.
+
+    @property
+    def baseline(self) -> Baseline:
+        """The baseline that this set is stored relative to."""
+        return self._baseline
+
+    @property
+    def width(self) -> int:
+        """The number of replicas stored in the vector in addition to the baseline."""
+        return len(self._vector)
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas in the set, not counting replicas whose dots all follow a gap."""
+        known = self._baseline.vector
+        return len(known) + sum(replica not in known for replica in self._vector)
+
+    def beyond_baseline(self) -> Iterator[Span]:
+        """Return an iterator over the spans that extend the baseline to this set."""
+        return self._spans_beyond(self._baseline)
+
+    def as_baseline(self) -> Baseline:
+        """Return a new baseline with the dots of this set, except for dots that follow a gap."""
+        contiguous = self.copy()
+        contiguous._early = {}
+        checksum = int.from_bytes(contiguous.fingerprint(), "big")
+        return Baseline({**self._baseline.vector, **self._vector}, checksum)
+
+    def use_baseline(self, baseline: Baseline) -> bool:
+        """Store the same dots relative to `baseline`. Return False if the set does not cover it."""
+        new, old = baseline.vector, self._baseline.vector
+        if not all(self.seen(replica) >= seen for replica, seen in _differing(new, old)):
+            return False
+        self._vector = {
+            replica: seen
+            for replica in dict(_differing(old, new)) | self._vector
+            if (seen := self.seen(replica)) > new.get(replica, 0)
+        }
+        self._baseline = baseline
+        return True
+
+    def fingerprint(self) -> bytes:
+        """Return a hash of the set that does not depend on its baseline."""
+        checksum = self._baseline.checksum
+        for replica, seen in self._vector.items():
+            if (in_baseline := self._baseline.vector.get(replica, 0)) != seen:
+                checksum ^= _span_hash(replica, 1, seen)
+                if in_baseline:
+                    checksum ^= _span_hash(replica, 1, in_baseline)
+        for replica, ranges in self._early.items():
+            for low, high in ranges:
+                checksum ^= _span_hash(replica, low, high)
+        return checksum.to_bytes(16, "big")
+
+    def copy(self) -> CausalContext:
+        """Return an independent copy."""
+        clone = CausalContext.__new__(CausalContext)
+        clone._baseline = self._baseline
+        clone._vector = self._vector.copy()
+        early = self._early
+        clone._early = {replica: [*early[replica]] for replica in early} if early else {}
+        return clone
+
+    def check(self) -> None:
+        """Assert that counters are positive, and ranges are sorted, disjoint and not adjacent."""
+        assert all(seen > 0 for seen in self._vector.values()), f"counter below 1: {self._vector}"
+        known = self._baseline.vector
+        assert all(seen >= known.get(replica, 0) for replica, seen in self._vector.items())
+        for replica, ranges in self._early.items():
+            assert ranges, f"empty range list for {replica!r}"
+            last = self.seen(replica)
+            for low, high in ranges:
+                assert last + 2 <= low <= high, f"ranges of {replica!r} are out of order: {ranges}"
+                last = high
+
+    def _replicas(self, baseline: Baseline) -> list[str]:
+        """Return the sorted names of the replicas that may have dots beyond `baseline`."""
+        if self._baseline is not baseline:
+            other = dict(_differing(self._baseline.vector, baseline.vector))
+            return sorted({**other, **self._vector, **self._early})
+        return sorted({**self._vector, **self._early} if self._early else self._vector)
+
+    def _ranges(self, replica: str) -> list[tuple[int, int]]:
+        early = self._early.get(replica, [])
+        seen = self.seen(replica)
+        return [(1, seen), *early] if seen else early
+
+
+def _differing(vector: Mapping[str, int], other: Mapping[str, int]) -> Iterator[tuple[str, int]]:
+    """Return the items of `vector` that differ in `other`. Baselines are long but differ little."""
+    return filterfalse(other.items().__contains__, vector.items())
+
+
+def _insert(ranges: list[tuple[int, int]], low: int, high: int) -> bool:
+    """Insert `low` to `high` into sorted, disjoint `ranges`. Return whether anything was new."""
+    first = bisect_left(ranges, (low,))
+    if first and ranges[first - 1][1] >= low - 1:
+        first -= 1
+    after = first
+    while after < len(ranges) and ranges[after][0] <= high + 1:
+        low, high = min(low, ranges[after][0]), max(high, ranges[after][1])
+        after += 1
+    if ranges[first:after] == [(low, high)]:
+        return False
+    ranges[first:after] = [(low, high)]
+    return True
+
+
+ALIAS_SEPARATOR = "@only-"
+"""Marks the aliases under which a selective restore adds the writes of a replica."""
+
+
+def original_replica(replica: str) -> str:
+    """Return the replica of which `replica` is an alias, or else `replica` itself."""
+    return replica.partition(ALIAS_SEPARATOR)[0]

@@ -1,0 +1,168 @@
+"""Reads the entries of a backup, and writes their old content to a store again.
+
+An *entry* is what a user would count: a single leaf, or all parts of a counter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from coterie.crdt.core.clock import HybridClock
+from coterie.crdt.core.errors import CrdtError
+from coterie.crdt.core.expiry import NO_LIMIT, is_expired
+from coterie.crdt.core.fragment import PAYLOAD, STAMP, Entry, Payload
+from coterie.crdt.core.paths import leaf_type, require_type, walk
+from coterie.crdt.core.schema import TYPES, Kind
+from coterie.crdt.core.values import DELETED, REMOVED, expiry_of, pack, packable
+from coterie.crdt.store.store import Store
+from coterie.crdt.types.bounded_counter import BoundedCounter
+from coterie.crdt.types.counter import Counter
+from coterie.crdt.types.gcounter import GCounter
+from coterie.crdt.types.mvregister import MVRegister
+from coterie.crdt.types.orset import ORSet
+from coterie.crdt.types.pncounter import PNCounter
+
+Leaves = Mapping[bytes, Entry]
+"""The leaves of one entry."""
+
+Content = tuple[Any, ...] | None
+"""What a reader sees of an entry: its payloads or the value of a counter, or None if it is absent.
+Only a multi-value register has more than one payload.
+"""
+
+COUNTER_TYPES = frozenset((GCounter, PNCounter, BoundedCounter))
+
+
+def is_same(first: Content, second: Content) -> bool:
+    """Return whether two contents are identical. Unlike `==`, this tells 1 from True."""
+    if first is None or second is None or first is second:
+        return first is second
+    return pack([*map(packable, first)]) == pack([*map(packable, second)])
+
+
+def entry_key(key: bytes) -> bytes:
+    """Return the section of the counter that `key` belongs to, or else `key` itself."""
+    if leaf_type(key) not in COUNTER_TYPES:
+        return key
+    *_, innermost = walk(key, TYPES)
+    return key[: innermost.end]
+
+
+def visible_parts(kind: Kind, leaves: Leaves) -> dict[bytes, Entry]:
+    """Return the parts of a counter that are neither removed nor completely reset."""
+    parts = {
+        key: tuple(write for write in entry if write[PAYLOAD] is not REMOVED)
+        for key, entry in leaves.items()
+    }
+    return {key: entry for key, entry in parts.items() if entry and kind.is_visible(entry)}
+
+
+def content_of(key: bytes, leaves: Leaves, clock: HybridClock) -> Content:
+    """Return the content of the entry `key`, which consists of `leaves`."""
+    kind = leaf_type(key)
+    if kind in COUNTER_TYPES:
+        parts = visible_parts(kind, leaves)
+        return (_scratch_counter(key, parts, "backup").value,) if parts else None
+    payloads = [
+        payload
+        for _, _, _, payload in leaves.get(key, ())
+        if payload is not REMOVED and not is_expired(payload, clock)
+    ]
+    if not payloads or payloads[0] is DELETED:
+        return None
+    if kind is MVRegister:
+        distinct = {pack(payload): payload for payload in payloads}
+        return tuple(distinct[encoded] for encoded in sorted(distinct))
+    if kind is ORSet:
+        return (max(payloads, key=lambda payload: expiry_of(payload) or NO_LIMIT),)
+    return (payloads[0],)
+
+
+def _scratch_counter(section: bytes, parts: Leaves, replica: str) -> Any:
+    counter: Counter = TYPES[section[-1]](replica)
+    counter._kernel.entries.update({key[len(section) :]: entry for key, entry in parts.items()})
+    return counter
+
+
+class Rewrite(NamedTuple):
+    """The updates that bring an entry as close to its saved content as its type allows."""
+
+    content: Content
+    """The content after the updates."""
+    writes: Mapping[bytes, tuple[Payload, ...]] = {}
+    """The payloads to write, by leaf."""
+    amount: int = 0
+    """The amount to add to a counter."""
+    undeleted: int = 0
+    problem: str = ""
+    """Why the entry does not get its saved content."""
+
+    def apply(self, store: Store, key: bytes) -> None:
+        """Update the entry `key` in `store`."""
+        kind = TYPES[leaf_type(key).KIND]
+        for leaf, payloads in self.writes.items():
+            for index, payload in enumerate(payloads):
+                current = store.entries.get(leaf)
+                stamp = store.clock.tick(current[0][STAMP] if current else 0) if kind.STAMPED else 0
+                if expires_at := expiry_of(payload):
+                    store.schedule_expiry(leaf, expires_at)
+                store.write_many([(leaf, payload, stamp)], (), concurrent=index > 0)
+        if self.amount:
+            counter = kind.view_of(store, key, (kind.KIND, len(key)))
+            update = counter.increment if self.amount > 0 else counter.decrement
+            update(abs(self.amount))
+
+
+def plan_rewrite(
+    store: Store, key: bytes, live: Leaves, saved: Leaves, *, undelete: bool, overwrite: bool
+) -> Rewrite:
+    """Return the updates that `undelete` and `overwrite` make to the entry `key`."""
+    current, target = content_of(key, live, store.clock), content_of(key, saved, store.clock)
+    if target is None or is_same(current, target) or (current is None and not undelete):
+        return Rewrite(current)
+    if current is None:
+        try:
+            require_type(store.key_index, key, TYPES)
+        except CrdtError as error:
+            return Rewrite(None, problem=str(error))
+    kind = leaf_type(key)
+    if kind is GCounter or kind is BoundedCounter:
+        # Adding deleted parts to a counter that `overwrite` adjusts would overshoot.
+        if current is not None and overwrite:
+            return _adjust(store, key, visible_parts(kind, live), target[0])
+        return _undelete_parts(store, key, live, saved) if undelete else Rewrite(current)
+    if current is not None and not overwrite:
+        return Rewrite(current)
+    if kind is not PNCounter:
+        return Rewrite(target, {key: target}, undeleted=int(current is None))
+    # The parts belong to the lanes that wrote them, so this member adds the difference instead.
+    if current is not None:
+        return Rewrite(target, amount=target[0] - current[0])
+    return Rewrite(target, amount=target[0], undeleted=1) if target[0] else Rewrite(None)
+
+
+def _undelete_parts(store: Store, key: bytes, live: Leaves, saved: Leaves) -> Rewrite:
+    """Plan to write the deleted parts of a grow-only or bounded counter again."""
+    kind = leaf_type(key)
+    parts = visible_parts(kind, live)
+    deleted = {
+        leaf: entry[:1] for leaf, entry in visible_parts(kind, saved).items() if leaf not in parts
+    }
+    writes = {leaf: (entry[0][PAYLOAD],) for leaf, entry in deleted.items()}
+    return Rewrite(content_of(key, parts | deleted, store.clock), writes, undeleted=len(writes))
+
+
+def _adjust(store: Store, key: bytes, parts: Leaves, target: int) -> Rewrite:
+    """Plan to move a grow-only or bounded counter toward `target`."""
+    counter = _scratch_counter(key, parts, store.replica)
+    difference = target - counter.value
+    if isinstance(counter, GCounter):
+        amount, reason = max(0, difference), "a grow-only counter cannot decrease"
+    elif difference > 0:
+        amount, reason = 0, "raising a bounded counter would create rights"
+    else:
+        amount, reason = max(difference, -counter.rights), "this member has too few rights"
+    value = counter.value + amount
+    problem = "" if value == target else f"the value is {value} instead of {target}, as {reason}"
+    return Rewrite((value,), amount=amount, problem=problem)

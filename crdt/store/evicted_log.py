@@ -1,0 +1,49 @@
+"""Tracks the dots that have left the log before they were stable.
+
+A member that is slower than a writer would make the log grow without limit. Treating the oldest
+dots as stable would bound the log, but would also collect their tombstones, and the slow member's
+concurrent puts could then resurrect deleted keys. An *evicted* dot therefore only loses its log
+entry: a member that lacks it needs a range sync, and garbage collection still waits for stability.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from coterie.crdt.core.context import CausalContext
+
+LogEntry = tuple[str, int, bytes]
+"""The replica, the counter and the key of an update."""
+
+
+class EvictedLog:
+    """The evicted dots of one store, and the garbage collection that they still need."""
+
+    def __init__(self) -> None:
+        self.dots = CausalContext()
+        """The evicted dots that are not stable yet. The store also counts them as truncated."""
+        self.garbage: dict[str, OrderedDict[bytes, int]] = {}
+        """The last evicted counter of each key with garbage, by replica and in ascending order."""
+
+    def add_garbage(self, key: bytes, replica: str, counter: int) -> None:
+        """Remember to collect `key` once the given dot is stable."""
+        counters = self.garbage.setdefault(replica, OrderedDict())
+        counters[key] = counter
+        counters.move_to_end(key)
+
+    def take_stable(self, stable: CausalContext, max_keys: int) -> list[LogEntry]:
+        """Remove and return up to `max_keys` updates with garbage that are in `stable`."""
+        taken: list[LogEntry] = []
+        for replica, counters in [*self.garbage.items()]:
+            last = stable.seen(replica)
+            while counters and next(iter(counters.values())) <= last:
+                if len(taken) == max_keys:
+                    return taken
+                key, counter = counters.popitem(last=False)
+                taken.append((replica, counter, key))
+            if not counters:
+                del self.garbage[replica]
+        # As in the log, only the dots before a replica's first gap count as stable.
+        prefixes = CausalContext(span for span in stable.spans() if span[1] == 1)
+        self.dots = CausalContext(self.dots.beyond(prefixes))
+        return taken

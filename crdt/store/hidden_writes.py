@@ -1,0 +1,190 @@
+"""Hides the writes of expired names from readers, and reveals or removes them later.
+
+A hidden write moves from `Store.entries` to `Store.removals`. Like a removal, it is then merged,
+sent and saved with its key, but no reader finds it. Reads therefore need no filter, a counter
+starts a new part, and the name is free for another type. Hiding is local, and creates no update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+
+from coterie.crdt.core.context import original_replica
+from coterie.crdt.core.fragment import Entry, NewWrite, Write
+from coterie.crdt.core.kernel import Kernel
+from coterie.crdt.core.keys import after_prefix, first_component
+from coterie.crdt.types.pncounter import PNCounter
+
+Bounds = Mapping[str, int]
+"""A version vector, which covers each replica's writes to one name up to a counter."""
+
+OTHER_REPLICAS = ""
+"""A key of `Bounds` that stands for all replicas without a key of their own."""
+
+
+def is_covered(write: Write, bounds: Bounds) -> bool:
+    """Return whether `bounds` covers `write`, which a selective restore may have renamed."""
+    _, replica, counter, _ = write
+    return counter <= bounds.get(original_replica(replica), bounds.get(OTHER_REPLICAS, 0))
+
+
+def uncovered(leaves: Mapping[bytes, Entry], bounds: Bounds) -> dict[bytes, Entry]:
+    """Return `leaves` without the writes that `bounds` covers."""
+    kept = {k: tuple(w for w in entry if not is_covered(w, bounds)) for k, entry in leaves.items()}
+    return {key: entry for key, entry in kept.items() if entry}
+
+
+def bounds_of(writes: Iterable[Write]) -> dict[str, int]:
+    """Return the lowest bounds that cover `writes`."""
+    latest: dict[str, int] = {}
+    for _, replica, counter, _ in writes:
+        if counter > latest.get(replica, 0):
+            latest[replica] = counter
+    return {original_replica(name): latest[name] for name in sorted(latest, key=latest.__getitem__)}
+
+
+@dataclass(slots=True)
+class HiddenName:
+    """The hidden writes of one name."""
+
+    bounds: Bounds
+    keys: dict[bytes, None] = field(default_factory=dict)
+    """The keys that have hidden writes."""
+    pending: list[bytes] = field(default_factory=list)
+    """The keys to which `bounds` has not been applied yet."""
+    replaced_parts: dict[bytes, Entry] = field(default_factory=dict)
+    """The covered writes of the counter parts that a merge has changed. A later version of such a
+    part includes the expired totals, so it stays hidden until these totals are reset.
+    """
+
+
+@dataclass(slots=True)
+class Removal:
+    """The updates that remove some hidden writes."""
+
+    resets: list[NewWrite] = field(default_factory=list)
+    keys: list[bytes] = field(default_factory=list)
+    kept: dict[bytes, Entry] = field(default_factory=dict)
+    """The writes that stay, for each key of `resets` and `keys`."""
+
+
+class HiddenWrites:
+    """The hidden writes of a store. Names are identified by their key prefix.
+
+    Args:
+        place: Stores the shown and the hidden writes of a key.
+    """
+
+    def __init__(self, kernel: Kernel, place: Callable[[bytes, Entry, Entry], None]) -> None:
+        self._kernel = kernel
+        self._place = place
+        self.names: dict[bytes, HiddenName] = {}
+
+    def keys(self, prefix: bytes) -> list[bytes]:
+        """Return the keys of a name that have hidden writes."""
+        return [*self.names[prefix].keys] if prefix in self.names else []
+
+    def all_keys(self) -> Iterator[bytes]:
+        """Iterate over the keys of all names that have hidden writes."""
+        return (key for name in self.names.values() for key in name.keys)
+
+    def __contains__(self, key: bytes) -> bool:
+        name = self.names.get(first_component(key))
+        return name is not None and key in name.keys
+
+    def writes(self, prefix: bytes) -> Iterator[Write]:
+        """Iterate over the visible and the hidden writes of a name."""
+        return (write for key in self._keys_of(prefix) for write in self._kernel._live_writes(key))
+
+    def _keys_of(self, prefix: bytes) -> list[bytes]:
+        visible = self._kernel.key_index.range_with_overdue(prefix, after_prefix(prefix))
+        return [*visible, *self.keys(prefix)]
+
+    def set_bounds(self, prefix: bytes, bounds: Bounds) -> None:
+        """Choose the writes of a name to hide. `advance` applies the choice."""
+        name = self.names.get(prefix)
+        if name is None:
+            if bounds:
+                self.names[prefix] = HiddenName(bounds, pending=self._keys_of(prefix))
+        elif not bounds and not name.keys:
+            del self.names[prefix]
+        elif name.bounds != bounds:
+            name.pending, name.bounds = self._keys_of(prefix), bounds
+
+    def advance(self, prefix: bytes, max_keys: int | None = None) -> int:
+        """Hide or reveal up to `max_keys` pending keys of a name, and return their number."""
+        name = self.names.get(prefix)
+        if name is None:
+            return 0
+        keys = name.pending[-max_keys if max_keys else 0 :]
+        for key in keys:
+            self._classify(name, key)
+        del name.pending[len(name.pending) - len(keys) :]
+        if not name.bounds and not name.pending:
+            self.names.pop(prefix, None)
+        return len(keys)
+
+    def before_merge(self, keys: Iterable[bytes]) -> None:
+        """Remember the expired totals of the counter parts among `keys`."""
+        for key in keys:
+            name = self.names.get(first_component(key))
+            if name is not None and self._kernel.schema.leaf_type(key) is PNCounter:
+                covered = self._covered(name, key, name.bounds)
+                if covered and PNCounter.is_visible(covered):
+                    name.replaced_parts[key] = covered
+
+    def on_changed(self, keys: Iterable[bytes]) -> None:
+        """Hide the covered writes of `keys`, whose leaves have just been replaced."""
+        for key in keys:
+            if (name := self.names.get(first_component(key))) is not None:
+                self._classify(name, key)
+
+    def _covered(self, name: HiddenName, key: bytes, bounds: Bounds) -> Entry:
+        writes = self._kernel._live_writes(key)
+        if key in name.replaced_parts:
+            writes = tuple(dict.fromkeys(writes + name.replaced_parts[key]))
+        return tuple([write for write in writes if is_covered(write, bounds)])
+
+    def _classify(self, name: HiddenName, key: bytes) -> None:
+        kernel = self._kernel
+        live, kind = kernel._live_writes(key), kernel.schema.leaf_type(key)
+        hidden = self._covered(name, key, name.bounds) if live and kind.is_visible(live) else ()
+        shown = live
+        if hidden:
+            name.keys[key] = None
+            if kind is PNCounter:
+                # The concurrent versions of a part only make sense together.
+                hidden, shown = live, ()
+            else:
+                shown = tuple([write for write in live if not is_covered(write, name.bounds)])
+        if shown != kernel.entries.get(key, ()):
+            try:
+                self._place(key, shown, hidden)
+            except BaseException:
+                self._place(key, shown, hidden)
+                raise
+        if not hidden:
+            name.keys.pop(key, None)
+            name.replaced_parts.pop(key, None)
+
+    def take_removal(self, prefix: bytes, bounds: Bounds, max_keys: int) -> Removal:
+        """Return the removal of the hidden writes within `bounds`, which the caller must apply."""
+        removal, name = Removal(), self.names.get(prefix)
+        if name is None or not bounds:
+            return removal
+        # Work from the end, because a dict is slow to find its first key after many deletions.
+        leaves = ((key, self._covered(name, key, bounds)) for key in reversed(name.keys))
+        for key, covered in islice((leaf for leaf in leaves if leaf[1]), max_keys):
+            reset = self._kernel.schema.leaf_type(key).tombstone_for(covered)
+            if reset is None:
+                removal.keys.append(key)
+            else:
+                removal.resets.append((key, reset, 0))
+            live = self._kernel._live_writes(key)
+            removal.kept[key] = tuple([write for write in live if not is_covered(write, bounds)])
+            replaced = name.replaced_parts.pop(key, ())
+            if later := tuple([write for write in replaced if not is_covered(write, bounds)]):
+                name.replaced_parts[key] = later
+        return removal

@@ -1,0 +1,362 @@
+"""Builds the disk records of a store, and restores a store from them.
+
+`store_format.py` defines how each record is encoded. This module decides which records to write or
+delete, and tracks what has changed since the last save. The one exception is `Store.unsaved`, which
+stays in the store because every write updates it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import filterfalse
+from operator import methodcaller
+from typing import Protocol, Self
+
+from coterie.crdt.core.codec import encode, pack_small
+from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
+from coterie.crdt.core.fragment import Entry, Fragment, KeyContext, dot_of, dots, union
+from coterie.crdt.core.kernel import Change
+from coterie.crdt.core.range_sync import RangeContext, RangeSyncProgress
+from coterie.crdt.core.values import packable
+
+from .batch import BatchIndex
+from .evicted_log import EvictedLog
+from .formats import (
+    BASELINE_HASH_RECORD,
+    BASELINE_RECORD,
+    COMPACT_LEAF_TAG,
+    CONTEXT_RECORD,
+    EVICTED_RECORD,
+    INTERNAL_KEY_PREFIX,
+    LEAF_RECORD,
+    RANGE_RECORD,
+    STORE,
+    TRUNCATED_RECORD,
+    Record,
+    baseline_records,
+    batch_record_key,
+    range_record,
+    read_baseline,
+    read_records,
+)
+from .leaf_hashes import LeafHashes, RangeMerger
+from .saved_log import SavedLog
+
+MIN_SHARING_LEAVES = 8
+"""Minimum number of leaves for which a common extra context gets a record of its own."""
+
+MAX_SHARED_CONTEXTS = 4096
+"""Limits those records, which accumulate if a gap in the store's context never closes."""
+
+MAX_SAVED_OVERWRITES = 2048
+"""If more of the updates in a commit have already been overwritten, it saves no log entries. Each
+would need a record, so a slow commit would make the next commit larger and slower still.
+"""
+
+MAX_EXTRA_UNSAVED_KEYS = 10_000
+"""By how much the unsaved keys may outnumber the store's keys before `coalesce` examines them."""
+
+_is_internal_key = methodcaller("startswith", INTERNAL_KEY_PREFIX)
+
+
+class SharedContext(CausalContext):
+    """An extra context that is saved once, as a range record, for the writes in `leaves`."""
+
+    __slots__ = ("write_dots",)
+
+    def __init__(self, known: CausalContext, leaves: Mapping[bytes, Entry]) -> None:
+        super().__init__(known.beyond_baseline(), known.baseline)
+        self.write_dots = {dot_of(write) for (write,) in leaves.values()}
+
+
+class StoreState(Protocol):
+    """The parts of a `Store` that are saved and loaded."""
+
+    context: CausalContext
+    entries: dict[bytes, Entry]
+    removals: dict[bytes, Entry]
+    extra_contexts: dict[bytes, CausalContext]
+    log: dict[str, dict[int, bytes]]
+    unsaved: dict[bytes, list[Span]]
+    changed_internal_keys: dict[bytes, None]
+    hashes: LeafHashes
+    range_merger: RangeMerger
+    batches: BatchIndex
+    _truncated: CausalContext
+    _evicted: EvictedLog
+    _plan: Change
+
+    def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
+        """Return the writes and the causal context of a key."""
+
+    def learn_baseline(self, baseline: Baseline) -> None:
+        """Make a baseline available for decoding."""
+
+    def decode(self, data: bytes) -> Fragment:
+        """Decode a fragment."""
+
+    def summary(self) -> bytes:
+        """Return the encoded causal context."""
+
+    def prune(self, keys: Iterable[bytes] | None = None) -> None:
+        """Drop the extra contexts of `keys` that the main context covers."""
+
+    def _draft(self) -> Self: ...
+
+    def _commit_draft(self, draft: Self) -> None: ...
+
+    def _leaf_record(self, key: bytes) -> bytes | None: ...
+
+    def _set_writes(self, key: bytes, entry: Entry) -> None: ...
+
+
+class StoreRecords:
+    """Tracks how a store differs from its saved state, and produces the records that update it."""
+
+    def __init__(self, store: StoreState) -> None:
+        self._store = store
+        self.has_truncated = False
+        """Whether the store's set of truncated dots has changed since the last save."""
+        self._log = SavedLog()
+        self._to_delete: list[Span] = []
+        """Dots that were truncated from the log and whose records must be deleted."""
+        self._unsaved_batches: dict[bytes, bytes | None] = {}
+        """Pending batch records by record key. None deletes the record."""
+        self._ranges: dict[bytes, CausalContext] = {}
+        """The contexts of the range records on disk, by record key."""
+        self._saved_baseline = NO_BASELINE
+        self._omitted = CausalContext()
+        """The dots that are in the store's log, but are saved as evicted."""
+        self._has_evicted_record = False
+        self._possibly_saved: set[bytes] | None = None
+        """Includes every key that has a record. Only `coalesce` sets it, until the next save."""
+
+    def add_batch(self, replica: str, first: int, last: int) -> None:
+        """Schedule a record for the batch that consists of `replica`'s dots `first` to `last`."""
+        self._unsaved_batches[batch_record_key(replica, first)] = last.to_bytes(8, "big")
+
+    def delete_batch(self, replica: str, first: int) -> None:
+        """Schedule the deletion of the record of `replica`'s batch that starts at `first`."""
+        name = batch_record_key(replica, first)
+        if self._unsaved_batches.get(name):
+            del self._unsaved_batches[name]
+        elif (replica, first) not in self._omitted:
+            self._unsaved_batches[name] = None
+
+    def delete_log_entries(self, span: Span) -> None:
+        """Schedule the deletion of the log records for the truncated dots in `span`."""
+        self._to_delete.append(span)
+        self.has_truncated = True
+
+    def coalesce(self) -> None:
+        """Reduce the unsaved changes to one for each key that is in the store or on the disk."""
+        store = self._store
+        tables = store.entries, store.removals, store.extra_contexts
+        keys: Iterable[bytes] = store.unsaved
+        if (saved := self._possibly_saved) is not None:
+            # A key that has come and gone since the last save needs no deletion.
+            gone = set(keys).difference(saved)
+            for table in tables:
+                gone = gone.difference(table)
+            keys = filterfalse(gone.__contains__, keys)
+        elif len(store.unsaved) > len(store.entries) + MAX_EXTRA_UNSAVED_KEYS:
+            self._possibly_saved = set(keys).union(*tables)
+        # The records of the unsaved dots are built from the log.
+        store.unsaved = {key: [] for key in keys}
+        self._to_delete = [*CausalContext(self._to_delete).spans()]
+
+    def take(self, prefix: bytes) -> list[Record]:
+        """Return the pending records with `prefix` before each key, and mark them as saved."""
+        store = self._store
+        if not store.unsaved and not self.has_truncated:
+            return []
+        if store.extra_contexts:
+            # Otherwise a leaf is saved with its extra context now, and again without it later.
+            store.prune([*filter(store.extra_contexts.__contains__, store.unsaved)])
+            self._share_extra_contexts()
+        records: list[Record] = [(CONTEXT_RECORD, store.summary())]
+        baseline = store.context.baseline
+        if self._saved_baseline is not baseline:
+            self._saved_baseline = baseline
+            records += baseline_records(baseline)
+            # The saved truncated dots may be encoded relative to the previous baseline.
+            self.has_truncated = True
+        self._omit_overwrites()
+        if self.has_truncated:
+            records += self._truncation_records()
+        records += self._log_records()
+        if self._ranges or store.range_merger.unsaved_ranges:
+            records += self._range_records()
+        records.extend(self._unsaved_batches.items())
+        records = [(prefix + name, data) for name, data in records]
+        leaf_prefix = prefix + LEAF_RECORD
+        records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
+        store_state = store.unsaved, store.range_merger.unsaved_ranges
+        own_state = self._to_delete, self.has_truncated, self._unsaved_batches
+        log_records = self._log.unsaved
+        try:
+            self.discard()
+            return records
+        except BaseException:
+            # The caller did not receive the records, so the next call must produce them again.
+            store.unsaved, store.range_merger.unsaved_ranges = store_state
+            self._to_delete, self.has_truncated, self._unsaved_batches = own_state
+            self._log.unsaved = log_records
+            raise
+
+    def _omit_overwrites(self) -> None:
+        """Save the new dots as evicted if too many of them would need log records."""
+        store = self._store
+        if sum(map(len, store.log.values())) <= MAX_SAVED_OVERWRITES:
+            return
+        new_dots = self._log.new_dots(store.context, store._truncated)
+        if new_dots.count_dots() > len(store.unsaved) + MAX_SAVED_OVERWRITES:
+            self.has_truncated = True
+            self._omitted = union(self._omitted, new_dots)
+            batches = self._unsaved_batches
+            self._unsaved_batches = {name: None for name in batches if batches[name] is None}
+
+    def _truncation_records(self) -> Iterator[Record]:
+        """Yield the records of the dots that the saved log lacks."""
+        store = self._store
+        truncated, evicted = store._truncated, store._evicted.dots
+        batches = store.batches.truncated_batches()
+        if self._omitted:
+            self._omitted = CausalContext(self._omitted.beyond(truncated))
+            truncated, evicted = union(truncated, self._omitted), union(evicted, self._omitted)
+            batches = sorted({*batches, *store.batches.latest()})
+        is_relative = truncated.baseline is store.context.baseline
+        fragment = Fragment({}, truncated, batches=batches)
+        yield TRUNCATED_RECORD, encode(STORE, fragment, relative=is_relative)
+        if evicted or self._has_evicted_record:
+            self._has_evicted_record = bool(evicted)
+            yield EVICTED_RECORD, encode(STORE, Fragment({}, evicted)) if evicted else None
+
+    def _share_extra_contexts(self) -> None:
+        """Schedule a range record for each extra context that many unsaved leaves have in common.
+
+        The leaves of a large transfer can then be saved once, in the compact form.
+        """
+        store = self._store
+        extras, unsaved_ranges = store.extra_contexts, store.range_merger.unsaved_ranges
+        # The leaves from one message are adjacent, and have the same context object.
+        groups: list[Fragment] = []
+        leaves: dict[bytes, Entry] = {}
+        for key in filter(extras.__contains__, store.unsaved):
+            entry = store.entries.get(key, ())
+            if len(entry) == 1 and key not in store.removals and not has_compact_record(store, key):
+                if not groups or groups[-1].known is not extras[key]:
+                    leaves = {}
+                    groups.append(Fragment(leaves, extras[key]))
+                leaves[key] = entry
+        for group in groups:
+            has_room = len(self._ranges) + len(unsaved_ranges) < MAX_SHARED_CONTEXTS
+            if has_room and len(group.entries) >= MIN_SHARING_LEAVES:
+                unsaved_ranges.append(group)
+                shared = SharedContext(group.known, group.entries)
+                extras.update(dict.fromkeys(group.entries, shared))
+
+    def _log_records(self) -> Iterable[Record]:
+        """Return the changes to the log records. Safe to repeat until `discard` is called."""
+        store, log = self._store, self._log
+        log.truncate(self._to_delete)
+        log.record_replaced(store.unsaved, store.entries)
+        unlogged = union(store._truncated, self._omitted) if self._omitted else store._truncated
+        log.extend(store.log, store.entries, store.context, unlogged)
+        if store.range_merger.progress is not None and store.extra_contexts:
+            # If any record were missing, release 0.4.0 would also log the writes of the unfinished
+            # range sync, and would never truncate them.
+            log.record_all()
+        return log.unsaved.items()
+
+    def _range_records(self) -> Iterator[Record]:
+        """Yield records for newly adopted key ranges, and deletions for obsolete range records.
+
+        A range needs a record only until the store's context covers the range's context. This
+        method is safe to repeat until `discard` is called.
+        """
+        context, range_merger = self._store.context, self._store.range_merger
+        last_name = next(reversed(self._ranges), RANGE_RECORD)
+        last = int.from_bytes(last_name.removeprefix(RANGE_RECORD), "big")
+        # Look for obsolete records only after a truncation, not after every write.
+        if self.has_truncated and range_merger.progress is None:
+            for name, known in [*self._ranges.items()]:
+                if context.covers(known):
+                    yield name, None
+                    del self._ranges[name]
+        for number, adopted in enumerate(range_merger.unsaved_ranges, last + 1):
+            if adopted.entries and not context.covers(adopted.known):
+                self._ranges[name := RANGE_RECORD + number.to_bytes(8, "big")] = adopted.known
+                yield name, range_record(adopted)
+
+    def discard(self) -> None:
+        """Drop the pending records without building them."""
+        self._store.unsaved = {}
+        self._store.range_merger.unsaved_ranges = []
+        self._to_delete = []
+        self._log.unsaved = {}
+        self._possibly_saved = None
+        self._unsaved_batches = {}
+        self.has_truncated = False
+
+    def load(self, records: Mapping[bytes, bytes], prefix: bytes) -> None:
+        """Restore the store from the `records` whose keys start with `prefix`."""
+        store = self._store
+        # The other records may be encoded relative to the baseline, so read it first.
+        if prefix + BASELINE_RECORD in records:
+            self._saved_baseline = read_baseline(
+                records[prefix + BASELINE_RECORD], records.get(prefix + BASELINE_HASH_RECORD, b"")
+            )
+            store.learn_baseline(self._saved_baseline)
+        saved = read_records(records, prefix, store.decode)
+        if prefix + EVICTED_RECORD in records:
+            store._evicted.dots = store.decode(records[prefix + EVICTED_RECORD]).known.copy()
+            self._has_evicted_record = True
+        draft = store._draft()
+        plan = draft._plan
+        draft.context.merge(saved.context)
+        store.changed_internal_keys.update(dict.fromkeys(filter(_is_internal_key, saved.entries)))
+        plan.leaves = saved.entries
+        for key in dict.fromkeys(saved.removed):
+            draft._set_writes(key, plan.leaves.pop(key))
+        plan.extra_contexts = {key: extra for key, extra in saved.extra_contexts.items() if extra}
+        plan.truncated = saved.truncated
+        store.hashes.changed.update(dict.fromkeys(plan.extra_contexts))
+        self._ranges = saved.ranges
+        if saved.unseen:
+            store.range_merger.progress = RangeSyncProgress()
+        store.log.update(saved.log)
+        self._log.load(saved)
+        store.unsaved.update(saved.repaired)
+        store._commit_draft(draft)
+        # Applying the plan flagged the truncated dots as changed, but they came from the disk.
+        self.has_truncated = False
+        store.batches.learn(saved.truncated_batches)
+        for batch in saved.batches:
+            store.batches.add(*batch)
+
+
+def has_compact_record(store: StoreState, key: bytes) -> bool:
+    """Return whether the leaf at `key` can be saved as a single write without a context.
+
+    Such a record is about ten times faster to process than an encoded fragment.
+    """
+    entry, extra = store.entries.get(key, ()), store.extra_contexts.get(key)
+    if len(entry) != 1 or key in store.removals:
+        return False
+    _, replica, counter, _ = entry[0]
+    if type(extra) is SharedContext:
+        return (replica, counter) in extra.write_dots
+    return extra is None or (type(extra) is RangeContext and counter <= extra.seen(replica))
+
+
+def leaf_record(store: StoreState, key: bytes) -> bytes | None:
+    """Encode the leaf at `key` as a record, or return None if its record should be deleted."""
+    if has_compact_record(store, key):
+        stamp, replica, counter, payload = store.entries[key][0]
+        return COMPACT_LEAF_TAG + pack_small((stamp, replica, counter, packable(payload)))
+    entry, (_, beyond) = store.leaf(key, ())
+    if not entry and not beyond:
+        return None
+    key_contexts = {key: KeyContext(beyond=beyond)} if beyond else {}
+    return encode(STORE, Fragment({key: entry} if entry else {}, dots(entry), key_contexts))

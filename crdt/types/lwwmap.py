@@ -1,0 +1,331 @@
+"""A last-writer-wins map.
+
+Each entry is one leaf, and resolves concurrent writes like a register (see `lwwregister.py`). A
+delete is an ordinary write with the payload `DELETED`, and remains as a tombstone until it is
+garbage-collected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import ItemsView, Iterable, Iterator, Sequence, ValuesView
+from datetime import timedelta
+from heapq import nsmallest
+from itertools import repeat
+from operator import length_hint
+from typing import Any
+
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+from coterie.crdt.core.errors import CrdtError
+from coterie.crdt.core.expiry import expiry_time, is_expired, latest_value
+from coterie.crdt.core.fragment import PAYLOAD, STAMP, Payload
+from coterie.crdt.core.keys import MAX_KEY_BYTES, STR_TAG, after_prefix, decode_key, encode_key
+from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, value_mutator
+from coterie.crdt.core.schema import Kind
+from coterie.crdt.core.values import (
+    DELETED,
+    MAX_UNCHECKED_STR_LENGTH,
+    SCALARS,
+    Value,
+    check_expiring,
+    detached,
+    expiry_of,
+    is_expiring,
+    normalise,
+    pack,
+)
+
+from .builtin_methods import DictMethods, StoredKey
+from .replicated import Delta, Replicated
+
+Key = str | bytes
+
+NO_DEFAULT: Value = object()
+"""Marks an omitted `default` argument, for which None is a valid value."""
+
+
+class LWWMap(Replicated, DictMethods[Value]):
+    """A last-writer-wins map from `str` or `bytes` to plain values. Iterates in key order.
+
+    >>> a = LWWMap("a")
+    >>> b = a.fork("b")
+    >>> a["theme"] = "dark"
+    >>> b["theme"] = "light"
+    >>> a.merge(b), a["theme"]  # The later write wins.
+    (True, 'light')
+    """
+
+    KIND = 8
+    NAME = "map"
+    STAMPED = True
+    __slots__ = ()
+
+    @value_mutator()
+    def put(self, key: Key, value: Value, ttl: float | timedelta | None = None) -> Delta:
+        """Set one entry, and return the delta.
+
+        Args:
+            key: The key of the entry.
+            value: The new value, as plain data.
+            ttl: Seconds until the write expires. By default it never expires.
+
+        Raises:
+            TypeError: `key`, `value` or `ttl` has an unsupported type.
+            ValueError: `key` or `value` is too large, or `ttl` is out of range.
+        """
+        full_key = self._prefix + encode_key(key)
+        payload = normalise(value)
+        kernel = self._kernel
+        if ttl is not None:
+            payload = self._expiring_payload(full_key, pack(payload), ttl)
+        entry = kernel.entries.get(full_key)
+        return self._write(full_key, payload, kernel.clock.tick(entry[0][STAMP] if entry else 0))
+
+    @value_mutator()
+    def _put_all(self, mapping: dict[Key, Value], ttl: float | timedelta | None) -> Delta:
+        prefix, entries = self._prefix, self._kernel.entries
+        values = {prefix + encode_key(key): normalise(value) for key, value in mapping.items()}
+        if ttl is not None:
+            expires_at = expiry_time(ttl, self.clock)
+            values = {key: (expires_at, pack(value)) for key, value in values.items()}
+            for key in values:
+                self._kernel.schedule_expiry(key, expires_at)
+        current = [entries.get(key) for key in values]
+        stamps = self.clock.ticks([entry[0][STAMP] if entry else 0 for entry in current])
+        return self._change(list(zip(values, values.values(), stamps, strict=True)))
+
+    @value_mutator()
+    def delete(self, key: Key) -> Delta:
+        """Delete the entry at `key`, and return the delta.
+
+        Raises:
+            KeyError: The map has no such entry.
+        """
+        full_key = self._prefix + encode_key(key)
+        entry = self._kernel.entries.get(full_key)
+        if entry is None or latest_value(entry, self.clock) is DELETED:
+            raise KeyError(key)
+        return self._write(full_key, DELETED, self.clock.tick(entry[0][STAMP]))
+
+    @value_mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def pop(self, key: Key, default: Value = NO_DEFAULT) -> Value:
+        """Delete the entry at `key` and return its value, or return `default` if it is missing.
+
+        This is not atomic across replicas: several can pop the same entry.
+
+        Raises:
+            KeyError: The map has no such entry, and `default` is omitted.
+        """
+        encoded = encode_key(key)
+        entry = self._entry(encoded)
+        value = latest_value(entry, self.clock)
+        if value is not DELETED:
+            self._write(self._prefix + encoded, DELETED, self.clock.tick(entry[0][STAMP]))
+            return detached(value)
+        if default is NO_DEFAULT:
+            raise KeyError(key)
+        return default
+
+    @value_mutator(if_reentrant=REJECT_IF_REENTRANT)
+    def setdefault(self, key: Key, default: Value = None) -> Value:
+        """Set the entry at `key` to `default` if it is missing, and return a copy of its value.
+
+        This is not atomic across replicas: several can set the entry, and the latest write wins.
+
+        Raises:
+            NodeError: The entry is missing, and the map belongs to a starting node that has not
+                received its cluster's data yet.
+        """
+        encoded = encode_key(key)
+        entry = self._entry(encoded)
+        value = latest_value(entry, self.clock)
+        if value is DELETED:
+            value = normalise(default)
+            self._kernel.confirm_absence(key)
+            self._write(
+                self._prefix + encoded, value, self.clock.tick(entry[0][STAMP] if entry else 0)
+            )
+        return detached(value)
+
+    @value_mutator()
+    def clear(self) -> Delta:  # type: ignore[override]
+        """Delete every entry that this replica has seen, and return a single delta."""
+        keys = [self._prefix + key for key in self._keys()]
+        stamps = self.clock.ticks([self._kernel.entries[key][0][STAMP] for key in keys])
+        return self._change(list(zip(keys, repeat(DELETED), stamps)))
+
+    def _last_key(self) -> Key | None:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        entries = self._entries(self._kernel.key_index.descending(self._prefix))
+        return next((key for key, _ in entries), None)
+
+    def _equals_builtin(self, other: object) -> Any:
+        if not isinstance(other, dict):
+            return NotImplemented
+        return len(self) == len(other) and self.value == other
+
+    def __setitem__(self, key: Key, value: Value) -> None:
+        self.put(key, value)
+
+    def __delitem__(self, key: Key) -> None:
+        self.delete(key)
+
+    def __getitem__(self, key: Key) -> Value:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        try:
+            entry = self._kernel.entries[self._prefix + encode_key(key)]
+        except (TypeError, ValueError, KeyError):
+            # An invalid key is reported as missing.
+            raise KeyError(key) from None
+        value = entry[0][PAYLOAD]
+        if type(value) in SCALARS:
+            return value
+        value = latest_value(entry, self.clock)
+        if value is DELETED:
+            raise KeyError(key)
+        return detached(value)
+
+    def __contains__(self, key: object) -> bool:
+        try:
+            entry = self._entry(encode_key(key))  # type: ignore[arg-type]  # `in` accepts any object
+        except (TypeError, ValueError):
+            return False
+        return latest_value(entry, self.clock) is not DELETED
+
+    def __iter__(self) -> Iterator[StoredKey]:
+        return map(decode_key, self._keys())
+
+    def __len__(self) -> int:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        return self._kernel.count(self._prefix)
+
+    def items(self) -> ItemsView[StoredKey, Value]:
+        """Return a view of the entries. Iteration skips entries that are deleted while it runs."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[Value]:
+        """Return a view of the values. Iteration skips entries that are deleted while it runs."""
+        return _Values(self)
+
+    def range(
+        self, start: Key | None = None, stop: Key | None = None
+    ) -> Iterator[tuple[StoredKey, Value]]:
+        """Iterate over the entries with `start <= key < stop`, in key order.
+
+        The keys are a snapshot taken by this call. Each value is read when the iterator reaches it.
+
+        Args:
+            start: The inclusive lower bound, or None for no bound.
+            stop: The exclusive upper bound, or None for no bound.
+        """
+        return self._entries(self._kernel.key_index.list_range(*self._bounds(start, stop)))
+
+    def walk(
+        self, start: Key | None = None, stop: Key | None = None
+    ) -> Iterator[tuple[StoredKey, Value]]:
+        """Iterate like `range`, but fetch the keys in pages instead of taking a snapshot.
+
+        This suits slow consumers. Entries added or deleted during iteration may or may not appear.
+        """
+        return self._entries(self._kernel.key_index.walk(*self._bounds(start, stop)))
+
+    def prefix(self, prefix: Key) -> Iterator[tuple[StoredKey, Value]]:
+        """Iterate over the entries whose key starts with `prefix`, in key order."""
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        low = self._prefix + encode_key(prefix)
+        return self._entries(self._kernel.key_index.list_range(low, after_prefix(low)))
+
+    def ends_at(self, key: Key) -> float | None:
+        """Return the expiry time of an entry in seconds since 1970, or None if it has no TTL.
+
+        Raises:
+            KeyError: The map has no such entry.
+        """
+        for _, _, _, payload in self._entry(encode_key(key)):
+            if not is_expired(payload, self.clock):
+                if payload is DELETED:
+                    break
+                return expiry_of(payload) / 10 if is_expiring(payload) else None
+        raise KeyError(key)
+
+    def oldest(self, number: int) -> list[StoredKey]:
+        """Return up to `number` of the least recently written keys, oldest first."""
+        entries, prefix = self._kernel.entries, self._prefix
+        keys = nsmallest(number, self._keys(), key=lambda key: entries[prefix + key][0][STAMP])
+        return [decode_key(key) for key in keys]
+
+    @property
+    def value(self) -> dict[StoredKey, Value]:
+        """A copy of the entries, in key order."""
+        return dict(self.range())
+
+    @classmethod
+    def check_key(cls, key: bytes) -> Kind:
+        """Validate an untrusted key, which must be an encoded `str` or `bytes`."""
+        decode_key(key)
+        return cls
+
+    @classmethod
+    def check_payload(cls, payload: Payload) -> Payload:
+        """Validate an untrusted payload: a value with an optional expiry time, or `DELETED`."""
+        return payload if payload is DELETED else check_expiring(payload)
+
+    @classmethod
+    def check_columns(
+        cls, keys: Sequence[bytes], stamps: Sequence[int], payloads: Sequence[Payload]
+    ) -> Sequence[Payload]:
+        """Validate untrusted writes. ASCII keys and small scalars are checked in bulk."""
+        if not keys or not _are_ascii_keys(keys):
+            return super().check_columns(keys, stamps, payloads)
+        if min(stamps) <= 0 or max(stamps) > MAX_TIMESTAMP:
+            raise CrdtError("malformed map: timestamp out of range")
+        if _are_small_scalars(payloads):
+            return payloads
+        return [payload if payload is DELETED else check_expiring(payload) for payload in payloads]
+
+    def _bounds(self, start: Key | None, stop: Key | None) -> tuple[bytes, bytes | None]:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        low = self._prefix + (b"" if start is None else encode_key(start))
+        high = after_prefix(self._prefix) if stop is None else self._prefix + encode_key(stop)
+        return low, high
+
+    def _entries(self, keys: Iterable[bytes]) -> Iterator[tuple[StoredKey, Value]]:
+        """Yield the entries at `keys`, skipping any that have been deleted or have expired."""
+        prefix_length, entries, clock = len(self._prefix), self._kernel.entries, self.clock
+        for key in keys:
+            value = latest_value(entries.get(key, ()), clock)
+            if value is not DELETED:
+                yield decode_key(key[prefix_length:]), detached(value)
+
+
+class _Items(ItemsView[StoredKey, Value]):
+    _mapping: LWWMap
+
+    def __iter__(self) -> Iterator[tuple[StoredKey, Value]]:
+        return self._mapping.range()
+
+
+class _Values(ValuesView[Value]):
+    _mapping: LWWMap
+
+    def __iter__(self) -> Iterator[Value]:
+        return (value for _, value in self._mapping.range())
+
+
+def _are_ascii_keys(keys: Sequence[bytes]) -> bool:
+    return (
+        min(keys)[:1] == max(keys)[:1] == STR_TAG
+        and b"".join(keys).isascii()
+        and max(map(len, keys)) <= MAX_KEY_BYTES
+    )
+
+
+def _are_small_scalars(payloads: Sequence[Payload]) -> bool:
+    return (
+        set(map(type, payloads)) <= SCALARS
+        and max(map(length_hint, payloads)) < MAX_UNCHECKED_STR_LENGTH  # 0 unless str or bytes
+    )

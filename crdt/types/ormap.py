@@ -1,0 +1,187 @@
+"""An observed-remove map whose values are CRDTs, nested to any depth.
+
+An entry has no leaf of its own: a key exists as long as some value below it has a visible leaf.
+Each leaf's key starts with the path to its value (see `paths.py`), so a nested value uses the same
+class as a standalone value.
+
+Deleting a key removes the observed writes of every leaf below it. A concurrent update survives,
+because the delete has not seen it, but the older data around it does not come back. A deleted
+counter leaves a tombstone, which separates the deleted amount from later increments.
+
+Reference: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018), section 7.4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from typing import Any, ClassVar, TypeVar
+
+from coterie.crdt.core.keys import decode_key, encode_component, encode_key
+from coterie.crdt.core.mutation_lock import value_mutator
+from coterie.crdt.core.paths import check, leaf_type, require_type, section, sections
+from coterie.crdt.core.schema import TYPES, Kind
+
+from .builtin_methods import StoredKey
+from .ewflag import EWFlag
+from .lwwregister import LWWRegister
+from .mvregister import MVRegister
+from .orset import ORSet
+from .pncounter import PNCounter
+from .replicated import Delta, Replicated
+
+Key = str | bytes
+T = TypeVar("T", bound=Replicated)
+
+
+class ORMap(Replicated, Mapping[StoredKey, Any]):
+    """A map from `str` or `bytes` to nested CRDTs. An entry is created by its first update.
+
+    The accessors, such as `counter` and `set`, return live views. They raise `CrdtError` if the key
+    already holds a different type. Reading the map like a `dict` returns copies, as in `value`.
+
+    >>> a = ORMap("a")
+    >>> delta = a.map("cart").counter("milk").increment(2)
+    >>> b = a.fork("b")
+    >>> del a["cart"]
+    >>> delta = b.map("cart").counter("milk").increment()  # Concurrent with the delete.
+    >>> delta = b.map("cart").register("note").set("ripe")
+    >>> a.merge(b), a.value
+    (True, {'cart': {'milk': 1, 'note': 'ripe'}})
+    """
+
+    KIND = 9
+    NAME = "ormap"
+    INSIDE: ClassVar[Mapping[int, Kind]] = {
+        kind.KIND: kind for kind in (PNCounter, EWFlag, LWWRegister, MVRegister, ORSet)
+    }
+    __slots__ = ()
+
+    def counter(self, key: Key) -> PNCounter:
+        """Return a live view of the counter at `key`."""
+        return self._open(key, PNCounter)
+
+    def set(self, key: Key) -> ORSet:
+        """Return a live view of the set at `key`."""
+        return self._open(key, ORSet)
+
+    def map(self, key: Key) -> ORMap:
+        """Return a live view of the nested `ORMap` at `key`."""
+        return self._open(key, ORMap)
+
+    def register(self, key: Key) -> LWWRegister:
+        """Return a live view of the last-writer-wins register at `key`."""
+        return self._open(key, LWWRegister)
+
+    def mvregister(self, key: Key) -> MVRegister:
+        """Return a live view of the multi-value register at `key`."""
+        return self._open(key, MVRegister)
+
+    def flag(self, key: Key) -> EWFlag:
+        """Return a live view of the flag at `key`."""
+        return self._open(key, EWFlag)
+
+    @value_mutator()
+    def delete(self, key: Key) -> Delta:
+        """Recursively delete everything this replica has seen under `key`, and return the delta.
+
+        Raises:
+            KeyError: The map has no such key.
+        """
+        leaf_keys = list(self._kernel.keys(self._prefix + encode_component(encode_key(key))))
+        if not leaf_keys:
+            raise KeyError(key)
+        return self._change(*self._kernel.plan_removal(leaf_keys))
+
+    def __delitem__(self, key: Key) -> None:
+        self.delete(key)
+
+    def __getitem__(self, key: Key) -> Any:
+        if key in self:
+            path = self._prefix + encode_component(encode_key(key))
+            if (leaf := self._kernel.key_index.first(path, path)) is not None:
+                kind = TYPES[leaf[len(path)]]
+                return kind.view_of(self._kernel, leaf[: len(path) + 1], self._root).value
+        raise KeyError(key)
+
+    def items(self) -> ItemsView[StoredKey, Any]:
+        """Return a snapshot of the entries."""
+        return self.value.items()
+
+    def values(self) -> ValuesView[Any]:
+        """Return a snapshot of the values."""
+        return self.value.values()
+
+    def __copy__(self) -> dict[StoredKey, Any]:
+        return self.value
+
+    def _equals_builtin(self, other: object) -> Any:
+        return self.value == other if isinstance(other, dict) else NotImplemented
+
+    def __contains__(self, key: object) -> bool:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        try:
+            path = self._prefix + encode_component(encode_key(key))  # type: ignore[arg-type]
+        except (TypeError, ValueError):
+            # An invalid key cannot be in the map.
+            return False
+        return self._kernel.key_index.any_key(path) is not None
+
+    def __len__(self) -> int:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        return self._kernel.key_index.names(self._prefix)
+
+    def __iter__(self) -> Iterator[StoredKey]:
+        """Iterate over a snapshot of the keys, in order."""
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        names = [name for name, _ in sections(self._kernel.key_index, self._prefix)]
+        return map(decode_key, dict.fromkeys(names))
+
+    @property
+    def value(self) -> dict[StoredKey, Any]:
+        """The contents as plain nested dicts, in key order.
+
+        If a key was created concurrently with several types, the first type in this list is shown:
+        counter, flag, register, mvregister, set, map.
+        """
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        values: dict[Key, Any] = {}
+        # Use an explicit stack, because maps can nest deeper than Python's recursion limit.
+        maps = [(self._prefix, values)]
+        while maps:
+            prefix, parent = maps.pop()
+            for key, path in sections(self._kernel.key_index, prefix):
+                name, kind = decode_key(key), TYPES[path[-1]]
+                if name in parent:
+                    continue
+                if kind is ORMap:
+                    parent[name] = inner = dict[Key, Any]()
+                    maps.append((path, inner))
+                else:
+                    parent[name] = kind.view_of(self._kernel, path, self._root).value
+        return values
+
+    @classmethod
+    def leaf_type(cls, key: bytes) -> Kind:
+        """Return the type of the value that the path `key` leads to."""
+        return leaf_type(key, cls.INSIDE)
+
+    @classmethod
+    def check_key(cls, key: bytes) -> Kind:
+        """Validate an untrusted key, which must be a path to a value followed by a leaf key."""
+        return check(key, cls.INSIDE)
+
+    def _open(self, key: Key, kind: type[T]) -> T:
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        path = section(self._prefix, key, kind)
+        require_type(self._kernel.key_index, path, self._kernel.schema.INSIDE)
+        value = kind.view_of(self._kernel, path, self._root)
+        value._lock = self._lock
+        return value
+
+
+ORMap.INSIDE = {**ORMap.INSIDE, ORMap.KIND: ORMap}

@@ -1,0 +1,479 @@
+"""The base class of the CRDT types, and the deltas that their mutators return.
+
+A CRDT type is a thin view over a kernel. It chooses the key and payload of each update, and decides
+how concurrent payloads appear to a reader. It has no merge logic of its own. A standalone value
+owns its kernel. A value on a node or inside a map is the same kind of view, restricted to a key
+prefix in a larger kernel.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from typing import Any, Self, TypeGuard
+
+from coterie.crdt.core.clock import HybridClock
+from coterie.crdt.core.codec import decode, encode, encode_write
+from coterie.crdt.core.context import CausalContext
+from coterie.crdt.core.errors import CrdtError
+from coterie.crdt.core.expiry import expiry_time
+from coterie.crdt.core.fragment import (
+    STAMP,
+    Entry,
+    Fragment,
+    LocalUpdate,
+    NewWrite,
+    Payload,
+    dots,
+    join_fragments,
+)
+from coterie.crdt.core.kernel import Kernel
+from coterie.crdt.core.keys import after_prefix
+from coterie.crdt.core.mutation_lock import MutationLock, mutator
+from coterie.crdt.core.paths import require_type
+from coterie.crdt.core.schema import TYPES, Schema
+from coterie.crdt.core.values import Expiring
+from coterie.old_names import with_old_names
+
+MAX_UNJOINED_FRAGMENTS = 64
+"""A delta accumulates this many fragments before it joins them, or as many as its largest fragment
+has leaves. A join visits every leaf, so this amortizes the cost.
+"""
+
+
+@with_old_names
+class Replicated(Schema, ABC):
+    """Base class for values that replicas update independently and merge without conflicts.
+
+    Every update is atomic, even if an exception such as KeyboardInterrupt interrupts it. Several
+    threads may update a value concurrently without losing updates, but a thread that reads at the
+    same time may see a partial update or get a RuntimeError. If a signal handler updates the value
+    in the middle of another update, the handler's update is applied afterwards.
+
+    Args:
+        replica: The name of this replica. Must be non-empty and unique among all replicas that
+            update the value.
+        clock: The source of timestamps. Defaults to a new `HybridClock`.
+    """
+
+    __slots__ = (
+        "_cached_entry",
+        "_cached_key",
+        "_kernel",
+        "_lock",
+        "_name_prefix",
+        "_prefix",
+        "_root",
+    )
+    _lock: MutationLock | None
+    """None if the caller already serializes mutations."""
+
+    def __init_subclass__(cls) -> None:
+        """Register a new type in `TYPES`.
+
+        A subclass that does not define `KIND` is not a new type, and shares its parent's encoding.
+        """
+        if "KIND" not in vars(cls):
+            return
+        # Kind 0 is reserved for stores, and a path stores the kind in a single byte.
+        if not 0 < cls.KIND < 256:
+            raise TypeError(f"{cls.__name__}.KIND must be from 1 to 255, got {cls.KIND}")
+        existing = TYPES.get(cls.KIND, cls)
+        if (existing.__module__, existing.__qualname__) != (cls.__module__, cls.__qualname__):
+            raise TypeError(
+                f"{cls.__name__}.KIND is {cls.KIND}, which is already used by {existing.__name__};"
+                f" the lowest free number is {min({*range(1, 256)} - {*TYPES})}"
+            )
+        TYPES[cls.KIND] = cls
+
+    def __init__(self, replica: str, *, clock: HybridClock | None = None) -> None:
+        if clock is not None and not isinstance(clock, HybridClock):
+            raise TypeError(f"clock must be a HybridClock, not {type(clock).__name__}")
+        self._kernel = Kernel(replica, clock or HybridClock(), type(self))
+        self._prefix = self._name_prefix = b""
+        self._root = self.KIND, 0
+        self._lock = MutationLock()
+        self._clear_caches()
+
+    @classmethod
+    def view_of(cls, kernel: Kernel, prefix: bytes, root: tuple[int, int]) -> Self:
+        """Create a live view of the keys of `kernel` that start with `prefix`.
+
+        The view has no lock, so the caller must be in a critical section of the kernel's owner.
+
+        Args:
+            kernel: The kernel that holds the data.
+            prefix: The key prefix of the value.
+            root: The kind and the prefix length of the outermost value. The view's mutators return
+                deltas of that value.
+        """
+        view = cls.__new__(cls)
+        view._kernel = kernel
+        view._prefix = prefix
+        view._name_prefix = prefix[: root[1] - 1]
+        view._root = root
+        view._lock = None
+        view._clear_caches()
+        return view
+
+    def _clear_caches(self) -> None:
+        """Clear cached information about keys, after the view has moved to a different kernel."""
+        self._cached_key = b""
+        self._cached_entry: Entry = ()
+
+    def _hide_if_expired(self) -> None:
+        """Hide this value if the deadline of its name has passed.
+
+        Callers first test `_timed_names` themselves, so that other names do not pay for a call.
+        """
+        kernel, lock = self._kernel, self._lock
+        if (name := kernel._timed_names.get(self._name_prefix)) is None:
+            return
+        if lock is None:
+            kernel._before_access(name)
+        # An operation that has begun must see the same state until it ends.
+        elif not lock.critical_section._is_owned():  # type: ignore[attr-defined]
+            lock.read(kernel._before_access, name)
+
+    def _has_cached_leaf(self) -> bool:
+        """Return whether the most recently seen leaf of this value is still visible.
+
+        If so, the value's name still has the same type and does not need to be reopened. This
+        checks a single leaf, so it is safe without the lock.
+        """
+        entry = self._kernel.entries.get(self._cached_key)
+        if entry is None or entry is not self._cached_entry:
+            if not self._kernel.is_visible(self._cached_key):
+                return False
+            self._cached_entry = self._kernel.entries.get(self._cached_key, ())
+        return True
+
+    def _cache_visible_leaf(self) -> bool:
+        """Cache the key of a visible leaf of this value, and return whether there is one."""
+        key = self._kernel.key_index.any_key(self._prefix)
+        if key is not None:
+            self._cached_key = key
+        return key is not None
+
+    @property
+    @abstractmethod
+    def value(self) -> Any:
+        """A copy of the current value, as plain data."""
+
+    # Operations common to all types.
+
+    @property
+    def replica(self) -> str:
+        """The name under which this replica makes its updates."""
+        return self._kernel.replica
+
+    @property
+    def clock(self) -> HybridClock:
+        """The clock that timestamps local updates."""
+        return self._kernel.clock
+
+    @property
+    def context(self) -> CausalContext:
+        """A copy of the causal context: the dots of all updates this replica has seen."""
+        return self._kernel.context.copy()
+
+    @mutator(if_reentrant=False)
+    def merge(self, other: Self | Delta) -> bool:
+        """Merge the state of another replica, or a delta, into this value.
+
+        Returns:
+            Whether anything changed.
+
+        Raises:
+            CrdtError: `other` has a different type, or this value belongs to a node or to a map.
+                Such a value cannot be merged on its own; merge the outermost value instead.
+        """
+        if isinstance(other, Delta):
+            if other.kind != self.KIND:
+                raise CrdtError(f"cannot merge a {other.type_name} delta into a {self.NAME}")
+            fragments = other.parts
+        elif self._is_same_type(other):
+            fragments = (other.state(),)
+        else:
+            raise CrdtError(f"cannot merge {type(other).__name__} into a {self.NAME}")
+        self._require_standalone("merge into")
+        changed = False
+        for fragment in fragments:
+            changed |= self._join(fragment)
+        return changed
+
+    def _is_same_type(self, other: object) -> TypeGuard[Replicated]:
+        return isinstance(other, Replicated) and other.KIND == self.KIND
+
+    def state(self) -> Fragment:
+        """Return the full state as a fragment that another value of this type can merge."""
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        return self._kernel.state(self._prefix)
+
+    def _join(self, fragment: Fragment) -> bool:
+        changed = self._kernel.join(fragment)
+        if changed and (self.STAMPED or self.INSIDE):
+            self.clock.observe(stamps(fragment))
+        return changed
+
+    def _require_standalone(self, action: str) -> None:
+        if self._prefix:
+            # The kernel may already use the same dots for a different key or value.
+            raise CrdtError(f"cannot {action} a value that is nested in a node or a map")
+
+    def to_bytes(self) -> bytes:
+        """Serialize the full state. Equal states produce equal bytes."""
+        return encode(self.KIND, self._kernel.state(self._prefix))
+
+    @classmethod
+    def from_bytes(cls, data: bytes, replica: str, *, clock: HybridClock | None = None) -> Self:
+        """Create a replica from the output of `to_bytes`.
+
+        Args:
+            data: The serialized state.
+            replica: The name of the new replica. Reuse a name only if `data` contains every update
+                made under it. Otherwise new updates would reuse the dots of the missing updates,
+                and other replicas would ignore them.
+            clock: The source of timestamps. Defaults to a new `HybridClock`.
+
+        Raises:
+            CrdtError: `data` is not a valid full state of this type.
+        """
+        _, fragment = decode(data, {cls.KIND: cls})
+        if not fragment.complete:
+            raise CrdtError("expected a full state, got a delta")
+        clone = cls(replica, clock=clock)
+        clone._join(fragment)
+        return clone
+
+    def fork(self, replica: str, *, clock: HybridClock | None = None) -> Self:
+        """Return an independent copy of this value under a new replica name.
+
+        Args:
+            replica: The name of the new replica.
+            clock: The source of timestamps. Defaults to this value's clock.
+        """
+        clone = type(self)(replica, clock=clock or self.clock)
+        clone._kernel.join(self.state())
+        return clone
+
+    @property
+    def residue(self) -> int:
+        """The number of tombstones, which are invisible leaves that merging still needs.
+
+        Tombstones are deleted entries, counter parts that were reset or deleted, and keys whose
+        removal arrived before earlier updates.
+        """
+        return len(self._kernel.tombstone_keys(self._prefix))
+
+    @mutator(if_reentrant=0)
+    def collect(self, stable: CausalContext) -> int:
+        """Garbage-collect the tombstones of the updates in `stable`.
+
+        Once one replica has collected, every other replica must collect before it exchanges full
+        states with that replica. Collecting too early resurrects deleted entries.
+
+        Args:
+            stable: A causally stable context: every replica has seen these updates, and also all
+                updates that are concurrent with them. If all replicas are in the same state and no
+                delta is in flight, the `context` of any replica is stable.
+
+        Returns:
+            The number of tombstones dropped.
+
+        Raises:
+            CrdtError: This value belongs to a node or to a map.
+        """
+        self._require_standalone("collect")
+        return self._kernel.collect(stable)
+
+    def __eq__(self, other: object) -> bool:
+        """Compare the states of two replicas, or the contents with a `dict` or a `set`."""
+        if not self._is_same_type(other):
+            return self._equals_builtin(other)  # type: ignore[no-any-return]
+        # Compare encodings instead of payloads, because NaN is not equal to itself.
+        return self.to_bytes() == other.to_bytes()
+
+    __hash__ = None  # type: ignore[assignment]  # mutable
+
+    def __repr__(self) -> str:
+        try:
+            return f"{type(self).__name__}({self.value!r})"
+        except RecursionError:
+            return f"<{type(self).__name__}, nested too deeply to display>"
+
+    # Helpers for subclasses.
+
+    def _equals_builtin(self, other: object) -> Any:  # noqa: ARG002
+        """Return whether the collection `other` has the same contents, or `NotImplemented`."""
+        return NotImplemented
+
+    def _expiring_payload(self, full_key: bytes, data: bytes, ttl: float | timedelta) -> Expiring:
+        """Return a payload that expires in `ttl` seconds, for the next write to `full_key`.
+
+        Raises `TypeError` or `ValueError` if `ttl` is invalid.
+        """
+        expires_at = expiry_time(ttl, self.clock)
+        self._kernel.schedule_expiry(full_key, expires_at)
+        return (expires_at, data)
+
+    def _write(self, full_key: bytes, payload: Payload, stamp: int = 0) -> Delta:
+        """Write `payload` to `full_key`, which includes the prefix, and return the delta."""
+        if self._prefix:
+            self._require_type(full_key)
+            if self._name_prefix in self._kernel._timed_names:
+                self._kernel._before_write(self._kernel._timed_names[self._name_prefix])
+        kind, prefix_length = self._root
+        update = self._kernel.write(full_key, payload, stamp)
+        return Delta(kind, (), full_key[prefix_length:], update)
+
+    def _require_type(self, key: bytes) -> None:
+        """Raise `CrdtError` if this value's name, or an enclosing name, now has a different type.
+
+        The type cannot have changed while any leaf of this value is visible, such as the leaf
+        written last. Most writes therefore need only one lookup.
+        """
+        for candidate in (self._cached_key, key):
+            entry = self._kernel.entries.get(candidate)
+            if entry is not None and self.is_visible(entry):
+                return
+        require_type(self._kernel.key_index, key, self._kernel.schema.INSIDE)
+        self._cached_key = key
+
+    def _change(self, writes: Sequence[NewWrite], removals: Sequence[bytes] = ()) -> Delta:
+        """Apply `writes` and `removals`, whose keys include the prefix, and return one delta."""
+        kind, prefix_length = self._root
+        if not writes and not removals:
+            return Delta(kind, (Fragment({}),))
+        if self._prefix:
+            # All keys belong to this value, so checking the first key is enough.
+            for key, _, _ in writes[:1]:
+                self._require_type(key)
+            if self._name_prefix in self._kernel._timed_names:
+                self._kernel._before_write(self._kernel._timed_names[self._name_prefix])
+        fragment = self._kernel.write_many(writes, removals)
+        if prefix_length:
+            entries = {key[prefix_length:]: entry for key, entry in fragment.entries.items()}
+            key_contexts = {
+                key[prefix_length:]: key_context
+                for key, key_context in fragment.key_contexts.items()
+            }
+            fragment = Fragment(entries, fragment.known, key_contexts)
+        return Delta(kind, (fragment,))
+
+    def _entry(self, key: bytes) -> Entry:
+        """Return the live writes of `key`, or an empty tuple."""
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        return self._kernel.entries.get(self._prefix + key, ())
+
+    def _keys(self) -> Iterator[bytes]:
+        """Return an iterator over a sorted snapshot of the visible keys."""
+        if self._name_prefix in self._kernel._timed_names:
+            self._hide_if_expired()
+        prefix_length = len(self._prefix)
+        keys = self._kernel.key_index.list_range(self._prefix, after_prefix(self._prefix))
+        return iter([key[prefix_length:] for key in keys])
+
+
+def stamps(fragment: Fragment) -> list[int]:
+    """Return the timestamps of all writes in `fragment`."""
+    return [write[STAMP] for entry in fragment.entries.values() for write in entry]
+
+
+class Delta:
+    """A small state that carries one or more updates.
+
+    Replicas can merge deltas in any order and any number of times. A delta includes its author's
+    causal context, so it can be merged before the updates it depends on, or without them. The
+    context costs about twenty bytes for each replica that has ever written.
+
+    A node omits the part of the context that all members saw long ago. A standalone value outside
+    the cluster that has missed such updates must merge the full value once.
+    """
+
+    __slots__ = ("_key", "_parts", "_update", "kind")
+
+    def __init__(
+        self,
+        kind: int,
+        parts: tuple[Fragment, ...],
+        key: bytes = b"",
+        event: LocalUpdate | None = None,
+    ) -> None:
+        """Create a delta from the fragments in `parts`, or from `event`, an update of `key`."""
+        self.kind = kind
+        self._parts = parts
+        self._key = key
+        self._update = event
+        """Converted to a fragment only on demand, because many deltas are never sent."""
+
+    @property
+    def parts(self) -> tuple[Fragment, ...]:
+        """The fragments of this delta, to be merged in sequence."""
+        if self._update is not None:
+            entry, counter, base, replaced = self._update
+            known = base.context.copy()
+            known.add_span(base.replica, min(known.last(base.replica) + 1, counter), counter)
+            known.merge(dots(replaced))
+            self._parts = (Fragment({self._key: entry}, known),)
+            self._update = None
+        return self._parts
+
+    @property
+    def type_name(self) -> str:
+        """The name of the CRDT type that this delta belongs to."""
+        name: str = TYPES[self.kind].NAME
+        return name
+
+    def join(self, other: Delta) -> Delta:
+        """Return a delta that combines this delta with `other`.
+
+        Raises:
+            CrdtError: `other` is not a delta of the same type.
+        """
+        if type(other) is not Delta or other.kind != self.kind:
+            raise CrdtError(
+                f"a {self.type_name} delta can only be joined with another {self.type_name} delta"
+            )
+        parts = self.parts + other.parts
+        leaf_counts = (len(part.entries) + len(part.key_contexts) for part in parts)
+        if len(parts) > MAX_UNJOINED_FRAGMENTS and len(parts) > max(leaf_counts):
+            parts = (join_fragments(parts),)
+        return Delta(self.kind, parts)
+
+    def fragment(self) -> Fragment:
+        """Return the delta as a single canonical fragment."""
+        if len(self.parts) != 1:
+            self._parts = (join_fragments(self._parts),)
+        return self.parts[0]
+
+    def to_bytes(self) -> bytes:
+        """Serialize the delta. Equal deltas produce equal bytes."""
+        if (update := self._update) is not None:
+            _, _, base, replaced = update
+            if not replaced or base.has_seen(replaced):
+                return encode_write(self.kind, self._key, update)
+        return encode(self.kind, self.fragment())
+
+    @staticmethod
+    def from_bytes(data: bytes) -> Delta:
+        """Deserialize the output of `to_bytes`.
+
+        Raises:
+            CrdtError: `data` is not a valid delta.
+        """
+        kind, fragment = decode(data, TYPES)
+        if fragment.complete:
+            raise CrdtError("expected a delta, got a full state")
+        return Delta(kind, (fragment,))
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Delta) and self.to_bytes() == other.to_bytes()
+
+    __hash__ = None  # type: ignore[assignment]  # equal deltas may differ in their parts
+
+    def __repr__(self) -> str:
+        return f"<Delta of {self.type_name}, {sum(1 for _ in self.fragment().leaves())} leaves>"

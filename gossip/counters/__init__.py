@@ -1,0 +1,1 @@
+"""Keeps counters exact and small while the processes that write them come and go."""

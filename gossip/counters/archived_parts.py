@@ -1,0 +1,168 @@
+"""Frees the tombstones of counter parts whose lane has no owner, as after a crash.
+
+Only the owner of a lane knows that a reset part has no later version. Such a version can be in any
+copy of a data directory, or in a backup, and would count in full if the tombstone were simply gone.
+No exact rule can therefore forget the totals that were reset, but they need only a few bits:
+
+1. Any member may remove a tombstone, if it adds the totals to the archive
+   (`coterie.crdt.maintenance.part_archive`) in the same batch.
+2. Archived totals only grow, and are never removed.
+3. A member that has a later version of an archived part writes the tombstone again.
+
+`tests/crdt/maintenance/test_archive_model.py` checks these rules. They hold even if the owner is
+still running, so the choice of lanes, members and times affects only the cost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+
+from coterie.crdt import PNCounter, Store
+from coterie.crdt.core.lanes import LaneWriter, lane_of
+from coterie.crdt.core.values import pack
+from coterie.crdt.maintenance.erasure import restore_tombstone
+from coterie.crdt.maintenance.part_archive import (
+    ARCHIVED_PARTS,
+    Totals,
+    decode_block,
+    encode_block,
+    locate,
+    merge_totals,
+)
+from coterie.crdt.store.store import counter_part
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+ARCHIVE_DELAY_NS = 60 * SECOND
+"""How long stable tombstones accumulate before they are archived, unless the horizon is short."""
+
+MAX_TOMBSTONES_PER_SLICE = 500
+MAX_BLOCKS_PER_SLICE = 8
+MAX_SCANNED_KEYS_PER_SLICE = 2000
+
+
+class ArchivedParts:
+    """Moves tombstones into the archive, and restores the tombstones of parts that return.
+
+    Args:
+        unowned_lanes: Returns the lanes that have stable tombstones and no running owner.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        maps: InternalMaps,
+        writer: LaneWriter,
+        unowned_lanes: Callable[[], list[str]],
+    ) -> None:
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(ArchivedParts)
+        self._work = shared.work
+        self._delay = min(ARCHIVE_DELAY_NS, shared.timing.horizon // 4)
+        self._store = store
+        self._maps = maps
+        self._map = maps.open(ARCHIVED_PARTS, self._on_block_changed)
+        self._writer = writer
+        self._unowned_lanes = unowned_lanes
+        self._visible_parts: dict[str, dict[bytes, None]] = {}
+        """The keys of the visible parts in `LaneWriter.archived_lanes`, by block."""
+        self._has_new_lane = False
+        self._unscanned_keys: list[bytes] = []
+        """The keys that may be missing from `_visible_parts`, because their lane is new there."""
+
+    def run_pending(self, now: int) -> None:
+        """Check the parts that have changed, and schedule the archiving of new tombstones."""
+        if self._has_new_lane and not self._unscanned_keys:
+            self._unscanned_keys, self._has_new_lane = [*self._store.entries], False
+        if self._unscanned_keys:
+            self._writer.on_keys_changed(self._unscanned_keys[-MAX_SCANNED_KEYS_PER_SLICE:])
+            del self._unscanned_keys[-MAX_SCANNED_KEYS_PER_SLICE:]
+            self._timers.set("scan", now + MILLISECOND, lambda _: self._work.add("lanes"))
+        if self._writer.unchecked_parts:
+            self._restore_tombstones()
+        me = self._membership.me
+        if self._writer.tombstones and "archive" not in self._timers and not me.is_observer:
+            # The members wait for different times, so the first member usually does all the work.
+            others = self._membership.others()
+            rank = sum(other.name < me.name and not other.is_observer for other in others)
+            self._timers.set("archive", now + (1 + rank) * self._delay, self._start_archiving)
+
+    def totals_of(self, block: str) -> dict[int, Totals]:
+        """Return the archived totals in `block`, by offset."""
+        return decode_block(value for _, value in self._map.versions(block))
+
+    # Archiving.
+
+    def _start_archiving(self, now: int) -> None:
+        self._work.add("lanes")
+        self._archive_lanes(self._unowned_lanes(), now)
+
+    def _archive_lanes(self, lanes: list[str], now: int) -> None:
+        self._work.add("lanes")
+        if not lanes or not self._maps.may_write:
+            return
+        tombstones = self._writer.tombstones.get(lanes[-1], {})
+        self._archive_slice(tombstones)
+        if not tombstones:
+            self._writer.tombstones.pop(lanes.pop(), None)
+        self._timers.set("archive", now + MILLISECOND, partial(self._archive_lanes, lanes))
+
+    def _archive_slice(self, tombstones: dict[bytes, None]) -> None:
+        """Archive some of `tombstones`, and remove their keys from the argument."""
+        store = self._store
+        blocks: dict[str, dict[int, Totals]] = {}
+        removals = []
+        for key in [*islice(tombstones, MAX_TOMBSTONES_PER_SLICE)]:
+            location = locate(counter_part(key))
+            if location is not None and key in store.entries and not store.is_visible(key):
+                if location.block not in blocks and len(blocks) == MAX_BLOCKS_PER_SLICE:
+                    continue
+                up, down, *_ = PNCounter.tombstone_for(store.entries[key])
+                blocks.setdefault(location.block, {})[location.offset] = up, down
+                removals.append(key)
+            del tombstones[key]
+        writes = []
+        for block, totals in blocks.items():
+            value = encode_block(merge_totals(self.totals_of(block), totals))
+            writes.append((self._map.store_key(block), value, store.clock.tick(0)))
+        if removals:
+            with store.unlimited():
+                store.write_many(writes, removals, as_batch=True)
+
+    # Parts that return.
+
+    def _on_block_changed(self, block: str | bytes) -> None:
+        if not isinstance(block, str):
+            return
+        values = [value for _, value in self._map.versions(block)]
+        self._writer.archive_sizes[block] = len(pack([block, *values]))
+        lane = lane_of(block.encode()).encode()
+        if lane not in self._writer.archived_lanes:
+            self._writer.archived_lanes.add(lane)
+            self._has_new_lane = True
+        self._writer.unchecked_parts.update(self._visible_parts.get(block, {}))
+        self._work.add("lanes")
+
+    def _restore_tombstones(self) -> None:
+        """Compare the parts that have changed with the archive, and update `_visible_parts`."""
+        offsets_by_block: dict[str, dict[bytes, int]] = {}
+        for key in self._writer.unchecked_parts:
+            if location := locate(counter_part(key)):
+                visible = self._visible_parts.setdefault(location.block, {})
+                if self._store.is_visible(key):
+                    visible[key] = None
+                    offsets_by_block.setdefault(location.block, {})[key] = location.offset
+                else:
+                    visible.pop(key, None)
+                if not visible:
+                    del self._visible_parts[location.block]
+        for block, offsets in offsets_by_block.items():
+            totals = self.totals_of(block)
+            for key, offset in offsets.items():
+                if offset in totals:
+                    restore_tombstone(self._store, key, *totals[offset])
+        self._writer.unchecked_parts = {}

@@ -1,0 +1,103 @@
+"""Keeps counters exact after `erase` has removed the tombstones of their parts.
+
+A tombstone contains the name of its counter, so `erase` removes it even in a lane whose owner is
+unknown. That owner may still return with an unsent change, and its part would then count in full.
+`erase` therefore leaves an anonymous record in an internal map: the name of the part, which is
+unique in the cluster, and the totals that were reset. A member that has both a record and a later
+version of the part writes the tombstone again. Only the owner of the lane removes the record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.core.lanes import SEPARATOR, LaneWriter, lane_of
+from coterie.crdt.maintenance.erasure import ERASED_PARTS, parse_totals, restore_tombstone
+from coterie.crdt.store.store import counter_part
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND
+
+MAX_CHECKED_KEYS_PER_SLICE = 2000
+"""Maximum number of keys to compare with the records in one slice."""
+
+
+class ErasedParts:
+    """Applies the records of erased counter parts, and removes those that are no longer needed."""
+
+    def __init__(
+        self, shared: PeerContext, store: Store, maps: InternalMaps, writer: LaneWriter
+    ) -> None:
+        self._timers = shared.timers.scope(ErasedParts)
+        self._work = shared.work
+        self._store = store
+        self._writer = writer
+        self._map = maps.open(ERASED_PARTS, self._on_record)
+        self._has_new_records = False
+        self._obsolete: list[str] = []
+        """The parts whose records can be removed once `_applied` is stable."""
+        self._applied = CausalContext()
+
+    def _on_record(self, part: str | bytes) -> None:
+        if not isinstance(part, str):
+            return
+        lane, erased = lane_of(part.encode()), self._writer.erased
+        known = erased.get(lane, {}).get(part)
+        versions = (parse_totals(value) for _, value in self._map.versions(part))
+        totals = max(filter(None, versions), default=None)
+        if totals is not None:
+            erased.setdefault(lane, {})[part] = totals
+            self._has_new_records |= totals != known
+        elif known is not None:
+            del erased[lane][part]
+            if not erased[lane]:
+                del erased[lane]
+        self._work.add("lanes")
+
+    def run_pending(self, owned: Collection[str], now: int) -> None:
+        """Check the next slice of keys, and remove the records in the `owned` lanes."""
+        store = self._store
+        if not self._writer.erased:
+            store.unchecked_keys = None
+            self._obsolete = []
+            return
+        # A scan of all keys begins only once the previous scan is about to end.
+        if store.unchecked_keys is None or (
+            self._has_new_records and len(store.unchecked_keys) <= MAX_CHECKED_KEYS_PER_SLICE
+        ):
+            store.unchecked_keys = dict.fromkeys(store.entries)
+            self._has_new_records = False
+            self._obsolete = []
+        # The most recently written keys are checked first. A part that was here before its record
+        # arrived counts in full until the scan reaches it.
+        for _ in range(min(len(store.unchecked_keys), MAX_CHECKED_KEYS_PER_SLICE)):
+            key, _ = store.unchecked_keys.popitem()
+            self._check(key)
+        if store.unchecked_keys:
+            self._timers.set("check", now + MILLISECOND, lambda _: self._work.add("lanes"))
+        else:
+            self._remove_obsolete(owned)
+
+    def _check(self, key: bytes) -> None:
+        part = counter_part(key) if SEPARATOR in key and key in self._store.entries else b""
+        totals = self._writer.erased.get(lane_of(part), {}).get(part.decode())
+        if totals is not None and restore_tombstone(self._store, key, *totals):
+            # The record must stay until this tombstone is stable too.
+            self._obsolete = []
+
+    def _remove_obsolete(self, owned: Collection[str]) -> None:
+        """Remove the records in the `owned` lanes, once all members have the restored tombstones.
+
+        The owner has seen every increment in its lane, so no unknown version of a part can return.
+        """
+        if self._store.unsent:
+            # A local increment may continue an erased part, and its key has not been checked yet.
+            return
+        if not self._obsolete:
+            self._obsolete = [part for lane in owned for part in self._writer.erased.get(lane, ())]
+            if self._obsolete:
+                self._applied = self._store.context.copy()
+        if self._obsolete and self._store.stable.covers(self._applied):
+            self._store.remove([self._map.store_key(part) for part in self._obsolete])
+            self._obsolete = []

@@ -1,0 +1,498 @@
+"""Hands counter lanes from one process to the next, so that counters do not grow with restarts.
+
+A lane is the exclusive right to write one part in every counter (`coterie.crdt.core.lanes`).
+Counters are exact as long as no lane has two owners, and each owner has seen all increments in its
+lane. The following rules ensure this without a timeout, a failure detector or an operator:
+
+1. **Single writer.** A process increments only in a lane it owns. It can always create a lane.
+2. **Handoff.** Only the owner transfers a lane. The owner writes the recipient's replica ID into
+   the lane's record, and stops using the lane.
+3. **Catch-up.** The recipient waits until it has seen everything the previous owner had seen.
+4. **Collection.** Only the owner removes a completely reset part without a trace. Other members
+   must record its totals (`archived_parts.py`), and so must `erase` (`erased_parts.py`).
+5. **Fresh keys.** The key of a completely reset part is never used again.
+6. **Parking.** An owner that stops without a successor writes a list of *acceptors* into the
+   record: the data directories of all recent members. A later process claims the lane by adding its
+   replica ID, and owns the lane once every acceptor has persisted the claim as the only version of
+   the record. If two claims compete, each acceptor persists one of them first, so a single acceptor
+   that was never cloned is enough to prevent two owners.
+
+The records are multi-value registers in an internal map, and are never deleted. A record with
+concurrent versions has no owner. A handoff also passes on the ID under which the owner wrote to
+sharded maps (`coterie.crdt.core.shard_writer`).
+
+Everything else is policy, and affects only space. A starting process requests a lane from the
+*keeper* of a lane that appears to be available. The keeper is the member that inherited the lane,
+or the first acceptor of a parked lane. Only the keeper claims a parked lane, so claims rarely
+compete.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+from coterie.crdt import Store
+from coterie.crdt.core.context import Dot
+from coterie.crdt.core.lanes import LaneWriter
+from coterie.crdt.core.shard_writer import parse_writer_id
+from coterie.crdt.core.values import Value, pack
+from coterie.gossip.counters.archived_parts import ArchivedParts
+from coterie.gossip.counters.erased_parts import ErasedParts
+from coterie.gossip.identity import directory_id
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.member import Claim, has_disk, replica_name
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Responder, Rpc
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+REQUEST_RPC = 4
+CONFIRM_RPC = 5
+
+YES, NO = b"\x01", b""
+
+LANE_TIMEOUT_NS = SECOND // 2
+"""Maximum time by which waiting for a lane delays readiness or application startup."""
+
+REQUEST_TIMEOUT_NS = 5 * SECOND
+"""How long a keeper has to catch up, claim a lane and hand it off."""
+
+RETRY_INTERVAL_NS = 10 * MILLISECOND
+"""Initial backoff between requests to an acceptor. It doubles up to `Timing.reconnect_interval`."""
+
+MAX_TOMBSTONES_PER_SLICE = 500
+"""Maximum number of tombstones to remove in one slice."""
+
+
+class LaneRecord(NamedTuple):
+    """The replicated record of a lane."""
+
+    owner: str
+    """The replica that received or is claiming the lane. Empty while the lane is parked."""
+    acceptors: tuple[str, ...]
+    """The directories that must confirm a claim, keeper first. Empty after a handoff."""
+    is_spare: bool
+    """Whether the owner inherited the lane without requesting it, and so may give it away."""
+    writer_id: Value = None
+    """The encoded ID for sharded writes, from a handoff until the owner has taken the ID."""
+
+
+@dataclass(slots=True)
+class PendingClaim:
+    """A claim of this process for a parked lane."""
+
+    dot: Dot
+    unconfirmed: set[str]
+    """The acceptors that have not confirmed the claim yet."""
+
+
+class Lanes:
+    """Acquires and hands off the counter lanes of this process.
+
+    Args:
+        flush: Pushes local writes immediately.
+        when_saved: Calls its argument once all changes so far are on disk.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        maps: InternalMaps,
+        rpc: Rpc,
+        *,
+        flush: Callable[[int], None],
+        when_saved: Callable[[Callable[[int], None], int], None],
+    ) -> None:
+        self._membership = shared.membership
+        self._timing = shared.timing
+        self._timers = shared.timers.scope(Lanes)
+        self._work = shared.work
+        self._shared = shared
+        self._store = store
+        self._maps = maps
+        self._map = maps.open("lanes", self._on_record, is_barrier=True)
+        self._rpc = rpc
+        self._flush = flush
+        self._when_saved = when_saved
+        rpc.handlers[REQUEST_RPC] = self._on_lane_request
+        rpc.handlers[CONFIRM_RPC] = self._on_confirm_request
+        self.writer = store.lanes = LaneWriter(store.replica)
+        self._erased_parts = ErasedParts(shared, store, maps, self.writer)
+        self.archive = ArchivedParts(shared, store, maps, self.writer, self._unowned_lanes)
+        self._created = store.replica
+        """The lane that this process created, and uses by default. It never has a record."""
+        self._created_count = 0
+        self._records: dict[str, LaneRecord] = {}
+        """The records that have only one version."""
+        self._owned: dict[str, None] = {}
+        """The recorded lanes that this process owns. It increments only in these and `_created`."""
+        self._unchecked: dict[str, None] = {}
+        """Lanes whose records have changed, or name this process while it is still catching up."""
+        self._claims: dict[str, PendingClaim] = {}
+        self._requests: deque[tuple[Claim, int, Responder]] = deque()
+        """The caller, deadline and responder of each lane request that is waiting."""
+        self._is_caught_up = False
+        """Whether this process has the cluster's data, which it needs before claiming lanes."""
+        self._wants_lane = True
+        self._asked: set[str] = set()
+        """The replicas of the keepers that were asked for a lane. None is asked twice."""
+        self._is_requesting = False
+        self.is_acquiring = False
+        """Whether readiness is waiting for a lane."""
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether any lane was ever handed off in this cluster."""
+        return bool(self._records)
+
+    @property
+    def has_lane(self) -> bool:
+        """Whether this process has a lane worth handing off."""
+        return bool(self._owned) or self.writer.last_used_lane == self._created
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a lane is being transferred to this process."""
+        is_granted = "granted" in self._timers and self.writer.lane == self._created
+        return bool(self._is_requesting or is_granted or self._claims or self._unchecked)
+
+    @property
+    def _needs_lane(self) -> bool:
+        return self._wants_lane and self.writer.lane == self._created
+
+    # Ownership.
+
+    def _on_record(self, lane: str | bytes) -> None:
+        if not isinstance(lane, str):
+            return
+        values = [value for _, value in self._map.versions(lane)]
+        if len(values) == 1 and (record := _parse(values[0])):
+            self._records[lane] = record
+        else:
+            self._records.pop(lane, None)
+        self._unchecked[lane] = None
+        self._work.add("lanes")
+
+    def _has_seen_increments(self, lane: str) -> bool:
+        """Return whether this process has everything that the previous owner of `lane` had seen."""
+        return self._map.is_caught_up(lane)
+
+    def _check_ownership(self) -> None:
+        """Take or give up the lanes in `_unchecked`, according to their records."""
+        for lane in [*self._unchecked]:
+            record, claim = self._records.get(lane), self._claims.get(lane)
+            if record is None or record.owner != self._store.replica:
+                self._claims.pop(lane, None)
+                self._disown(lane)
+            elif lane in self._owned:
+                pass
+            elif record.acceptors and (claim is None or claim.unconfirmed):
+                # The next confirmation marks the lane as unchecked again.
+                self._disown(lane)
+            elif self._has_seen_increments(lane):
+                self._take(lane, record)
+            else:
+                self._work.add("lanes")
+                continue
+            del self._unchecked[lane]
+        writer = self.writer
+        if self._owned and writer.lane == self._created and writer.last_used_lane != self._created:
+            writer.lane = next(iter(self._owned))
+
+    def _take(self, lane: str, record: LaneRecord) -> None:
+        self._owned[lane] = None
+        if writer_id := parse_writer_id(record.writer_id):
+            self.writer.writer_ids.setdefault(lane, writer_id)
+        self._claims.pop(lane, None)
+        if self._wants_lane and not record.is_spare:
+            # This abandons a lane that an early increment has created.
+            self.writer.lane = lane
+            self._wants_lane = False
+
+    def _disown(self, lane: str) -> None:
+        self._owned.pop(lane, None)
+        if self.writer.lane == lane:
+            self.writer.lane = self._created
+
+    def _write(self, lane: str, record: LaneRecord) -> None:
+        optional = [record.writer_id] if record.writer_id else []
+        self._map.put_essential(
+            lane, [record.owner, [*record.acceptors], record.is_spare, *optional]
+        )
+        self._records[lane] = record
+
+    def _hand_off(self, lane: str, record: LaneRecord) -> None:
+        """Write the record that transfers or parks a lane, and stop using the lane."""
+        if lane == self._created:
+            self._created_count += 1
+            self._created = f"{self._store.replica}{self._created_count}"
+        self._disown(lane)
+        writer_id = self.writer.writer_ids.pop(lane, None)
+        if writer_id is not None and not record.acceptors:
+            record = record._replace(writer_id=writer_id.encode())
+        self._write(lane, record)
+
+    def run_pending(self, now: int) -> None:
+        """Act on changed records, serve requests, and collect tombstones."""
+        self._check_ownership()
+        if not self._maps.is_open:
+            # The application is suspended inside a batch, so retry later.
+            if self._store.in_batch:
+                self._timers.set("retry", now + RETRY_INTERVAL_NS, self.run_pending)
+            return
+        self._serve_requests(now)
+        self._request_lane(now)
+        with self._shared.housekeeping():
+            self._collect_tombstones(now)
+            self._erased_parts.run_pending((self._created, *self._owned), now)
+            self.archive.run_pending(now)
+        for lane in self._owned:
+            # After a crash, the counters of the ID would stay in the record forever.
+            if self._records[lane].writer_id:
+                self._write(lane, self._records[lane]._replace(writer_id=None))
+
+    def _unowned_lanes(self) -> list[str]:
+        """Return the lanes that have stable tombstones, and appear to have no running owner."""
+        members = (self._membership.me, *self._membership.others())
+        running = tuple(replica_name(member.extensions) for member in members)
+
+        def has_owner(lane: str) -> bool:
+            if lane in self._records:
+                return self._records[lane].owner in running
+            return lane.startswith(running) and not self._map.versions(lane)
+
+        return [lane for lane in self.writer.tombstones if lane and not has_owner(lane)]
+
+    def _collect_tombstones(self, now: int) -> None:
+        """Remove the tombstones in the lanes that this process owns."""
+        tombstones = self.writer.tombstones
+        for lane in (self._created, *self._owned):
+            if lane not in tombstones:
+                continue
+            keys = [*islice(tombstones[lane], MAX_TOMBSTONES_PER_SLICE * self._shared.pacer.slices)]
+            self._store.remove_tombstones(keys)
+            for key in keys:
+                del tombstones[lane][key]
+            if tombstones[lane]:
+                self._timers.set("retry", now + MILLISECOND, self.run_pending)
+            else:
+                del tombstones[lane]
+
+    # Acquiring a lane.
+
+    def acquire(self, now: int) -> bool:
+        """Begin to acquire a lane after catching up. Return whether readiness should wait."""
+        if not self._is_caught_up:
+            self._is_caught_up = self.is_acquiring = True
+            self.run_pending(now)
+            if self.is_acquiring:
+                self._timers.set("stop waiting", now + LANE_TIMEOUT_NS, self._stop_waiting)
+        return self.is_acquiring
+
+    def _stop_waiting(self, _: int) -> None:
+        self.is_acquiring = False
+        self._timers.stop("stop waiting")
+
+    def stop_acquiring(self, now: int) -> None:
+        """Stop requesting lanes, because this member is leaving."""
+        self._wants_lane = False
+        self._stop_waiting(now)
+
+    def on_member_changed(self) -> None:
+        """Check again whether a parked lane is available: its last acceptor may have returned."""
+        if self._wants_lane and self._records:
+            self._work.add("lanes")
+
+    def _request_lane(self, now: int) -> None:
+        """Request a lane from the next keeper, if this process needs a lane."""
+        if not self._is_caught_up or (self._needs_lane and self.is_busy):
+            return
+        keeper = self._next_keeper() if self._needs_lane else None
+        if keeper is None:
+            self._stop_waiting(now)
+        elif keeper is self._membership.me:
+            self._claim_parked_lane(now)
+        else:
+            self._asked.add(replica_name(keeper.extensions))
+            self._is_requesting = True
+            deadline = now + REQUEST_TIMEOUT_NS
+            self._rpc.call(keeper, REQUEST_RPC, b"", deadline, now, self._on_lane_response)
+
+    def _on_lane_response(self, body: bytes | None, now: int) -> None:
+        self._is_requesting = False
+        # The record was pushed before the response, but may have been lost and need to be pulled.
+        if body == YES:
+            self._timers.set("granted", now + REQUEST_TIMEOUT_NS, self.run_pending)
+        self._work.add("lanes")
+
+    def _next_keeper(self) -> Claim | None:
+        """Return the member to ask for a lane, which may be this member."""
+        me, directories = self._membership.me, self._members_by_directory()
+        keepers = [directories[self._records[lane].acceptors[0]] for lane in self._claimable()]
+        if me in keepers:
+            return me
+        # Request spare lanes only during startup. Afterwards, the next member to start needs them
+        # more.
+        if self.is_acquiring:
+            running = {replica_name(other.extensions): other for other in self._membership.others()}
+            spare = (record.owner for record in self._records.values() if record.is_spare)
+            keepers = [running[owner] for owner in spare if owner in running] + keepers
+        unasked = (claim for claim in keepers if replica_name(claim.extensions) not in self._asked)
+        return next(unasked, None)
+
+    def _members_by_directory(self) -> dict[str, Claim]:
+        """Return the running members that have a data directory, by directory."""
+        claims = (*self._membership.others(), self._membership.me)
+        return {directory_id(claim.key): claim for claim in claims if has_disk(claim.extensions)}
+
+    def _claimable(self) -> list[str]:
+        """Return the parked lanes whose acceptors are all running, most acceptors first."""
+        parked = [lane for lane, record in self._records.items() if not record.owner]
+        running = set(self._members_by_directory()) if parked else set()
+        lanes = [lane for lane in parked if running.issuperset(self._records[lane].acceptors)]
+        return sorted(lanes, key=lambda lane: (-len(self._records[lane].acceptors), lane))
+
+    # Serving lane requests.
+
+    def _on_lane_request(
+        self, caller: Claim, _: bytes, deadline: int, respond: Responder, now: int
+    ) -> None:
+        if self._maps.is_leaving:
+            respond(NO, now)
+        else:
+            self._requests.append((caller, deadline, respond))
+            self._work.add("lanes")
+
+    def _serve_requests(self, now: int) -> None:
+        """Give a lane to each waiting member, claiming parked lanes as needed."""
+        while self._requests and self._is_caught_up:
+            caller, deadline, respond = self._requests[0]
+            lane = self._spare_lane()
+            if now < deadline and lane is not None:
+                recipient = replica_name(caller.extensions)
+                self._hand_off(lane, LaneRecord(recipient, (), is_spare=False))
+                self._flush(now)
+                respond(YES, now)
+            elif now < deadline and self._claim_for_requests(now):
+                return
+            else:
+                respond(NO, now)
+                record = self._records.get(self.writer.lane)
+                # Stop advertising the lane as spare, so that no further requests are wasted.
+                if record is not None and record.is_spare:
+                    self._write(self.writer.lane, record._replace(is_spare=False))
+            self._requests.popleft()
+
+    def _spare_lane(self) -> str | None:
+        """Return a lane that this process does not need."""
+        current = self.writer.lane
+        for lane in self._owned:
+            if lane != current:
+                return lane
+        is_idle = current in self._owned and self.writer.last_used_lane != current
+        return current if is_idle and self._records[current].is_spare else None
+
+    def _claim_for_requests(self, now: int) -> bool:
+        """Claim lanes for the requests and this process. Return whether a request can get one."""
+        needed_here = 1 if self._needs_lane else 0
+        while len(self._claims) < len(self._requests) + needed_here:
+            if not self._claim_parked_lane(now):
+                break
+        return len(self._claims.keys() | self._unchecked.keys()) > needed_here
+
+    def hand_off_all(self, successor: Claim | None, recent: Iterable[str]) -> None:
+        """Hand all lanes to `successor`, or park them, because this member stops.
+
+        Args:
+            successor: The member that has agreed to inherit, if any.
+            recent: The directories of the absent members that are expected, or that left recently.
+        """
+        self._check_ownership()
+        me, lanes = self._membership.me, [*self._owned]
+        if self.writer.lane == self._created and self.writer.last_used_lane == self._created:
+            lanes.append(self._created)
+        own = [directory_id(me.key)] if has_disk(me.extensions) else []
+        # A lane that goes to a member without a disk is lost when the whole cluster stops.
+        if successor is not None and (has_disk(successor.extensions) or not own):
+            record = LaneRecord(replica_name(successor.extensions), (), is_spare=True)
+        else:
+            acceptors = [*own, *sorted(self._members_by_directory()), *sorted(recent)]
+            record = LaneRecord("", tuple(dict.fromkeys(acceptors)), is_spare=False)
+        if record.owner or record.acceptors:
+            for lane in lanes:
+                self._hand_off(lane, record)
+
+    # Claims of parked lanes.
+
+    def _claim_parked_lane(self, now: int) -> bool:
+        """Claim a parked lane whose keeper is this member. Return False if there is none."""
+        own = directory_id(self._membership.me.key)
+        lanes = [lane for lane in self._claimable() if self._records[lane].acceptors[0] == own]
+        if not lanes:
+            return False
+        lane, record = lanes[0], self._records[lanes[0]]
+        self._write(lane, record._replace(owner=self._store.replica))
+        dot, _ = self._map.versions(lane)[0]
+        self._claims[lane] = PendingClaim(dot, {*record.acceptors})
+        self._flush(now)
+        for acceptor in record.acceptors:
+            self._request_confirmation(lane, acceptor, RETRY_INTERVAL_NS, now)
+        return True
+
+    def _request_confirmation(self, lane: str, acceptor: str, backoff: int, now: int) -> None:
+        claim = self._claims.get(lane)
+        if claim is None:
+            return
+        member = self._members_by_directory().get(acceptor)
+        body = _encode_claim(lane, claim.dot, acceptor)
+        on_response = partial(self._on_confirmation, lane, acceptor, backoff)
+        if member is None:
+            on_response(None, now)
+        elif member is self._membership.me:
+            self._on_confirm_request(member, body, now, on_response, now)
+        else:
+            self._rpc.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT_NS, now, on_response)
+
+    def _on_confirm_request(
+        self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int
+    ) -> None:
+        """Confirm a claim once it is persisted locally as the only version of its record."""
+        me = self._membership.me
+        lane = body.partition(b"\0")[0].decode(errors="replace")
+        versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.extensions) else []
+        if [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions] == [body]:
+            self._when_saved(partial(respond, YES), now)
+        else:
+            respond(NO, now)
+
+    def _on_confirmation(
+        self, lane: str, acceptor: str, backoff: int, body: bytes | None, now: int
+    ) -> None:
+        claim = self._claims.get(lane)
+        if claim is not None and body == YES:
+            claim.unconfirmed.discard(acceptor)
+            self._unchecked[lane] = None
+            self._work.add("lanes")
+        elif claim is not None:
+            next_backoff = min(2 * backoff, self._timing.reconnect_interval)
+            retry = partial(self._request_confirmation, lane, acceptor, next_backoff)
+            self._timers.set((lane, acceptor), now + backoff, retry)
+
+
+def _encode_claim(lane: str, dot: Dot, acceptor: str) -> bytes:
+    """Return the request that asks the directory `acceptor` to confirm the claim `dot`."""
+    return lane.encode() + b"\0" + pack([*dot, acceptor])
+
+
+def _parse(value: Value) -> LaneRecord | None:
+    """Return the record that a map value encodes, or None if it is malformed."""
+    match value:
+        case [str(owner), [*acceptors], bool(is_spare), *optional] if owner or acceptors:
+            writer_id = optional[0] if optional and not acceptors else None
+            return LaneRecord(owner, tuple(map(str, acceptors)), is_spare, writer_id)
+    return None

@@ -1,0 +1,1 @@
+"""Expiry of entries that have a TTL, and of whole names that have a deadline."""

@@ -1,0 +1,120 @@
+"""Cutoffs: the replicated records of which writes to a name preceded a deadline.
+
+The cutoffs of a name are one entry of an internal map. Readers merge its concurrent values, and a
+writer stores the result of that merge, so no member's contribution is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+from coterie.crdt.core.fragment import PAYLOAD, Entry, Write
+from coterie.crdt.core.values import Value
+from coterie.crdt.store.hidden_writes import Bounds
+
+
+class Cutoff(NamedTuple):
+    """The writes that expire with one deadline. In a merge, every field only grows."""
+
+    deadline: Write
+    held: Bounds
+    """The writes that some member held when the deadline passed on its clock."""
+    resumed: Bounds = MappingProxyType({})
+    """The last expired write of each replica that has written after the deadline. This overrides
+    `held`, because a member with a slower clock may have received the later writes in time.
+    """
+    is_confirmed: bool = False
+    """Whether the deadline has certainly passed. All members then treat it as passed."""
+    is_final: bool = False
+    """Whether the cutoff has replaced its deadline. Until then, it applies only while its deadline
+    is in force.
+    """
+
+    @property
+    def time(self) -> int:
+        """The deadline in milliseconds since the Unix epoch, which identifies the cutoff."""
+        milliseconds: int = self.deadline[PAYLOAD]
+        return milliseconds
+
+    @property
+    def is_irrevocable(self) -> bool:
+        return self.is_confirmed and self.is_final
+
+    @property
+    def is_retracted(self) -> bool:
+        return not (self.held or self.is_final)
+
+    def retract(self) -> Cutoff:
+        """Return an empty cutoff. `resumed` stays, to override a concurrent copy of `held`."""
+        return Cutoff(self.deadline, {}, self.resumed)
+
+
+Cutoffs = dict[int, Cutoff]
+"""The cutoffs of a name by `Cutoff.time`, earliest first."""
+
+
+def merge_bounds(left: Bounds, right: Bounds) -> dict[str, int]:
+    return {**left, **{name: last for name, last in right.items() if last > left.get(name, -1)}}
+
+
+def merge_cutoffs(cutoffs: Iterable[Cutoff]) -> Cutoffs:
+    """Merge the cutoffs with the same time. An irrevocable cutoff absorbs all earlier cutoffs."""
+    merged: Cutoffs = {}
+    for cutoff in sorted(cutoffs, key=lambda cutoff: cutoff.time):
+        time, combined = cutoff.time, cutoff
+        if (other := merged.get(time)) is not None:
+            combined = Cutoff(
+                max(cutoff.deadline, other.deadline),
+                merge_bounds(cutoff.held, other.held),
+                merge_bounds(cutoff.resumed, other.resumed),
+                cutoff.is_confirmed or other.is_confirmed,
+                cutoff.is_final or other.is_final,
+            )
+        merged[time] = combined
+        if combined.is_irrevocable:
+            merged = {time: combined._replace(held=expired_writes(merged, time))}
+    return merged
+
+
+def expired_writes(cutoffs: Cutoffs, until: int) -> dict[str, int]:
+    """Return the bounds of the writes that were made before the cutoff at `until`."""
+    bounds: dict[str, int] = {}
+    for time, cutoff in cutoffs.items():
+        if time <= until:
+            bounds = {**merge_bounds(bounds, cutoff.held), **cutoff.resumed}
+    return {replica: last for replica, last in bounds.items() if last}
+
+
+def encode_cutoffs(cutoffs: Cutoffs) -> Value:
+    return [
+        [[*deadline], dict(sorted(held.items())), dict(sorted(resumed.items())), *flags]
+        for deadline, held, resumed, *flags in cutoffs.values()
+    ]
+
+
+def decode_cutoffs(entry: Entry) -> Cutoffs:
+    """Merge the concurrent values in `entry`. Skip malformed items."""
+    return merge_cutoffs(cutoff for write in entry for cutoff in _parse(write[PAYLOAD]))
+
+
+def _parse(value: Any) -> Iterator[Cutoff]:
+    for item in value if type(value) is list else ():
+        match item:
+            case [
+                [int(stamp), str(replica), int(counter), int(time)],
+                dict(held),
+                dict(resumed),
+                bool(is_confirmed),
+                bool(is_final),
+                *_,
+            ] if 0 < stamp <= MAX_TIMESTAMP and time >= 0 and _are_bounds(held, resumed):
+                yield Cutoff((stamp, replica, counter, time), held, resumed, is_confirmed, is_final)
+
+
+def _are_bounds(*values: dict[Any, Any]) -> bool:
+    return all(
+        type(k) is str and k and type(v) is int for value in values for k, v in value.items()
+    )

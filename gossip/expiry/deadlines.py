@@ -1,0 +1,113 @@
+"""The replicated state of `Node.expire`: the deadlines of names, and their cutoffs.
+
+A deadline is an entry in a last-writer-wins map, and a cancellation deletes the entry. An expiry
+instead removes only the writes that it has observed, so that a concurrent deadline stays in force.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import LWWMap, Store
+from coterie.crdt.core.fragment import PAYLOAD, STAMP, Entry, NewWrite, Write
+from coterie.crdt.core.keys import encode_component, encode_key
+from coterie.crdt.core.paths import section
+from coterie.crdt.core.values import DELETED
+from coterie.crdt.store.store import INTERNAL
+from coterie.gossip.timing import MILLISECOND
+
+from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, encode_cutoffs, merge_cutoffs
+
+DEADLINES_MAP = INTERNAL + "ends"
+"""Name of the map of deadlines, which are in milliseconds since the Unix epoch."""
+
+MARKERS_MAP = INTERNAL + "ended"
+"""Name of the map in which release 0.5 marks expired deadlines; see `legacy_expiry.py`."""
+
+CUTOFFS_MAP = INTERNAL + "cutoffs"
+"""Name of the map of cutoffs. It sorts first, so a range sync delivers it before the deadlines."""
+
+DEADLINES_SECTION = section(b"", DEADLINES_MAP, LWWMap)
+CUTOFFS_SECTION = section(b"", CUTOFFS_MAP, LWWMap)
+MARKERS_SECTION = section(b"", MARKERS_MAP, LWWMap)
+
+
+def data_prefix(name: str) -> bytes:
+    """Return the prefix of all store keys of the value `name`."""
+    return encode_component(encode_key(name))
+
+
+def deadline_key(name: str) -> bytes:
+    return DEADLINES_SECTION + encode_key(name)
+
+
+def cutoffs_key(name: str) -> bytes:
+    return CUTOFFS_SECTION + encode_key(name)
+
+
+def is_deadline(write: Write) -> bool:
+    """Return whether `write` sets a deadline, as opposed to cancelling one."""
+    return type(write[PAYLOAD]) is int and write[PAYLOAD] >= 0
+
+
+def is_deadline_or_marker(key: bytes, name: str, *, is_prefix: bool) -> bool:
+    """Return whether the store key `key` belongs to `name`, or to a name with that prefix."""
+    keys = deadline_key(name), cutoffs_key(name), MARKERS_SECTION + encode_key(name)
+    return key.startswith(keys) if is_prefix else key in keys
+
+
+def due_at(deadline: Write) -> int:
+    """Return the time of `deadline`, in nanoseconds since the Unix epoch."""
+    milliseconds: int = deadline[PAYLOAD]
+    return milliseconds * MILLISECOND
+
+
+class Deadlines:
+    """Reads and writes the deadlines and the cutoffs in a store."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def writes(self, name: str) -> Entry:
+        """Return the concurrent deadlines and cancellations of `name`, latest first."""
+        return self._store.entries.get(deadline_key(name), ())
+
+    def leaves(self, name: str) -> tuple[Entry, Entry]:
+        """Return the result of `writes`, and the encoded cutoffs of `name`."""
+        get, encoded = self._store.entries.get, encode_key(name)
+        return get(DEADLINES_SECTION + encoded, ()), get(CUTOFFS_SECTION + encoded, ())
+
+    def current(self, name: str) -> Write | None:
+        """Return the deadline of `name`, even if it has passed."""
+        writes = self.writes(name)
+        return writes[0] if writes and is_deadline(writes[0]) else None
+
+    def set(self, name: str, at: int | None, after: int = 0) -> Entry:
+        """Replace the deadline of `name` with the time `at`. None cancels the deadline.
+
+        Return the new leaf, whose timestamp is later than `after`.
+        """
+        store, encoded = self._store, encode_key(name)
+        key = DEADLINES_SECTION + encoded
+        # The timestamp exceeds that of the marker, so the marker cannot refer to this deadline.
+        earlier = store.entries.get(key, ()) + store.entries.get(MARKERS_SECTION + encoded, ())
+        stamp = store.clock.tick(max(after, max(earlier)[STAMP]) if earlier else after)
+        return store.write(key, DELETED if at is None else at // MILLISECOND, stamp)[0]
+
+    def move(self, name: str, deadline: Write, offset: int) -> None:
+        """Move `deadline` by `offset` nanoseconds. A later change by another member still wins."""
+        corrected = max(0, due_at(deadline) + offset) // MILLISECOND
+        with self._store.unlimited():
+            self._store.write(deadline_key(name), corrected, deadline[STAMP])
+
+    def cutoffs(self, name: str) -> Cutoffs:
+        return decode_cutoffs(self._store.entries.get(cutoffs_key(name), ()))
+
+    def cutoffs_write(self, name: str, cutoffs: Cutoffs) -> NewWrite:
+        """Return the write that replaces the cutoffs of `name`."""
+        # Readers merge all concurrent values, so the timestamp has no meaning.
+        return cutoffs_key(name), encode_cutoffs(cutoffs), 1
+
+    def add_cutoff(self, name: str, cutoff: Cutoff) -> None:
+        """Merge `cutoff` into the stored cutoffs of `name`."""
+        stored = self.cutoffs(name)
+        if (merged := merge_cutoffs([*stored.values(), cutoff])) != stored:
+            self._store.write(*self.cutoffs_write(name, merged))

@@ -1,0 +1,300 @@
+"""Expires entries that have a TTL. Every member does so independently, without any messages.
+
+`coterie.crdt.core.expiry` defines the rules, and `coterie.gossip.cluster_clock` provides the time.
+This module runs the timer. It works in slices, so even a million entries that expire together block
+the member for only a few milliseconds at a time.
+
+Clocks can be wrong, so an expired entry is hidden immediately but dropped only once its expiry is
+confirmed. If this member wrote entries while its clock was wrong, it rewrites them with corrected
+expiry times.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from enum import IntEnum, auto
+from typing import NamedTuple
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+from coterie.crdt.core.context import Dot
+from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
+from coterie.crdt.core.fragment import Payload
+from coterie.crdt.core.values import is_expiring
+from coterie.crdt.store.cache_entries import CacheEntries
+from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
+from coterie.gossip.timers import Timers
+from coterie.gossip.timing import MILLISECOND, SECOND
+from coterie.gossip.work_pacer import WorkPacer
+
+MAX_EXPIRED_KEYS_PER_SLICE = 200
+"""Maximum number of keys to process in one slice, which takes a few milliseconds."""
+
+EXPIRED_RETENTION_NS = 60 * SECOND
+"""How long an expired write is retained for members that may be missing it.
+
+This equals the maximum drift of a clock that other members follow. Afterwards, only the write's dot
+is replicated. It is also the interval between checks of whether an expiry is confirmed.
+"""
+
+MAX_RETAINED_KEYS = 10_000
+"""Beyond this many keys, the retention of the oldest ends early. A minute's worth of short-lived
+entries could otherwise take many times the memory of the live entries.
+"""
+
+CLOCK_CHECK_INTERVAL_NS = SECOND
+"""Interval between clock readings. A long gap between readings is interpreted as a host sleep."""
+
+CORRECTION_DELAY_NS = 3 * SECOND
+"""Delay from a clock step to the correction, while other members may contradict the new time."""
+
+OVERDUE_THRESHOLD_NS = 2 * MIN_CLOCK_STEP_NS
+"""An entry that arrives expired by more than this may come from a writer whose clock is behind."""
+
+OVERDUE_GRACE_NS = 10 * SECOND
+"""How long the writer of an overdue entry has to check its clock and correct the entry."""
+
+
+class ExpiryBounds(NamedTuple):
+    """The times up to which writes have certainly expired.
+
+    A process keeps its own writes consistent with its time, even if that time is wrong, so only the
+    writes of other processes need a majority of the clocks.
+    """
+
+    own: int
+    foreign: int
+
+
+NOTHING_EXPIRED = ExpiryBounds(0, 0)
+
+
+class RetainedKey(NamedTuple):
+    key: bytes
+    due_at: int
+    grace_until: int
+    """The retention does not end before this time, however many keys are retained."""
+
+
+class Proof(IntEnum):
+    """What shows that the expiry time of a write has passed."""
+
+    OWN_CLOCK = auto()
+    MAJORITY = auto()
+    TRUSTED_MAJORITY = auto()
+    """The write precedes the last start or host sleep, so the clock must also be trusted."""
+
+
+class EntryExpiry:
+    """Hides and drops the expired entries of the local store."""
+
+    def __init__(self, timers: Timers, store: Store, clock: ClusterClock, pacer: WorkPacer) -> None:
+        self._pacer = pacer
+        self._timers = timers.scope(EntryExpiry)
+        self._store = store
+        self._clock = clock
+        self._handled_steps = clock.steps
+        self._next_clock_check = 0
+        self._scheduled_expiry: int | None = None
+        """The expiry time for which the timer is set."""
+        self._retained: deque[RetainedKey] = deque()
+        """The keys whose writes could not be dropped when they expired, oldest first."""
+        self._unconfirmed: deque[tuple[int, bytes]] = deque()
+        """The keys that have outlasted their retention, each after its next check time."""
+        self._untrusted_writes = store.context.copy()
+        """The writes made before the last start or host sleep. The clock may have been set since,
+        so they are not dropped until the clock is trusted.
+        """
+        self._keys_to_correct: list[bytes] = []
+        """Keys whose expiry times may need to be corrected."""
+        self._slept_after = 0
+        """The counter of the last local update before the host may have slept."""
+        self._grace_until = 0
+        self._needs_confirmation = False
+        """Whether some expiry has to be moved earlier once a majority confirms the time."""
+        self._announced_steps = clock.steps
+        self.on_clock_change: Callable[[int], None] = lambda _: None
+        self.repairs_caches = True
+        """False for an observer, which would have to hand off the writes of a repair."""
+
+    def reschedule(self, now: int) -> None:
+        """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
+        ends = self._store.expiries
+        if now >= self._next_clock_check:
+            self._next_clock_check = now + CLOCK_CHECK_INTERVAL_NS
+            self._clock.refresh()
+            if self._needs_confirmation and self._clock.is_confirmed:
+                self._timers.set("correct", now, self.correct_writes)
+            if self._clock.steps is not self._announced_steps:
+                self._announced_steps = self._clock.steps
+                self.on_clock_change(now)
+        if ends.deadlines or ends.hidden:
+            if self._clock.steps is not self._handled_steps:
+                self._on_clock_step(now)
+            elif ends.deadlines and ends.next_expiry_ns != self._scheduled_expiry:
+                overdue_before = self._clock() - OVERDUE_THRESHOLD_NS
+                if (ends.next_expiry_ns or 0) < min(
+                    overdue_before, self._scheduled_expiry or MAX_TIMESTAMP
+                ):
+                    self._grace_until = now + OVERDUE_GRACE_NS
+                self._set_timer(now)
+
+    def _on_clock_step(self, now: int) -> None:
+        """Schedule an expiry pass and a correction after a clock step or a host sleep."""
+        last_handled = self._handled_steps[-1].number if self._handled_steps else 0
+        self._handled_steps = self._clock.steps
+        steps = [step for step in self._clock.steps if step.number > last_handled]
+        if any(step.slept for step in steps):
+            self._untrusted_writes = self._store.context.copy()
+        if any(step.may_have_slept for step in steps):
+            self._slept_after = self._store.context.last(self._store.replica)
+        self._timers.set("expire", now + MILLISECOND, self._expire_slice)
+        self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
+
+    def _set_timer(self, now: int) -> None:
+        ends = self._store.expiries
+        expires_at = self._scheduled_expiry = ends.next_expiry_ns
+        delays = [0] if self._store.newly_expired else []
+        if expires_at is not None:
+            delays.append(expires_at - self._clock())
+        if self._retained:
+            delays.append(self._first_retention_end() - now)
+        if self._unconfirmed:
+            check_at, _ = self._unconfirmed[0]
+            delays.append(check_at - now)
+        # Wait at least a millisecond, so that other work gets a turn.
+        if delays:
+            self._timers.set("expire", now + max(MILLISECOND, min(delays)), self._expire_slice)
+
+    def _expire_slice(self, now: int) -> None:
+        self._clock.refresh()
+        # After a host sleep, this timer may fire before `reschedule` has noticed the clock change.
+        if self._clock.steps is not self._handled_steps:
+            self._on_clock_step(now)
+            return
+        store, max_keys = self._store, MAX_EXPIRED_KEYS_PER_SLICE * self._pacer.slices
+        store.expiries.hide(max_keys)
+        # Keep the index up to date, or the next read would have to process all hidden keys.
+        store.key_index.advance()
+        # Drop nothing until the writer of an entry has had time to correct its expiry.
+        bounds = NOTHING_EXPIRED if "correct" in self._timers else self._bounds()
+        new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
+        for _ in range(min(max_keys, len(store.newly_expired))):
+            key, _ = store.newly_expired.popitem()
+            if not self._drop(key, new_bounds, at_once=False):
+                self._retained.append(
+                    RetainedKey(key, now + EXPIRED_RETENTION_NS, self._grace_until)
+                )
+        for _ in range(max_keys):
+            if self._retained and self._first_retention_end() <= now:
+                key = self._retained.popleft().key
+            elif self._unconfirmed and self._unconfirmed[0][0] <= now:
+                _, key = self._unconfirmed.popleft()
+            else:
+                break
+            if not self._drop(key, bounds, at_once=True):
+                self._unconfirmed.append((now + EXPIRED_RETENTION_NS, key))
+        self._set_timer(now)
+
+    def _first_retention_end(self) -> int:
+        first = self._retained[0]
+        return first.grace_until if len(self._retained) > MAX_RETAINED_KEYS else first.due_at
+
+    def has_expired(self, expires_at: int, write: Dot) -> bool:
+        """Return whether the time `expires_at`, which was set by `write`, has certainly passed."""
+        bounds = self._bounds()
+        bound = bounds.own if self._is_own(write) else bounds.foreign
+        return expires_at <= bound and write not in self._untrusted_writes
+
+    def required_proof(self, write: Dot) -> Proof:
+        """Return what `has_expired` requires for `write`."""
+        if write in self._untrusted_writes:
+            return Proof.TRUSTED_MAJORITY
+        return Proof.OWN_CLOCK if self._is_own(write) else Proof.MAJORITY
+
+    def _is_own(self, write: Dot) -> bool:
+        """Return whether this process made `write`, and its uptime has been reliable since."""
+        replica, counter = write
+        if replica != self._store.replica or counter <= self._slept_after:
+            return False
+        # `_slept_after` is updated only while the store has entries with a TTL.
+        return not self._clock.may_have_slept_since(counter)
+
+    def _bounds(self) -> ExpiryBounds:
+        """Return the current bounds. They do not apply to the writes in `_untrusted_writes`."""
+        if self._untrusted_writes and self._clock.is_trusted:
+            self._untrusted_writes = CausalContext()
+        return ExpiryBounds(self._clock.conservative_time(), self._clock.confirmed_time())
+
+    def _drop(self, key: bytes, bounds: ExpiryBounds, *, at_once: bool) -> bool:
+        """Drop the expired writes of `key` if possible, and return whether none remain."""
+        store = self._store
+        if self.repairs_caches:
+            CacheEntries.repair(store, key)
+        writes = store.entries.get(key, ())
+        is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
+        certain = bounds.own if is_own else bounds.foreign
+        return store.drop_expired(
+            key, include_unstable=at_once, confirmed_ns=certain, exempt=self._untrusted_writes
+        )
+
+    # Correcting local writes made under a wrong clock.
+
+    @property
+    def is_time_confirmed(self) -> bool:
+        return self._clock.is_confirmed
+
+    @property
+    def has_clock_steps(self) -> bool:
+        return bool(self._clock.steps)
+
+    def correct_writes(self, now: int) -> None:
+        """Start correcting the expiry of the writes that this process made before a clock step."""
+        self._needs_confirmation = False
+        if self._clock.steps:
+            self.on_clock_change(now)
+            self._keys_to_correct = list(
+                {**self._store.expiries.deadlines, **self._store.expiries.hidden}
+            )
+            self._correct_slice(now)
+
+    def correction(self, write: Dot) -> int:
+        """Return how far to move the expiry that `write` has set, in nanoseconds.
+
+        The result is 0 while the correction waits for a majority to confirm the time.
+        """
+        replica, counter = write
+        if replica != self._store.replica:
+            return 0
+        offset = self._clock.correction(self._clock.steps_since(counter))
+        self._needs_confirmation |= offset is None
+        return offset or 0
+
+    def _correct_slice(self, now: int) -> None:
+        """Rewrite the next slice of entries so that they live for their intended TTL.
+
+        Only the winning write of each key is rewritten. It keeps its timestamp, so a later write by
+        another member still wins.
+        """
+        store = self._store
+        if store.frozen:
+            return
+        if not store.in_batch:
+            writes: list[tuple[bytes, Payload, int]] = []
+            for key in self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]:
+                if not (entry := store.entries.get(key)):
+                    continue
+                stamp, replica, counter, payload = entry[0]
+                offset = self.correction((replica, counter))
+                if offset and is_expiring(payload):
+                    expires_at, content = payload
+                    expires_at = max(0, expires_at + offset // EXPIRY_UNIT_NS)
+                    store.schedule_expiry(key, expires_at)
+                    writes.append((key, (expires_at, content), stamp))
+            del self._keys_to_correct[-MAX_EXPIRED_KEYS_PER_SLICE:]
+            if writes:
+                with store.unlimited():
+                    store.write_many(writes, ())
+        if self._keys_to_correct:
+            self._timers.set("correct", now + MILLISECOND, self._correct_slice)

@@ -1,0 +1,474 @@
+"""Expires names as release 0.5 does, while a member of that release is expected.
+
+Such a member ignores cutoffs, so no member hides a name. The live member with the lowest name drops
+it once the time is confirmed, and the other members step in a few seconds later. The drop leaves a
+*marker*: a tombstone in an internal map, with the timestamp of the deadline that expired.
+
+A member that holds a deadline and receives its marker removes the *late writes*, which it stored
+under the name just before. A write that was made after its writer saw the marker must stay, but can
+overtake the marker. Such a write travels with its sender's full context, so its key has an extra
+context until the marker arrives. A write is therefore late only if this member had it while its key
+had no extra context.
+
+This module and `ShortContexts.is_barrier` can go when protocol 5 is no longer supported, except for
+`marked_cutoffs`, which serves stored markers.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import NamedTuple
+
+from sortedcontainers import SortedList
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+from coterie.crdt.core.fragment import EMPTY_CONTEXT, STAMP, Entry, NewWrite, Write, dot_of
+from coterie.crdt.core.keys import after_prefix, encode_key, split
+from coterie.crdt.core.values import DELETED
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+from .cutoffs import Cutoff
+from .deadlines import MARKERS_SECTION, Deadlines, data_prefix, deadline_key, due_at
+from .entry_expiry import (
+    MAX_EXPIRED_KEYS_PER_SLICE,
+    OVERDUE_GRACE_NS,
+    OVERDUE_THRESHOLD_NS,
+    EntryExpiry,
+    Proof,
+)
+
+CUTOFF_PROTOCOL = 6
+"""The first protocol version whose members read cutoffs."""
+
+TAKEOVER_DELAY_NS = 5 * SECOND
+"""How long the other members wait for the member with the lowest name to act."""
+
+RETRY_INTERVAL_NS = SECOND
+"""Interval between checks of a deadline that has passed, but on which this member cannot act."""
+
+ON_TIME_MARGIN_NS = 100 * MILLISECOND
+"""A member that is later than this must assume that another member has already dropped the name."""
+
+MARKER_WAIT_NS = 3 * SECOND
+"""How long a drop waits for a marker that may be in transit. If a running member has the marker,
+this member then knows that it is behind, and keeps waiting.
+"""
+
+MAX_CHECK_INTERVAL_NS = 10 * SECOND
+"""Maximum interval between checks, because the wall clock may be set at any time."""
+
+KnownDeadline = tuple[Write, int]
+"""A deadline, with the name's marker at the time of its arrival."""
+
+MAX_KEYS_AHEAD = 256
+"""While more keys have an extra context, the previous checkpoint stays in use, which is safe."""
+
+
+class Checkpoint(NamedTuple):
+    """The writes that a member had, together with all markers that their writers had seen."""
+
+    context: CausalContext
+    keys_ahead: dict[bytes, CausalContext]
+    """For each key with an extra context, the earlier context that applies instead."""
+
+
+class Sweep(NamedTuple):
+    """A pass over the keys of an expired name."""
+
+    cursor: bytes
+    end: bytes | None
+    checkpoint: Checkpoint
+    """The last checkpoint before the marker arrived."""
+    last_own: int
+    """The counter of the last local update before the marker arrived."""
+
+
+class LateWrites:
+    """Finds and removes late writes."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._checkpoint = Checkpoint(EMPTY_CONTEXT, {})
+        self._join_count = -1
+        self.sweeps: deque[Sweep] = deque()
+        """The sweeps that `advance` has yet to finish."""
+
+    def take_checkpoint(self) -> None:
+        """Record the current state. Every marker in the store must have been handled."""
+        store, (previous, keys_ahead) = self._store, self._checkpoint
+        if store.join_count != self._join_count and len(store.extra_contexts) <= MAX_KEYS_AHEAD:
+            self._join_count = store.join_count
+            # The context needs no copy, because only local updates modify it in place.
+            self._checkpoint = Checkpoint(
+                store.context,
+                {
+                    key: keys_ahead.get(key, previous)
+                    for key, extra in store.extra_contexts.items()
+                    if not store.context.covers(extra)
+                },
+            )
+
+    def on_marker(self, name: str) -> None:
+        """Start removing the late writes of `name`, whose marker has just arrived."""
+        store, prefix = self._store, data_prefix(name)
+        last_own = store.context.last(store.replica)
+        # The first slice cannot wait, or the next increment would continue a late counter part.
+        self._remove_slice(Sweep(prefix, after_prefix(prefix), self._checkpoint, last_own))
+
+    def advance(self) -> None:
+        """Process the next slice of an unfinished sweep."""
+        self._remove_slice(self.sweeps.popleft())
+
+    def _remove_slice(self, sweep: Sweep) -> None:
+        store = self._store
+        if store.in_batch:
+            self.sweeps.append(sweep)
+            return
+        keys = [*islice(store.key_index.range(sweep.cursor, sweep.end), MAX_EXPIRED_KEYS_PER_SLICE)]
+        if late := [key for key in keys if self._is_late(key, sweep)]:
+            with store.unlimited():
+                store.remove(late)
+        if len(keys) == MAX_EXPIRED_KEYS_PER_SLICE:
+            self.sweeps.append(sweep._replace(cursor=keys[-1] + b"\0"))
+
+    def _is_late(self, key: bytes, sweep: Sweep) -> bool:
+        """Return whether all writes of `key` are late, apart from tombstones."""
+        store, kind = self._store, self._store.schema.leaf_type(key)
+        before = sweep.checkpoint.keys_ahead.get(key, sweep.checkpoint.context)
+        for write in store.entries[key]:
+            _, replica, counter, _ = write
+            is_own = replica == store.replica
+            is_late = counter <= sweep.last_own if is_own else (replica, counter) in before
+            if not is_late and kind.is_visible((write,)):
+                return False
+        return True
+
+
+class MarkedDeadlines(Deadlines):
+    """Reads and writes the markers of expired deadlines."""
+
+    def marker(self, name: str) -> int:
+        """Return the timestamp of the marker of `name`, or 0 if there is no marker."""
+        writes = self._store.entries.get(MARKERS_SECTION + encode_key(name))
+        return writes[0][STAMP] if writes else 0
+
+    def new_marker(self, name: str, deadline: Write) -> NewWrite:
+        """Return the write that marks `deadline` as expired."""
+        stamp = max(deadline[STAMP], min(self.marker(name) + 1, MAX_TIMESTAMP))
+        return MARKERS_SECTION + encode_key(name), DELETED, stamp
+
+    def is_under_marker(self, key: bytes) -> bool:
+        """Return whether the store key `key` belongs to a name that has a marker."""
+        encoded_name, _ = split(key)
+        return MARKERS_SECTION + encoded_name in self._store.entries
+
+
+def marked_cutoffs(store: Store, name: str, cutoffs: list[Cutoff], writes: Entry) -> list[Cutoff]:
+    """Return those of the passed `cutoffs` whose deadlines a marker has ended, as irrevocable.
+
+    A member can miss a drop, and return after the upgrade. It then hides its late writes, and must
+    not mistake the removal of the deadline from `writes` for a cancellation.
+    """
+    marker = MarkedDeadlines(store).marker(name) if cutoffs else 0
+    return [
+        cutoff._replace(is_confirmed=True, is_final=True)
+        for cutoff in cutoffs
+        if marker >= cutoff.deadline[STAMP] and cutoff.deadline not in writes
+    ]
+
+
+class LegacyExpiry:
+    """Drops names whose deadlines have passed.
+
+    Args:
+        is_behind: Returns whether this member is catching up, and may thus lack an extension.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        maps: InternalMaps,
+        expiry: EntryExpiry,
+        is_behind: Callable[[int], bool],
+        on_expired: Callable[[str], None],
+    ) -> None:
+        self._shared = shared
+        self._membership = shared.membership
+        self._timers = shared.timers.scope(LegacyExpiry)
+        self._store = store
+        self._maps = maps
+        self._expiry = expiry
+        self._is_behind = is_behind
+        self._deadlines = MarkedDeadlines(store)
+        self._late_writes = LateWrites(store)
+        self._on_expired = on_expired
+        self.is_active = False
+        """Whether a member of release 0.5 is running or expected."""
+        self._table_version = -1, 0
+        self._old_members: tuple[tuple[str, bool], ...] = ()
+        """The name of each known member of release 0.5, and whether the member is running."""
+        self._changed: dict[str, bool] = {}
+        """The names whose deadline or marker has changed, and whether this member changed it."""
+        self._known: dict[str, KnownDeadline] = {}
+        """The deadlines as of the last step. Each is in one of `_queues`, or in `_overdue`."""
+        self._queues: dict[Proof, SortedList[tuple[int, str]]] = {p: SortedList() for p in Proof}
+        """The deadlines as (time, name). Separate queues keep a deadline that cannot be confirmed
+        from blocking other deadlines.
+        """
+        self._overdue: OrderedDict[str, int] = OrderedDict()
+        """The deadlines that arrived overdue, with the end of their grace period. The clock of the
+        writer may be behind, or the deadline may come from a stale data directory.
+        """
+        self._postponed: set[str] = set()
+        """The names whose drop has waited for a marker. They wait in `_overdue`, and only once."""
+        self._check_at = 0
+        self._paused_until = dict.fromkeys(Proof, 0)
+        """When each queue resumes after a suspension, or after a wait for other members' clocks.
+        The pause lets an extension arrive that this member has missed in the meantime.
+        """
+        self._progress = 0, 0
+        """When another member last dropped a name, and the deadline of that name."""
+
+    def follow_members(self, is_expected: Callable[[str], bool], names: Iterable[str]) -> bool:
+        """Update `is_active`, and return whether it has changed. `names` have deadlines."""
+        membership = self._membership
+        version = membership.version, len(membership.restored_claims)
+        if version != self._table_version:
+            self._table_version = version
+            claims = (*membership.claims(), *membership.absent())
+            self._old_members = tuple(
+                (claim.name, claim.state.running and membership.get(claim.name) is claim)
+                for claim in claims
+                if claim.newest < CUTOFF_PROTOCOL
+            )
+        is_active = bool(self._old_members) and any(
+            is_running or is_expected(name) for name, is_running in self._old_members
+        )
+        if is_active == self.is_active:
+            return False
+        self.is_active = is_active
+        barrier = self._deadlines.is_under_marker if is_active else None
+        self._store.short_contexts.is_barrier = barrier
+        self._changed = dict.fromkeys(names if is_active else (), False)
+        for name in [*self._known]:
+            self._forget(name)
+        return True
+
+    def on_changed(self, name: str, *, is_local: bool = False) -> None:
+        """Record that the deadline or the marker of `name` has changed."""
+        if self.is_active:
+            self._changed[name] = is_local or self._changed.get(name, False)
+
+    def run_pending(self, now: int) -> None:
+        """Process the deadlines and markers that have changed in this step."""
+        if self._store.frozen:
+            return
+        if self._changed:
+            self._store.abort_open_batch()
+            for name, is_local in [*self._changed.items()]:
+                if not is_local and name in self._known and self._has_expired_elsewhere(name):
+                    self._on_expired_elsewhere(name, now)
+                self._update(name, now)
+            self._changed.clear()
+            self._schedule_check(now, self._time_to_next_deadline())
+        self._late_writes.take_checkpoint()
+
+    def _has_expired_elsewhere(self, name: str) -> bool:
+        """Return whether a marker has just ended the known deadline of `name`, or a successor."""
+        deadline, previous_marker = self._known[name]
+        marker, writes = self._deadlines.marker(name), self._deadlines.writes(name)
+        if marker == previous_marker or marker < deadline[STAMP]:
+            return False
+        is_same = marker == deadline[STAMP]
+        has_passed = due_at(deadline) <= self._store.clock.current_time() + OVERDUE_THRESHOLD_NS
+        if deadline in writes:
+            # In a range sync, the marker arrives before the removal of its deadline.
+            return is_same and has_passed
+        # A later marker may belong to a concurrent deadline, while this deadline was extended.
+        return is_same or has_passed or not writes
+
+    def _on_expired_elsewhere(self, name: str, now: int) -> None:
+        deadline, _ = self._known[name]
+        self._progress = now, due_at(deadline)
+        self._on_expired(name)
+        with self._shared.housekeeping():
+            self._late_writes.on_marker(name)
+        if self._deadlines.current(name) == deadline and not self._store.in_batch:
+            self._store.remove([deadline_key(name)])
+
+    def _update(self, name: str, now: int) -> None:
+        """Queue the current deadline of `name` in place of the known deadline."""
+        store, deadline = self._store, self._deadlines.current(name)
+        self._forget(name)
+        if deadline is None:
+            return
+        self._known[name] = deadline, self._deadlines.marker(name)
+        writer, _ = dot_of(deadline)
+        is_overdue = due_at(deadline) < store.clock.current_time() - OVERDUE_THRESHOLD_NS
+        if is_overdue and writer != store.replica:
+            self._overdue[name] = now + OVERDUE_GRACE_NS
+        else:
+            self._enqueue(name)
+
+    def _enqueue(self, name: str) -> None:
+        deadline, _ = self._known[name]
+        self._queues[self._expiry.required_proof(dot_of(deadline))].add((due_at(deadline), name))
+
+    def _dequeue(self, name: str) -> None:
+        deadline, _ = self._known[name]
+        item = due_at(deadline), name
+        for queue in self._queues.values():
+            queue.discard(item)
+
+    def _forget(self, name: str) -> None:
+        if name in self._known:
+            self._dequeue(name)
+            self._overdue.pop(name, None)
+            self._postponed.discard(name)
+            del self._known[name]
+
+    # The timer.
+
+    def _heads(self) -> list[tuple[int, str, Proof]]:
+        """Return the first deadline of each queue, earliest first."""
+        return sorted([(*queue[0], proof) for proof, queue in self._queues.items() if queue])
+
+    def _time_to_next_deadline(self) -> int:
+        cluster_time = self._store.clock.current_time()
+        delays = [at - cluster_time for at, _, _ in self._heads()]
+        return min(delays, default=MAX_CHECK_INTERVAL_NS)
+
+    def _schedule_check(self, now: int, delay: int) -> None:
+        """Make sure that a check runs within `delay`, or earlier if other work is waiting."""
+        if self._late_writes.sweeps:
+            delay = 0
+        elif not self._known:
+            return
+        elif self._overdue:
+            delay = min(delay, next(iter(self._overdue.values())) - now)
+        # Wait at least a millisecond, so that other work gets a turn.
+        at = now + max(MILLISECOND, min(delay, MAX_CHECK_INTERVAL_NS))
+        if "check" not in self._timers or at < self._check_at:
+            self._check_at = at
+            self._timers.set("check", at, self._check)
+
+    def _check(self, now: int) -> None:
+        """Do one slice of work."""
+        store, delay = self._store, 0
+        if store.frozen:
+            return
+        if now > self._check_at + OVERDUE_THRESHOLD_NS and self._membership.others():
+            # The process has been suspended.
+            self._paused_until = dict.fromkeys(Proof, now + TAKEOVER_DELAY_NS)
+        # The queues must reflect the merges and writes that precede the timer in this step.
+        self._maps.run_callbacks()
+        self.run_pending(now)
+        if not store.in_batch and not store.key_index.advance():
+            if self._late_writes.sweeps:
+                with self._shared.housekeeping():
+                    self._late_writes.advance()
+            else:
+                self._end_grace_periods(now)
+                delay = self._drop_slice(now)
+        self._schedule_check(now, delay)
+
+    def _end_grace_periods(self, now: int) -> None:
+        for name, ends_at in [*islice(self._overdue.items(), MAX_EXPIRED_KEYS_PER_SLICE)]:
+            if ends_at > now:
+                break
+            self._enqueue(name)
+            del self._overdue[name]
+
+    # Dropping names.
+
+    def _drop_slice(self, now: int) -> int:
+        """Drop the next expired names, and return the delay until the next check."""
+        store, delay = self._store, self._time_to_next_deadline()
+        if delay > 0:
+            return delay
+        if self._membership.me.is_observer or self._is_behind(now):
+            return RETRY_INTERVAL_NS
+        is_first = self._membership.is_first()
+        takeover_delay = 0 if is_first else TAKEOVER_DELAY_NS
+        if not is_first and self._is_another_member_dropping(now):
+            return RETRY_INTERVAL_NS
+        keys: list[bytes] = []
+        markers: list[NewWrite] = []
+        while len(keys) < MAX_EXPIRED_KEYS_PER_SLICE:
+            name = self._next_expired(takeover_delay, now)
+            if name is None:
+                break
+            deadline, _ = self._known[name]
+            data = [*islice(store.keys(data_prefix(name)), MAX_EXPIRED_KEYS_PER_SLICE + 1)]
+            if name not in self._postponed and self._may_lack_marker(deadline, data):
+                self._postpone(name, now)
+                continue
+            keys += data[:MAX_EXPIRED_KEYS_PER_SLICE]
+            # The last slice removes the deadline, so that a drop resumes after a crash.
+            if len(data) <= MAX_EXPIRED_KEYS_PER_SLICE:
+                keys.append(deadline_key(name))
+                markers.append(self._deadlines.new_marker(name, deadline))
+                self._on_expired(name)
+                self._forget(name)
+        if not keys:
+            delay = self._time_to_next_deadline() + takeover_delay
+            return min(delay, RETRY_INTERVAL_NS) if delay > 0 else RETRY_INTERVAL_NS
+        resets, removals = store.plan_removal(keys)
+        with store.unlimited():
+            store.write_many(markers + resets, removals, as_batch=True)
+        return 0
+
+    def _may_lack_marker(self, deadline: Write, keys: list[bytes]) -> bool:
+        """Return whether a write to `keys` may have overtaken the marker of another member."""
+        store = self._store
+        extras = filter(None, map(store.extra_contexts.get, keys))
+        is_ahead = not all(map(store.context.covers, extras))
+        return is_ahead and due_at(deadline) + ON_TIME_MARGIN_NS < store.clock.current_time()
+
+    def _postpone(self, name: str, now: int) -> None:
+        self._dequeue(name)
+        self._postponed.add(name)
+        self._overdue[name] = now + MARKER_WAIT_NS
+
+    def _is_another_member_dropping(self, now: int) -> bool:
+        """Return whether another member is still working through earlier deadlines."""
+        dropped_at, reached = self._progress
+        is_earlier = all(reached <= at for at, _, _ in self._heads())
+        return reached > 0 and is_earlier and now < dropped_at + RETRY_INTERVAL_NS
+
+    def _next_expired(self, takeover_delay: int, now: int) -> str | None:
+        """Return the name with the earliest deadline that has certainly passed."""
+        expiry = self._expiry
+        for at, name, proof in self._heads():
+            deadline, _ = self._known[name]
+            write = dot_of(deadline)
+            # `has_expired` reads the clock, which may reveal a step, so it must come first.
+            has_expired = expiry.has_expired(at + takeover_delay, write)
+            if expiry.correction(write):
+                continue
+            if has_expired:
+                if now >= self._paused_until[proof]:
+                    return name
+            elif at + takeover_delay + OVERDUE_THRESHOLD_NS < self._store.clock.current_time():
+                self._paused_until[proof] = now + TAKEOVER_DELAY_NS
+        return None
+
+    # Leaving the cluster.
+
+    def may_be_due(self) -> bool:
+        """Return whether a known deadline may have passed on the clock of another member."""
+        return bool(self._overdue) or self._time_to_next_deadline() <= OVERDUE_THRESHOLD_NS
+
+    def remove_late_writes(self, now: int) -> None:
+        """Remove the late writes for all markers that have arrived, before the store is frozen."""
+        if self.is_active and self._maps.is_open:
+            self._maps.run_callbacks()
+            self.run_pending(now)
+            while self._late_writes.sweeps:
+                self._late_writes.advance()

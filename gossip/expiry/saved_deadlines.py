@@ -1,0 +1,58 @@
+"""Applies the deadlines in a backup, or in the data directory of another member.
+
+A member that learns of a deadline after it has passed cannot tell which writes preceded it. A saved
+state can: if it has a deadline without a cutoff, all of its writes to that name are earlier.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from coterie.crdt import Store
+from coterie.crdt.core.fragment import PAYLOAD, Entry, Fragment, Write
+from coterie.crdt.core.keys import decode_key, encode_component, first_component, split
+from coterie.crdt.store.hidden_writes import bounds_of, uncovered
+
+from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, expired_writes
+from .deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, Deadlines, due_at, is_deadline
+
+
+class SavedDeadlines:
+    """The deadlines and cutoffs of a saved state, by the key prefix of their names."""
+
+    def __init__(self, target: Store) -> None:
+        self._target = target
+        self._deadlines: dict[bytes, Entry] = {}
+        self._cutoffs: dict[bytes, Cutoffs] = {}
+
+    def read(self, fragment: Fragment) -> None:
+        """Read the next key range of the saved state."""
+        for key, entry in fragment.entries.items():
+            if key.startswith(CUTOFFS_SECTION):
+                self._cutoffs[encode_component(key[len(CUTOFFS_SECTION) :])] = decode_cutoffs(entry)
+            elif key.startswith(DEADLINES_SECTION) and is_deadline(entry[0]):
+                self._deadlines[encode_component(key[len(DEADLINES_SECTION) :])] = entry
+
+    def unexpired(self, key: bytes, leaves: dict[bytes, Entry]) -> dict[bytes, Entry]:
+        """Return the `leaves` of the entry `key`, without the writes that a saved cutoff ends."""
+        if not self._cutoffs or not (cutoffs := self._cutoffs.get(first_component(key))):
+            return leaves
+        now = self._target.clock.current_time()
+        passed = [c.time for c in cutoffs.values() if c.is_final and due_at(c.deadline) <= now]
+        bounds = expired_writes(cutoffs, max(passed, default=-1))
+        return uncovered(leaves, bounds)
+
+    def on_merged(self, fragment: Fragment) -> None:
+        """Add the overdue writes in a key range of the saved state to the target's cutoffs."""
+        live, now = Deadlines(self._target), self._target.clock.current_time()
+        overdue: defaultdict[bytes, list[Write]] = defaultdict(list)
+        for key, entry in fragment.entries.items() if self._deadlines else ():
+            saved = self._deadlines.get(prefix := first_component(key))
+            if saved and due_at(saved[0]) <= now:
+                overdue[prefix] += entry
+        for prefix, writes in overdue.items():
+            name, saved = str(decode_key(split(prefix)[0])), self._deadlines[prefix]
+            time = saved[0][PAYLOAD]
+            is_known = time in (*live.cutoffs(name), *(w[PAYLOAD] for w in live.writes(name)))
+            if is_known and time not in self._cutoffs.get(prefix, ()):
+                live.add_cutoff(name, Cutoff(saved[0], bounds_of([*writes, *saved])))

@@ -1,0 +1,1 @@
+"""Writes backup files, and restores them into a running node."""

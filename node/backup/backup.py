@@ -1,0 +1,250 @@
+"""The backup file format, and online backup.
+
+    header     "coterie backup VERSION" and a newline
+    chunks     the output of `coterie.crdt.maintenance.backup`, each chunk prefixed with its length
+    snapshots  in format 2, one further chunk for each shard that has data, then the writer table
+    manifest   see `coterie.gossip.restore.manifest`
+    trailer    a length of 0, then a hash of all preceding bytes
+
+A restore verifies the whole file first, so a corrupt backup changes nothing. A backup contains only
+data: no keys, member names, addresses or secrets.
+
+If the cluster has a secret, the last chunk is a MAC that only members with that secret can compute.
+An untrusted restore of a file without a valid MAC skips the values that an adapter would unpickle.
+Older releases read the MAC as an empty fragment. Like a captured datagram, the MAC lets an attacker
+guess passphrases offline.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
+from contextlib import aclosing
+from functools import partial
+from hashlib import blake2b
+from hmac import compare_digest
+from typing import Any, BinaryIO
+
+import trio
+
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.context import CausalContext
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.maintenance.backup import Backup
+from coterie.crdt.store.formats import STORE
+from coterie.gossip.peer import Peer
+from coterie.gossip.restore.manifest import encode_manifest
+from coterie.gossip.sharding.snapshot_format import SNAPSHOT_TAG, load_table_chunk
+from coterie.gossip.sharding.writer_table import WriterTable
+from coterie.node.backup.sharded_backup import SnapshotReader
+from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
+from coterie.node.errors import BackupError, CallTimeout
+from coterie.node.storage.atomic_file import AtomicFile
+from coterie.node.storage.shard_calls import ShardCalls
+
+FORMAT_VERSION = 1
+"""The format of a backup without sharded data, which older releases can read too."""
+
+SHARDED_FORMAT_VERSION = 2
+"""The format of a backup with sharded data. Later versions are rejected."""
+
+MAGIC = b"coterie backup "
+HEADER = MAGIC + b"%d\n" % FORMAT_VERSION
+SHARDED_HEADER = MAGIC + b"%d\n" % SHARDED_FORMAT_VERSION
+
+LENGTH = struct.Struct(">I")
+HASH_BYTES = 32
+
+BLOCK_BYTES = 2**18
+"""The size of each read and write."""
+
+READY_TIMEOUT_SECONDS = 10.0
+"""How long a backup waits for the member to become ready, unless the caller gives a timeout."""
+
+
+class BackupEncoder:
+    """Frames the chunks that follow `header` in a backup file."""
+
+    def __init__(self, header: bytes) -> None:
+        self._digest = blake2b(header, digest_size=HASH_BYTES)
+
+    def frame(self, chunk: bytes) -> bytes:
+        """Return the bytes for the next chunk."""
+        frame = LENGTH.pack(len(chunk)) + chunk
+        self._digest.update(frame)
+        return frame
+
+    def finish(self, key: bytes) -> bytes:
+        """Return the end of the file, with a MAC if `key` is not empty."""
+        end = (_mac_chunk(self._digest.digest(), key) if key else b"") + LENGTH.pack(0)
+        self._digest.update(end)
+        return end + self._digest.digest()
+
+
+def _mac_chunk(prefix_hash: bytes, key: bytes) -> bytes:
+    """Return the length-prefixed MAC chunk for the bytes that hash to `prefix_hash`."""
+    hasher = blake2b(prefix_hash, digest_size=HASH_BYTES, key=key, person=b"coterie backup")
+    # The MAC poses as a replica name, so that older releases read an empty fragment.
+    chunk = encode(STORE, Fragment({}, CausalContext([(hasher.hexdigest(), 1, 1)])))
+    return LENGTH.pack(len(chunk)) + chunk
+
+
+def verify(file: BinaryIO, keys: Collection[bytes] = ()) -> bool:
+    """Verify a backup file, and return whether its MAC is valid for one of `keys`.
+
+    Raises `BackupError` unless the file is exactly one intact backup in a known format.
+    """
+    file.seek(0)
+    line = file.readline(len(HEADER) + 20)
+    if line not in (HEADER, SHARDED_HEADER):
+        if line and (HEADER.startswith(line) or SHARDED_HEADER.startswith(line)):
+            raise damaged("the file is truncated")
+        version = line.removeprefix(MAGIC).strip()
+        if line.startswith(MAGIC) and version.isdigit():
+            readable = f"formats {FORMAT_VERSION} and {SHARDED_FORMAT_VERSION}"
+            why = f"it has format {int(version)}, and this release reads {readable}"
+            raise BackupError("cannot read the backup", why=why, remedy="upgrade coterie")
+        remedy = "use a file written by `coterie backup`"
+        raise BackupError("invalid backup file", why="it has no backup header", remedy=remedy)
+    digest = blake2b(line, digest_size=HASH_BYTES)
+    # Keep the hash state before and after the last chunk, which may be the MAC.
+    after_last = digest.copy()
+    while True:
+        before_last, after_last = after_last, digest.copy()
+        length_prefix = file.read(LENGTH.size)
+        digest.update(length_prefix)
+        if len(length_prefix) < LENGTH.size:
+            raise damaged("the file is truncated")
+        (remaining,) = LENGTH.unpack(length_prefix)
+        if not remaining:
+            break
+        while remaining:
+            block = file.read(min(remaining, BLOCK_BYTES))
+            if not block:
+                raise damaged("the file is truncated")
+            digest.update(block)
+            remaining -= len(block)
+    end = file.read(HASH_BYTES + 1)
+    if len(end) < HASH_BYTES:
+        raise damaged("the file is truncated")
+    if end != digest.digest():
+        raise damaged("checksum mismatch")
+    for key in keys:
+        expected = before_last.copy()
+        expected.update(_mac_chunk(before_last.digest(), key))
+        if compare_digest(expected.digest(), after_last.digest()):
+            return True
+    return False
+
+
+def read_chunks(file: BinaryIO, *, snapshots: bool = False) -> Iterator[bytes]:
+    """Yield the store's chunks, or the snapshots, of a file that has passed `verify`."""
+    for is_snapshot, size in _seek_chunks(file):
+        if is_snapshot == snapshots:
+            yield file.read(size)
+
+
+def read_writer_table(file: BinaryIO) -> WriterTable:
+    """Return the dots that the snapshots in `file` omit from their causal contexts."""
+    table = WriterTable()
+    has_passed_store = False
+    for is_snapshot, size in _seek_chunks(file):
+        has_passed_store |= is_snapshot
+        if has_passed_store and not is_snapshot:
+            load_table_chunk(file.read(size), table)
+    return table
+
+
+def _seek_chunks(file: BinaryIO) -> Iterator[tuple[bool, int]]:
+    """Seek to each chunk in turn, and yield whether it is a snapshot, and its size."""
+    file.seek(len(HEADER))
+    while size := LENGTH.unpack(file.read(LENGTH.size))[0]:
+        start = file.tell()
+        is_snapshot = file.read(len(SNAPSHOT_TAG)) == SNAPSHOT_TAG
+        file.seek(start)
+        yield is_snapshot, size
+        file.seek(start + size)
+
+
+def damaged(why: str) -> BackupError:
+    """Return the error for a damaged backup file."""
+    return BackupError("the backup is damaged", why=why, remedy="use another backup")
+
+
+async def require_ready(wait_ready: Callable[..., Awaitable[None]], timeout: float | None) -> None:
+    """Wait until the member is ready for a backup, by calling its `wait_ready` method.
+
+    Raises:
+        CallTimeout: The member is not ready after `timeout` seconds, which defaults to
+            `READY_TIMEOUT_SECONDS`.
+    """
+    timeout = READY_TIMEOUT_SECONDS if timeout is None else timeout
+    try:
+        await wait_ready(timeout=timeout)
+    except CallTimeout as error:
+        raise CallTimeout(
+            f"cannot back up a member that is not ready after {timeout:g} s",
+            why=error.why,
+            remedy="use a ready member, or pass --allow-unready (allow_unready=True) to save the"
+            " data that this member has",
+        ) from None
+
+
+async def stream_backup(
+    peer: Peer, observers: set[Any], key: bytes, shards: ShardCalls | None = None
+) -> AsyncGenerator[bytes, None]:
+    """Yield the blocks of a backup of `peer`, with a MAC if `key` is not empty.
+
+    The store's data is a consistent snapshot of some point in time after the call. It is built
+    incrementally, so other tasks keep running. To track concurrent writes, it adds itself to
+    `observers`: the caller must call `notice` on each observer for every key that changes.
+
+    Sharded maps are included if `shards` is given.
+
+    Raises:
+        CopiesUnreachable: The member is ready, and a shard has no reachable complete replica.
+    """
+    is_partial = not peer.readiness.ready
+    reader = None if shards is None else SnapshotReader(shards, is_partial=is_partial)
+    header = SHARDED_HEADER if reader is not None and await reader.survey() else HEADER
+    encoder = BackupEncoder(header)
+    block = bytearray(header)
+    backup = Backup(peer.store)
+    sources = [_store_chunks(backup, observers), *([] if reader is None else [reader.chunks()])]
+    for chunks in sources:
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                block += encoder.frame(chunk)
+                while len(block) >= BLOCK_BYTES:
+                    yield bytes(block[:BLOCK_BYTES])
+                    del block[:BLOCK_BYTES]
+                await trio.lowlevel.checkpoint()
+    entries = backup.entry_count + (0 if reader is None else reader.entry_count)
+    block += encoder.frame(encode_manifest(peer, entries))
+    yield bytes(block) + encoder.finish(key)
+
+
+async def _store_chunks(backup: Backup, observers: set[Any]) -> AsyncGenerator[bytes, None]:
+    observers.add(backup)
+    try:
+        while backup.advance():
+            await trio.lowlevel.checkpoint()
+    finally:
+        observers.discard(backup)
+    for chunk in backup.chunks():
+        yield chunk
+
+
+async def save(path: str | os.PathLike[str], blocks: AsyncGenerator[bytes, None]) -> None:
+    """Write `blocks` to `path` atomically."""
+    # The application's blocking calls may exhaust trio's default limiter.
+    in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
+    file = AtomicFile(path)
+    try:
+        async with aclosing(blocks):
+            async for block in blocks:
+                await in_thread(file.write, block)
+        await in_thread(file.finish)
+    finally:
+        file.discard()

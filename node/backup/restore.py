@@ -1,0 +1,177 @@
+"""Restores a backup file into a running node, in the steps that `coterie.gossip.restore` lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from typing import BinaryIO, NamedTuple
+
+import trio
+
+from coterie.crdt import CrdtError
+from coterie.crdt.core.fragment import Entry
+from coterie.crdt.core.values import value_of
+from coterie.crdt.store.store import parse_key
+from coterie.gossip.restore.options import RestoreOptions
+from coterie.gossip.restore.provenance import known_members
+from coterie.gossip.restore.replicated import StoreRestore
+from coterie.gossip.restore.report import RestoreReport, Tally
+from coterie.node.backup.backup import damaged, read_chunks, verify
+from coterie.node.backup.sharded_restore import ShardRestore
+from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
+from coterie.node.data.pickle_policy import is_unpickled
+from coterie.node.errors import BackupError
+from coterie.node.observers import require_service
+from coterie.node.storage.shard_calls import ShardCalls
+
+RANGE_SYNC_POLL_SECONDS = 0.05
+"""How often a restore checks whether a range sync in progress has finished."""
+
+MAX_CONTEXT_GAPS = 1000
+"""The maximum number of gaps that a restore may leave in the causal context. Each gap adds five
+bytes to every data message until some member fills it.
+"""
+
+MAX_LISTED_NAMES = 5
+
+TRUSTED_RESTORE_HINT = "call `Node.restore` in a program that trusts the file"
+ALLOW_REMOVALS_HINT = "pass --allow-removals (allow_removals=True)"
+
+
+class Restored(NamedTuple):
+    """The result of a restore."""
+
+    written: int
+    """The number of deleted entries rewritten by `undelete`."""
+    left_out: int
+    """The number of values that were skipped because they would be unpickled."""
+    report: RestoreReport
+
+
+async def restore_backup(
+    calls: ShardCalls,
+    file: BinaryIO,
+    options: RestoreOptions,
+    on_progress: Callable[[], None],
+    keys: Collection[bytes] | None,
+) -> Restored:
+    """Restore the backup in `file` into the store and the shards, incrementally.
+
+    Args:
+        calls: Gives access to the peer to restore into.
+        file: The backup file.
+        options: What to restore.
+        on_progress: Called after each slice of work, so that the caller can run the peer's effects.
+        keys: Unless the file has a valid MAC for one of these keys, values that would be unpickled
+            are skipped. None trusts the file.
+
+    Raises:
+        BackupError: The file is not a valid backup, or the restore is refused. Nothing was changed.
+        CopiesUnreachable: Too few replicas of a shard responded.
+    """
+
+    async def run(slices: Iterator[None]) -> None:
+        for _ in slices:
+            on_progress()
+            await trio.lowlevel.checkpoint()
+        on_progress()
+
+    def is_untrusted(leaf: bytes, entry: Entry) -> bool:
+        return not is_trusted and _is_unpickled(leaf, entry)
+
+    peer = calls.active_peer()
+    in_thread = partial(run_in_thread_or_inline, limiter=trio.CapacityLimiter(1))
+    is_trusted = await in_thread(verify, file, keys or ()) or keys is None
+    values = StoreRestore(peer.store, partial(read_chunks, file), options, is_untrusted)
+    try:
+        await run(values.scan())
+        shards = ShardRestore(calls, file, values.sharded_names, options, is_trusted=is_trusted)
+        await shards.scan()
+    except CrdtError as error:
+        raise damaged(str(error)) from None
+    if sum(1 for _ in values.gaps.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
+        raise BackupError(
+            "cannot restore this untrusted backup",
+            why=f"it has {values.skipped} values that would be unpickled, and no MAC from this"
+            " cluster",
+            remedy=f"pass --take-rights if its original cluster is gone, or {TRUSTED_RESTORE_HINT}",
+        )
+
+    await calls.wait_for_catch_up()
+    require_service(peer, "restore a backup")
+    has_caught_up = peer.has_caught_up
+    tally, skipped = Tally(), values.skipped + shards.skipped
+    await run(values.preview(known_members(peer), tally))
+    await shards.preview(values.provenance, tally)
+    if options.only is not None and not skipped and (unknown := options.only - tally.found):
+        raise BackupError(
+            f"cannot restore {', '.join(map(repr, sorted(unknown)))}",
+            why="the backup has no data under that name",
+            remedy="check the spelling, or use an earlier backup",
+        )
+    refusal = None if options.allow_removals else _refusal(values, tally, has_caught_up)
+    if options.dry_run:
+        tally.report.problems += [str(refusal)] if refusal else []
+        return Restored(0, skipped, tally.report)
+    if refusal is not None:
+        raise refusal
+
+    await shards.prepare()
+    await _merge_store(calls, values, on_progress)
+    await run(values.rewrite())
+    await shards.apply(values.provenance)
+    return Restored(values.undeleted + shards.undeleted, skipped, tally.report)
+
+
+async def _merge_store(
+    calls: ShardCalls, values: StoreRestore, on_progress: Callable[[], None]
+) -> None:
+    peer = calls.active_peer()
+    merge, ranges = peer.begin_restore(), values.merged_ranges()
+    while not merge.begin():
+        await trio.sleep(RANGE_SYNC_POLL_SECONDS)
+        on_progress()
+    try:
+        while merge.merge_next_range(ranges):
+            on_progress()
+            await trio.lowlevel.checkpoint()
+    finally:
+        merge.end(calls.now())
+    peer.observer_state.record_restore()
+    # Let the registry notice the merged names.
+    calls.run(peer.wake)
+
+
+def _refusal(values: StoreRestore, tally: Tally, has_caught_up: bool) -> BackupError | None:
+    """Return the error for a restore that might remove this cluster's entries, or None."""
+    if tally.protected:
+        largest = tally.protected.most_common(MAX_LISTED_NAMES)
+        names = ", ".join(f"{count} in {name!r}" for name, count in largest)
+        return BackupError(
+            f"the restore would remove {tally.protected.total()} of this cluster's entries, so"
+            " nothing was changed",
+            why=f"the backup has removals that were made in another cluster, including {names};"
+            " a cluster that was started from an older snapshot of its disks also treats its own"
+            " newer backups as those of another cluster",
+            remedy=f"select other names with --only (only=[...]), or {ALLOW_REMOVALS_HINT}",
+        )
+    is_behind = values.provenance.is_member_behind or (
+        values.imports.replicas and not has_caught_up
+    )
+    if is_behind and not values.provenance.is_own:
+        return BackupError(
+            "cannot tell whether the restore would remove entries, so nothing was changed",
+            why="the backup may be from another cluster, and this member lacks some of its own"
+            " cluster's data",
+            remedy=f"use a ready member that has caught up, or {ALLOW_REMOVALS_HINT}",
+        )
+    return None
+
+
+def _is_unpickled(leaf: bytes, entry: Entry) -> bool:
+    """Return whether an adapter would unpickle any of the writes in `entry`."""
+    for _, _, _, payload in entry:
+        value = value_of(payload)
+        if type(value) is bytes and is_unpickled(parse_key(leaf)[0], value):
+            return True
+    return False

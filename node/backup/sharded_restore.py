@@ -1,0 +1,369 @@
+"""Merges the snapshots of a backup into the replicas of their shards, a few at a time."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import aclosing
+from functools import partial
+from typing import Any, BinaryIO
+
+import trio
+
+from coterie.crdt import CausalContext, CrdtError
+from coterie.crdt.core.errors import StoreFull
+from coterie.crdt.core.fragment import Fragment, Payload
+from coterie.crdt.core.values import expiry_of, value_of
+from coterie.crdt.types.shard import Shard
+from coterie.gossip.restore.options import RestoreOptions
+from coterie.gossip.restore.provenance import Provenance
+from coterie.gossip.restore.report import Tally
+from coterie.gossip.restore.sharded import ShardPlan, ShardPlanner, ShardWrite
+from coterie.gossip.sharding.names import MAP_PREFIX_BYTES, map_prefix
+from coterie.gossip.sharding.operations import Operation
+from coterie.gossip.sharding.placement import union
+from coterie.gossip.sharding.snapshot_format import decode_snapshot, empty_snapshot
+from coterie.gossip.sharding.snapshots import ReplicaState
+from coterie.gossip.sharding.transfers import MAX_TRANSFER_BYTES, MAX_TRANSFER_SHARDS
+from coterie.gossip.sharding.writes import ShardStoreFull
+from coterie.node.backup.backup import read_chunks, read_writer_table
+from coterie.node.backup.sharded_backup import SnapshotReader
+from coterie.node.configuration.durations import NS
+from coterie.node.data.pickle_policy import is_unpickled
+from coterie.node.errors import CopiesUnreachable
+from coterie.node.storage.shard_calls import RETRY_INTERVAL_SECONDS, ShardCalls
+
+MAX_STALL_SECONDS = 30.0
+"""How long a restore waits for replicas while it makes no progress. This is long enough for a
+member to be declared failed and replaced.
+"""
+
+MAX_COMPLETION_SECONDS = 5.0
+
+MAX_CONCURRENT_WRITES = 64
+
+Snapshots = dict[int, Shard]
+"""Snapshots by shard number."""
+
+
+class ShardRestore:
+    """Restores the shards of a backup. Call `scan`, `preview`, `prepare` and `apply`, in order.
+
+    Args:
+        names: The names of the sharded maps in the backup.
+        is_trusted: Whether to restore the values that would be unpickled.
+    """
+
+    def __init__(
+        self,
+        calls: ShardCalls,
+        file: BinaryIO,
+        names: Iterable[str],
+        options: RestoreOptions,
+        *,
+        is_trusted: bool,
+    ) -> None:
+        self._calls = calls
+        self._file = file
+        self._writer_table = read_writer_table(file)
+        self._options = options
+        known_names = {*names, *calls.active_peer().shard_names.by_prefix.values()}
+        self._names = {map_prefix(name): name for name in options.only or known_names}
+        """The names of the selected maps, by prefix."""
+        self._is_needed = options.only is None or not known_names.isdisjoint(options.only)
+        self._is_trusted = is_trusted
+        self._positions: dict[int, range] = {}
+        """The shards to restore, each with the position of its snapshot in the file."""
+        self.skipped = 0
+        """The number of entries that are skipped because they might be unpickled."""
+        self.undeleted = 0
+
+    async def scan(self) -> None:
+        """Decode all snapshots. Raises `CrdtError` if one of them is malformed."""
+        for chunk in read_chunks(self._file, snapshots=True):
+            shard_id, state = decode_snapshot(chunk)
+            if shard_id in self._positions:
+                raise CrdtError(f"malformed backup: shard {shard_id} occurs twice")
+            self._positions[shard_id] = range(self._file.tell() - len(chunk), self._file.tell())
+            self._is_needed = self._is_needed or any(map(self._is_selected, state.entries))
+            self.skipped += len(self._untrusted_keys(state))
+            await trio.lowlevel.checkpoint()
+        if not self._is_needed:
+            # Restoring only replicated values must work even while shards are unreachable.
+            self._positions = {}
+
+    def _is_selected(self, key: bytes) -> bool:
+        return self._options.only is None or key[:MAP_PREFIX_BYTES] in self._names
+
+    def _untrusted_keys(self, state: Fragment) -> set[bytes]:
+        return {
+            key
+            for key, entry in (() if self._is_trusted else state.entries.items())
+            if self._is_selected(key)
+            and any(self._may_be_unpickled(key, payload) for *_, payload in entry)
+        }
+
+    def _may_be_unpickled(self, key: bytes, payload: Payload) -> bool:
+        value = value_of(payload)
+        name = self._names.get(key[:MAP_PREFIX_BYTES])
+        # An unnamed map may be a cache, because a forged backup can omit the name.
+        return type(value) is bytes if name is None else is_unpickled(name, value)
+
+    async def preview(self, provenance: Provenance, tally: Tally) -> None:
+        """Count the effects of the restore in `tally`, without changing anything.
+
+        Raises:
+            CopiesUnreachable: A shard has no reachable complete replica.
+        """
+        async with aclosing(self._plans(provenance, tally)) as plans:
+            async for shard_id, plan in plans:
+                if plan.merged is None:
+                    del self._positions[shard_id]
+
+    async def _plans(
+        self, provenance: Provenance, tally: Tally
+    ) -> AsyncGenerator[tuple[int, ShardPlan], None]:
+        """Read the live shards one by one, and yield the plan for each."""
+        if not self._positions:
+            return
+        peer = self._calls.active_peer()
+        await self._wait_until(lambda: peer.has_caught_up)
+        planner = ShardPlanner(peer.store, self._options, provenance, self._names)
+        reader, remaining = SnapshotReader(self._calls, is_partial=False), dict(self._positions)
+        try:
+            await reader.survey(remaining)
+            while remaining:
+                # The reader omits the shards that have never had data.
+                found = await reader.next_snapshot()
+                shard_id, live = found or (next(iter(remaining)), empty_snapshot())
+                position = remaining.pop(shard_id)
+                self._file.seek(position.start)
+                _, saved = decode_snapshot(self._file.read(len(position)))
+                saved.known.merge(self._writer_table.context(shard_id))
+                plan = planner.plan(live, saved, self._untrusted_keys(saved), tally)
+                live.release()
+                del saved
+                yield shard_id, plan
+                await trio.lowlevel.checkpoint()
+        except CopiesUnreachable:
+            raise self._unreachable_error() from None
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline = trio.current_time() + MAX_STALL_SECONDS
+        while not condition():
+            if trio.current_time() > deadline:
+                raise self._unreachable_error()
+            await trio.sleep(RETRY_INTERVAL_SECONDS)
+            self._calls.active_peer()
+
+    async def prepare(self) -> None:
+        """Wait until this member can locate the replicas.
+
+        Raises:
+            CopiesUnreachable: A shard of the backup is waiting for absent members, or no member
+                stores shards.
+        """
+        if not self._positions:
+            return
+        self._calls.run(self._calls.active_peer().rebalancer.participate)
+        await self._wait_until(lambda: self._calls.placement().knows_participants)
+        unreachable_mask = self._calls.placement().unreachable()
+        if any(unreachable_mask >> shard_id & 1 for shard_id in self._positions):
+            raise self._unreachable_error()
+        if not self._calls.placement().sites:
+            raise CopiesUnreachable(
+                "cannot restore the sharded maps",
+                why="no running member stores shards",
+                remedy="start a member with a shard_weight above 0",
+            )
+
+    def _unreachable_error(self) -> CopiesUnreachable:
+        placement = self._calls.placement()
+        problem = "cannot restore the sharded maps"
+        if placement.unreachable() and (awaited := placement.awaited()):
+            return CopiesUnreachable(
+                problem,
+                why=f"some shards are waiting for {', '.join(awaited)}",
+                remedy=f"restart these members, or run `coterie force-leave {' '.join(awaited)}`",
+            )
+        return CopiesUnreachable(
+            problem,
+            why="too few replicas confirmed the data",
+            remedy="run `coterie doctor`, and repeat the restore",
+        )
+
+    async def apply(self, provenance: Provenance) -> None:
+        """Merge and rewrite the shards, and return when enough replicas have saved each of them.
+
+        Raises:
+            CopiesUnreachable: Too few replicas of a shard responded.
+            StoreFull: A member has no room for an entry that is written again.
+        """
+        snapshots: Snapshots = {}
+        writes: list[tuple[int, ShardWrite]] = []
+        size = 0
+        # The plans are computed again, because all of them together would not fit in memory.
+        async with aclosing(self._plans(provenance, Tally())) as plans:
+            async for shard_id, plan in plans:
+                if plan.merged is not None:
+                    snapshots[shard_id] = empty_snapshot()
+                    snapshots[shard_id].load_state(plan.merged.entries, plan.merged.known)
+                    writes += [(shard_id, write) for write in plan.writes]
+                    size += plan.size()
+                if size > MAX_TRANSFER_BYTES or len(snapshots) == MAX_TRANSFER_SHARDS:
+                    await self._apply_batch(snapshots, writes)
+                    snapshots, writes, size = {}, [], 0
+        await self._apply_batch(snapshots, writes)
+        await self._wait_for_complete_replicas()
+
+    async def _apply_batch(
+        self, snapshots: Snapshots, writes: list[tuple[int, ShardWrite]]
+    ) -> None:
+        await self._replicate(snapshots)
+        for snapshot in snapshots.values():
+            snapshot.release()
+        for start in range(0, len(writes), MAX_CONCURRENT_WRITES):
+            await self._rewrite(writes[start : start + MAX_CONCURRENT_WRITES])
+
+    async def _wait_for_complete_replicas(self) -> None:
+        """Wait briefly for new replicas, which serve reads only once they are complete."""
+        restored = union(1 << shard_id for shard_id in self._positions)
+        with trio.move_on_after(MAX_COMPLETION_SECONDS):
+            while restored and restored & self._calls.placement().insufficiently_replicated():  # noqa: ASYNC110
+                await trio.sleep(RETRY_INTERVAL_SECONDS)
+
+    async def _replicate(self, snapshots: Snapshots) -> None:
+        confirmed: dict[int, dict[str, bool]] = {shard_id: {} for shard_id in snapshots}
+        deadline = trio.current_time() + MAX_STALL_SECONDS
+        while unfinished := [n for n in snapshots if not self._is_replicated(n, confirmed[n])]:
+            by_name: dict[str, Snapshots] = {}
+            for shard_id in unfinished:
+                for name in self._recipients(shard_id):
+                    if not confirmed[shard_id].get(name):
+                        by_name.setdefault(name, {})[shard_id] = snapshots[shard_id]
+            if await self._deliver(by_name, confirmed):
+                deadline = trio.current_time() + MAX_STALL_SECONDS
+            elif trio.current_time() > deadline:
+                raise self._unreachable_error()
+            else:
+                await trio.sleep(RETRY_INTERVAL_SECONDS)
+
+    def _recipients(self, shard_id: int) -> list[str]:
+        """Return the complete replicas of a shard, and its holders if these are too few."""
+        placement = self._calls.placement()
+        names = [*filter(placement.is_alive, placement.complete_replica_members(shard_id))]
+        # Only a complete replica knows which entries have been deleted, so wait for one.
+        if 0 < len(names) < placement.replication_factor:
+            holders = filter(placement.is_alive, placement.holders(shard_id))
+            names += [holder for holder in holders if holder not in names]
+        return names
+
+    def _is_replicated(self, shard_id: int, confirmed: dict[str, bool]) -> bool:
+        """Return whether enough members, and all that serve reads, have saved a snapshot.
+
+        `confirmed` maps each member that has saved it to whether its replica is complete.
+        """
+        placement = self._calls.placement()
+        return (
+            any(confirmed.values())
+            and len(confirmed) >= len(placement.holders(shard_id))
+            and confirmed.keys() >= {*self._recipients(shard_id)}
+        )
+
+    async def _deliver(
+        self, by_name: dict[str, Snapshots], confirmed: dict[int, dict[str, bool]]
+    ) -> bool:
+        """Send each member the next part of its snapshots. Return whether that made progress."""
+        requests = self._calls.active_peer().shard_snapshots
+        gather = self._calls.gather
+        before = await self._compare(by_name)
+        # A replica reports what it has seen only if it lacks a part of the snapshot.
+        missing = {
+            name: [
+                (shard_id, by_name[name][shard_id], state.seen)
+                for shard_id, state in states.items()
+                if state.seen is not None
+            ]
+            for name, states in before.items()
+        }
+        lagging = [name for name in missing if missing[name]]
+        for name in lagging:
+            for shard_id, snapshot, seen in missing[name]:
+                if before[name][shard_id].is_complete:
+                    self._register_names(snapshot, seen)
+        await gather([partial(requests.push, name, missing[name]) for name in lagging])
+        after = before | await self._compare({name: by_name[name] for name in lagging})
+        has_progressed = any(
+            (now_seen := after[name][shard_id].seen) is not None
+            and not seen.covers(now_seen.common(snapshot.seen))
+            for name in lagging
+            for shard_id, snapshot, seen in missing[name]
+        )
+        stored = {
+            name: shard_ids
+            for name, states in after.items()
+            if (shard_ids := [shard_id for shard_id, state in states.items() if state.seen is None])
+        }
+        saved = await gather([partial(requests.flush, name, stored[name][0]) for name in stored])
+        for name, is_saved in zip(stored, saved, strict=True):
+            for shard_id in stored[name] if is_saved else ():
+                is_complete = after[name][shard_id].is_complete
+                has_progressed |= confirmed[shard_id].get(name) != is_complete
+                confirmed[shard_id][name] = is_complete
+        return has_progressed
+
+    def _register_names(self, snapshot: Shard, seen: CausalContext) -> None:
+        """Register the maps in which `snapshot` has writes outside `seen`.
+
+        Merging the store is not enough, because a name that has been erased stays erased.
+        """
+        registered = self._calls.active_peer().shard_names.by_prefix
+        for key in () if self._names.keys() <= registered.keys() else snapshot.all_keys():
+            if snapshot.last_dot(key) not in seen:
+                self._register_name_of(key)
+
+    def _register_name_of(self, key: bytes) -> None:
+        names = self._calls.active_peer().shard_names
+        prefix = key[:MAP_PREFIX_BYTES]
+        if prefix in self._names and prefix not in names.by_prefix:
+            self._calls.run(lambda _: names.add(self._names[prefix]))
+
+    async def _compare(self, by_name: dict[str, Snapshots]) -> dict[str, dict[int, ReplicaState]]:
+        """Compare each member's replicas with its snapshots. Unresponsive members are omitted."""
+        compare = self._calls.active_peer().shard_snapshots.compare
+        responses = await self._calls.gather(
+            [
+                partial(
+                    compare,
+                    name,
+                    {number: snapshot.summary() for number, snapshot in snapshots.items()},
+                )
+                for name, snapshots in by_name.items()
+            ]
+        )
+        return {name: states for name, states in zip(by_name, responses, strict=True) if states}
+
+    async def _rewrite(self, writes: list[tuple[int, ShardWrite]]) -> None:
+        outcomes = await self._calls.gather([partial(self._write, *write) for write in writes])
+        for (_, write), outcome in zip(writes, outcomes, strict=True):
+            if isinstance(outcome, ShardStoreFull):
+                raise StoreFull(str(outcome))
+            if isinstance(outcome, Exception):
+                raise self._unreachable_error()
+            if write.operation is Operation.ADD and outcome:
+                self.undeleted += 1
+                self._register_name_of(write.key)
+
+    def _write(
+        self, shard_id: int, write: ShardWrite, on_done: Callable[[Any, int], None], now: int
+    ) -> None:
+        self._calls.active_peer().shard_coordinator.put(
+            shard_id,
+            write.key,
+            value_of(write.payload),
+            ttl=0,
+            deadline=now + round(MAX_STALL_SECONDS * NS),
+            now=now,
+            on_done=on_done,
+            operation=write.operation,
+            expires_at=expiry_of(write.payload),
+        )

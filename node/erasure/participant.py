@@ -1,0 +1,178 @@
+"""Each member's part of an erasure; `erase.py` coordinates the members.
+
+A plain removal only drops the values from memory. Their keys stay in the delta logs until every
+member has seen the removal, and on disk the bytes survive in database pages and in SQLite's
+write-ahead log. The erasing member therefore sends a query, which each member answers once it has
+wiped its files. While another member is absent or lagging, a member wipes only the values, and
+reports that it still has their tombstones.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import trio
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.maintenance.erasure import remove_hidden_values, remove_invisible_leaves
+from coterie.crdt.store.formats import clear_decoder_caches
+from coterie.gossip import Peer
+from coterie.node.driver import clock
+from coterie.node.erasure.keys import recovered_keys
+from coterie.node.erasure.orphans import wipe_orphan
+from coterie.node.erasure.protocol import Confirmation
+from coterie.node.erasure.sharded import ErasureTarget
+from coterie.node.initial_copy import has_unknown_directory
+from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
+from coterie.node.logs.events import log_event
+from coterie.node.storage.disk import READER_BUSY_REASON, Disk
+from coterie.node.storage.wal_space import NO_SPACE_REASON
+
+log = logging.getLogger("coterie")
+
+POLL_INTERVAL_SECONDS = 0.1
+"""The interval for polling the delta log, and for retrying to truncate SQLite's write-ahead log."""
+
+POLLS_PER_CONTEXT_REQUEST = 5
+
+MAX_SPACE_WAIT_SECONDS = 10.0
+"""How long a wipe waits for free space, which the wipes of other local members may be using."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class LocalErasure:
+    """Handles one `ERASURE_TOPIC` query. The caller must set the query's deadline."""
+
+    _peer: Peer
+    _apply: Callable[..., Any]
+    """Calls a function that changes the peer, and performs the peer's effects."""
+    _disk: Disk | None
+    _shared_dir: SharedDataDir | None
+    _target: ErasureTarget
+
+    async def run(self, requester: str, barrier: Any) -> Confirmation | None:
+        """Wipe the data that was removed before `requester` wrote the dot `barrier`.
+
+        Return None if a database cannot be wiped.
+        """
+        replica, last = barrier
+        removed = CausalContext([(str(replica), 1, int(last))] if last else [])
+        self._apply(self._peer.stability.on_erasure, clock())
+        await self._receive_removals(requester, removed)
+        store, (name, key, is_prefix) = self._peer.store, self._target
+        has_tombstones = True
+        # A member that makes no progress must not keep this member from responding.
+        with trio.move_on_after(_half_of_remaining_time()):
+            if await self._until_stable(removed) and await self._until_stable(_logged_dots(store)):
+                self._apply(remove_invisible_leaves, store, name, key, prefix=is_prefix)
+                has_tombstones = not await self._until_stable(_logged_dots(store))
+        if has_tombstones:
+            self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)
+        store.history.clear()
+        store.short_contexts.clear_collected()
+        clear_decoder_caches()
+        store.expiries.compact()
+        self._apply(self._peer.wake, clock())
+
+        is_wiped = self._disk is None or await _wipe_files(self._disk)
+        directories = [] if self._shared_dir is None else await self._wipe_orphans(self._shared_dir)
+        if not is_wiped or directories is None:
+            return None
+        awaited = self._peer.stability.awaited(clock()) if has_tombstones else []
+        # The requester may not have received the recovered writes yet.
+        has_keys = has_tombstones or bool(recovered_keys(self._peer, self._target))
+        if self._shared_dir is not None and not has_keys:
+            roster = self._peer.roster
+            running = [process.directory_id for process in roster.processes().values()]
+            absent = [directory.id for directory in roster.absent_directories()]
+            has_keys = await has_unknown_directory(self._shared_dir, running + absent + directories)
+        return Confirmation(has_keys, awaited, directories)
+
+    async def _receive_removals(self, requester: str, removed: CausalContext) -> None:
+        """Wait until this member has everything that `requester` had when it wrote `removed`."""
+        peer = self._peer
+        for attempt in count():
+            if peer.stability.has_caught_up_with(requester, removed):
+                return
+            if attempt % POLLS_PER_CONTEXT_REQUEST == 0:
+                self._apply(peer.request_contexts, clock(), [requester])
+            await trio.sleep(POLL_INTERVAL_SECONDS)
+
+    async def _until_stable(self, updates: CausalContext) -> bool:
+        """Wait until `updates` have left the log. Return False if an absent member needs them."""
+        store = self._peer.store
+        # The store has no event to wait on.
+        while store.unlogged_keys or not store.stable.covers(updates):
+            if self._peer.stability.awaited(clock()):
+                return False
+            # The other members wait for this member's commit too.
+            if self._disk is not None:
+                self._disk.request_commit()
+            await trio.sleep(POLL_INTERVAL_SECONDS)
+        return True
+
+    async def _wipe_orphans(self, shared_dir: SharedDataDir) -> list[str] | None:
+        """Wipe the unused subdirectories. Return their IDs, or None after any failure."""
+        peer = self._peer
+        wiped, has_failed = [], False
+        for number in shared_dir.numbers_in_care():
+            path = shared_dir.path(number)
+            try:
+                # A subdirectory that is in use has a member, which confirms for itself.
+                async with shared_dir.borrow(number, _half_of_remaining_time()) as is_unused:
+                    if not is_unused:
+                        continue
+                    orphan = await wipe_orphan(path, shared_dir.secrets, self._target, peer.store)
+                    wiped.append(orphan.directory_id)
+                    # The tombstones can go only when the directory has no unreplicated writes.
+                    if peer.store.context.covers(orphan.context):
+                        self._apply(peer.absences.release, orphan.directory_id)
+                        self._apply(peer.flush, clock())
+                    else:
+                        shared_dir.request_scan()
+            except RECOVERY_ERRORS as error:
+                _warn_not_erased(f"cannot wipe unused directory {path}: {error}")
+                has_failed = True
+        return None if has_failed else wiped
+
+
+def _half_of_remaining_time() -> float:
+    return max(0.0, trio.current_effective_deadline() - trio.current_time()) / 2
+
+
+def _logged_dots(store: Store) -> CausalContext:
+    """Return the dots whose keys the store keeps until they are stable."""
+    logged = [(name, 1, max(log)) for name, log in store.log.items() if log]
+    evicted = [(name, 1, max(keys.values())) for name, keys in store._evicted.garbage.items()]
+    return CausalContext(logged + evicted)
+
+
+async def _wipe_files(disk: Disk) -> bool:
+    """Wipe removed records from the database files, and return whether that succeeded."""
+    await disk.flush()
+    retry_until = trio.current_time() + min(MAX_SPACE_WAIT_SECONDS, _half_of_remaining_time())
+    while (failure := await disk.rewrite()).startswith(NO_SPACE_REASON):
+        if trio.current_time() >= retry_until:
+            break
+        await trio.sleep(POLL_INTERVAL_SECONDS)
+    if failure:
+        _warn_not_erased(failure)
+        return False
+    if not await disk.scrub():
+        _warn_not_erased(READER_BUSY_REASON)
+        # There is no notification when the reader exits, so poll.
+        while not await disk.scrub():  # noqa: ASYNC110
+            await trio.sleep(POLL_INTERVAL_SECONDS)
+    return True
+
+
+def _warn_not_erased(reason: str) -> None:
+    log.warning(
+        "erased data is still in the data directory: %s",
+        reason,
+        extra=log_event("data.not_erased", "reason"),
+    )

@@ -1,0 +1,71 @@
+"""Runs the commands of each recipe on the backups page against real agents."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+from tests.agent.clusters import ready_agents
+from tests.cli.running import run, run_ok, run_reporting
+from tests.node.waiting import until
+
+PAGE = (Path(__file__).parents[3] / "docs/how-to/backups.md").read_text()
+
+RECIPES = {
+    section.partition("\n")[0]: commands
+    for section in re.split(r"(?m)^#+ ", PAGE)
+    if (commands := re.findall(r"(?m)^\$ coterie (.*)", section))
+}
+
+
+def test_each_recipe_recovers_from_its_accident(capsys, monkeypatch, tmp_path):
+    remaining = dict(RECIPES)
+
+    def follow(heading):
+        for command in remaining.pop(heading):
+            assert run(*command.split()) == 0, capsys.readouterr()
+        return capsys.readouterr().err
+
+    def coterie(command):
+        return run_ok(capsys, *command.split()).strip()
+
+    monkeypatch.chdir(tmp_path)
+    with ready_agents(["db-1", "db-2"]) as (survivor, lost):
+        monkeypatch.setenv("COTERIE_AGENT", survivor.http)
+        coterie("map put prices milk 2")
+        coterie("set add admins mallory")
+        coterie("bounded increment stock 90")
+        coterie("sharded put carts ann 1")
+        assert "holds 4 entries" in follow("Backup and restore")
+
+        coterie("set remove admins mallory")
+        coterie("drop prices")
+        assert "1 added, 0 changed, 0 kept, 0 removed" in follow("One map was deleted")
+        assert (coterie("map get prices milk"), coterie("set get admins")) == ("2", "")
+
+        coterie("map put prices milk 0")
+        coterie("map put prices tea 3")
+        assert follow("Values were overwritten").count("0 added, 1 changed") == 2
+        assert (coterie("map get prices milk"), coterie("map get prices tea")) == ("2", "3")
+
+        # Only the lost disk and the backup have the next write.
+        coterie("wait --for shards")
+        survivor.kill()
+        coterie(f"--agent {lost.http} map put prices rice 4")
+        run_reporting(capsys, "--agent", lost.http, "backup", "nightly.backup")
+        lost.kill()
+        shutil.rmtree(lost.directory / lost.name)
+        survivor.start(join=[])
+        until(survivor.is_ready)
+        assert "1 added" in follow("A disk was lost")
+        assert (coterie("map get prices rice"), coterie("sharded get carts ann")) == ("4", "1")
+
+    with ready_agents(["db-1"]) as (new,):
+        monkeypatch.setenv("COTERIE_AGENT", new.http)
+        coterie("map put prices milk 1")
+        coterie("bounded increment stock 100")
+        follow("Everything was lost")
+        assert (coterie("map get prices milk"), coterie("sharded get carts ann")) == ("2", "1")
+        until(lambda: run("bounded", "decrement", "stock", "90") == 0)
+        assert json.loads(coterie("bounded get stock -o json"))["value"] == 0
+    assert not remaining
