@@ -18,7 +18,7 @@ from coterie.node import NodeError
 from coterie.node.configuration.config import DURATION_RANGES
 from coterie.sim import Faults, SimTimeout, Simulation
 from coterie.sim.app import SimulatedCluster, run
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 from tests.public_api import public_classes, public_values
 
 DURATION = re.compile(

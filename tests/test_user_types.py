@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests import public_api
-from tests.test_docs import blocks, programs
+from tests.manual import blocks, programs
 
 ROOT = Path(__file__).parent.parent
 

@@ -5,7 +5,7 @@ import pytest
 from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.shared_node import _Shared
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from uuid import uuid4
 import pytest
 
 from tests.adapters.shop.deployment import WORKERS, Deployment
-from tests.node.waiting import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.needs("redis-server")
 

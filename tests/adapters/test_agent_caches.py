@@ -14,7 +14,7 @@ from flask_session import Session
 
 from coterie.adapters.cachelib import CoterieCache
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
-from tests.node.threaded.test_forks import in_child
+from tests.node.threaded_nodes import in_child
 
 SECRET = "shared by all workers"
 

@@ -12,7 +12,7 @@ from flask_session import Session
 from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.cachelib import CoterieCache
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 pytestmark = pytest.mark.usefixtures("node")
 

@@ -13,8 +13,8 @@ from coterie import BlockingNode
 from coterie.adapters import use
 from coterie.adapters.shared_values import SharedValues
 from coterie.crdt.core import expiry
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("node", "site")
 

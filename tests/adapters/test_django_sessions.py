@@ -7,8 +7,8 @@ import pytest
 
 from coterie import BlockingNode
 from coterie.adapters.shared_node import _Shared
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("node", "site")
 

@@ -7,7 +7,7 @@ import pytest
 from coterie.adapters.cachelib import CoterieCache
 from coterie.adapters.limits import CoterieStorage
 from coterie.crdt.core.errors import StoreFull
-from tests.node.storage.test_full_node import change_settings
+from tests.node.threaded_nodes import change_settings
 
 
 @contextmanager

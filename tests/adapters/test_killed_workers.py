@@ -16,17 +16,11 @@ from uuid import uuid4
 import pytest
 
 from tests.examples.example import children
-from tests.node.waiting import until
 from tests.node.workers import clean_up
-from tests.ports import reserve_port
+from tests.waiting import until
 
 RATE, DAILY = 40, 300
 """The rates of the two limits in `workers_app.py`."""
-
-
-@pytest.fixture
-def port():
-    return reserve_port()
 
 
 @pytest.fixture

@@ -30,8 +30,8 @@ from coterie.adapters import use
 from coterie.adapters.limits import EXACT, STORAGE, CoterieStorage, limit_of
 from coterie.adapters.shared_node import _Shared
 from coterie.node import NodeError
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 pytestmark = pytest.mark.usefixtures("node")
 

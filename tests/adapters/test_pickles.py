@@ -21,8 +21,8 @@ from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.grpc.calling import Agent, fails
 from tests.agent.http.requests import http_request
 from tests.agent.http.served import served
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 NAMES = ["cachelib", "cachelib sessions", "django cache", "django cache a b"]
 

@@ -12,10 +12,10 @@ from uuid import uuid4
 import pytest
 
 from coterie import BlockingNode, Config
-from tests.adapters.test_workers import Visitor
-from tests.node.waiting import until
+from tests.adapters.visitor import Visitor
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
+from tests.waiting import until
 
 RECIPES = Path(__file__).parent.parent.parent / "docs" / "how-to"
 WORKERS = 2

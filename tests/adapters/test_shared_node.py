@@ -11,9 +11,9 @@ import pytest
 from coterie import BlockingNode
 from coterie.adapters import shared_node, use
 from coterie.adapters.shared_node import _Shared
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
 from tests.node.workers import clean_up
+from tests.waiting import until
 
 WORKER = """
 from coterie.adapters import shared_node

@@ -19,8 +19,8 @@ from coterie.cli.applications import find_socket
 from coterie.node import NodeError, initial_data, write_acks
 from tests.node.sharded_cluster import member, on_peer, settle
 from tests.node.stalled_start import join_source, limit_wait, stalled_downloads
-from tests.node.waiting import until
 from tests.node.workers import clean_up
+from tests.waiting import until
 
 STARTING = "cannot tell whether.*still starting"
 STORAGES = ["embedded", "agent", "sharded"]

@@ -1,35 +1,21 @@
 """Sessions under gunicorn, where any worker may get the next request and workers are recycled."""
 
-import json
 import os
 import subprocess
 import sys
 from contextlib import suppress
-from http.cookiejar import CookieJar
 from pathlib import Path
 from urllib.error import URLError
-from urllib.request import HTTPCookieProcessor, build_opener
 from uuid import uuid4
 
 import pytest
 
-from tests.node.waiting import until
+from tests.adapters.visitor import Visitor
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
+from tests.waiting import until
 
 ROOT = Path(__file__).parent.parent.parent
-
-
-class Visitor:
-    """An HTTP client that keeps cookies, like a browser."""
-
-    def __init__(self, port):
-        self._site = f"http://127.0.0.1:{port}/"
-        self._opener = build_opener(HTTPCookieProcessor(CookieJar()))
-
-    def get(self, page=""):
-        with self._opener.open(f"{self._site}{page}", timeout=60) as response:
-            return json.load(response)
 
 
 @pytest.fixture(

@@ -3,8 +3,8 @@
 from contextlib import contextmanager
 
 from coterie.cli.demo import cluster as demo_cluster
-from tests.node.waiting import until
 from tests.ports import reserve_port
+from tests.waiting import until
 
 UNUSED_ADDRESS = f"127.0.0.1:{reserve_port()}"
 """An address at which nothing listens."""

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 from coterie.cli.demo import cluster as demo_cluster
 from tests.agent.clusters import Cluster, has_passed_readyz
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 @contextmanager

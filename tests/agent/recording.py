@@ -15,8 +15,8 @@ import pytest
 
 from coterie.agent.client import Client
 from coterie.cli.demo.cluster import READY_LINE_PATTERN, spawn_agent
-from tests.node.waiting import until
 from tests.ports import reserve_port
+from tests.waiting import until
 
 MAX_DATAGRAM_BYTES = 2**16
 

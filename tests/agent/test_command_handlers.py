@@ -13,7 +13,7 @@ import pytest
 
 from coterie.agent.client import Client
 from coterie.agent.command_handlers import MAX_QUERIES_PER_TOPIC, MAX_QUEUED_EVENTS
-from tests.node.waiting import until
+from tests.waiting import until
 
 READY = re.compile(r" ready: name=\S+ gossip=(\S+) http=(\S+)$", re.MULTILINE)
 

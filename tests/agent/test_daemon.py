@@ -18,7 +18,7 @@ import pytest
 from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import Agent
 from tests.agent.clusters import Cluster, ready_agents
-from tests.node.waiting import until
+from tests.waiting import until
 
 Launch = Callable[..., list[Agent]]
 

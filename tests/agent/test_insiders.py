@@ -31,7 +31,7 @@ from coterie.sim.environment.wiretap import build_datagram
 from tests.agent import recording
 from tests.agent.recording import Member, Relay
 from tests.forked_agents import start_unforked
-from tests.node.waiting import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 

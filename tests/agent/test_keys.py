@@ -17,7 +17,7 @@ from coterie.cli.command import main
 from coterie.cli.demo.cluster import Agent
 from coterie.node.configuration.key_derivation import new_secret
 from tests.agent.clusters import Cluster
-from tests.node.waiting import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 

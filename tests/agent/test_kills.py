@@ -8,7 +8,7 @@ import pytest
 
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from tests.agent.clusters import Cluster
-from tests.node.waiting import until
+from tests.waiting import until
 
 KEYS = 50
 

@@ -19,7 +19,7 @@ from coterie.cli.demo import scenario
 from coterie.cli.demo.cluster import SHUTDOWN_TIMEOUT_SECONDS, DemoError
 from coterie.cli.demo.workload import Expected, compare, installed_packages, readme_words, words
 from tests.agent.clusters import Cluster
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 @pytest.mark.slow

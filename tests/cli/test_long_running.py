@@ -20,7 +20,7 @@ from coterie.cli.subcommands import render
 from tests.agent.clusters import UNUSED_ADDRESS, Cluster
 from tests.agent.http.served import served
 from tests.cli.running import run, run_failing, run_ok
-from tests.node.waiting import until
+from tests.waiting import until
 
 COTERIE = [sys.executable, "-P", "-m", "coterie"]
 

@@ -9,7 +9,7 @@ from coterie.cli.subcommands import coordination
 from coterie.node.backup import backup
 from tests.cli.running import run_failing, run_ok, run_reporting
 from tests.node.sharded_cluster import member
-from tests.node.waiting import until
+from tests.waiting import until
 
 REASON = "1 of the 2 members"
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
-from coterie.crdt.core.codec import encode
+import msgpack
+
+from coterie.crdt.core.codec import FORMAT, encode
 from coterie.crdt.core.context import CausalContext, Span
 from coterie.crdt.core.fragment import NO_KEY_CONTEXT, Entry, Fragment, KeyContext
 from coterie.crdt.store.formats import STORE
@@ -30,3 +33,10 @@ def encode_message(
         if key_context != NO_KEY_CONTEXT or not entry
     }
     return encode(STORE, Fragment(entries, known, key_contexts))
+
+
+def body(kind: int, *columns: Any, names: Any = ("a",)) -> bytes:
+    """Encode a delta from (known, live, keys, stamps, payloads, marks), padding with []."""
+    padded = [*columns, *[[] for _ in range(6 - len(columns))]]
+    data: bytes = msgpack.packb([kind, list(names), False, *padded])
+    return bytes([FORMAT]) + data

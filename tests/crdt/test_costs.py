@@ -23,7 +23,7 @@ from coterie.crdt.core.codec import MAX_EXTRA_CONTEXT_SPANS
 from coterie.crdt.core.context import MAX_COUNTER
 from coterie.crdt.core.values import pack
 from coterie.crdt.types.counter import MAX_COUNTER_TOTAL
-from tests.crdt.core.test_decoder_bounds import body
+from tests.crdt.messages import body
 
 
 def shuffled(size: int) -> tuple[ORSet, list[Delta]]:

@@ -17,7 +17,7 @@ import psutil
 from coterie.node.configuration.key_derivation import new_secret
 from tests.deploy.container import ROOT, instructions, run
 from tests.deploy.pods import make_bridge, plug_in
-from tests.node.waiting import until
+from tests.waiting import until
 
 IMAGE = "localhost/coterie"
 PYTHON = "--include=python3,python3-venv,ca-certificates"

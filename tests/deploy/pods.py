@@ -20,7 +20,7 @@ import yaml
 from coterie.agent.client import AgentProblemError, AgentUnreachableError, Client
 from coterie.node.configuration.key_derivation import new_secret
 from tests.deploy.container import ROOT, instructions, run
-from tests.node.waiting import until
+from tests.waiting import until
 
 MANIFEST = ROOT / "deploy" / "kubernetes" / "coterie.yaml"
 

@@ -12,7 +12,7 @@ from coterie.agent.client import AgentProblemError, Client
 from coterie.cli.demo.cluster import READY_LINE_PATTERN
 from coterie.node.configuration.key_derivation import new_secret
 from tests.deploy.container import ROOT
-from tests.node.waiting import until
+from tests.waiting import until
 
 COMMIT = "410f4fc"
 """The commit of release 0.1.0."""

@@ -10,7 +10,7 @@ import pytest
 
 from tests.deploy.container import ROOT
 from tests.deploy.image import OWN, build
-from tests.node.network.test_udp import networks
+from tests.namespaces import networks
 
 MISSING = [tool for tool in ("buildah", "debootstrap") if shutil.which(tool) is None]
 

@@ -13,10 +13,10 @@ import yaml
 from coterie import __version__
 from coterie.node import Config
 from coterie.node.configuration.loading import ENVIRONMENT
-from tests.agent.test_upgrade import later  # noqa: F401
 from tests.deploy.container import ROOT, instructions
 from tests.deploy.pods import manifests
-from tests.node.network.test_udp import UNSHARE, networks
+from tests.namespaces import UNSHARE, networks
+from tests.releases import later  # noqa: F401
 
 RELEASES = ["1.30", kubernetes_validate.latest_version()]
 DIRECTORY = ROOT / "deploy" / "kubernetes"

@@ -11,8 +11,8 @@ from urllib.parse import urlencode
 import pytest
 
 from coterie.cli.demo.cluster import Cluster
-from tests.node.waiting import until
 from tests.urls import urlopen
+from tests.waiting import until
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 PROMETHEUS, PROMTOOL = shutil.which("prometheus"), shutil.which("promtool")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.node.waiting import until
+from tests.waiting import until
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 WAIT_TIMEOUT_SECONDS = 60.0

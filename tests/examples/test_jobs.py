@@ -11,7 +11,7 @@ import pytest
 
 from coterie import BlockingNode, Config
 from tests.examples.example import EXAMPLES, WAIT_TIMEOUT_SECONDS
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 def test_celery_workers_share_counter_across_restart(example):

@@ -9,7 +9,7 @@ from uuid import uuid4
 import httpx
 import pytest
 
-from tests.node.network.test_udp import UNSHARE, networks
+from tests.namespaces import UNSHARE, networks
 from tests.node.workers import clean_up
 
 ROOT = Path(__file__).parents[2]

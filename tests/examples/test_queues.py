@@ -11,7 +11,7 @@ import kombu
 import pytest
 
 from tests.examples.example import WAIT_TIMEOUT_SECONDS
-from tests.node.waiting import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.needs("rabbitmq-server")
 

@@ -16,8 +16,8 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import Request, TextMessage
 
 from tests.examples.example import WAIT_TIMEOUT_SECONDS, children
-from tests.node.waiting import until
 from tests.urls import urlopen
+from tests.waiting import until
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from pathlib import Path
 import httpx
 
 from coterie.node.configuration.key_derivation import new_secret
-from tests.node.waiting import until
+from tests.waiting import until
 
 DIRECTORY, APPLICATION = Path(sys.argv[1]), sys.argv[2]
 

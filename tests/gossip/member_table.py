@@ -11,7 +11,15 @@ from coterie.gossip.member import Claim, State
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.timers import Timers
 from tests.gossip.components import NullHooks
-from tests.gossip.virtual_network import SECOND, accused, claim, extensions_of, identity, resigned
+from tests.gossip.virtual_network import (
+    SECOND,
+    VirtualNetwork,
+    accused,
+    claim,
+    extensions_of,
+    identity,
+    resigned,
+)
 
 ALIVE, SUSPECT, FAILED, LEFT = State
 ME = claim(
@@ -88,3 +96,7 @@ def own_claim(**changes: Any) -> Claim:
     state = changes.pop("state", ALIVE)
     record = resigned(ME, "me", **changes, state=state if state is LEFT else ALIVE)
     return accused(record, "sue", state) if state in (SUSPECT, FAILED) else record
+
+
+def tags_seen_by(net: VirtualNetwork, by: str, of: str) -> dict[str, str]:
+    return next(dict(m.tags) for m in net.peers[by].members() if m.name == of)

@@ -13,14 +13,11 @@ from coterie.gossip.counters import lanes
 from coterie.gossip.expiry import entry_expiry as expiry
 from coterie.gossip.lifecycle.saved_state import load_store
 from coterie.node.erasure.participant import _logged_dots
+from tests.gossip.replication.clusters import log_length
 from tests.gossip.virtual_network import SECOND, VirtualNetwork
 
 STEP_WRITES = 600
 STEP_NS = SECOND // 2
-
-
-def log_length(peer):
-    return sum(map(len, peer.store.log.values()))
 
 
 def backlog(peer):

@@ -4,8 +4,8 @@ from contextlib import ExitStack, contextmanager
 
 from coterie import BlockingNode
 from coterie.node import internal_api
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 
 @contextmanager

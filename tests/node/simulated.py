@@ -59,3 +59,8 @@ def vanish(cluster, name):
 def logged(caplog, event):
     """Return the level names of the log records of `event`."""
     return [record.levelname for record in caplog.records if event_of(record)[0] == event]
+
+
+def disk_bytes(cluster, name):
+    files = cluster._hosts[name].files.values()
+    return sum(len(key) + len(value) for records in files for key, value in records.items())

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from coterie.node import runtime
 from tests.node.sharded_cluster import on_peer
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 @contextmanager

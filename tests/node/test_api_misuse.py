@@ -15,7 +15,8 @@ from coterie.crdt import LWWMap, ORSet
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.configuration.service_definitions import parse_service
 from coterie.node.errors import ConfigError, NodeError
-from tests.node import test_node
+from tests.node import trio_nodes
+from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("kind", [BlockingNode, AsyncioNode, Node])
@@ -105,12 +106,12 @@ async def test_unresponsive_join_address_is_logged(caplog, monkeypatch):
     monkeypatch.setattr("coterie.node.runtime.JOIN_WARNING_SECONDS", 2.0)
     caplog.set_level(logging.WARNING, "coterie")
     async with (
-        Node(test_node.config("one")) as one,
-        Node(test_node.config("two")) as two,
+        Node(trio_nodes.config("one")) as one,
+        Node(trio_nodes.config("two")) as two,
     ):
         await one.join([str(two.address), "127.0.0.1:9"])
-        await test_node.until(lambda: "no member answers" in caplog.text)
-        await test_node.until(lambda: len(one.members()) == 2)
+        await eventually(lambda: "no member answers" in caplog.text)
+        await eventually(lambda: len(one.members()) == 2)
     logged = [each for each in caplog.messages if "no member answers" in each]
     assert [each.partition(";")[0] for each in logged] == ["no member answers at 127.0.0.1:9"]
 

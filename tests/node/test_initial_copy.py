@@ -12,8 +12,8 @@ from coterie import BlockingNode, Config
 from coterie.gossip.persistence import IDENTITY_KEY, SAVE_TIME_KEY
 from coterie.node import initial_copy, runtime
 from coterie.node.errors import NodeError
-from tests.node.erasure.test_sharded import files_with
-from tests.node.waiting import until
+from tests.node.directories import files_with
+from tests.waiting import until
 
 SESSIONS = {str(number): "x" * 1000 for number in range(300)}
 

@@ -14,9 +14,8 @@ from coterie.cli.applications import find_socket
 from coterie.node import NodeClosed, NodeError, initial_data
 from tests.node.sharded_cluster import member
 from tests.node.stalled_start import join_source, limit_wait, stalled_downloads
-from tests.node.test_node import config
-from tests.node.test_node import until as until_async
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually, until
 
 STARTING = "cannot tell whether the key 'signups' exists.*still starting"
 
@@ -97,7 +96,7 @@ def test_blocking_node_does_not_wait_on_an_event_loop(starting, run):
 async def test_trio_node_raises_immediately(source):
     async with Node(config("b", min_members=2, cluster="site")) as node:
         await node.join([str(source.address)])
-        await until_async(lambda: "has not arrived" in node.readiness.reason)
+        await eventually(lambda: "has not arrived" in node.readiness.reason)
         with pytest.raises(NodeError, match=STARTING):
             node.map("settings").setdefault("signups", "open")
 

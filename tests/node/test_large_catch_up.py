@@ -10,7 +10,7 @@ import pytest
 from coterie import BlockingNode, Config
 from coterie.gossip.replication import stability
 from coterie.gossip.timing import SECOND
-from tests.node.waiting import until
+from tests.waiting import until
 
 SESSIONS = 500_000
 TTL_SECONDS = 14 * 24 * 3600

@@ -18,8 +18,8 @@ from coterie.node.data.subscriptions import EntryPut, Snapshot
 from coterie.node.storage.checksum import CHECKSUM_KEY
 from coterie.node.storage.disk import DATABASE_FILE, LEGACY_DATABASE_FILE
 from coterie.sim.app import SimulatedCluster, run
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 
 def files_containing(path, text):

@@ -6,13 +6,14 @@ import pytest
 import trio
 
 from coterie.node import NameConflict, Node
-from tests.node.test_node import config, until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 
 @pytest.mark.slow
 async def test_nodes_with_the_same_name_report_the_conflict_and_keep_running() -> None:
     async with Node(config("other")) as other, Node(config("a", join=[str(other.address)])) as a:
-        await until(lambda: len(other.members()) == 2)
+        await eventually(lambda: len(other.members()) == 2)
         a_events = a.events()
         async with Node(config("a", join=[str(other.address)])) as twin:
             for node, events, rival in ((a, a_events, twin), (twin, twin.events(), a)):

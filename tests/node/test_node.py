@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -28,18 +27,8 @@ from coterie.node import (
     ValueChanged,
 )
 from coterie.node.driver import Driver
-
-
-def config(name: str, **settings: Any) -> Config:
-    defaults = {"bind": "127.0.0.1:0", "secret": "between us", "profile": "local"}
-    return Config(name=name, **(defaults | settings))
-
-
-async def until(condition: Callable[[], object], seconds: float = 20.0) -> None:
-    """Wait until `condition` is true, and fail after `seconds` seconds."""
-    with trio.fail_after(seconds):
-        while not condition():  # noqa: ASYNC110  # an arbitrary condition has no event
-            await trio.sleep(0.005)
+from tests.node.trio_nodes import config, states
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -51,12 +40,8 @@ async def three() -> AsyncIterator[tuple[Node, Node, Node]]:
         two = await stack.enter_async_context(Node(config("web-2", **settings)))
         last = await stack.enter_async_context(Node(config("web-3", **settings)))
         nodes = (one, two, last)
-        await until(lambda: all(states(node) == ["alive"] * 3 for node in nodes))
+        await eventually(lambda: all(states(node) == ["alive"] * 3 for node in nodes))
         yield nodes
-
-
-def states(node: Node) -> list[str]:
-    return [member.state for member in node.members()]
 
 
 async def test_writes_replicate_among_three_nodes(three: tuple[Node, Node, Node]) -> None:
@@ -66,7 +51,7 @@ async def test_writes_replicate_among_three_nodes(three: tuple[Node, Node, Node]
     last.map("config")["theme"] = "dark"
     await last.sync(acks="all", timeout=5.0)
     assert one.map("config")["theme"] == "dark"
-    await until(lambda: len({node.digest() for node in three}) == 1)
+    await eventually(lambda: len({node.digest() for node in three}) == 1)
     assert last.counter("visits").value == 1
     assert "alice" in one.set("online")
     assert one.names() == {"config": "map", "online": "set", "visits": "counter"}
@@ -94,16 +79,16 @@ async def test_members_show_names_addresses_and_tags() -> None:
         Node(config("a", tags={"role": "web"})) as a,
         Node(config("b", join=[str(a.address)])) as b,
     ):
-        await until(lambda: len(b.members()) == 2)
+        await eventually(lambda: len(b.members()) == 2)
         seen = b.members()[0]
         assert (seen.name, seen.state, dict(seen.tags)) == ("a", "alive", {"role": "web"})
         assert (seen.address, seen.id) == (a.address, a.id)
-        await until(lambda: b.members()[0].rtt is not None)
+        await eventually(lambda: b.members()[0].rtt is not None)
 
 
 async def test_rtt_is_estimated_between_other_members(three: tuple[Node, Node, Node]) -> None:
     one = three[0]
-    await until(lambda: one.rtt("web-2", "web-3") is not None)
+    await eventually(lambda: one.rtt("web-2", "web-3") is not None)
     assert one.rtt("web-1", "web-1") == 0.0
     assert one.rtt("web-1", "nobody") is None
     assert 0 < (one.rtt("web-3", "web-1") or 0.0) < 5.0
@@ -145,7 +130,7 @@ async def test_sync_waits_for_the_disk_and_later_writes_are_still_saved(tmp_path
             await node.sync(acks=1, timeout=5.0)
             assert disk._durable_count > given, f"write {number} was not saved"
         node.counter("visits").increment()
-        await until(lambda: disk._durable_count == disk.save_count > 5)
+        await eventually(lambda: disk._durable_count == disk.save_count > 5)
 
 
 async def test_node_does_not_start_in_a_cancelled_scope() -> None:
@@ -181,7 +166,7 @@ async def test_failed_members_count_toward_the_majority_total(
 ) -> None:
     one, two, last = three
     one.block([two.address, last.address])
-    await until(lambda: states(one) == ["alive", "failed", "failed"])
+    await eventually(lambda: states(one) == ["alive", "failed", "failed"])
     with pytest.raises(SyncTimeout):
         await one.sync(acks="majority", timeout=0.1)
 
@@ -204,11 +189,11 @@ async def test_partition_is_detected_and_heals(three: tuple[Node, Node, Node]) -
     one.block([two.address, last.address])
     one.set("online").add("left side")
     two.set("online").add("right side")
-    await until(lambda: states(two) == ["failed", "alive", "alive"])
-    await until(lambda: states(last) == ["failed", "alive", "alive"])
+    await eventually(lambda: states(two) == ["failed", "alive", "alive"])
+    await eventually(lambda: states(last) == ["failed", "alive", "alive"])
     one.block([])
-    await until(lambda: all(states(node) == ["alive"] * 3 for node in three))
-    await until(lambda: len({node.digest() for node in three}) == 1)
+    await eventually(lambda: all(states(node) == ["alive"] * 3 for node in three))
+    await eventually(lambda: len({node.digest() for node in three}) == 1)
     assert last.set("online").value == {"left side", "right side"}
 
 
@@ -229,10 +214,10 @@ async def test_exiting_the_block_is_a_graceful_leave() -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(listen)
             async with Node(config("goes", join=[str(stays.address)])) as goes:
-                await until(lambda: len(stays.members()) == 2)
+                await eventually(lambda: len(stays.members()) == 2)
                 goes.counter("last words").increment()
             assert goes.phase == "left"
-            await until(lambda: states(stays) == ["left", "alive"])
+            await eventually(lambda: states(stays) == ["left", "alive"])
             assert stays.counter("last words").value == 1
             await stays.leave()
         assert [type(event) for event in events] == [MemberJoined, MemberLeft]
@@ -244,7 +229,7 @@ async def test_subscription_before_startup_gets_the_first_events(
     fourth = Node(config("fourth", join=[str(three[0].address)]))
     events = fourth.events()
     async with fourth:
-        await until(lambda: len(fourth.members()) == 4)
+        await eventually(lambda: len(fourth.members()) == 4)
         assert isinstance(await anext(events), MemberJoined)
 
 
@@ -252,11 +237,11 @@ async def test_cancelled_node_leaves_gracefully() -> None:
     async with Node(config("stays")) as stays:
         with trio.move_on_after(60) as scope:
             async with Node(config("cancelled", join=[str(stays.address)])):
-                await until(lambda: len(stays.members()) == 2)
+                await eventually(lambda: len(stays.members()) == 2)
                 scope.cancel()
                 await trio.sleep_forever()
         assert scope.cancelled_caught
-        await until(lambda: states(stays) == ["left", "alive"])
+        await eventually(lambda: states(stays) == ["left", "alive"])
 
 
 async def test_exception_in_the_block_propagates_unwrapped() -> None:
@@ -286,7 +271,7 @@ async def test_node_with_another_secret_cannot_join(
     outsider = config("stranger", secret="not yours", join=[str(node.address) for node in three])
     async with Node(outsider) as outside:
         outside.counter("visits").increment(1000)
-        await until(lambda: one.statistics().dropped.get("unopened", 0) >= 3)
+        await eventually(lambda: one.statistics().dropped.get("unopened", 0) >= 3)
         assert len(outside.members()) == 1
     assert states(one) == ["alive"] * 3
     assert one.digest() == before
@@ -300,7 +285,7 @@ async def test_garbage_on_the_socket_is_counted_and_changes_nothing(
     with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as sock:
         for garbage in (b"", b"\x00", b"\x01" * 100, b"GET / HTTP/1.1\r\n\r\n" * 9, b"\xff" * 2000):
             await sock.sendto(garbage, tuple(one.address))
-    await until(lambda: sum(one.statistics().dropped.values()) >= 5)
+    await eventually(lambda: sum(one.statistics().dropped.values()) >= 5)
     assert one.statistics().dropped == {"size": 3, "version": 2}
     assert states(one) == ["alive"] * 3
     assert one.digest() == before
@@ -320,7 +305,7 @@ async def test_restarted_node_recovers_its_data_id_and_members(tmp_path: Path) -
     async with Node(config("friend")) as friend:
         async with Node(kept) as node:
             await node.join([str(friend.address)])
-            await until(lambda: len(node.members()) == 2)
+            await eventually(lambda: len(node.members()) == 2)
             node.counter("visits").increment(3)
             node.set("online").add("alice")
             node.set("online").discard("alice")
@@ -328,10 +313,10 @@ async def test_restarted_node_recovers_its_data_id_and_members(tmp_path: Path) -
         friend.counter("visits").increment()
         async with Node(kept) as node:
             assert node.id == identity
-            await until(lambda: len(node.members()) == 2)
-            await until(lambda: node.counter("visits").value == 4)
+            await eventually(lambda: len(node.members()) == 2)
+            await eventually(lambda: node.counter("visits").value == 4)
             assert node.digest() != digest
-            await until(lambda: node.digest() == friend.digest())
+            await eventually(lambda: node.digest() == friend.digest())
             assert states(friend) == ["alive", "alive"]
 
 
@@ -444,10 +429,10 @@ async def test_every_crdt_type_is_replicated_and_watched() -> None:
             "all/stock": "bounded",
             "all/values": "mvregister",
         }
-        await until(lambda: a.digest() == b.digest())
+        await eventually(lambda: a.digest() == b.digest())
         b.ormap("all/carts").delete("ann")
         b.flag("all/flag").disable()
-        await until(lambda: a.digest() == b.digest())
+        await eventually(lambda: a.digest() == b.digest())
         assert a.ormap("all/carts").value == {}
         assert a.flag("all/flag").value is False
         with pytest.raises(CrdtError, match="is a register, not a flag"):

@@ -19,9 +19,10 @@ from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group.runtime_dirs import group_directories
 from coterie.node.system import System
 from coterie.sim.app import SimulatedCluster, run
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 from tests.node.workers import clean_up
 from tests.ports import reserve_ports
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -38,12 +39,6 @@ def secret(tmp_path, monkeypatch):
     path.touch(0o600)
     path.write_text(new_secret())
     return path
-
-
-async def until(condition):
-    with trio.fail_after(20):
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.01)
 
 
 def test_wait_ready_logs_and_raises_the_reason(caplog):
@@ -110,18 +105,18 @@ async def test_changed_secret_file_updates_the_settings_but_not_the_keyring(secr
         new_id = await node.keys.add(new := new_secret())
 
         secret.unlink()
-        await until(lambda: "keeping the configured secret" in caplog.text)
+        await eventually(lambda: "keeping the configured secret" in caplog.text)
         with pytest.raises(NodeError, match="have it in their settings: a"):
             await node.keys.remove(old.id)
 
         secret.write_text("an unknown passphrase")
-        await until(lambda: "this cluster does not know it" in caplog.text)
+        await eventually(lambda: "this cluster does not know it" in caplog.text)
         with pytest.raises(NodeError, match="unknown secret in their settings: a"):
             await node.keys.remove(old.id)
         assert [each.id for each in await node.keys.list()] == [old.id, new_id]
 
         secret.write_text(new)
-        await until(lambda: "it is valid in this cluster" in caplog.text)
+        await eventually(lambda: "it is valid in this cluster" in caplog.text)
         await node.keys.remove(old.id)
         assert [(each.id, each.settings) for each in await node.keys.list()] == [(new_id, ("a",))]
 

@@ -16,9 +16,8 @@ from coterie.node import NodeClosed
 from coterie.node.runtime import Runtime
 from coterie.node.threaded import blocking
 from tests.node.every_call import assert_documented, error_of, every_call, open_handles
-from tests.node.test_node import config
-from tests.node.test_node import until as trio_until
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
@@ -48,7 +47,7 @@ class Pause:
 
             async def paused(*args):
                 self.reached.set()
-                await trio_until(self.resume.is_set, 60)
+                await eventually(self.resume.is_set, 60)
                 return await step(*args)
 
             monkeypatch.setattr(Runtime, START_STEPS[phase], paused)
@@ -144,16 +143,16 @@ async def test_trio_node_survives_every_call(monkeypatch, phase, is_restart):
     async with trio.open_nursery() as nursery:
         if phase != "new":
             nursery.start_soon(live)
-            await trio_until(lambda: started.is_set() or pause.reached.is_set())
+            await eventually(lambda: started.is_set() or pause.reached.is_set())
         if phase == "leaving":
             begin_long_leave(node)
             stop.set()
-            await trio_until(lambda: node.phase == "leaving")
+            await eventually(lambda: node.phase == "leaving")
         elif phase == "left":
             await node.leave()
         elif phase == "closed":
             stop.set()
-            await trio_until(lambda: not node._runtime.is_running)
+            await eventually(lambda: not node._runtime.is_running)
         with trio.fail_after(30):
             async with trio.open_nursery() as callers:
                 for label, call in every_call(node, handles, are_open=is_restart).items():

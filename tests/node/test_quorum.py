@@ -15,7 +15,8 @@ from coterie.node import ConfigError, Node, QuorumView
 from coterie.node.configuration.config import Config
 from coterie.node.configuration.settings import parse_expected
 from coterie.node.data.subscriptions import QuorumReader
-from tests.node.test_node import config, until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 
 async def test_quorum_reader_delivers_only_changed_states(autojump_clock: trio.abc.Clock) -> None:
@@ -68,20 +69,20 @@ async def test_force_leave_of_a_remembered_member_applies_to_all_members(
     async with Node(settings("c")) as c:
         join = [str(c.address)]
         async with Node(settings("a", join=join)) as a, Node(settings("b", join=join)) as b:
-            await until(lambda: len(a.members()) == len(b.members()) == 3)
+            await eventually(lambda: len(a.members()) == len(b.members()) == 3)
     async with Node(settings("a")) as a, Node(settings("b", join=[str(a.address)])) as b:
-        await until(lambda: len(a.members()) == len(b.members()) == 2)
+        await eventually(lambda: len(a.members()) == len(b.members()) == 2)
         assert a.quorum.missing == b.quorum.missing == ("c",)
-        await until(lambda: a.readiness.ready)
+        await eventually(lambda: a.readiness.ready)
         response = await MemberRoutes(a).members(Request({"type": "http"}))
         listed = {each["name"]: each["state"] for each in json.loads(response.body)["members"]}
         assert listed == {"a": "alive", "b": "alive", "c": "failed"}
         a.force_leave("c")
-        await until(lambda: a.quorum.missing == b.quorum.missing == ())
+        await eventually(lambda: a.quorum.missing == b.quorum.missing == ())
         with pytest.raises(ValueError, match="cannot force 'c' to leave"):
             b.force_leave("c")
     async with Node(settings("a")) as a, Node(settings("b", join=[str(a.address)])) as b:
-        await until(lambda: len(a.members()) == len(b.members()) == 2)
+        await eventually(lambda: len(a.members()) == len(b.members()) == 2)
         assert a.quorum.missing == b.quorum.missing == ()
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from coterie.node import Node
 from coterie.node.coordination.handles import runtime_of
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 
 def test_other_modules_use_no_private_members_of_the_node_or_its_runtime():

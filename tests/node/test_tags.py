@@ -12,7 +12,8 @@ from coterie.gossip import MemberUpdated
 from coterie.node import Config, ConfigError, Node, NodeClosed
 from coterie.node.concurrency.node_lock import NodeLock
 from coterie.node.tags import Tags
-from tests.node.test_node import config, until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 
 class FakeRuntime:
@@ -83,7 +84,7 @@ async def test_consecutive_changes_reach_other_members_as_a_single_event() -> No
         Node(config("a", tags={"role": "web"})) as a,
         Node(config("b", join=[str(a.address)])) as b,
     ):
-        await until(lambda: len(a.members()) == len(b.members()) == 2)
+        await eventually(lambda: len(a.members()) == len(b.members()) == 2)
         events = b.events()
         a.tags.update(role="db")
         a.tags["zone"] = "x"
@@ -105,6 +106,6 @@ async def test_tags_cannot_be_set_before_startup() -> None:
 async def test_tags_of_four_kibibytes_reach_other_members() -> None:
     large = {f"key {number}": "v" * 400 for number in range(10)}
     async with Node(config("a", tags=large)) as a, Node(config("b", join=[str(a.address)])) as b:
-        await until(lambda: [dict(member.tags) for member in b.members()] == [large, {}])
+        await eventually(lambda: [dict(member.tags) for member in b.members()] == [large, {}])
         b.tags.update(large)
-        await until(lambda: [dict(member.tags) for member in a.members()] == [large, large])
+        await eventually(lambda: [dict(member.tags) for member in a.members()] == [large, large])

@@ -14,7 +14,7 @@ from coterie.gossip.cluster_clock import TRUSTED_AFTER_NS
 from coterie.gossip.sharding import shard_numbers
 from coterie.node import internal_api
 from coterie.sim.app import SimulatedCluster, run
-from tests.node.coordination.test_shard_metadata import disk_bytes
+from tests.node.simulated import disk_bytes
 
 DAY_SECONDS = 60
 PERIODS = 3

@@ -9,7 +9,7 @@ import sys
 from tempfile import TemporaryDirectory
 
 from coterie.node.local_group.runtime_dirs import group_directories
-from tests.node.waiting import until
+from tests.waiting import until
 
 PROGRAM = """
 import json, sys, trio

@@ -10,13 +10,9 @@ from coterie.gossip import MemberFailed, MemberLeft, MemberSuspected
 from coterie.sim import Faults, Simulation
 
 
-def converged(sim: Simulation) -> bool:
-    return sim.converged()
-
-
 def converged_cluster(nodes: int = 5, seed: int = 7, faults: Faults | None = None) -> Simulation:
     sim = Simulation(nodes=nodes, seed=seed, faults=faults)
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     return sim
 
 
@@ -73,7 +69,7 @@ def test_both_sides_of_a_partition_accept_writes_and_converge_after_healing() ->
     assert sim["n0"].set("online").value == {"n0", "n1"}
     assert sim["n4"].set("online").value == {"n2", "n3", "n4"}
     sim.heal()
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     assert {node.counter("visits").value for node in sim.nodes} == {15}
     assert sim["n0"].set("online").value == {"n0", "n1", "n2", "n3", "n4"}
     sim.check()
@@ -86,7 +82,7 @@ def test_one_way_partition_lets_data_through_in_the_open_direction() -> None:
     sim.run(2.0)
     assert "heard" in sim["n0"].set("s")
     sim.heal()
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     sim.check()
 
 
@@ -99,7 +95,7 @@ def test_crash_and_restart_are_detected(power: bool) -> None:
     reporters = {node for _, node, event in sim.events if isinstance(event, MemberFailed)}
     assert reporters == {"n0", "n1", "n2", "n4"}
     sim["n3"].restart()
-    sim.run_until(converged, timeout=30.0)
+    sim.run_until(Simulation.converged, timeout=30.0)
     assert set(states(sim, "n3").values()) == {"alive"}
     sim.check()
 
@@ -109,7 +105,7 @@ def test_seed_node_rejoins_after_a_restart() -> None:
     sim["n0"].crash()
     sim.run(30.0)
     sim["n0"].restart()
-    sim.run_until(converged, timeout=30.0)
+    sim.run_until(Simulation.converged, timeout=30.0)
 
 
 @pytest.mark.parametrize("power", [False, True])
@@ -127,7 +123,7 @@ def test_write_survives_a_crash_after_one_second(power: bool) -> None:
     sim["n4"].counter("visits").increment(1)
     sim.run(5.0)
     sim.heal()
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     assert {node.counter("visits").value for node in sim.nodes} == {16}
     sim.check()
 
@@ -142,9 +138,9 @@ def test_node_with_a_lost_disk_recovers_data_from_the_cluster() -> None:
     sim["n2"].restart(lose_disk=True)
     assert sim["n2"].names() == {}
     sim.heal()
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     sim["n2"].counter("visits").increment()
-    sim.run_until(converged, timeout=30.0)
+    sim.run_until(Simulation.converged, timeout=30.0)
     assert {node.counter("visits").value for node in sim.nodes} == {16}
     sim.check()
 
@@ -159,7 +155,7 @@ def test_power_loss_never_loses_a_replicated_write() -> None:
         sim.run(1.0)
         sim["n1"].restart()
         sim["n1"].counter("visits").increment()
-        sim.run_until(converged, timeout=60.0)
+        sim.run_until(Simulation.converged, timeout=60.0)
         sim.check()
     assert 5 <= sim["n0"].counter("visits").value <= 10
 
@@ -171,7 +167,7 @@ def test_cluster_forms_and_converges_with_20_percent_loss(seed: int) -> None:
     sim = Simulation(nodes=6, seed=seed, faults=Faults(loss=0.2))
     sim.run(5.0)
     write_everywhere(sim)
-    sim.run_until(converged, timeout=120.0)
+    sim.run_until(Simulation.converged, timeout=120.0)
     assert sim["n5"].counter("visits").value == 18
     sim.check()
 
@@ -183,7 +179,7 @@ def test_combined_network_faults_do_not_corrupt_data() -> None:
     write_everywhere(sim)
     sim.run(5.0)
     sim["n1"].set("online").discard("n1")
-    sim.run_until(converged, timeout=120.0)
+    sim.run_until(Simulation.converged, timeout=120.0)
     sim.check()
     assert sim["n0"].counter("visits").value == 15
     assert sim["n0"].set("online").value == {"n0", "n2", "n3", "n4"}
@@ -216,7 +212,7 @@ def test_short_pause_is_tolerated_and_long_pause_is_recovered_from() -> None:
     assert set(states(sim, "n2").values()) == {"failed"}
     assert sim["n2"].members() == view  # A paused node keeps its old view.
     sim["n2"].resume()
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     sim.check()
 
 
@@ -237,7 +233,7 @@ def test_write_at_a_paused_node_replicates_after_resume() -> None:
     sim.run(0.5)
     assert "x" not in sim["n0"].set("s")
     sim["n1"].resume()
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
     assert "x" in sim["n0"].set("s")
 
 
@@ -252,7 +248,7 @@ def test_leaving_member_is_reported_as_left_and_can_rejoin() -> None:
     assert sim.converged()
     sim.check()
     sim["n1"].restart()
-    sim.run_until(converged, timeout=30.0)
+    sim.run_until(Simulation.converged, timeout=30.0)
 
 
 def test_last_write_before_a_leave_is_not_lost() -> None:
@@ -261,7 +257,7 @@ def test_last_write_before_a_leave_is_not_lost() -> None:
     sim["n1"].leave()
     sim.run(10.0)
     sim["n1"].restart()
-    sim.run_until(converged, timeout=30.0)
+    sim.run_until(Simulation.converged, timeout=30.0)
     assert "goodbye" in sim["n0"].set("s")
 
 
@@ -269,7 +265,7 @@ def test_node_can_restart_while_its_leave_is_in_progress() -> None:
     sim = converged_cluster(nodes=3)
     sim["n1"].leave()
     sim["n1"].restart()
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     assert sim["n0"].members()["n1"] == "alive"
 
 
@@ -287,9 +283,9 @@ def test_clock_skew_neither_blocks_writes_nor_fails_members() -> None:
     sim["n0"].skew(3600.0)
     sim["n2"].skew(-3600.0)
     sim["n0"].map("config")["theme"] = "from the future"
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
     sim["n2"].map("config")["theme"] = "after all"
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
     assert sim["n0"].map("config")["theme"] == "after all"
     sim.run(30.0)
     assert not [event for _, _, event in sim.events if isinstance(event, MemberFailed)]
@@ -304,7 +300,7 @@ def test_lossy_link_affects_only_one_direction() -> None:
     assert "arrives" in sim["n0"].set("s")
     assert "is lost" not in sim["n1"].set("s")
     sim.link("n0", "n1")
-    sim.run_until(converged, timeout=60.0)
+    sim.run_until(Simulation.converged, timeout=60.0)
     assert sim["n1"].set("s").value == {"arrives", "is lost"}
 
 

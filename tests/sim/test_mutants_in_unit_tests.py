@@ -3,23 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.marks import few
-from tests.sim import (
-    broken_collection,
-    broken_disks,
-    broken_encryption,
-    broken_gossip,
-    broken_limits,
-)
-
-ROOT = Path(__file__).parents[2]
-DEFECTS = broken_gossip, broken_limits, broken_encryption, broken_disks, broken_collection
-CAUGHT_BY = {inject: test for defects in DEFECTS for inject, test in defects.CAUGHT_BY.items()}
+from tests.sim.unit_test_mutants import CAUGHT_BY, ROOT
 
 
 class MutantPlugin:

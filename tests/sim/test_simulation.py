@@ -13,13 +13,9 @@ from coterie.gossip import MemberEvent, MemberFailed, MemberJoined
 from coterie.sim import Faults, SimError, SimTimeout, Simulation
 
 
-def converged(sim: Simulation) -> bool:
-    return sim.converged()
-
-
 def converged_cluster(nodes: int = 5, seed: int = 7, faults: Faults | None = None) -> Simulation:
     sim = Simulation(nodes=nodes, seed=seed, faults=faults)
-    sim.run_until(converged, timeout=30.0)
+    sim.run_until(Simulation.converged, timeout=30.0)
     return sim
 
 
@@ -45,7 +41,7 @@ def test_nodes_start_at_time_zero_and_join_through_n0() -> None:
     assert [node.name for node in sim.nodes] == ["n0", "n1", "n2", "n3"]
     assert sim["n1"].members() == {"n1": "alive"}
     assert not sim.converged()
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
     assert sim["n3"].members() == dict.fromkeys(["n0", "n1", "n2", "n3"], "alive")
 
 
@@ -64,7 +60,7 @@ def test_writes_from_any_node_reach_all_nodes() -> None:
         node.set("online").add(node.name)
         node.map("config")[node.name] = index
     assert not sim.converged()
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
     last = sim["n4"]
     assert last.counter("visits").value == 10
     assert last.set("online").value == {node.name for node in sim.nodes}
@@ -103,7 +99,7 @@ def test_run_until_times_out_and_the_run_can_continue() -> None:
     with pytest.raises(SimTimeout, match="seed 3"):
         sim.run_until(lambda _: False, timeout=0.12)
     assert sim.now == pytest.approx(0.12)
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
 
 
 def test_events_record_time_node_and_event() -> None:
@@ -269,7 +265,7 @@ def test_invalid_partitions_and_links_are_rejected_without_effect() -> None:
     with pytest.raises(SimError, match="two different nodes"):
         sim.link("n0", "n0", loss=1)
     assert sim.trace_hash == before
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
 
 
 CALLS: list[Callable[[Any], object]] = [
@@ -335,7 +331,7 @@ def test_converged_is_false_while_data_or_membership_differs() -> None:
     sim = converged_cluster(nodes=3)
     sim["n1"].set("s").add(1)
     assert not sim.converged()  # The data differs.
-    sim.run_until(converged, timeout=10.0)
+    sim.run_until(Simulation.converged, timeout=10.0)
     sim["n2"].crash()
     assert not sim.converged()  # n0 and n1 still consider n2 alive.
     sim.run(30.0)

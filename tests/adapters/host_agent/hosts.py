@@ -14,8 +14,8 @@ from uuid import uuid4
 
 import psutil
 
-from tests.node.waiting import until
 from tests.node.workers import clean_up
+from tests.waiting import until
 
 ROOT = Path(__file__).parents[3]
 SHOP = "tests.adapters.host_agent.shop"

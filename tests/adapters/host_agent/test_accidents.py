@@ -5,8 +5,8 @@ import pytest
 
 from coterie.adapters.host_agent import files
 from tests.adapters.host_agent.hosts import WorkerError, freeze, has_exited
-from tests.node.waiting import until
 from tests.node.workers import clean_up
+from tests.waiting import until
 
 SHORTEN_TIMEOUT = """
 from coterie.adapters.host_agent import client

@@ -6,9 +6,9 @@ import sys
 import pytest
 
 from tests.adapters.host_agent.hosts import CONTENTS, Worker, has_exited, kill
-from tests.agent.test_upgrade import LATEST_RELEASE, PACKAGES, extract_release
-from tests.node.waiting import until
 from tests.ports import reserve_port
+from tests.releases import LATEST_RELEASE, PACKAGES, extract_release
+from tests.waiting import until
 
 CLUSTER = {"cluster": "shop", "secret": "the secret of both hosts of the shop"}
 OWNERS = "[shared_node().owner(key).name for key in range(50)]"

@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from tests.adapters.host_agent.hosts import CONTENTS, ROOT, has_exited
-from tests.agent.test_upgrade import PACKAGES
-from tests.node.waiting import until
 from tests.ports import reserve_port
+from tests.releases import PACKAGES
+from tests.waiting import until
 
 DISK = {"data_dir": "data"}
 OLD_SECRET, NEW_SECRET = {"secret": "old " * 8}, {"secret": "new " * 8}

@@ -12,7 +12,7 @@ import pytest
 
 from coterie.adapters.host_agent.process import LINGER_SECONDS
 from tests.adapters.host_agent.hosts import SHOP, Server, has_exited, kill
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 def count_after_kill(host, server):

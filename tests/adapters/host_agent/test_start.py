@@ -11,9 +11,9 @@ import pytest
 from coterie.adapters.host_agent import files
 from coterie.adapters.host_agent.process import LINGER_SECONDS
 from tests.adapters.host_agent.hosts import CONTENTS, WorkerError, has_exited
-from tests.node.waiting import until
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
+from tests.waiting import until
 
 SECRET = "a secret that no other user may read"
 

@@ -16,9 +16,9 @@ from uuid import uuid4
 
 import psutil
 
-from tests.node.waiting import until
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
+from tests.waiting import until
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = "tests.adapters.shop"

@@ -7,7 +7,8 @@ import trio
 from coterie.agent.consul import blocking_queries
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
 from coterie.agent.consul.endpoints import _route_candidates
-from tests.agent.discovery.listeners import discovery_agent, until
+from tests.agent.discovery.listeners import discovery_agent
+from tests.waiting import eventually
 
 
 async def test_recursive_delete_spans_multiple_batches():
@@ -51,7 +52,7 @@ async def test_node_endpoints_list_instances_shared_with_other_members():
         async def both():
             return len(await a.get("health/state/any")) == 4
 
-        await until(both)
+        await eventually(both)
         assert len(await a.get("health/service/web")) == 1
         for name in "ab":
             assert list((await a.get(f"catalog/node/{name}"))["Services"]) == ["web"]
@@ -68,7 +69,7 @@ async def test_concurrent_event_fires_each_return_their_own_event():
 
         for number in range(8):
             nursery.start_soon(fire, f"v{number}")
-        await until(partial(trio.to_thread.run_sync, lambda: len(fired) == 8))
+        await eventually(partial(trio.to_thread.run_sync, lambda: len(fired) == 8))
         assert len({each["ID"] for each in fired.values()}) == 8
 
 

@@ -16,12 +16,8 @@ from coterie.agent.consul import application
 from coterie.agent.consul.blocking_queries import ChangeTracker, ResponseCache, Result
 from coterie.node.configuration.service_definitions import MAX_CHECKS
 from tests.agent.clusters import UNUSED_ADDRESS
-from tests.agent.discovery.listeners import (
-    count_blocked_queries,
-    discovery_agent,
-    read_response,
-    until,
-)
+from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, read_response
+from tests.waiting import eventually
 
 WEB = {"Name": "web", "ID": "web/1", "Port": 80, "Tags": ["x", "y"], "Meta": {"zone": "eu"}}
 CROSS_SITE_NAVIGATION = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}
@@ -118,7 +114,7 @@ async def test_coordinates_reproduce_rtt_between_other_members():
                 return False
             return distance(known["b"], known["c"]) == a.node.rtt("b", "c")
 
-        await until(agrees)
+        await eventually(agrees)
 
 
 async def test_health_endpoint_filters_by_tag_status_and_expression():
@@ -160,7 +156,7 @@ async def test_service_lookup_is_case_insensitive():
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait)
-                await until(count_blocked_queries)
+                await eventually(count_blocked_queries)
                 agent.node.services.register("OrderService", check={"ttl": "60s"})
         assert [entry["Service"]["Service"] for entry in results[0]] == ["OrderService"]
         for path in ("catalog/service/orderservice", "health/checks/orderService"):
@@ -179,7 +175,7 @@ async def test_near_parameter_sorts_instances_by_rtt(monkeypatch):
         async def both():
             return len(await a.get("catalog/service/web")) == 2
 
-        await until(both)
+        await eventually(both)
         apart = {("a", "b"): 0.2, ("a", "a"): 0.0, ("b", "a"): 0.2, ("b", "b"): 0.0}
         monkeypatch.setattr(a.node, "rtt", lambda one, other: apart[one, other], raising=False)
         for near in ("a", "b"):
@@ -253,13 +249,13 @@ async def test_blocking_query_ends_when_client_disconnects():
         stream = await trio.open_tcp_stream(*agent.consul)
         request = f"GET /v1/catalog/services?index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await stream.send_all(request.encode())
-        await until(count_blocked_queries)
+        await eventually(count_blocked_queries)
         await stream.aclose()
 
         async def gone():
             return not await count_blocked_queries()
 
-        await until(gone)
+        await eventually(gone)
 
 
 async def test_registration_accepts_legacy_client_formats():
@@ -347,21 +343,21 @@ async def test_alias_check_mirrors_service_or_member():
 
             return found
 
-        await until(statuses_are("critical", "critical", "passing", "critical"))
+        await eventually(statuses_are("critical", "critical", "passing", "critical"))
         (check,) = await b.get("health/checks/far")
         assert (check["Type"], check["Output"]) == (
             "alias",
             "the service 'web/1' of 'a' is critical: own",
         )
         await a.put("agent/check/warn/service:web/1")
-        await until(statuses_are("warning", "warning", "passing", "critical"))
+        await eventually(statuses_are("warning", "warning", "passing", "critical"))
         await a.put("agent/check/pass/service:web/1")
-        await until(statuses_are("passing", "passing", "passing", "critical"))
+        await eventually(statuses_are("passing", "passing", "passing", "critical"))
         await a.put("agent/service/maintenance/web/1?enable=true")
-        await until(statuses_are("critical", "critical", "passing", "critical"))
+        await eventually(statuses_are("critical", "critical", "passing", "critical"))
         await a.put("agent/service/maintenance/web/1?enable=false")
         await a.put("agent/maintenance?enable=true")
-        await until(statuses_are("critical", "critical", "critical", "critical"))
+        await eventually(statuses_are("critical", "critical", "critical", "critical"))
 
 
 async def test_host_level_alias_check_recovers_with_its_service():
@@ -374,15 +370,15 @@ async def test_host_level_alias_check_recovers_with_its_service():
         async def passes():
             return bool(await agent.get("health/service/web?passing"))
 
-        await until(passes)
+        await eventually(passes)
         await agent.put("agent/check/fail/service:web/1")
 
         async def fails():
             return (await agent.get("agent/checks"))["web"]["Status"] == "critical"
 
-        await until(fails)
+        await eventually(fails)
         await agent.put("agent/check/pass/service:web/1")
-        await until(passes)
+        await eventually(passes)
 
 
 async def test_duplicate_check_id_is_replaced_except_for_ttl_checks():
@@ -515,7 +511,7 @@ async def test_hash_based_blocking_query_returns_when_row_changes():
             answered.set()
 
         nursery.start_soon(wait)
-        await until(count_blocked_queries)
+        await eventually(count_blocked_queries)
         await agent.put("agent/check/warn/service:web/1")
         await agent.put("agent/service/register", {"Name": "other"})
         same = await agent.http_request("GET", f"agent/service/web/1?hash={known}&wait=10ms")
@@ -530,7 +526,7 @@ async def test_hash_based_blocking_query_returns_when_row_changes():
         with trio.fail_after(10):
             async with trio.open_nursery() as waiting:
                 waiting.start_soon(assert_status, agent, gone, 404)
-                await until(count_blocked_queries)
+                await eventually(count_blocked_queries)
                 await agent.put("agent/service/deregister/web/1")
 
 
@@ -541,7 +537,7 @@ async def assert_status(agent, path, status):
 async def test_deregistering_service_of_another_member_returns_404():
     async with discovery_agent() as a, discovery_agent(name="b", join=[str(a.node.address)]) as b:
         a.node.services.register("web")
-        await until(partial(b.get, "catalog/service/web"))
+        await eventually(partial(b.get, "catalog/service/web"))
         reply = await b.http_request("PUT", "agent/service/deregister/web")
         assert (reply.status, b"registered at 'a'" in reply.body) == (404, True)
 
@@ -595,7 +591,7 @@ async def test_kv_blocking_query_wakes_only_for_matching_keys():
         async def all_wait():
             return await count_blocked_queries() == len(paths)
 
-        await until(all_wait)
+        await eventually(all_wait)
         with trio.fail_after(10):
             agent.node.map("consul.kv")["b/c"] = "2"
             assert await finished.receive() == "kv/b?recurse"
@@ -615,7 +611,7 @@ async def test_fired_events_are_broadcast_and_listed():
         async def both():
             return len(await agent.get("event/list")) == 2
 
-        await until(both)
+        await eventually(both)
         events = await agent.get("event/list")
         assert events[0] == fired
         assert b64decode(fired["Payload"]) == b"v1.2"

@@ -14,8 +14,7 @@ import pytest
 import trio
 
 from tests.agent.clusters import UNUSED_ADDRESS
-from tests.agent.discovery.listeners import discovery_agent
-from tests.agent.discovery.test_clients import get
+from tests.agent.discovery.listeners import discovery_agent, get
 from tests.ports import reserve_ports
 
 CONSUL = shutil.which("consul")

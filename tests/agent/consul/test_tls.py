@@ -7,9 +7,10 @@ import trio
 
 from coterie.agent.access import tokens
 from tests.agent.certificates import make_ca, make_cert
-from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, until
+from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent
 from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
-from tests.node.network.test_udp import networks
+from tests.namespaces import networks
+from tests.waiting import eventually
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +45,7 @@ async def test_blocking_query_works_over_https(ca):
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(wait)
-                await until(count_blocked_queries)
+                await eventually(count_blocked_queries)
                 # This request uses plaintext, which loopback clients may do.
                 await agent.put("agent/service/register", {"Name": "web"})
         assert answers == [{"web": []}]
@@ -67,13 +68,13 @@ async def test_https_blocking_query_handles_pipelining_and_disconnect(ca):
                 data += await stream.receive_some()
         long = f"GET /v1/catalog/services?index={index} HTTP/1.1\r\nHost: localhost\r\n\r\n"
         await stream.send_all(long.encode())
-        await until(count_blocked_queries)
+        await eventually(count_blocked_queries)
         await stream.aclose()
 
         async def gone():
             return not await count_blocked_queries()
 
-        await until(gone)
+        await eventually(gone)
 
 
 async def test_mutual_tls_disables_plaintext_on_loopback(ca):

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 from websockets.sync.client import connect
 
-from tests.node.waiting import until
+from tests.waiting import until
 
 CHROMIUM = shutil.which("chromium")
 

@@ -12,9 +12,9 @@ from coterie.agent.diagnosis import shard_checks
 from coterie.agent.diagnosis.findings import Finding
 from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
-from tests.node.waiting import until
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
+from tests.waiting import until
 
 pytestmark = needs_browser
 

@@ -13,7 +13,7 @@ from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
 from tests.agent.http.served import served
 from tests.agent.lossy_cluster import kill_with_shards, lossy_cluster, start
-from tests.node.waiting import until
+from tests.waiting import until
 
 pytestmark = needs_browser
 

@@ -26,7 +26,8 @@ from coterie.node.diagnosis.warning_messages import format_warning
 from coterie.node.driver import clock
 from coterie.node.logs.events import log_event
 from coterie.node.system import System, install_system_factory
-from tests.node.test_node import config, until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 SECOND = 1_000_000_000
 
@@ -63,7 +64,7 @@ async def test_healthy_cluster_has_no_findings(tmp_path):
     ):
         serve_stats(one)
         serve_stats(two)
-        await until(lambda: one.readiness.ready and two.readiness.ready)
+        await eventually(lambda: one.readiness.ready and two.readiness.ready)
         content = await examine(one)
     assert content["findings"] == []
     assert abs(content["measured"]["clock_offsets"]["two"]) < 1
@@ -94,7 +95,7 @@ async def test_clock_skew_is_attributed_to_the_minority(monkeypatch):
         serve_stats(one)
         serve_stats(two)
         serve_stats(three, ahead=30)
-        await until(lambda: len(one.members()) == len(two.members()) == 3)
+        await eventually(lambda: len(one.members()) == len(two.members()) == 3)
         assert await findings_of(one, "clock") == [
             "the clock of three is 30.0 s ahead of this host's"
         ]
@@ -104,7 +105,7 @@ async def test_clock_skew_is_attributed_to_the_minority(monkeypatch):
 
 async def test_lag_of_another_member_is_reported_and_exported():
     async with Node(config("one")) as one, Node(config("two", join=[str(one.address)])):
-        await until(lambda: len(one.members()) == 2)
+        await eventually(lambda: len(one.members()) == 2)
         peer = one._runtime.started_peer()
         sender = peer._components.membership.get("two")
         # A time in the future keeps the report from expiring on a busy host.
@@ -126,9 +127,11 @@ async def test_broken_link_is_reported_with_the_address():
     ):
         for node in (one, two, three):
             serve_stats(node)
-        await until(lambda: len(one.members()) == len(two.members()) == len(three.members()) == 3)
+        await eventually(
+            lambda: len(one.members()) == len(two.members()) == len(three.members()) == 3
+        )
         one.block([two.address])
-        await until(
+        await eventually(
             lambda: (
                 "two" in one._runtime.peer.failed_probes()
                 and "one" in two._runtime.peer.failed_probes()
@@ -167,7 +170,7 @@ async def test_loss_of_large_datagrams_is_reported(limit):
     ):
         serve_stats(one)
         serve_stats(narrow)
-        await until(lambda: one.readiness.ready and narrow.readiness.ready)
+        await eventually(lambda: one.readiness.ready and narrow.readiness.ready)
         (what,) = await findings_of(one, "datagrams")
     assert what == "large datagrams are lost between this agent and narrow"
 
@@ -179,7 +182,7 @@ async def test_member_with_wrong_secret_is_reported_with_datagram_count():
         async with Node(config("one", secret="a" * 64)) as one:
             async with Node(config("two", secret="b" * 64, join=[str(one.address)])) as two:
                 warning = format_warning(OperatorWarning("cannot decrypt", two.address, "")).text
-                await until(
+                await eventually(
                     lambda: any(
                         warning in logged.message for logged in doctor.RECENT_EVENTS.since(0)
                     )
@@ -202,7 +205,7 @@ async def test_undecryptable_datagrams_are_counted_per_source():
             source = "{}:{}".format(*sender.getsockname())
             for _ in range(3):
                 sender.sendto(b"hello", one.address)
-            await until(lambda: one.statistics().dropped == {"size": 3})
+            await eventually(lambda: one.statistics().dropped == {"size": 3})
         content = await examine(one)
     (what,) = [each["what"] for each in content["findings"] if each["check"] == "datagrams"]
     assert re.fullmatch(rf"cannot decrypt 3 datagrams from {source}, most recently \d+ s ago", what)
@@ -258,14 +261,14 @@ async def test_logged_warning_is_reported_with_its_age():
 
 async def test_unhealthy_services_are_reported(monkeypatch):
     async with Node(config("one")) as one:
-        await until(lambda: one.readiness.ready)
+        await eventually(lambda: one.readiness.ready)
         two = Node(config("two", join=[str(one.address)]))
         async with two:
             two.services.register("orders", port=80, check={"ttl": "1h", "status": "passing"})
             one.services.register("mail", port=25)
             one.services.register("billing", port=80, check={"ttl": "1h"})
             one.services.report("service:billing", "critical", "the queue is full")
-            await until(lambda: one.services.healthy("orders"))
+            await eventually(lambda: one.services.healthy("orders"))
             assert await findings_of(one, "services") == [
                 "billing has no healthy instance out of 1 (the queue is full)"
             ]
@@ -273,7 +276,7 @@ async def test_unhealthy_services_are_reported(monkeypatch):
             assert await findings_of(one, "services") == []
             # Skip the graceful leave, as if the process had been killed.
             monkeypatch.setattr(two._runtime, "leave", trio.lowlevel.checkpoint)
-        await until(lambda: not one.services.healthy("orders"))
+        await eventually(lambda: not one.services.healthy("orders"))
         assert await findings_of(one, "services") == [
             "orders has no healthy instance out of 1 (two has failed, and runs no checks)",
             "two has failed, so its checks are not running for: orders",
@@ -313,7 +316,7 @@ async def test_removed_secret_is_reported_until_the_file_is_updated(tmp_path):
             "the secret in this member's settings was removed from the cluster"
         ]
         file.write_text(new)
-        await until(lambda: not one._runtime.started_peer().keys.is_secret_outdated)
+        await eventually(lambda: not one._runtime.started_peer().keys.is_secret_outdated)
         assert not await findings_of(one, "secret.outdated")
 
 

@@ -4,10 +4,10 @@ import json
 import shlex
 from urllib.request import urlopen
 
-from tests.agent.http.test_metrics import families, sample
+from tests.agent.http.scraping import families, sample
 from tests.agent.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.cli.running import run, run_failing, run_ok
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 def gauge(agent):

@@ -1,8 +1,10 @@
 """Runs an in-process agent with DNS and Consul API listeners for tests."""
 
 import json
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
+from urllib.error import URLError
+from urllib.request import Request
 
 import trio
 
@@ -10,6 +12,7 @@ from coterie import Config, Node
 from coterie.agent.access.certificates import Certificates
 from coterie.agent.consul.blocking_queries import ChangeTracker
 from coterie.agent.discovery_listeners import open_discovery_listeners
+from tests.urls import urlopen
 
 
 class Reply(NamedTuple):
@@ -77,13 +80,6 @@ async def read_response(stream, *, head_only=False):
     return Reply(int(first.split()[1]), headers, body)
 
 
-async def until(condition, seconds=20.0):
-    """Poll the async `condition` until it is true, and fail after `seconds`."""
-    with trio.fail_after(seconds):
-        while not await condition():  # noqa: ASYNC110  # Polls real sockets.
-            await trio.sleep(0.01)
-
-
 async def count_blocked_queries():
     """Return the number of tasks that are blocked in `ChangeTracker.wait`."""
     found, nurseries = 0, [trio.lowlevel.current_root_task()]
@@ -117,3 +113,12 @@ async def discovery_agent(**settings):
             nursery.start_soon(interfaces.serve, node, certificates)
             yield DiscoveryAgent(node, interfaces)
             nursery.cancel_scope.cancel()
+
+
+def get(url, method="GET", body=None):
+    """Return the response body from `url`, or None if the request fails."""
+    with suppress(URLError, TimeoutError, ConnectionError):
+        data = None if body is None else json.dumps(body).encode()
+        with urlopen(Request(url, data, method=method), timeout=5) as response:
+            return response.read().decode()
+    return None

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from coterie.agent.client import Client
-from tests.node.waiting import until
 from tests.ports import reserve_ports
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 

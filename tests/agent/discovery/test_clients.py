@@ -16,18 +16,16 @@ from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
-from urllib.error import URLError
-from urllib.request import Request
 
 import consul
 import pytest
 import trio
 
 from coterie.agent.consul.application import Application
-from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, until
+from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent, get
 from tests.ports import reserve_port, reserve_ports
 from tests.programs import need
-from tests.urls import urlopen
+from tests.waiting import eventually
 
 PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "consul.md"
 NAMES = "abc"
@@ -46,15 +44,6 @@ time.time_ns, time.time = lambda: ns() - 86400 * 10**9, lambda: seconds() - 8640
 runpy.run_module("coterie.cli.child_agent", run_name="__main__", alter_sys=True)
 """
 """A program that starts an agent with its clock set back by a day."""
-
-
-def get(url, method="GET", body=None):
-    """Return the response body from `url`, or None if the request fails."""
-    with suppress(URLError, TimeoutError, ConnectionError):
-        data = None if body is None else json.dumps(body).encode()
-        with urlopen(Request(url, data, method=method), timeout=5) as response:
-            return response.read().decode()
-    return None
 
 
 class Instance(BaseHTTPRequestHandler):
@@ -309,14 +298,14 @@ async def test_blocked_client_sends_no_requests_until_change(tmp_path, monkeypat
             async def all_wait():
                 return await count_blocked_queries() == 3
 
-            await until(all_wait)
+            await eventually(all_wait)
             paths.clear()
             await trio.sleep(QUIET_PERIOD_SECONDS)
             assert paths == []
             agent.node.services.register("web", id="another", port=2)
-            await until(all_wait)
+            await eventually(all_wait)
 
             async def requeried():
                 return paths == ["/v1/health/service/web"]
 
-            await until(requeried)
+            await eventually(requeried)

@@ -23,8 +23,9 @@ from coterie.agent.dns import responder as dns_responder
 from coterie.agent.dns import zone as dns_zone
 from coterie.node.discovery.registry import Services
 from tests.agent.clusters import UNUSED_ADDRESS
-from tests.agent.discovery.listeners import discovery_agent, until
+from tests.agent.discovery.listeners import discovery_agent
 from tests.marks import linux_only
+from tests.waiting import eventually
 
 
 async def resolve(agent, name, kind="A", *, tcp=False, payload=None, host=None):
@@ -205,7 +206,7 @@ async def test_unhealthy_instances_are_omitted():
         async def one():
             return await record_strings(agent, "web.service.consul") == ["127.0.0.2"]
 
-        await until(one)
+        await eventually(one)
         assert await record_strings(agent, "web.service.consul", "SRV") == [
             "1 1 80 7f000002.addr.consul."
         ]
@@ -221,7 +222,7 @@ async def test_service_names_differing_only_in_case_are_merged():
         async def one():
             return await record_strings(agent, "web.service.consul") == ["127.0.0.1"]
 
-        await until(one)
+        await eventually(one)
 
 
 async def test_local_registration_is_visible_immediately():

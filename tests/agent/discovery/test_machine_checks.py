@@ -12,9 +12,9 @@ from coterie.agent.access import tokens
 from coterie.crdt import OverLimit
 from coterie.node import ConfigError, internal_api
 from coterie.node.configuration import service_definitions as definitions
-from tests.agent.discovery.listeners import discovery_agent, until
-from tests.node.discovery.test_registry import until_seen
-from tests.node.test_node import config
+from tests.agent.discovery.listeners import discovery_agent
+from tests.node.trio_nodes import config, until_seen
+from tests.waiting import eventually
 
 DISK = {"id": "disk", "ttl": "1h"}
 PASSING = {"status": "passing"}
@@ -85,7 +85,7 @@ async def until_status(node, check, status):
             (each.id, each.status) == (check, status) for each in node.services.own_machine_checks()
         )
 
-    await until(holds)
+    await eventually(holds)
 
 
 async def test_reload_adds_replaces_and_removes_checks():

@@ -23,7 +23,7 @@ from coterie.node import Config
 from tests.agent.certificates import make_ca, make_cert
 from tests.agent.grpc.calling import SECONDS, Agent, fails, with_agent
 from tests.agent.http.served import served
-from tests.node.test_node import until
+from tests.waiting import eventually
 
 
 async def test_bidirectional_stream_responds_before_next_request():
@@ -154,4 +154,4 @@ async def test_client_disconnect_leaks_no_tasks(path):
 
     async with served() as address:
         await trio.to_thread.run_sync(call_and_disconnect, address)
-        await until(lambda: not any("Http2" in line for line in tasks()))
+        await eventually(lambda: not any("Http2" in line for line in tasks()))

@@ -7,8 +7,8 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.node.network.test_udp import UNSHARE
-from tests.node.waiting import until
+from tests.namespaces import UNSHARE
+from tests.waiting import until
 
 ADDRESSES = "10.9.0.2", "fd09::2"
 """The agent's IPv4 and IPv6 addresses, as seen from outside its namespace."""

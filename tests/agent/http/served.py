@@ -7,6 +7,7 @@ import trio
 from coterie.agent.daemon import serve
 from coterie.agent.process.listeners import open_listeners
 from coterie.node import Config
+from tests.agent.http.requests import http_request
 
 
 @asynccontextmanager
@@ -18,3 +19,9 @@ async def served(**settings):
             nursery.start_soon(serve, config, listeners)
             yield listeners.url("").removeprefix("://")
             nursery.cancel_scope.cancel()
+
+
+def ok(agent, method, target, body=None):
+    status, kind, content = http_request(agent, method, target, body)
+    assert (status, kind) == (200, "application/json"), content
+    return content

@@ -23,7 +23,7 @@ from coterie.node import Config
 from coterie.node.concurrency.node_lock import ValueClosed
 from tests.agent.http.requests import assert_problem, http_request, raw_exchange, request_value
 from tests.agent.http.served import served
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 def test_status_reports_agent_identity_and_cluster_view(agent: Agent) -> None:

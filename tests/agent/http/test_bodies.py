@@ -9,7 +9,7 @@ import pytest
 from coterie.agent.http.requests.bodies import to_json_key, to_json_value
 from coterie.cli.demo.cluster import Agent
 from tests.agent.http.requests import assert_problem, http_request, raw_exchange, request_value
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 def test_agent_without_seeds_is_ready(agent: Agent) -> None:

@@ -30,9 +30,9 @@ from coterie.agent.grpc.values import to_message, v1
 from coterie.agent.http.requests import bodies, streams
 from coterie.agent.server import application, connections, http2, liveness
 from tests.agent.discovery.listeners import discovery_agent
+from tests.agent.http.raw_requests import HOST, exchange
 from tests.agent.http.served import served
-from tests.agent.http.test_http1 import HOST, exchange
-from tests.node.waiting import until
+from tests.waiting import until
 
 GET = [(":method", "GET"), (":scheme", "http"), (":authority", "localhost"), (":path", "/healthz")]
 PUT = [(":method", "PUT"), *GET[1:3], (":path", "/v1/registers/r")]

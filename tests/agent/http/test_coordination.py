@@ -9,13 +9,8 @@ import pytest
 from coterie import BlockingNode, Config
 from coterie.agent.client import Client
 from tests.agent.http.requests import assert_problem, http_request
-from tests.node.waiting import until
-
-
-def ok(agent, method, target, body=None):
-    status, kind, content = http_request(agent, method, target, body)
-    assert (status, kind) == (200, "application/json"), content
-    return content
+from tests.agent.http.served import ok
+from tests.waiting import until
 
 
 def entries(agent, topic):

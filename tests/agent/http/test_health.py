@@ -16,7 +16,7 @@ from coterie.agent.server import application as server
 from coterie.agent.server import middleware
 from coterie.node import Config
 from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
-from tests.node.network.test_udp import networks
+from tests.namespaces import networks
 
 CURL = ["curl", "-s", "--noproxy", "*", "--max-time", "5", "-o", "/dev/null", "-w", "%{http_code}"]
 

@@ -1,30 +1,13 @@
 """Byte-level tests of HTTP/1.1 parsing, with the kinds of requests that real clients send."""
 
-import socket
-from contextlib import suppress
-
 import pytest
 import trio
 
+from tests.agent.http.raw_requests import HOST, exchange
 from tests.agent.http.served import served
 
-HOST = "Host: localhost\r\n"
 UPGRADE = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
 CHUNKED = "Transfer-Encoding: chunked\r\n"
-
-
-def exchange(address, *parts):
-    """Send `parts` one by one, and return all output until the agent closes the connection."""
-    host, port = address.split(":")
-    output = b""
-    connected = socket.create_connection((host, int(port)), timeout=20)
-    with connected as connection, suppress(ConnectionError):
-        for part in parts:
-            connection.sendall(part.encode("latin-1"))
-        connection.shutdown(socket.SHUT_WR)
-        while more := connection.recv(65536):
-            output += more
-    return output.decode("latin-1")
 
 
 def put(head, body, value="a"):

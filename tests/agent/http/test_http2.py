@@ -17,7 +17,7 @@ from hyperframe.frame import GoAwayFrame
 from coterie.agent.diagnosis.report import tasks
 from coterie.agent.server import http2
 from tests.agent.http.served import served
-from tests.node.test_node import until
+from tests.waiting import eventually
 
 
 async def test_client_disconnect_leaves_no_tasks():
@@ -36,7 +36,7 @@ async def test_client_disconnect_leaves_no_tasks():
 
     async with served() as address:
         await trio.to_thread.run_sync(send_and_disconnect, address)
-        await until(lambda: not any("Http2" in line for line in tasks()))
+        await eventually(lambda: not any("Http2" in line for line in tasks()))
 
 
 def curl(*arguments, http="--http2-prior-knowledge"):

@@ -10,9 +10,9 @@ from starlette.requests import Request
 from coterie import Node
 from coterie.agent.http.coordination import LimitRoutes
 from tests.agent.http.requests import assert_problem, http_request
-from tests.agent.http.test_coordination import ok
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.agent.http.served import ok
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 
 def test_agents_share_rate_limit_counts(agents):

@@ -5,8 +5,6 @@ import time
 from pathlib import Path
 from urllib.request import urlopen
 
-from prometheus_client.parser import text_string_to_metric_families
-
 from coterie.agent.http.metrics import (
     DROP_REASONS,
     MAX_MISSING_MEMBERS,
@@ -17,28 +15,17 @@ from coterie.agent.http.metrics import (
 from coterie.cli.demo.cluster import Agent
 from coterie.node import Node
 from tests.agent.http.requests import http_request
-from tests.node.test_node import config, until
+from tests.agent.http.scraping import families, sample
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
-
-
-def families(text):
-    """Parse `text` into metric families by name, restoring the `_total` suffix of counters."""
-    found = text_string_to_metric_families(text)
-    return {each.name + "_total" * (each.type == "counter"): each for each in found}
 
 
 def scrape(node, requests=None):
     """Return the metric families of `node` by name."""
     found = metrics(node, requests or {}, expiry=time.time() + 60)
     return families(text_format(found).decode())
-
-
-def sample(family, **labels):
-    """Return the value of the sample with `labels`, or raise `KeyError`."""
-    return {tuple(sorted(s.labels.items())): s.value for s in family.samples}[
-        tuple(sorted(labels.items()))
-    ]
 
 
 async def test_documentation_lists_exactly_the_exported_metrics(tmp_path):
@@ -86,13 +73,13 @@ def test_drop_reasons_match_gossip_source():
 
 async def test_member_activity_is_counted():
     async with Node(config("one")) as one, Node(config("two", join=[str(one.address)])) as two:
-        await until(lambda: one.readiness.ready and two.readiness.ready)
+        await eventually(lambda: one.readiness.ready and two.readiness.ready)
         before = scrape(one)
         two.answer("load", lambda _: 3)
         assert len([answer async for answer in await one.query("load")]) == 1
         two.counter("c").increment()
         await two.sync(acks="all", timeout=10)
-        await until(lambda: sample(scrape(one)["coterie_converged"]) == 1)
+        await eventually(lambda: sample(scrape(one)["coterie_converged"]) == 1)
         after, others = scrape(one), scrape(two)
     assert sample(after["coterie_queries_sent_total"]) == 1
     assert sample(after["coterie_query_answers_total"]) == 1

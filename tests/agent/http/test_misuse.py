@@ -12,7 +12,7 @@ import pytest
 from coterie.bench.agents import memory_mib
 from tests.agent.http.requests import assert_problem, http_request
 from tests.marks import linux_only
-from tests.node.waiting import until
+from tests.waiting import until
 
 HUGE = b"x" * (4 * 1024 * 1024 + 1)
 

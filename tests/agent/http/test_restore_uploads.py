@@ -8,7 +8,7 @@ from starlette.requests import Request
 from coterie import Node
 from coterie.agent.http import data
 from coterie.agent.http.requests.problems import Problem
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 
 async def delete_and_restore(node, directory, monkeypatch):

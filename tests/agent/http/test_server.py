@@ -9,7 +9,7 @@ import os
 import socket
 import struct
 import subprocess
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 
@@ -32,8 +32,8 @@ from coterie.agent.server.http1 import Http1
 from coterie.gossip import Address
 from coterie.node import Config
 from tests.agent.http.served import served
-from tests.node.waiting import until as blocking_until
 from tests.ports import reserve_port
+from tests.waiting import eventually, until
 
 SHORT_TIMEOUT_SECONDS = 0.3
 
@@ -103,13 +103,6 @@ async def test_incomplete_headers_time_out(url: str) -> None:
     assert await trio.to_thread.run_sync(run_client) == b""
 
 
-async def until(condition: Callable[[], object]) -> None:
-    with trio.fail_after(20):
-        # Poll, because the condition does not depend on a task that could set an event.
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.02)
-
-
 @pytest.fixture
 async def agent() -> AsyncIterator[tuple[str, int]]:
     """Run an agent with the default limits in this process, and yield its address."""
@@ -137,7 +130,7 @@ async def test_connection_closed_by_client_leaks_no_descriptor(
     files = len(os.listdir("/dev/fd"))
     for index in range(40):
         await trio.to_thread.run_sync(lambda n=index: run_client(silently=n % 2 == 0))
-    await until(lambda: len(os.listdir("/dev/fd")) <= files)
+    await eventually(lambda: len(os.listdir("/dev/fd")) <= files)
 
 
 async def test_unread_body_leaks_no_descriptor(agent: tuple[str, int]) -> None:
@@ -151,7 +144,7 @@ async def test_unread_body_leaks_no_descriptor(agent: tuple[str, int]) -> None:
     files = len(os.listdir("/dev/fd"))
     for _ in range(5):
         await trio.to_thread.run_sync(run_client)
-    await until(lambda: len(os.listdir("/dev/fd")) <= files)
+    await eventually(lambda: len(os.listdir("/dev/fd")) <= files)
 
 
 async def test_stalled_client_does_not_block_shutdown() -> None:
@@ -253,7 +246,7 @@ async def test_streams_pass_through_nginx_with_default_settings(tmp_path: Path) 
         file.write_text(NGINX.format(directory=tmp_path, port=port, agent=agent))
         with subprocess.Popen(["nginx", "-e", "stderr", "-p", tmp_path, "-c", file]) as proxy:
             try:
-                blocking_until(lambda: is_listening(port))
+                until(lambda: is_listening(port))
                 for path in ("events", "watch?name=c", "services?watch=true"):
                     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=20)
                     connection.request("GET", f"/v1/{path}")

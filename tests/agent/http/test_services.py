@@ -7,7 +7,7 @@ import pytest
 
 from coterie.agent.client import Client
 from tests.agent.http.requests import assert_problem, http_request
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 def ok(agent, method, target, body=None):

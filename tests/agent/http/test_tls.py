@@ -27,7 +27,7 @@ from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
 from tests.agent.http.served import served
 from tests.agent.other_processes import hide_agents_of_other_tests  # noqa: F401
 from tests.cli.running import run
-from tests.node.network.test_udp import networks
+from tests.namespaces import networks
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 from coterie.agent.process import log_stream
 from coterie.agent.process.log_format import JsonFormatter
 from coterie.agent.process.log_stream import JsonStderr, LogStream
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 
 from coterie.agent.client import Client
 from coterie.cli.command import main
-from tests.node.waiting import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ import coterie
 from coterie.agent.access.tokens import generate_token
 from coterie.agent.grpc.stubs import Stub
 from coterie.agent.grpc.values import to_message, v1
-from tests.node.waiting import until
+from tests.waiting import until
 
 DEPENDENCIES = (
     "trio attr attrs outcome sortedcontainers idna sniffio nacl cffi _cffi_backend msgpack"

@@ -28,7 +28,7 @@ from coterie.cli.demo.cluster import Agent
 from coterie.node import Config, Node
 from tests.agent.clusters import Cluster
 from tests.marks import linux_only
-from tests.node.waiting import until
+from tests.waiting import until
 
 pytestmark = pytest.mark.slow
 

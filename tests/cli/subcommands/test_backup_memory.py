@@ -12,7 +12,7 @@ import pytest
 
 from coterie import BlockingNode, Config
 from tests.agent.clusters import Cluster
-from tests.node.waiting import until
+from tests.waiting import until
 
 ENTRIES, VALUE_BYTES = 20_000, 50_000
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.agent.clusters import ready_agents
 from tests.cli.running import run, run_ok, run_reporting
-from tests.node.waiting import until
+from tests.waiting import until
 
 PAGE = (Path(__file__).parents[3] / "docs/how-to/backups.md").read_text()
 

@@ -16,7 +16,7 @@ from coterie.agent.http.requests.bodies import MAX_BODY_BYTES
 from tests.agent.clusters import UNUSED_ADDRESS, Cluster
 from tests.agent.http.requests import http_request
 from tests.cli.running import run_failing, run_ok, run_reporting
-from tests.node.waiting import until
+from tests.waiting import until
 
 COTERIE = [sys.executable, "-m", "coterie.cli.command"]
 

@@ -24,8 +24,8 @@ from coterie.cli.demo.cluster import Agent
 from coterie.cli.diagnosis import offline_checks, top
 from coterie.cli.subcommands import diagnosis
 from tests.cli.running import Output, run, run_failing, run_ok
-from tests.node.waiting import until
 from tests.ports import reserve_port
+from tests.waiting import until
 
 JSON_PARTS = "doctor members why reachability names settings log versions status".split()
 TEXT_FILES = ["tasks.txt", "threads.txt", "metrics.txt"]

@@ -11,7 +11,7 @@ import pytest
 
 from tests.agent.clusters import ready_agents
 from tests.cli.running import run_failing
-from tests.node.waiting import until
+from tests.waiting import until
 
 LEAD = [sys.executable, "-m", "coterie", "lead"]
 

@@ -7,7 +7,7 @@ import json
 from coterie.cli.demo.cluster import Agent
 from tests.agent.http.requests import http_request
 from tests.cli.running import run_failing, run_ok
-from tests.node.waiting import until
+from tests.waiting import until
 
 
 def test_drop_deletes_name(agent, capsys):

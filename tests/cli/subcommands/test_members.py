@@ -13,8 +13,8 @@ from coterie.cli.demo.cluster import Agent, block
 from coterie.cli.subcommands import members
 from tests.agent.clusters import Cluster
 from tests.cli.running import Output, run_failing, run_ok
-from tests.node.waiting import until
 from tests.ports import reserve_port
+from tests.waiting import until
 
 
 def test_rtt_prints_time_and_fails_for_unknown_member(agent: Agent, capsys: Output) -> None:

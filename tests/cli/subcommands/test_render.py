@@ -16,10 +16,10 @@ import trio
 from coterie.agent.access.tokens import generate_token
 from tests.agent.http.served import served
 from tests.cli.running import run, run_failing, run_ok
-from tests.node.waiting import until
 from tests.ports import reserve_port
 from tests.programs import need
 from tests.urls import urlopen
+from tests.waiting import until
 
 NGINX = """
 daemon off;
@@ -85,11 +85,6 @@ def servers():
             Thread(target=server.serve_forever, daemon=True).start()
             stack.callback(server.shutdown)
         yield running
-
-
-@pytest.fixture
-def port():
-    return reserve_port()
 
 
 def responding_backends(port):

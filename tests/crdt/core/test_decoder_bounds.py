@@ -20,18 +20,12 @@ from coterie.crdt.core.context import MAX_COUNTER
 from coterie.crdt.core.keys import encode_component, encode_key
 from coterie.crdt.core.values import DELETED
 from coterie.crdt.store.formats import MAX_FRAGMENT_DOTS, STORE, decode_fragment
+from tests.crdt.messages import body
 
 MANY = 20_000
 BYTES_PER_BYTE = 400
 PREFIX = b"\x01" + b"p" * (MAX_PREFIX_BYTES - 1)
 ALL = [0, 1, MANY - 1]
-
-
-def body(kind: int, *columns: Any, names: Any = ("a",)) -> bytes:
-    """Encode a delta from (known, live, keys, stamps, payloads, marks), padding with []."""
-    padded = [*columns, *[[] for _ in range(6 - len(columns))]]
-    data: bytes = msgpack.packb([kind, list(names), False, *padded])
-    return bytes([FORMAT]) + data
 
 
 def read(data: bytes) -> None:

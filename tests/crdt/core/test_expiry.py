@@ -14,7 +14,7 @@ from coterie.crdt.core.values import expiry_of, is_expiring
 from coterie.crdt.store.formats import decode_fragment
 from tests.crdt.cluster import KEYS, SIZE, Cluster, keys, leaf_key, replicas, steps_with_truncation
 from tests.crdt.examples import at_least
-from tests.crdt.test_interrupts import every_line
+from tests.crdt.fault_injection import every_line
 
 SECOND = 10**9
 START = 1_893_456_000 * SECOND

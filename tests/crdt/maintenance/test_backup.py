@@ -26,8 +26,8 @@ from tests.crdt.cluster import (
     steps_with_truncation,
 )
 from tests.crdt.corruption import mutated
+from tests.crdt.counter_parts import TAKEN_OVER, write_parts
 from tests.crdt.examples import at_least
-from tests.crdt.types.test_counter_parts import TAKEN_OVER, write_parts
 
 
 def take_backup(store):

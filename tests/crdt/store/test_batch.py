@@ -30,7 +30,7 @@ from coterie.crdt.store.formats import decode_fragment
 from tests.crdt.cluster import new_store
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.examples import at_least
-from tests.crdt.test_interrupts import every_line, verify
+from tests.crdt.fault_injection import every_line, verify
 
 ACCOUNTS = "abcd"
 

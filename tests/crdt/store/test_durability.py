@@ -18,11 +18,11 @@ from coterie.crdt.store.formats import (
     decode_fragment,
     log_record_key,
 )
+from tests.call_counter import Calls
 from tests.crdt.cluster import Cluster, Step, leaf_key, live_dots, new_store, pull, steps
 from tests.crdt.corruption import mutated
 from tests.crdt.disk import Disk, load_store
 from tests.crdt.messages import message
-from tests.test_call_budgets import Calls
 
 
 @given(st.lists(steps, max_size=60), st.data())

@@ -8,6 +8,7 @@ from coterie.crdt import BoundedCounter, GCounter, PNCounter
 from coterie.crdt.types import counter as module
 from coterie.crdt.types.counter import MAX_UNCACHED_PARTS
 from tests.crdt.cluster import new_store, pull
+from tests.crdt.counter_parts import TAKEN_OVER, write_parts
 
 REPLICAS = 4
 replica_indexes = st.integers(0, REPLICAS - 1)
@@ -19,17 +20,6 @@ steps = st.one_of(
     st.tuples(st.just("reset"), replica_indexes, replica_indexes),
     st.tuples(st.just("restart"), replica_indexes, replica_indexes),
 )
-
-TAKEN_OVER = {
-    "old": (7, 2, 0, 0, (("new", 4, 7, 0, 2),)),
-    "new": (14, 2, 0, 0),
-}
-"""The parts that release 0.3.0 stored after `new` had added 4, taken over `old`, and added 3."""
-
-
-def write_parts(counter, parts):
-    writes = [(counter._prefix + name.encode(), part, 0) for name, part in parts.items()]
-    counter._kernel.write_many(writes, ())
 
 
 class CounterModel:

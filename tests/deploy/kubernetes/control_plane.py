@@ -10,7 +10,7 @@ import subprocess
 import httpx
 
 from tests.deploy.container import ROOT
-from tests.node.waiting import until
+from tests.waiting import until
 
 BRIDGE = "10.9.0.1"
 SERVER = "https://127.0.0.1:6443"

@@ -24,7 +24,7 @@ from tests.deploy.kubernetes.kubelet import Kubelet, http
 from tests.deploy.kubernetes.services import RESOLV_CONF
 from tests.deploy.kubernetes.workloads import AgentWorkload, ShopWorkload
 from tests.deploy.pods import make_bridge
-from tests.node.waiting import until
+from tests.waiting import until
 
 STEP_SECONDS = 300
 

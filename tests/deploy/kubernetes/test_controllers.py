@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from tests.agent.test_upgrade import LATEST_RELEASE, PACKAGES, extract_release
 from tests.deploy.container import ROOT
+from tests.releases import LATEST_RELEASE, PACKAGES, extract_release
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="only root can run the pods as another user"),

@@ -6,7 +6,7 @@ import threading
 import httpx
 
 from tests.deploy.kubernetes.kubelet import http, start_thread
-from tests.node.waiting import until
+from tests.waiting import until
 
 WRITE_INTERVAL_SECONDS = 0.2
 

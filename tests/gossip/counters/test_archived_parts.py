@@ -5,7 +5,7 @@ import pytest
 from coterie.gossip import Timing
 from coterie.gossip.counters import archived_parts
 from coterie.sim import Simulation
-from tests.gossip.counters.test_lanes import parts, values
+from tests.gossip.counters.readings import parts, values
 
 HORIZON = 8
 

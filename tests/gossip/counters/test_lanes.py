@@ -2,10 +2,10 @@
 
 import pytest
 
-from coterie.crdt import PNCounter
 from coterie.crdt.maintenance.erasure import keys_to_erase, remove_invisible_leaves
 from coterie.sim import Simulation
-from tests.gossip.replication.test_baselines import restart_and_write
+from tests.gossip.counters.readings import parts, values
+from tests.gossip.replication.clusters import restart_and_write
 
 
 def form_cluster(nodes=3):
@@ -30,18 +30,6 @@ def start_and_count(sim, *nodes, amount=1, **options):
     for node in nodes:
         node.counter("visits").increment(amount)
     sim.run(0.2)
-
-
-def values(sim):
-    sim.run_until(lambda sim: sim.converged(), timeout=60.0)
-    sim.check()
-    return {node.counter("visits").value for node in sim.nodes if node.running}
-
-
-def parts(node):
-    """Return the number of parts of all counters, including tombstones."""
-    store = node._peer().store
-    return sum(store.schema.leaf_type(key) is PNCounter for key in store.entries)
 
 
 @pytest.mark.slow

@@ -2,9 +2,10 @@
 
 import pytest
 
-from coterie.crdt import BoundedCounter, CrdtError
+from coterie.crdt import CrdtError
 from coterie.sim import Simulation
 from coterie.sim.plans.timing_overrides import build_timing
+from tests.gossip.counters.readings import seats
 from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 
@@ -180,10 +181,6 @@ def test_force_leave_of_unknown_name_recovers_orphaned_rights():
 
 
 # Cloned data directories, and crashes at arbitrary points.
-
-
-def seats(peer):
-    return peer.open_value("seats", BoundedCounter)
 
 
 def with_seats_at_n1():

@@ -7,7 +7,7 @@ from coterie.gossip.expiry.deadlines import data_prefix
 from coterie.gossip.expiry.entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.member import PROTOCOL
 from tests.gossip.expiry import test_name_expiry as common
-from tests.gossip.expiry.test_name_expiry import cluster, expire, nearly_expired, values
+from tests.gossip.expiry.clusters import cluster, expire, nearly_expired, values
 
 
 @pytest.fixture(autouse=True)

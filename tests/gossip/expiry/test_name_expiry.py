@@ -10,22 +10,8 @@ from coterie.gossip.expiry.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, 
 from coterie.gossip.expiry.entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.lifecycle.saved_state import key_ranges, load_store
 from coterie.gossip.timing import SECOND
+from tests.gossip.expiry.clusters import cluster, count, expire, nearly_expired, values
 from tests.gossip.virtual_network import VirtualNetwork, address_of
-
-
-def expire(net, peer, name, seconds):
-    peer.expire(name, None if seconds is None else round(seconds * SECOND), net.now)
-    net.perform_effects(peer)
-
-
-def count(net, peer, seconds=10):
-    peer.counter("quota").increment()
-    if peer.ttl("quota") is None:
-        expire(net, peer, "quota", seconds)
-
-
-def values(net):
-    return {peer.counter("quota").value for peer in net.peers.values()}
 
 
 def is_clean(net):
@@ -36,22 +22,6 @@ def is_clean(net):
 
 def restart(net, name):
     return net.peer(name, join=[address_of("n0"), address_of("n1")], recovered={**net.disks[name]})
-
-
-def cluster(size=3, **options):
-    net = VirtualNetwork(**options)
-    peers = [net.peer(f"n{i}", join=[address_of("n0")], recovered={}) for i in range(size)]
-    net.until(net.has_converged, 30)
-    net.run(5)
-    return net, peers
-
-
-def nearly_expired(size=3):
-    """Return a cluster whose counter is 1, and expires in a second."""
-    net, peers = cluster(size)
-    count(net, peers[0])
-    net.run(9)
-    return net, peers
 
 
 def test_ttl_follows_the_deadline_on_all_members():

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.crdt import BoundedCounter
 from coterie.gossip import Peer
+from tests.gossip.counters.readings import seats
 from tests.gossip.virtual_network import VirtualNetwork, address_of
-
-
-def seats(peer: Peer) -> BoundedCounter:
-    return peer.open_value("seats", BoundedCounter)
 
 
 def with_seats(machine: str | None = None) -> tuple[VirtualNetwork, Peer]:

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from coterie.gossip import (
-    Peer,
     QueryAnswered,
     QueryAsked,
     QueryDone,
@@ -26,39 +25,10 @@ from coterie.gossip.wire.user_messages import (
     QueryResponse,
     QueryResponseAck,
 )
-from tests.gossip.virtual_network import SECOND, WALL, Puppet, VirtualNetwork, address_of, resigned
+from tests.gossip.messaging.clusters import answer_all, answers, cluster, peer_with_friend
+from tests.gossip.virtual_network import SECOND, WALL, address_of, resigned
 
 NIL = b"\xc0"
-
-
-def cluster(count: int) -> tuple[VirtualNetwork, list[Peer]]:
-    net = VirtualNetwork()
-    roles = ["web", "db", "web-old"]
-    join = [address_of("n0")]
-    for n in range(count):
-        net.peer(f"n{n}", join=join if n else [], tags={"role": roles[n % 3]})
-    net.until(net.has_converged, 20)
-    return net, list(net.peers.values())
-
-
-def answer_all(net: VirtualNetwork, value: Any = None) -> list[str]:
-    """Answer every pending query with `value` or the responder's name, and return the
-    responders.
-    """
-    asked = [(who, effect) for _, who, effect in net.user_effects if isinstance(effect, QueryAsked)]
-    done = [
-        who
-        for who, effect in asked
-        if effect.id in net.peers[who]._components.messaging.queries._incoming
-        and net.answer(net.peers[who], effect, value or who)
-    ]
-    return sorted(done)
-
-
-def answers(net: VirtualNetwork, name: str) -> dict[str, Any]:
-    effects = net.effects(name, QueryAnswered)
-    assert len({effect.responder for effect in effects}) == len(effects)
-    return {effect.responder: effect.payload for effect in effects}
 
 
 def test_query_completes_when_every_member_has_responded() -> None:
@@ -192,12 +162,6 @@ def test_response_retransmissions_are_bounded() -> None:
 
 
 # Validation and limits.
-
-
-def peer_with_friend() -> tuple[VirtualNetwork, Peer, Puppet]:
-    net = VirtualNetwork()
-    peer = net.peer("n0")
-    return net, peer, net.friend(peer)
 
 
 def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:

@@ -7,7 +7,7 @@ from coterie.gossip.effects import OperatorWarning
 from coterie.gossip.replication.lag import MAX_LAG_SAMPLES, Lag
 from coterie.gossip.timing import SECOND
 from coterie.gossip.wire.messages import LagReport, Push
-from tests.gossip.replication.test_push_cost import captured, settled_cluster
+from tests.gossip.replication.clusters import captured, settled_cluster
 from tests.gossip.virtual_network import VirtualNetwork
 
 NO_LAG = Lag(0, 0)

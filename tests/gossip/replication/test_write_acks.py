@@ -5,7 +5,7 @@ import pytest
 from coterie.gossip.replication import ack_client
 from coterie.gossip.replication.progress import Durability
 from coterie.gossip.wire.messages import ContextReport, Pull, WriteAck, WriteAckRequest, encode
-from tests.gossip.replication.test_push_cost import captured, settled_cluster
+from tests.gossip.replication.clusters import captured, settled_cluster
 from tests.gossip.virtual_network import VirtualNetwork, address_of
 
 

@@ -14,15 +14,11 @@ from hypothesis import strategies as st
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.gossip.restore.options import RestoreOptions
 from coterie.node import BackupError
-from coterie.node.backup.backup import HEADER, BackupEncoder, read_chunks, verify
+from coterie.node.backup.backup import read_chunks, verify
 from tests.crdt.corruption import mutated
-from tests.node.test_node import config, until
-
-
-def encode_backup(chunks, key=b"", header=HEADER):
-    encoder = BackupEncoder(header)
-    return [header, *map(encoder.frame, chunks), encoder.finish(key)]
-
+from tests.node.backup.files import encode_backup
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 CHUNKS = [b"one", b"", b"x" * 300_000]
 VALID_FILE = b"".join(encode_backup(CHUNKS[:1] + CHUNKS[2:]))
@@ -103,7 +99,7 @@ async def test_backup_is_consistent_under_concurrent_writes(tmp_path):
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(move)
-            await until(lambda: moved)
+            await eventually(lambda: moved)
             before = moved
             await node.backup(path)
             assert moved > before, "writes must continue during the backup"
@@ -150,10 +146,10 @@ async def test_restore_keeps_changes_made_after_the_backup(tmp_path):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(a.restore, path)
             nursery.start_soon(b.restore, path)
-        await until(lambda: a.digest() == b.digest())
+        await eventually(lambda: a.digest() == b.digest())
         assert a.digest() == before
         assert await b.restore(path, undelete=True) == 1
-        await until(lambda: "gone" in a.set("s"))
+        await eventually(lambda: "gone" in a.set("s"))
         assert a.map("m")["1"] == "new"
         assert a.counter("visits").value == 4
 
@@ -172,10 +168,10 @@ async def test_restore_on_one_member_replicates_to_a_new_cluster(tmp_path):
         b.counter("visits").increment()
         await a.restore(path)
         assert a.map("m").value == values
-        await until(lambda: a.digest() == b.digest())
+        await eventually(lambda: a.digest() == b.digest())
         assert b.map("m").value == values
         assert b.counter("visits").value == 4
-        await until(a.converged)
+        await eventually(a.converged)
     async with Node(config("a", data_dir=tmp_path / "a")) as a:
         assert a.map("m").value == values
 
@@ -197,7 +193,7 @@ async def test_bounded_counter_rights_are_recoverable_in_a_new_cluster(tmp_path,
         else:
             # No member is named "old", and no member has taken over its rights.
             a.force_leave("old")
-        await until(lambda: a.bounded("stock").rights == 7)
+        await eventually(lambda: a.bounded("stock").rights == 7)
         assert b.bounded("stock").rights == 2
         a.bounded("stock").decrement(7)
 
@@ -288,7 +284,7 @@ async def test_skipping_pickled_values_does_not_delete_live_values(tmp_path):
             assert await restore_untrusted(b, without_mac(tmp_path / "backup")) == (0, 3)
             assert (b.map("django cache").value, b.map("m").value) == ({}, {"x": 1})
             await b.join([str(a.address)])
-            await until(lambda: len(b.members()) == 2 and a.digest() == b.digest())
+            await eventually(lambda: len(b.members()) == 2 and a.digest() == b.digest())
             assert a.map("django cache").value == b.map("django cache").value == live
             assert (
                 not a._runtime.active_peer().store.range_merger.repaired

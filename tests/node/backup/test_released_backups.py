@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.agent.test_upgrade import PACKAGES, PREVIOUS_RELEASE, extract_release
 from tests.node.sharded_cluster import cluster
+from tests.releases import PACKAGES, PREVIOUS_RELEASE, extract_release
 
 RELEASES = {"f59b494": PACKAGES[:4], "93845ed": PACKAGES, PREVIOUS_RELEASE: PACKAGES}
 

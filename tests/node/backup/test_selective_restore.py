@@ -14,8 +14,8 @@ from coterie.node import BackupError, Config, Node, RestoreReport, internal_api
 from coterie.node.backup.backup import SHARDED_HEADER, read_chunks
 from coterie.node.data.subscriptions import EntryDeleted
 from coterie.sim.app import SimulatedCluster
-from tests.node.backup.test_backup import encode_backup
-from tests.node.coordination.test_sharded_faults import simulated
+from tests.node.backup.files import encode_backup
+from tests.node.simulated_shards import simulated
 
 both_kinds = pytest.mark.parametrize("kind", ["map", "sharded"])
 

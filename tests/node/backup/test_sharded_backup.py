@@ -11,7 +11,7 @@ from coterie.gossip.restore.options import RestoreOptions
 from coterie.node import BackupError, CopiesUnreachable, internal_api
 from coterie.node.backup import sharded_backup
 from coterie.node.backup.backup import HEADER, SHARDED_HEADER, read_chunks
-from tests.node.backup.test_backup import encode_backup
+from tests.node.backup.files import encode_backup
 from tests.node.sharded_cluster import (
     cluster,
     fill,
@@ -20,7 +20,7 @@ from tests.node.sharded_cluster import (
     map_names,
     on_peer,
 )
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 ENTRIES = {f"k{number}": number for number in range(100)}
 

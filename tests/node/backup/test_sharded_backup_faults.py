@@ -5,7 +5,7 @@ import trio
 
 from coterie.node import CopiesUnreachable, internal_api
 from coterie.sim.app import SimulatedCluster
-from tests.node.coordination.test_sharded_faults import ENTRIES, contents, fill, simulated
+from tests.node.simulated_shards import ENTRIES, contents, fill, simulated
 
 
 def participants(node):

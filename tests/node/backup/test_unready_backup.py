@@ -8,8 +8,8 @@ from coterie import AsyncioNode, Node
 from coterie.node import CallTimeout
 from coterie.node.backup import backup
 from tests.node.sharded_cluster import cluster, fill, member, on_peer
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 REASON = r"not ready.*1 of the 2 members.*allow_unready=True"
 ENTRIES = {f"k{number}": number for number in range(40)}

@@ -21,7 +21,7 @@ from coterie import node as package
 from coterie.agent.embedded import attach
 from coterie.node import Config, Node
 from coterie.node.storage.disk import Disk
-from tests.node.waiting import until
+from tests.waiting import until
 
 PACKAGE_DIRECTORY = str(Path(package.__file__).parent)
 

@@ -18,7 +18,7 @@ import trio.lowlevel
 
 import coterie
 from coterie.node import BlockingNode, CounterChanged, Node, NodeError, Snapshot
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 from tests.ports import reserve_port
 
 REPOSITORY_ROOT = str(Path(coterie.__file__).resolve().parents[1])

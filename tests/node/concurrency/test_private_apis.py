@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from coterie.node.concurrency import private_apis
-from tests.node.threaded.test_forks import in_child
+from tests.node.threaded_nodes import in_child
 
 
 def test_is_owned_is_true_only_in_the_thread_that_holds_the_lock():

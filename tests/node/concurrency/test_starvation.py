@@ -14,8 +14,8 @@ from coterie import AsyncioNode, BlockingNode
 from coterie.node.concurrency import node_lock, starvation
 from coterie.node.concurrency.starvation import StarvationGuard, Watchdog
 from coterie.node.concurrency.worker_threads import run_in_thread
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 SHORT = starvation.SHORT_INTERVAL_MICROSECONDS
 USUAL = 7000

@@ -13,7 +13,7 @@ from coterie.node.configuration.config import misreading_warnings, resolve_data_
 from coterie.node.configuration.settings import PATH_SETTINGS
 from coterie.node.network.join_files import read_seed_file
 from coterie.node.storage.disk import is_encrypted_with
-from tests.node.waiting import until
+from tests.waiting import until
 
 KEY = b64encode(bytes(range(32))).decode()
 

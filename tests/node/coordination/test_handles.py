@@ -12,12 +12,12 @@ import trio
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.crdt import OverLimit
 from coterie.node import Arrived, Departed, ForkedError, LeadershipLost, NodeClosed
-from tests.node.test_node import config, until
-from tests.node.waiting import until as wait_until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually, until
 
 
 async def until_converged(a, b):
-    await until(lambda: a.converged() and b.converged())
+    await eventually(lambda: a.converged() and b.converged())
 
 
 async def test_presence_removal_in_a_batch_sees_the_earlier_changes_of_the_batch():
@@ -93,7 +93,7 @@ async def test_leadership_block_is_cancelled_when_another_member_leads():
             nursery.start_soon(lead)
             with trio.fail_after(10):
                 await elected.wait()
-                await until(lambda: b.leader("job") is not None)
+                await eventually(lambda: b.leader("job") is not None)
                 assert b.leader("job").name == "a"
                 # Simulate a healed partition, after which a leader with a later term appears.
                 later = [2**62, "b", True]
@@ -153,7 +153,7 @@ def test_blocking_and_asyncio_nodes_take_turns_leading():
 
     async def main(a):
         async with AsyncioNode(config("b", join=[str(a.address)])) as b:
-            await asyncio.to_thread(wait_until, lambda: a.converged() and b.converged())
+            await asyncio.to_thread(until, lambda: a.converged() and b.converged())
 
             def lead():
                 for _ in range(3):

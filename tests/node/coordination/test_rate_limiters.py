@@ -10,28 +10,28 @@ import trio
 
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.node import NodeClosed
-from tests.node.test_node import config, until
-from tests.node.waiting import until as wait_until
+from tests.node.trio_nodes import config
+from tests.waiting import eventually, until
 
 DAY = 24 * 3600
 
 
 async def test_limiter_counts_the_hits_of_all_members():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
-        await until(lambda: a.converged() and b.converged())
+        await eventually(lambda: a.converged() and b.converged())
         mine, theirs = (node.limiter("login", rate=3, per=DAY) for node in (a, b))
         assert mine.hit("ann")
         assert mine.hit("ann")
-        await until(lambda: theirs.remaining("ann") == 1)
+        await eventually(lambda: theirs.remaining("ann") == 1)
         assert not theirs.hit("ann", 2)
         assert theirs.hit("ann")
-        await until(lambda: mine.remaining("ann") == 0)
+        await eventually(lambda: mine.remaining("ann") == 0)
         assert not mine.hit("ann")
         assert mine.hit("bob")
         assert mine.hit()
         assert 0 < mine.reset_at("ann") - time.time() <= DAY
         theirs.reset("ann")
-        await until(lambda: mine.remaining("ann") == 3)
+        await eventually(lambda: mine.remaining("ann") == 3)
         assert mine.count("ann", 7) == 7
         assert mine.counted("ann") == (7, 0)
         assert mine.remaining("ann") == 0
@@ -55,7 +55,7 @@ def test_limiter_is_exact_across_threads_of_a_node():
             thread.join()
         assert admitted.count(True) == 500
         with BlockingNode(config("b", join=[str(a.address)])) as b:
-            wait_until(lambda: b.limiter("calls", rate=500, per=DAY).remaining() == 0)
+            until(lambda: b.limiter("calls", rate=500, per=DAY).remaining() == 0)
 
 
 async def test_invalid_limiter_arguments_are_rejected():
@@ -112,7 +112,7 @@ async def test_exact_limiter_admits_exactly_its_rate():
             # A process that has just started has no share until a later window.
             while not await mine.hit():
                 end = mine.reset_at()
-                await until(lambda end=end: mine.reset_at() > end)
+                await eventually(lambda end=end: mine.reset_at() > end)
         admitted, now = {}, time.time()
         while time.time() < now + 2.5:
             for limiter in (mine, theirs, mine):
@@ -134,9 +134,9 @@ def test_blocking_and_asyncio_nodes_share_an_exact_limiter():
     async def main(a):
         async with AsyncioNode(config("b", expected=NAMES, join=[str(a.address)])) as b:
             mine, theirs = (node.exact_limiter("calls", rate=10, per=1.0) for node in (a, b))
-            await asyncio.to_thread(wait_until, mine.hit)
+            await asyncio.to_thread(until, mine.hit)
             end = mine.reset_at()
-            await asyncio.to_thread(wait_until, lambda: mine.reset_at() > end)
+            await asyncio.to_thread(until, lambda: mine.reset_at() > end)
             assert mine.remaining() == 5
             end = mine.reset_at()
             hits = [await theirs.hit(n=2) for _ in range(8)]

@@ -14,7 +14,7 @@ from coterie.node.coordination import replicated_cache
 from coterie.node.coordination.replicated_cache import ReplicatedCache
 from coterie.node.threaded.base import run_in_node_thread
 from tests.node.sharded_cluster import cluster, member, on_peer
-from tests.node.waiting import until
+from tests.waiting import until
 
 KEYS = [f"key {number}" for number in range(40)]
 

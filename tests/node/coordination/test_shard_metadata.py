@@ -10,6 +10,7 @@ from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.node import internal_api
 from coterie.sim.app import SimulatedCluster, run
+from tests.node.simulated import disk_bytes
 
 SHARDS = 32
 KEYS = [str(number) for number in range(50)]
@@ -33,11 +34,6 @@ async def read_all(node, keys=KEYS):
 def writer_ids(node):
     replicas = internal_api.peer(node).rebalancer.replicas.by_shard.values()
     return {name for replica in replicas for name, _, _ in replica.shard.seen.spans()}
-
-
-def disk_bytes(cluster, name):
-    files = cluster._hosts[name].files.values()
-    return sum(len(key) + len(value) for records in files for key, value in records.items())
 
 
 @pytest.mark.parametrize("lose_disk", [False, True])

@@ -11,8 +11,8 @@ from coterie.crdt import CrdtError
 from coterie.node import NodeError
 from coterie.node.data.batches import threaded_batch
 from coterie.node.data.subscriptions import CounterChanged, Snapshot
-from tests.node.threaded.test_blocking import config
-from tests.node.waiting import until
+from tests.node.threaded_nodes import config
+from tests.waiting import until
 
 
 def locked_batch(node):

@@ -17,14 +17,8 @@ from coterie import AsyncioNode, BlockingNode, Node
 from coterie.crdt import CrdtError, Delta, LWWMap, ORSet
 from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.coordination.ownership import _key_hash
-from tests.node.data.test_typed_values import (
-    Flag,
-    node,  # noqa: F401
-    shared_node,  # noqa: F401
-)
-from tests.node.test_node import config
-
-# ruff: noqa: F811
+from tests.node.data.models import Flag
+from tests.node.trio_nodes import config
 
 
 class Role(StrEnum):

@@ -25,7 +25,7 @@ from typing_extensions import TypedDict
 
 from coterie.node import LossyValueWarning
 from coterie.node.data.typed_values import converter_for
-from tests.node.data.test_typed_round_trips import ACCOUNT, Account, Box, Escaped, Quota, Swapped
+from tests.node.data.models import ACCOUNT, Account, Box, Escaped, Quota, Swapped
 
 
 def read(kind, data):

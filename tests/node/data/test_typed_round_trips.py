@@ -11,14 +11,13 @@ from enum import Enum, IntEnum
 from ipaddress import IPv4Address
 from math import inf, nan
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import (
     AfterValidator,
-    AliasChoices,
     BaseModel,
     Field,
     HttpUrl,
@@ -34,21 +33,17 @@ from typing_extensions import TypedDict
 
 from coterie.node import LossyValueWarning
 from coterie.node.data.typed_values import converter_for
-from tests.node.data.test_typed_values import (
+from tests.node.data.models import (
+    ACCOUNT,
     NOON,
-    node,  # noqa: F401
-    shared_node,  # noqa: F401
+    Account,
+    Box,
+    Escaped,
+    Quota,
+    Swapped,
 )
 
-# ruff: noqa: F811
-
-T = TypeVar("T")
 SECRET = "hunter&2"
-Escaped = Annotated[str, AfterValidator(html.escape)]
-
-
-class Box(BaseModel, Generic[T]):
-    item: T
 
 
 class Rollout(BaseModel, frozen=True):
@@ -61,10 +56,6 @@ class Twin(BaseModel, frozen=True):
 
 class Staged(Rollout):
     stage: str
-
-
-class Quota(BaseModel, frozen=True):
-    calls: int = 5
 
 
 class Tree(BaseModel):
@@ -105,17 +96,6 @@ class Rank(IntEnum):
 
 class Color(Enum):
     RED = "red"
-
-
-class Account(BaseModel):
-    name: str = Field(alias="login")
-    display_name: str = Field(alias="name")
-    labels: dict[str, str] = {}
-
-
-class Swapped(BaseModel):
-    a: int = Field(alias="b")
-    b: int = Field(validation_alias=AliasChoices("a", "c"))
 
 
 class ByAlias(BaseModel, serialize_by_alias=True):
@@ -187,8 +167,6 @@ def writers(node, kind):
         lambda value: node.sharded("refused", type=kind).put("k", value),
     ]
 
-
-ACCOUNT = Account(login="u1", name="User One")
 
 DEFAULT_FORM = [
     (Account, ACCOUNT),

@@ -4,7 +4,7 @@ import asyncio
 import subprocess
 import sys
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated
@@ -14,19 +14,14 @@ import pytest
 from pydantic import BaseModel, Field, TypeAdapter, model_validator
 from typing_extensions import TypedDict
 
-from coterie import AsyncioNode, BlockingNode, Node
+from coterie import AsyncioNode, Node
 from coterie.crdt import HybridClock, LWWMap
-from tests.node.test_node import config
-
-NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+from tests.node.data.models import NOON, Flag
+from tests.node.trio_nodes import config
 
 
 class Color(Enum):
     RED = "red"
-
-
-class Flag(BaseModel):
-    percent: int = Field(ge=0)
 
 
 class Strict(BaseModel, strict=True):
@@ -60,19 +55,6 @@ class Point:
 
 class Row(TypedDict):
     id: UUID
-
-
-@pytest.fixture(scope="module")
-def shared_node():
-    with BlockingNode(config("a")) as node:
-        yield node
-
-
-@pytest.fixture
-def node(shared_node):
-    yield shared_node
-    for name in list(shared_node.names()):
-        shared_node.drop(name)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from coterie.crdt import CrdtError, HybridClock, LWWMap, ORMap, Store
 from coterie.node import CounterChanged, EntryPut, NodeClosed, Snapshot, ValueChanged
 from coterie.node.data.subscriptions import NO_ITEM
 from coterie.node.data.watches import IncrementalWatch, Watcher, Watchers
-from tests.node.waiting import until
+from tests.waiting import until
 
 CONFIG = Config(bind="127.0.0.1:0")
 

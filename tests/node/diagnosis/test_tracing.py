@@ -19,8 +19,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from coterie.agent.client import Client
 from coterie.node import AsyncioNode, BlockingNode, Node, SyncTimeout
 from coterie.node.diagnosis import tracing
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 TRACE, PARENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 LOAD = f"{sys.executable} -c 'print(7)'"

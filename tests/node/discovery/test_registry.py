@@ -10,21 +10,13 @@ from coterie.crdt import OverLimit
 from coterie.node import NodeClosed
 from coterie.node.configuration import service_definitions as definitions
 from coterie.node.discovery import registry
-from tests.node.test_node import config, until
-
-
-async def until_seen(node, name, *, status):
-    """Wait until all instances of the service `name` have `status`, and return them."""
-    instances, changes = [], node.services.watch(name)
-    with trio.fail_after(10):
-        while {instance.status for instance in instances} != {status}:
-            instances = await anext(changes)
-    return instances
+from tests.node.trio_nodes import config, until_seen
+from tests.waiting import eventually
 
 
 async def test_registered_service_is_visible_at_another_member():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
-        await until(lambda: a.converged() and b.converged())
+        await eventually(lambda: a.converged() and b.converged())
         registered = a.services.register(
             "web",
             id="web/1:a",
@@ -55,7 +47,7 @@ async def test_registered_service_is_visible_at_another_member():
         a.services.deregister("web/1:a")
         with pytest.raises(KeyError, match="no member has it"):
             a.services.deregister("web/1:a")
-        await until(lambda: b.services.names() == {})
+        await eventually(lambda: b.services.names() == {})
 
 
 async def test_service_names_are_case_insensitive():
@@ -85,12 +77,12 @@ async def test_service_names_are_case_insensitive():
 
 async def test_workers_of_a_server_merge_into_the_healthiest_instance():
     async with Node(config("a")) as a, Node(config("b", join=[str(a.address)])) as b:
-        await until(lambda: a.converged() and b.converged())
+        await eventually(lambda: a.converged() and b.converged())
         for node in (a, b):
             node.services.register("web", port=80, check={"ttl": "1m"})
             # Instances without a port are never merged.
             node.services.register("batch")
-        await until(lambda: len(a.services.instances("batch")) == 2)
+        await eventually(lambda: len(a.services.instances("batch")) == 2)
         b.services.report("service:web", "passing")
         (found,) = await until_seen(a, "web", status="passing")
         assert found.member.name == "b"
@@ -219,7 +211,7 @@ async def test_command_planted_in_a_record_is_never_run(tmp_path):
     async with Node(config("a", data_dir=tmp_path)) as a:
         assert a._runtime.checks.count == 0
         a.services.register("web", check={"command": "true"})
-        await until(lambda: a.services.healthy("web"))
+        await eventually(lambda: a.services.healthy("web"))
 
 
 def test_asyncio_watch_sees_services_registered_from_threads():

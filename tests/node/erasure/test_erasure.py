@@ -12,7 +12,7 @@ from coterie.gossip.wire.user_messages import MAX_PAYLOAD
 from coterie.node import internal_api
 from coterie.node.erasure.protocol import ERASURE_TOPIC, Confirmation, Erasure
 from coterie.sim.app import SimulatedCluster
-from tests.node.coordination.test_sharded_faults import simulated
+from tests.node.simulated_shards import simulated
 
 
 def is_on_disk(node, text):

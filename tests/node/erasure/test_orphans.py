@@ -11,8 +11,8 @@ import trio
 
 from coterie import BlockingNode, Config
 from coterie.node.erasure.participant import LocalErasure
-from tests.node.erasure.test_sharded import files_with
-from tests.node.waiting import until
+from tests.node.directories import files_with
+from tests.waiting import until
 
 KILLED_WORKER = """
 import os, sys

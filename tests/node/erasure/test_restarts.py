@@ -13,9 +13,9 @@ from coterie import BlockingNode, Config
 from coterie.node.erasure import coordinator as erase
 from coterie.node.erasure import sharded as sharded_erasure
 from coterie.node.erasure.sharded import SHARDED_ERASURE_TOPIC, ShardedErasure
-from tests.node.erasure.test_sharded import files_with
+from tests.node.directories import files_with
 from tests.node.sharded_cluster import cluster, fill, leave_without_handoff, member, on_peer, settle
-from tests.node.waiting import until
+from tests.waiting import until
 
 PEOPLE = {f"ann@x{number}": "Main Street" for number in range(40)}
 

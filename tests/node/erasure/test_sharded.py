@@ -14,6 +14,7 @@ from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.node import internal_api
 from coterie.node.erasure.sharded import SHARDED_ERASURE_TOPIC
 from coterie.node.threaded.blocking import apply_atomically
+from tests.node.directories import files_with
 from tests.node.sharded_cluster import (
     cluster,
     fill,
@@ -24,15 +25,7 @@ from tests.node.sharded_cluster import (
     on_peer,
     settle,
 )
-from tests.node.waiting import until
-
-
-def files_with(directory, text):
-    try:
-        return [p.name for p in directory.rglob("state.db*") if text.encode() in p.read_bytes()]
-    except FileNotFoundError:
-        # A database was closed, which moves its write-ahead log into a file that was already read.
-        return files_with(directory, text)
+from tests.waiting import until
 
 
 def buffers_with(peer, text):

@@ -18,10 +18,11 @@ from coterie.node.configuration.durations import NS
 from coterie.node.local_group import shared_data_dir, slots
 from coterie.node.local_group.runtime_dirs import directory_name, group_directories
 from coterie.node.local_group.slots import Slots
-from tests.node import test_node
-from tests.node.threaded.test_forks import in_child
-from tests.node.waiting import until
+from tests.node import trio_nodes
+from tests.node.directories import subdirectories
+from tests.node.threaded_nodes import in_child
 from tests.node.workers import FORK_SERVER, Worker, clean_up, wait_for_full_membership
+from tests.waiting import eventually, until
 
 
 @pytest.fixture(scope="module")
@@ -41,10 +42,6 @@ def start(application, forks):
             return worker
 
         yield start
-
-
-def subdirectories(directory):
-    return sorted(path.name for path in directory.iterdir() if path.is_dir())
 
 
 def test_group_survives_kill_and_restart_of_its_first_process(start):
@@ -115,7 +112,7 @@ def test_data_is_recovered_from_an_orphaned_subdirectory(start, tmp_path):
 
 def test_data_of_a_standalone_node_is_recovered(start, tmp_path):
     async def write():
-        async with Node(test_node.config("alone", data_dir=tmp_path)) as node:
+        async with Node(trio_nodes.config("alone", data_dir=tmp_path)) as node:
             node.counter("writes").increment()
 
     trio.run(write)
@@ -180,7 +177,7 @@ def local(application, name, **settings):
 
 
 async def wait_until_joined(*nodes):
-    await test_node.until(lambda: all(test_node.states(n) == ["alive"] * len(nodes) for n in nodes))
+    await eventually(lambda: all(trio_nodes.states(n) == ["alive"] * len(nodes) for n in nodes))
 
 
 async def test_new_nodes_join_after_the_runtime_directory_was_deleted(application):
@@ -203,8 +200,8 @@ async def test_two_applications_form_separate_clusters(application):
             await wait_until_joined(a, b)
         assert a.config.secret != x.config.secret
         await x.join([str(a.address)])
-        await test_node.until(lambda: a.statistics().dropped)
-        assert test_node.states(x) == ["alive"]
+        await eventually(lambda: a.statistics().dropped)
+        assert trio_nodes.states(x) == ["alive"]
     clean_up(other)
 
 
@@ -212,16 +209,16 @@ async def test_agent_joins_by_application_name(application):
     command = [sys.executable, "-m", "coterie", "agent", "--http", "127.0.0.1:0"]
     async with Node(Config.local(application)) as node:
         with subprocess.Popen([*command, "--application", application]) as agent:  # noqa: ASYNC220
-            await test_node.until(lambda: test_node.states(node) == ["alive"] * 2)
+            await eventually(lambda: trio_nodes.states(node) == ["alive"] * 2)
             agent.terminate()
-            await test_node.until(lambda: test_node.states(node) == ["alive", "left"])
+            await eventually(lambda: trio_nodes.states(node) == ["alive", "left"])
 
 
 async def test_data_loss_warning_is_suppressed_for_the_last_process_of_a_group(application, caplog):
     async with Node(Config.local(application)) as first:
         first.counter("writes").increment()
     assert not caplog.records, "the last process of an application must exit quietly"
-    async with Node(test_node.config("alone")) as node:
+    async with Node(trio_nodes.config("alone")) as node:
         node.counter("writes").increment()
     assert "has no data directory, so its data is lost" in caplog.text
 
@@ -288,9 +285,9 @@ async def test_node_with_private_data_dir_recovers_its_data_in_a_different_slot(
     first = local(application, "other", data_dir=tmp_path / "other")
     async with Node(first) as other, Node(mine) as node:
         assert (other.config.data_dir.name, node.config.data_dir.name) == ("1", "2")
-        await test_node.until(lambda: node.counter("writes").value == 1)
+        await eventually(lambda: node.counter("writes").value == 1)
         seats = [each.bounded(f"seats {n}") for n in range(0, 1000, 50) for each in (other, node)]
-        await test_node.until(lambda: sum(counter.rights for counter in seats) == 60, 60)
+        await eventually(lambda: sum(counter.rights for counter in seats) == 60, 60)
 
 
 async def test_node_with_private_data_dir_prefers_its_previous_slot(application, tmp_path):

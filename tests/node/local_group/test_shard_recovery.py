@@ -10,8 +10,8 @@ from coterie.node.local_group import shared_data_dir
 from coterie.node.local_group.shared_data_dir import FORK_PREFIX, SharedDataDir
 from coterie.node.threaded.forks import Siblings
 from tests.node.sharded_cluster import fill, leave_without_handoff, on_peer
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 ENTRIES = {f"k{number}": number for number in range(50)}
 

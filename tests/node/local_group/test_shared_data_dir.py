@@ -16,11 +16,11 @@ from coterie.node import CopiesUnreachable, local_startup
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group import shared_data_dir
 from coterie.node.local_group.shared_data_dir import SharedDataDir
-from tests.node.local_group.test_group import subdirectories
+from tests.node.directories import subdirectories
 from tests.node.sharded_cluster import fill, leave_without_handoff, on_peer
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
 from tests.node.workers import Worker
+from tests.waiting import until
 
 
 @pytest.fixture

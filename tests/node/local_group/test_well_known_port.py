@@ -17,16 +17,17 @@ from coterie.node.configuration.key_derivation import cluster_key
 from coterie.node.local_group import well_known_port
 from coterie.node.local_group.slots import Slots
 from coterie.node.local_group.well_known_port import WellKnownPort, well_known_ports
-from tests.node import test_node
-from tests.node.network.test_udp import UNSHARE, networks
+from tests.namespaces import UNSHARE, networks
+from tests.node import trio_nodes
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
+from tests.waiting import eventually
 
 TWO_HOSTS = """
 import os, subprocess, sys
 from contextlib import ExitStack
 from tests.node.workers import Worker, wait_for_full_membership
-from tests.node.waiting import until
+from tests.waiting import until
 
 SETTINGS = {"join": ["10.9.0.1"], "secret": "between us"}
 
@@ -159,12 +160,12 @@ async def test_port_fails_over_to_another_member(application, port, caplog):
     first, second = Holder(application, port), Holder(application, port)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first.run)
-        await test_node.until(lambda: first.listener.is_open)
+        await eventually(lambda: first.listener.is_open)
         nursery.start_soon(second.run)
         await trio.testing.wait_all_tasks_blocked()
         assert not second.listener.is_open
         first.stop()
-        await test_node.until(lambda: second.listener.is_open)
+        await eventually(lambda: second.listener.is_open)
         second.stop()
     assert "other hosts may not" not in caplog.text, "the port belonged to a group member"
 
@@ -176,8 +177,8 @@ async def test_port_is_acquired_after_another_program_releases_it(application, p
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
             other.bind(port)
             nursery.start_soon(holder.run)
-            await test_node.until(lambda: caplog.messages)
-        await test_node.until(lambda: holder.listener.is_open)
+            await eventually(lambda: caplog.messages)
+        await eventually(lambda: holder.listener.is_open)
         holder.stop()
     assert caplog.messages[0] == (
         f"cannot listen on udp {port} (the port is taken): agents and earlier releases can join"
@@ -191,7 +192,7 @@ async def test_occupied_application_port_logs_a_warning(application, port, caplo
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
             other.bind(port)
             nursery.start_soon(holder.run)
-            await test_node.until(lambda: caplog.messages)
+            await eventually(lambda: caplog.messages)
             holder.stop()
     (message,) = caplog.messages
     assert message == (
@@ -237,7 +238,7 @@ async def test_other_application_gets_a_grace_period_to_reclaim_its_port(
             later.bind(port)
             await trio.sleep(10 * well_known_port.RETRY_INTERVAL_SECONDS)
             assert not holder.listener.is_open
-        await test_node.until(lambda: holder.listener.is_open)
+        await eventually(lambda: holder.listener.is_open)
         holder.stop()
 
 
@@ -249,10 +250,10 @@ async def test_join_response_is_sent_from_the_well_known_port(application, port)
         peer = make_peer(address=Address(*joiner.getsockname()))
         peer.start(0, [port])
         (request,) = [effect for effect in peer.effects() if isinstance(effect, Transmit)]
-        async with Node(test_node.config("called")) as seed, trio.open_nursery() as nursery:
+        async with Node(trio_nodes.config("called")) as seed, trio.open_nursery() as nursery:
             holder = Holder(application, port, seed._runtime.driver.on_well_known_port_datagram)
             nursery.start_soon(holder.run)
-            await test_node.until(lambda: holder.listener.is_open)
+            await eventually(lambda: holder.listener.is_open)
             joiner.send(request.datagram)
             with trio.fail_after(10):
                 while len(peer.members()) < 2:

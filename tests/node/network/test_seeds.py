@@ -6,7 +6,6 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,9 @@ from coterie.node.network.addresses import MAX_JOIN_ADDRESSES
 from coterie.node.network.join_files import resolve_all
 from coterie.node.network.seeds import Seeds
 from coterie.node.network.udp import bind, is_ip_address, is_local
+from tests.node.trio_nodes import config
 from tests.ports import reserve_port
+from tests.waiting import eventually
 
 
 class Resolver(trio.abc.HostnameResolver):
@@ -152,10 +153,10 @@ async def test_late_dns_response_is_used_when_it_arrives(
     reported: list[seeds.ResolvedSeeds] = []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(seed_list.refresh_forever, lambda: True, reported.append)
-        await until(lambda: sorted(servers.queries) == ["late.test", "mute.test"])
+        await eventually(lambda: sorted(servers.queries) == ["late.test", "mute.test"])
         servers.answer("late.test", "10.0.0.1")
-        await until(lambda: reported)
-        await until(lambda: servers.queries.count("late.test") > 2)
+        await eventually(lambda: reported)
+        await eventually(lambda: servers.queries.count("late.test") > 2)
         nursery.cancel_scope.cancel()
     assert reported == [(addresses_of("10.0.0.1"), [])], "only changes must be reported"
     assert servers.queries.count("mute.test") == 1, "the first lookup is still in flight"
@@ -251,18 +252,6 @@ def test_local_and_numeric_addresses_are_recognized() -> None:
 # Tests with a node.
 
 
-def config(name: str, **settings: Any) -> Config:
-    defaults = {"bind": "127.0.0.1:0", "secret": "between us", "profile": "local"}
-    return Config(name=name, **(defaults | settings))
-
-
-async def until(condition: Callable[[], object], seconds: float = 10.0) -> None:
-    with trio.fail_after(seconds):
-        # Real sockets provide no event to wait on, so poll.
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.005)
-
-
 @pytest.fixture
 def fast_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(seeds, "REFRESH_INTERVAL_ALONE_SECONDS", 0.02)
@@ -279,16 +268,16 @@ async def test_node_follows_a_name_whose_addresses_change(resolver: Resolver) ->
             with pytest.raises(SyncTimeout):
                 await joiner.sync(acks="majority", timeout=0.05)
             resolver.names["moving.test"] = ["127.0.0.2", "127.0.0.3"]
-            await until(
+            await eventually(
                 lambda: join_addresses(joiner) == addresses_of("127.0.0.2", "127.0.0.3", port=port)
             )
             assert len(joiner.members()) == 1
             resolver.names["moving.test"] = ["127.0.0.3", "127.0.0.1"]
-            await until(lambda: len(joiner.members()) == 2)
+            await eventually(lambda: len(joiner.members()) == 2)
             assert join_addresses(joiner) == addresses_of("127.0.0.3", "127.0.0.1", port=port)
             before = len(resolver.queries)
             # Lookups continue after the node has joined.
-            await until(lambda: len(resolver.queries) > before + 3)
+            await eventually(lambda: len(resolver.queries) > before + 3)
 
 
 def join_addresses(node: Node) -> list[Address]:
@@ -441,7 +430,7 @@ async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
             Node(config("a")) as a,
             Node(config("b", join=[str(a.address)], advertise=advertised, ready_timeout=0)) as b,
         ):
-            await until(
+            await eventually(
                 lambda: (
                     f"a cannot reach this node at its advertised address {advertised}"
                     in caplog.text
@@ -462,7 +451,7 @@ async def test_node_keeps_running_while_its_interface_has_no_address(
     async with Node(own) as a, Node(config("b")) as b:
         hosts.clear()
         file.write_text(str(b.address))
-        await until(lambda: len(a.members()) == 2)
+        await eventually(lambda: len(a.members()) == 2)
 
 
 async def test_literal_address_resolves_even_after_the_timeout():

@@ -1,8 +1,6 @@
 """Tests for IPv4, IPv6 and dual-stack sockets, and for choosing the advertised address."""
 
 import json
-import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -23,6 +21,7 @@ from coterie.node.network.udp import (
     source_address_for,
     unmap_address,
 )
+from tests.namespaces import UNSHARE, networks
 
 
 def has_ipv6():
@@ -118,22 +117,6 @@ async def record_failures(node, failed):
 
 
 # Tests in isolated network namespaces, from which no packet can leave.
-
-UNSHARE = ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--net"]
-
-
-def can_create_namespaces():
-    if shutil.which("unshare") is None or shutil.which("ip") is None:
-        return False
-    return (
-        subprocess.run([*UNSHARE, "ip", "link"], capture_output=True, check=False).returncode == 0
-    )
-
-
-networks = pytest.mark.skipif(
-    not can_create_namespaces(),
-    reason="network namespaces require Linux, ip and sufficient privileges",
-)
 
 
 def run_in_namespace(setup, code):

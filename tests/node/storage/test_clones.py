@@ -18,8 +18,9 @@ import trio
 from coterie.node import Config, Node, StartError
 from coterie.node.storage.checksum import CHECKSUM_KEY, EPOCH_KEY, TornCopyError, sum_records
 from coterie.node.storage.disk import DATABASE_FILE, WAL_FILE, Disk, read_records
-from tests.node.storage.test_disk import recovered, running
-from tests.node.test_node import config, until
+from tests.node.storage.disks import recovered, running
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 RECORD_COUNT = 2000
 
@@ -174,7 +175,7 @@ async def copy_slowly(node, source, target, *, tear):
                     if not number % 100:
                         await node.sync(acks=1, timeout=20)
                 if tear:
-                    await until(lambda: checkpoint(source), 60)
+                    await eventually(lambda: checkpoint(source), 60)
 
 
 @pytest.mark.parametrize("copies", [1, pytest.param(3, marks=pytest.mark.long)])
@@ -193,7 +194,7 @@ async def test_slow_copy_of_a_running_node_is_rejected_or_converges(tmp_path, co
             settings = config("a", data_dir=tmp_path / f"copy{number}", join=[str(b.address)])
             try:
                 async with Node(settings) as a:
-                    await until(lambda a=a: a.digest() == b.digest(), 60)
+                    await eventually(lambda a=a: a.digest() == b.digest(), 60)
                     found.append("converged")
             except StartError as error:
                 # Not every copy is torn, so `pytest.raises` does not apply.
@@ -212,14 +213,14 @@ async def test_restoring_an_old_directory_does_not_roll_back_the_cluster(tmp_pat
             a.counter("visits").increment(5)
         shutil.copytree(tmp_path / "a", tmp_path / "old")
         async with Node(settings) as a:
-            await until(lambda: a.digest() == b.digest())
+            await eventually(lambda: a.digest() == b.digest())
             a.set("s").clear()
             a.counter("visits").increment()
             a.map("m").update({str(number): "new" for number in range(0, 700, 2)})
             await a.sync(acks=2, timeout=20)
             # Wait for the delta log to be truncated, so that only range sync can repair the old
             # copy.
-            await until(lambda: not b._runtime.started_peer().store.log)
+            await eventually(lambda: not b._runtime.started_peer().store.log)
             before = b.map("m").value
         shutil.rmtree(tmp_path / "a")
         (tmp_path / "old").rename(tmp_path / "a")
@@ -307,10 +308,10 @@ async def test_moved_directory_keeps_its_identity_and_a_clone_gets_a_new_one(
     shutil.copytree(tmp_path / "volume", tmp_path / "copy")
     async with node_on_host("b81e", "volume") as restarted:
         assert (restarted.name, restarted.id) == ("3f2a", first.id)
-        await until(lambda: restarted.bounded("seats").rights == 10)
+        await eventually(lambda: restarted.bounded("seats").rights == 10)
         async with node_on_host("clone", "copy", str(restarted.address)) as copy:
-            await until(lambda: copy.readiness.ready and copy.name == "clone")
+            await eventually(lambda: copy.readiness.ready and copy.name == "clone")
             assert copy.id != restarted.id == first.id
-            await until(lambda: "so this is a copy" in caplog.text)
+            await eventually(lambda: "so this is a copy" in caplog.text)
             rights = restarted.bounded("seats").rights, copy.bounded("seats").rights
             assert rights == (10, 0)

@@ -8,8 +8,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -19,28 +18,10 @@ import trio
 from coterie.gossip import MemberJoined, MemberLeft
 from coterie.gossip.effects import Readiness
 from coterie.node import Config, DiskError, Node, StartError, SyncTimeout
-from coterie.node.errors import unwrap_single_exception
 from coterie.node.storage.disk import Disk
-from tests.node.test_node import config, until
-
-
-@asynccontextmanager
-async def running(path: Path) -> AsyncIterator[Disk]:
-    disk = Disk(path)
-    try:
-        with unwrap_single_exception():
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(disk.run)
-                yield disk
-                nursery.cancel_scope.cancel()
-    finally:
-        disk.close()
-
-
-def recovered(path: Path) -> dict[bytes, bytes]:
-    disk = Disk(path)
-    disk.close()
-    return disk.recovered
+from tests.node.storage.disks import recovered, running
+from tests.node.trio_nodes import config
+from tests.waiting import eventually
 
 
 async def test_flushed_records_survive_reopening(tmp_path: Path) -> None:
@@ -58,7 +39,7 @@ async def test_replaced_value_is_scrubbed_from_the_wal(tmp_path, monkeypatch):
         for value in (b"old value", None):
             disk.save([(b"a", value), (b"b", b"2")])
             await disk.flush()
-        await until(lambda: not log.stat().st_size)
+        await eventually(lambda: not log.stat().st_size)
         assert b"old value" not in (tmp_path / "state.db").read_bytes()
     assert recovered(tmp_path) == {b"b": b"2"}
 
@@ -98,8 +79,8 @@ async def test_scrub_is_retried_until_the_reader_closes(tmp_path, monkeypatch):
         monkeypatch.setattr(disk, "_scrub", lambda: results.append(scrub()) or results[-1])
         with open_reader(tmp_path):
             disk.save([(b"a", b"1")])
-            await until(lambda: len(results) > 1)
-        await until(lambda: results[-1])
+            await eventually(lambda: len(results) > 1)
+        await eventually(lambda: results[-1])
         assert not (tmp_path / "state.db-wal").stat().st_size
     assert results[:2] == [False, False]
 
@@ -328,7 +309,7 @@ async def test_commit_does_not_depend_on_the_default_thread_pool(tmp_path):
         for _ in range(count):
             nursery.start_soon(trio.to_thread.run_sync, stop.wait)
         try:
-            await until(
+            await eventually(
                 lambda: not trio.to_thread.current_default_thread_limiter().available_tokens
             )
             node.counter("visits").increment()
@@ -361,12 +342,12 @@ async def test_node_becomes_ready_once_its_data_is_durable_and_stays_ready(tmp_p
         first.map("m")["k"] = "v"
         join = [str(first.address)]
         async with Node(config("second", join=join, data_dir=tmp_path)) as second:
-            await until(lambda: second._runtime.started_peer().readiness.ready)
+            await eventually(lambda: second._runtime.started_peer().readiness.ready)
             assert second.map("m")["k"] == "v"
             reason = "the data is not on the disk yet"
             assert second.readiness == Readiness(ready=False, reason=reason)
             may_write.set()
-            await until(lambda: second.readiness.ready)
+            await eventually(lambda: second.readiness.ready)
             may_write = trio.Event()
             second.map("m")["k"] = "w"
             with pytest.raises(SyncTimeout):
@@ -424,7 +405,7 @@ async def test_stalled_disk_is_logged_once_and_queues_no_records(tmp_path, monke
                 node.map("m")[str(number % 2)] = number
                 with pytest.raises(SyncTimeout):
                     await node.sync(acks=1, timeout=0.001)
-            await until(lambda: "a commit has been running" in caplog.text)
+            await eventually(lambda: "a commit has been running" in caplog.text)
             assert caplog.text.count("a commit has been running") == 1
             assert len(disk._pending) + sum(map(len, store.unsaved.values())) < 10
     async with Node(config("a", data_dir=tmp_path)) as node:

@@ -14,7 +14,7 @@ import pytest
 from coterie.node import StartError
 from coterie.node.storage.disk import DATABASE_FILE, WAL_FILE, Disk
 from coterie.node.storage.records import CREATE_TABLE, has_row_ids
-from tests.node.storage.test_disk import recovered
+from tests.node.storage.disks import recovered
 
 RECORDS = {os.urandom(40): os.urandom(1050) for _ in range(1000)}
 MAX_BYTES = 1_600_000

@@ -9,7 +9,8 @@ import sys
 
 import pytest
 
-from tests.agent.test_upgrade import PACKAGES, PREVIOUS_RELEASE, ROOT, extract_release
+from tests.deploy.container import ROOT
+from tests.releases import PACKAGES, PREVIOUS_RELEASE, extract_release
 
 PROGRAM = """
 import os, signal, sys

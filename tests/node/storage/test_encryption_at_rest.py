@@ -17,8 +17,8 @@ from coterie.node.storage.checksum import CHECKSUM_KEY
 from coterie.node.storage.disk import LEGACY_DATABASE_FILE, Disk, read_records
 from coterie.node.storage.encryption import BUFFER_BYTES
 from coterie.node.storage.records import DELETE
-from tests.node.storage.test_disk import running
-from tests.node.test_node import config
+from tests.node.storage.disks import running
+from tests.node.trio_nodes import config
 
 OLD_KEY, NEW_KEY = (new_secret().encode() for _ in range(2))
 SECRET, SECOND_SECRET = new_secret(), new_secret()

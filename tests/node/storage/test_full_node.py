@@ -7,13 +7,9 @@ import pytest
 
 from coterie import BlockingNode
 from coterie.crdt.core.errors import StoreFull
-from coterie.node import internal_api
-from tests.node.test_node import config
-from tests.node.waiting import until
-
-
-def change_settings(node, **settings):
-    internal_api.call_on_node(node, lambda inner: internal_api.change_settings(inner, settings))
+from tests.node.threaded_nodes import change_settings
+from tests.node.trio_nodes import config
+from tests.waiting import until
 
 
 @pytest.mark.parametrize("limit", ["memory_limit", "disk_limit"])

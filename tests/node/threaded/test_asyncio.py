@@ -20,8 +20,8 @@ from coterie.node import (
     Snapshot,
     SyncTimeout,
 )
-from tests.node.threaded.test_blocking import config
-from tests.node.waiting import until
+from tests.node.threaded_nodes import config
+from tests.waiting import until
 
 
 def run(main):

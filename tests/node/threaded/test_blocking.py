@@ -17,7 +17,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie import BlockingNode, Config
+from coterie import BlockingNode
 from coterie.crdt import CrdtError, ORSet, PNCounter
 from coterie.node import (
     CallTimeout,
@@ -33,13 +33,8 @@ from coterie.node import (
     SyncTimeout,
 )
 from coterie.node.threaded import process
-from tests.node.waiting import until
-
-
-def config(name, *others, **settings):
-    join = [str(other.address) for other in others]
-    settings = {"bind": "127.0.0.1:0", "profile": "local", "join": join} | settings
-    return Config(name=name, **settings)
+from tests.node.threaded_nodes import config
+from tests.waiting import until
 
 
 @pytest.fixture

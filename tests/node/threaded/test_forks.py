@@ -15,33 +15,10 @@ import pytest
 from coterie import BlockingNode, Config
 from coterie.node import ForkedError, Snapshot
 from coterie.node.threaded.forks import Siblings
-from tests.node.threaded.test_blocking import config
-from tests.node.waiting import until
+from tests.node.threaded_nodes import config, in_child
+from tests.waiting import until
 
 FORK = multiprocessing.get_context("fork")
-
-
-def in_child(function):
-    """Run `function` in a forked child, and return the `repr` of its result, or its error as
-    text.
-    """
-    out, into = os.pipe()
-    child = os.fork()
-    if not child:
-        # A Python-level handler would not run if the child were deadlocked.
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(50)
-        try:
-            result = repr(function())
-        except BaseException as error:  # noqa: BLE001  # reported to the parent
-            result = f"{type(error).__name__}: {error}"
-        os.write(into, result.encode())
-        os._exit(0)
-    os.close(into)
-    with open(out) as answer:
-        result = answer.read()
-    os.waitpid(child, 0)
-    return result
 
 
 def test_calls_in_a_child_are_rejected_and_the_parent_is_unaffected(tmp_path):

@@ -13,7 +13,7 @@ from coterie.adapters import shared_node, use
 from coterie.adapters.shared_node import _Shared, replicated_writes
 from coterie.gossip import Peer
 from coterie.node import SyncTimeout
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 UNFROZEN_MODULES = ("threading", "queue", "asyncio", "selectors", "_pytest", "pytest_timeout")
 """Modules that keep the real clocks under freezegun, by default or by configuration."""

@@ -6,7 +6,7 @@ import pytest
 
 from coterie import BlockingNode, Node
 from coterie.node.threaded.log_thread import log_thread
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 log = logging.getLogger("coterie")
 

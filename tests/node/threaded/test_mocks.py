@@ -7,7 +7,7 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.node import NodeClosed
-from tests.node.test_node import config
+from tests.node.trio_nodes import config
 
 
 @pytest.mark.parametrize("kind", [AsyncioNode, BlockingNode, Node])

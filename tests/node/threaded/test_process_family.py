@@ -9,8 +9,8 @@ from contextlib import contextmanager
 import pytest
 
 from coterie import BlockingNode, Config
-from tests.node.waiting import until
 from tests.ports import reserve_port
+from tests.waiting import until
 
 SHARED = """
 import os

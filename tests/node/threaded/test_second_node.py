@@ -7,7 +7,7 @@ import pytest
 
 from coterie import AsyncioNode, BlockingNode, Config
 from coterie.node import StartError
-from tests.node import test_node
+from tests.node import trio_nodes
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
 
@@ -20,7 +20,7 @@ def application():
 
 
 def config(**settings):
-    return test_node.config("a", secret=None, **settings)
+    return trio_nodes.config("a", secret=None, **settings)
 
 
 def assert_rejected(settings):
@@ -45,7 +45,7 @@ def test_default_name_gets_a_suffix(application):
 
 
 def test_duplicate_name_in_a_joined_cluster_is_rejected():
-    with BlockingNode(test_node.config("b", secret=None)) as b:
+    with BlockingNode(trio_nodes.config("b", secret=None)) as b:
         settings = config(join=[str(b.address)])
         with BlockingNode(settings) as node:
             assert_rejected(settings)

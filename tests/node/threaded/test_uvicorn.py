@@ -10,9 +10,9 @@ import pytest
 import uvicorn
 
 from coterie import BlockingNode, Config
-from tests.node.test_node import config
-from tests.node.waiting import until
+from tests.node.trio_nodes import config
 from tests.node.workers import clean_up
+from tests.waiting import until
 
 SITE = """
 from coterie import BlockingNode, Config

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from coterie.cli.command import main
 from coterie.gossip import Peer
 from coterie.sim import Simulation
 from coterie.sim.cli.run import ProgressReporter
@@ -19,12 +18,7 @@ from coterie.sim.environment.faults import FAULT_SPECS
 from coterie.sim.plans.plan import Plan
 from coterie.sim.plans.runner import run_plan
 from coterie.sim.plans.saved_plans import SavedPlan
-
-
-def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = main(["sim", "run", *arguments])
-    captured = capsys.readouterr()
-    return code, captured.out, captured.err
+from tests.sim.cli.running import run_cli
 
 
 def result(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:

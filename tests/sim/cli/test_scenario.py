@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.cli.command import main
+from tests.sim.cli.running import run_cli
 
 PLAN = """
 nodes = 3
@@ -19,12 +19,6 @@ steps = [
   {at = 1, do = "add", node = "n0", name = "cart", element = "milk"},
 ]
 """
-
-
-def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = main(["sim", "run", *arguments])
-    captured = capsys.readouterr()
-    return code, captured.out, captured.err
 
 
 def test_scenario_defines_the_run_and_seed_can_be_overridden(

@@ -15,17 +15,9 @@ from coterie.sim.plans.plan import Plan, Step
 from coterie.sim.plans.runner import run_plan
 from tests.marks import few
 from tests.sim import broken_sharding as broken
-
-KEYS = [f"key {number}" for number in range(40)]
+from tests.sim.sharded_keys import access_all_keys
 
 Scenario = Callable[[Simulation], None]
-
-
-def access_all_keys(sim: Simulation, operation: str, *nodes: str) -> None:
-    """Put, get or delete every key, taking turns among `nodes`."""
-    for number, key in enumerate(KEYS):
-        sim[nodes[number % len(nodes)]].sharded(operation, key)
-        sim.run(0.01)
 
 
 def write_from_four_nodes(sim: Simulation) -> None:

@@ -1,0 +1,10 @@
+"""Builds backup files without a node."""
+
+from __future__ import annotations
+
+from coterie.node.backup.backup import HEADER, BackupEncoder
+
+
+def encode_backup(chunks, key=b"", header=HEADER):
+    encoder = BackupEncoder(header)
+    return [header, *map(encoder.frame, chunks), encoder.finish(key)]

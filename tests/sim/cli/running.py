@@ -1,0 +1,13 @@
+"""Runs `coterie sim run` in the test process."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.cli.command import main
+
+
+def run_cli(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
+    code = main(["sim", "run", *arguments])
+    captured = capsys.readouterr()
+    return code, captured.out, captured.err
