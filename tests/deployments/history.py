@@ -34,7 +34,7 @@ FULL_SIZE_EVERY = 10
 SMALL_THRESHOLDS = {
     "gossip.sharding.shard_numbers.SHARDS": 16,
     "gossip.sharding.writer_table.MIN_SHARDS_PER_WRITER": 2,
-    "gossip.replication.archived_parts.ARCHIVE_DELAY_NS": 500_000_000,
+    "gossip.counters.archived_parts.ARCHIVE_DELAY_NS": 500_000_000,
     "gossip.replication.baselines.MAX_CONTEXT_WIDTH": 1,
     "gossip.replication.pull_responses.MIN_OVERWRITES_FOR_COMPACTION": 16,
 }
