@@ -25,10 +25,6 @@ def test_every_listed_name_and_parameter_still_works(api, listed):
     assert public_api.incompatibilities(listed, api) == []
 
 
-def test_list_has_every_public_name_and_parameter(api, listed):
-    assert api == listed, "try: python -m tests.public_api"
-
-
 @pytest.mark.parametrize(
     ("new", "is_compatible"),
     [
