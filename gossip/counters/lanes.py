@@ -49,9 +49,7 @@ from coterie.gossip.member import Claim, has_disk, replica_name
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND, SECOND
-
-REQUEST_RPC = 4
-CONFIRM_RPC = 5
+from coterie.gossip.wire.rpc_kinds import RpcKind
 
 YES, NO = b"\x01", b""
 
@@ -119,8 +117,8 @@ class Lanes:
         self._rpc = rpc
         self._flush = flush
         self._when_saved = when_saved
-        rpc.handlers[REQUEST_RPC] = self._on_lane_request
-        rpc.handlers[CONFIRM_RPC] = self._on_confirm_request
+        rpc.handlers[RpcKind.LANE_REQUEST] = self._on_lane_request
+        rpc.handlers[RpcKind.LANE_CONFIRMATION] = self._on_confirm_request
         self.writer = store.lanes = LaneWriter(store.replica)
         self._erased_parts = ErasedParts(shared, store, maps, self.writer)
         self.archive = ArchivedParts(shared, store, maps, self.writer, self._unowned_lanes)
@@ -321,7 +319,7 @@ class Lanes:
             self._asked.add(replica_name(keeper.extensions))
             self._is_requesting = True
             deadline = now + REQUEST_TIMEOUT_NS
-            self._rpc.call(keeper, REQUEST_RPC, b"", deadline, now, self._on_lane_response)
+            self._rpc.call(keeper, RpcKind.LANE_REQUEST, b"", deadline, now, self._on_lane_response)
 
     def _on_lane_response(self, body: bytes | None, now: int) -> None:
         self._is_requesting = False
@@ -456,7 +454,9 @@ class Lanes:
         elif member is self._membership.me:
             self._on_confirm_request(member, body, now, on_response, now)
         else:
-            self._rpc.call(member, CONFIRM_RPC, body, now + REQUEST_TIMEOUT_NS, now, on_response)
+            self._rpc.call(
+                member, RpcKind.LANE_CONFIRMATION, body, now + REQUEST_TIMEOUT_NS, now, on_response
+            )
 
     def _on_confirm_request(
         self, _caller: Claim, body: bytes, _deadline: int, respond: Responder, now: int

@@ -15,8 +15,7 @@ from coterie.gossip.member import ALIVE, Claim, has_disk
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.timing import MILLISECOND
-
-RPC_KIND = 3
+from coterie.gossip.wire.rpc_kinds import RpcKind
 
 ACCEPTED, REJECTED = b"\x01", b""
 
@@ -47,7 +46,7 @@ class Succession:
         self._rpc = rpc
         self._is_needed = is_needed
         self._is_inheriting = is_inheriting
-        rpc.handlers[RPC_KIND] = self._on_offer
+        rpc.handlers[RpcKind.SUCCESSION] = self._on_offer
         self.is_leaving = False
         self.successor: Claim | None = None
         self._accepted: dict[str, tuple[int, int]] = {}
@@ -116,7 +115,7 @@ class Succession:
         for other in others[:CONCURRENT_OFFERS]:
             self._asked[other.name] = None
             on_response = partial(self._on_response, other)
-            number = self._rpc.call(other, RPC_KIND, b"", deadline, now, on_response)
+            number = self._rpc.call(other, RpcKind.SUCCESSION, b"", deadline, now, on_response)
             self._pending[other.name] = number
 
     def _on_response(self, other: Claim, body: bytes | None, now: int) -> None:

@@ -31,8 +31,7 @@ from coterie.gossip.wire.claims import decode_claim, encode_claim
 from coterie.gossip.wire.envelope import Dropped
 from coterie.gossip.wire.fields import blob, integer, u64
 from coterie.gossip.wire.messages import HASH_BYTES
-
-RPC_KIND = 7
+from coterie.gossip.wire.rpc_kinds import RpcKind
 
 FETCH_TIMEOUT_NS = 5 * SECOND
 """How long to wait for a list that makes no progress, before asking the next member."""
@@ -81,7 +80,7 @@ class MissingMembers:
         """The hashes of the lists that have arrived."""
         self._sources: dict[bytes, list[str]] = {}
         """The members that have each list that is being fetched, by hash. The first was asked."""
-        rpc.handlers[RPC_KIND] = self._on_request
+        rpc.handlers[RpcKind.MISSING_MEMBERS] = self._on_request
 
     def start(self, now: int) -> None:
         """Schedule the expiry of the claims that the previous run persisted."""
@@ -147,7 +146,9 @@ class MissingMembers:
             if source is not None and source.state.running:
                 on_response = partial(self._on_response, list_hash)
                 deadline, max_deadline = now + FETCH_TIMEOUT_NS, now + MAX_FETCH_NS
-                self._rpc.call(source, RPC_KIND, b"", deadline, now, on_response, max_deadline)
+                self._rpc.call(
+                    source, RpcKind.MISSING_MEMBERS, b"", deadline, now, on_response, max_deadline
+                )
                 return
             del sources[0]
         del self._sources[list_hash]

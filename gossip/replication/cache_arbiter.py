@@ -31,10 +31,9 @@ from coterie.crdt.store.formats import INTERNAL
 from coterie.gossip.member import Claim
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc
+from coterie.gossip.wire.rpc_kinds import RpcKind
 
 from .push_pull import Replication
-
-ADD_RPC_KIND, INCREMENT_RPC_KIND = 10, 11
 
 ARBITER_PROTOCOL = 6
 """The first protocol version whose members act as arbiters."""
@@ -96,8 +95,8 @@ class CacheArbiter:
         self._replication = replication
         self._rpc = rpc
         self._choose = choose
-        rpc.handlers[ADD_RPC_KIND] = self._on_add
-        rpc.handlers[INCREMENT_RPC_KIND] = self._on_increment
+        rpc.handlers[RpcKind.CACHE_ADD] = self._on_add
+        rpc.handlers[RpcKind.CACHE_INCREMENT] = self._on_increment
 
     def arbiter_of(self, key: str | bytes) -> Claim | None:
         """Return the other member that decides about `key`, or None if this member decides."""
@@ -123,12 +122,12 @@ class CacheArbiter:
         """
 
         def on_response(body: bytes | None, _now: int) -> None:
-            if body and kind == INCREMENT_RPC_KIND:
+            if body and kind == RpcKind.CACHE_INCREMENT:
                 on_decision(_decode_sum(body))
             elif body and (decision := _decode_decision(body)) is not None:
                 on_decision(decision)
 
-        kind = ADD_RPC_KIND if isinstance(request, AddRequest) else INCREMENT_RPC_KIND
+        kind = RpcKind.CACHE_ADD if isinstance(request, AddRequest) else RpcKind.CACHE_INCREMENT
         number = self._rpc.call(arbiter, kind, msgpack.packb(request), deadline, now, on_response)
         return lambda: self._rpc.cancel(number)
 

@@ -16,11 +16,12 @@ from coterie.gossip.sharding import shard_numbers
 from coterie.gossip.sharding.executor import NO_DOT, WriteRequest
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.replicas import ShardReplicas
-from coterie.gossip.sharding.requests import SHARD_RPC_KIND, RequestType
+from coterie.gossip.sharding.requests import RequestType
 from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
 from coterie.gossip.sharding.transfers import Move
 from coterie.gossip.sharding.writes import PendingWrite, Stored, Unreachable
+from coterie.gossip.wire.rpc_kinds import RpcKind
 from tests.gossip.sharding.cluster import ShardedCluster
 from tests.gossip.virtual_network import SECOND, WALL
 
@@ -51,7 +52,7 @@ class Pair(ShardedCluster):
         """Pass `body` to `first` as a request from `second`, and return the list of responses."""
         responses, now = [], self.net.now
         caller = self.first._components.membership.get(self.second.name)
-        handler = self.first._components.rpc.handlers[SHARD_RPC_KIND]
+        handler = self.first._components.rpc.handlers[RpcKind.SHARD]
         handler(caller, body, now + SECOND, lambda body, _: responses.append(body), now)
         return responses
 
