@@ -283,14 +283,13 @@ class Lanes:
 
     # Acquiring a lane.
 
-    def acquire(self, now: int) -> bool:
-        """Begin to acquire a lane after catching up. Return whether readiness should wait."""
+    def start_acquiring(self, now: int) -> None:
+        """Begin to acquire a lane, now that this process has caught up. Later calls do nothing."""
         if not self._is_caught_up:
             self._is_caught_up = self.is_acquiring = True
             self.run_pending(now)
             if self.is_acquiring:
                 self._timers.set("stop waiting", now + LANE_TIMEOUT_NS, self._stop_waiting)
-        return self.is_acquiring
 
     def _stop_waiting(self, _: int) -> None:
         self.is_acquiring = False

@@ -28,7 +28,7 @@ class AdmissionRelay:
     def on_request(self, request: IndirectAdmissionRequest, origin: Origin, _: int) -> None:
         """Deliver `request` to its target. A forwarded request includes the requester's claim."""
         if request.target == self._membership.me.name:
-            self._readiness_check.on_indirect_request(request, origin.name)
+            self._readiness_check.responder.on_indirect_request(request, origin.name)
             return
         requester = self._membership.get(origin.name)
         target = self._membership.get(request.target)

@@ -1,0 +1,172 @@
+"""Responds to the admission requests of starting members.
+
+A starting member asks the other members whether they list it as running. The response, an
+`Admission`, also has the responder's causal context, which tells the requester what data to expect.
+
+A responder that is itself still looking for the cluster (`SeedWait`) admits the requester *early*,
+which does not end the requester's own search. When the responder's wait ends, it *releases* these
+members by sending them a full admission.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from enum import IntEnum
+from heapq import nsmallest
+
+from coterie.crdt import Store
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.store.formats import STORE
+from coterie.gossip.member import (
+    Claim,
+    Origin,
+)
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.replication.push_pull import Replication
+from coterie.gossip.wire.claims import encode_claim
+from coterie.gossip.wire.messages import (
+    Admission,
+    AdmissionRequest,
+    IndirectAdmission,
+    IndirectAdmissionRequest,
+    ResponderState,
+    encode_claims,
+)
+
+from .announced_data import AnnouncedData
+from .missing_members import MissingMembers
+from .seed_wait import SeedWait, WaitState
+
+MAX_CLAIMS_PER_RELEASE = 4
+"""Maximum number of claims sent with the admission that releases a waiting member. This many
+usually fit in one datagram.
+"""
+
+
+class AdmissionStatus(IntEnum):
+    """The responder's view of the member that requested admission."""
+
+    UNKNOWN = 0
+    """The requester's claim has not arrived, or the member table is full."""
+    ADMITTED = 1
+    DEPARTED = 2
+    """The requester is listed as failed or left."""
+    OUTRANKED = 3
+    """Another process has the requester's name, or a higher epoch is known for it."""
+    ADMITTED_EARLY = 4
+    """The requester is admitted, but the responder is still waiting itself."""
+
+
+ADMITTED_STATUSES = (AdmissionStatus.ADMITTED, AdmissionStatus.ADMITTED_EARLY)
+
+
+class AdmissionResponder:
+    """Tells other members whether this member lists them, and which data it has."""
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        *,
+        store: Store,
+        replication: Replication,
+        seed_wait: SeedWait,
+        announced: AnnouncedData,
+        missing_members: MissingMembers,
+    ) -> None:
+        self._shared = shared
+        self._membership = shared.membership
+        self._outbox = shared.outbox
+        self._store = store
+        self._replication = replication
+        self._seed_wait = seed_wait
+        self._announced = announced
+        self._missing_members = missing_members
+        self._admitted_early: dict[str, bytes] = {}
+        """The members to release, each with the context hash it was sent. Empty after the wait."""
+
+    def on_request(self, request: AdmissionRequest, origin: Origin, _: int) -> None:
+        """Respond with the requester's admission status and the local causal context."""
+        listed = self._membership.get(origin.name)
+        status = self._status_of(listed, origin.epoch)
+        admission = self._build_admission(status, request.known_hash)
+        if listed is None:
+            self._outbox.send_message(origin.reply_to, admission)
+        elif status not in ADMITTED_STATUSES:
+            # Include the claim, so the requester can refute it or rename itself.
+            self._outbox.send_with_claim(origin.reply_to, listed, admission)
+        else:
+            frames = []
+            if status is AdmissionStatus.ADMITTED_EARLY:
+                self._admitted_early[listed.name] = admission.context_hash
+            elif request.wants_members:
+                frames = self._claims_for_release([listed.name])
+            # Respond to the advertised address, so a replayed request cannot direct a large
+            # response at a third party.
+            self._outbox.send_message(listed, admission, *frames)
+
+    def on_indirect_request(self, request: IndirectAdmissionRequest, sender: str) -> None:
+        """Respond to `request` through the relay `sender`."""
+        relay, me = self._membership.get(sender), self._membership.me
+        if relay is not None:
+            requester, epoch = request.requester, request.requester_epoch
+            status = self._status_of(self._membership.get(requester), epoch)
+            admission = self._build_admission(status, request.known_hash)
+            # The requester could not fetch the list of missing members through the relay.
+            *fields, _missing_hash = admission
+            response = IndirectAdmission._make((requester, epoch, me.name, me.epoch, *fields))
+            self._outbox.send_message(relay, response)
+
+    def _status_of(self, listed: Claim | None, epoch: int) -> AdmissionStatus:
+        """Return the status of a requester that runs in `epoch` and is listed as `listed`."""
+        if listed is None or listed.epoch < epoch:
+            return AdmissionStatus.UNKNOWN
+        if listed.epoch > epoch:
+            return AdmissionStatus.OUTRANKED
+        if not listed.state.running:
+            return AdmissionStatus.DEPARTED
+        return (
+            AdmissionStatus.ADMITTED_EARLY
+            if self._seed_wait.is_waiting
+            else AdmissionStatus.ADMITTED
+        )
+
+    def _build_admission(self, status: AdmissionStatus, known_hash: bytes) -> Admission:
+        """Build the response for a requester that has the causal context with `known_hash`."""
+        context_hash = self._replication.hash()
+        if status not in ADMITTED_STATUSES:
+            return Admission(int(status), context_hash, b"")
+        context = b"" if known_hash == context_hash else self._store.summary()
+        state = ResponderState.READY if self._shared.readiness.ready else ResponderState.STARTING
+        if self._seed_wait.state is WaitState.POSSIBLE_SEED:
+            state = ResponderState.POSSIBLE_SEED
+        # The requester must also wait for the data that this member is still waiting for.
+        dots = self._announced.awaited()
+        awaited = encode(STORE, Fragment({}, dots)) if dots else b""
+        return Admission(
+            int(status), context_hash, context, int(state), awaited, self._missing_members.hash()
+        )
+
+    def forget(self, name: str) -> None:
+        """Forget the member `name`, which has failed, left or restarted."""
+        self._admitted_early.pop(name, None)
+
+    def release(self) -> None:
+        """Send a full admission to the members that were admitted early."""
+        frames = self._claims_for_release(self._admitted_early)
+        for name, earlier_hash in self._admitted_early.items():
+            listed = self._membership.get(name)
+            if listed is not None and listed.state.running:
+                admission = self._build_admission(AdmissionStatus.ADMITTED, earlier_hash)
+                self._outbox.send_message(listed, admission, *frames)
+        self._admitted_early = {}
+
+    def _claims_for_release(self, released: Container[str]) -> list[bytes]:
+        """Return the frames that accompany an admission which ends the wait of `released` members.
+
+        A restarted seed that one member has found knows only that member. If the admission named
+        no others, the seed would become ready, and `acks="all"` would ignore the rest.
+        """
+        others = [c for c in self._membership.full_others() if c.name not in released]
+        oldest = nsmallest(MAX_CLAIMS_PER_RELEASE, others, key=lambda claim: claim.epoch)
+        return [encode_claims([*map(encode_claim, oldest)])] if oldest else []
