@@ -1,7 +1,7 @@
 """Finds a seed that has restarted, before the seed starts a second, empty cluster.
 
 A seed without a data directory has no address of any other member, so the cluster has to contact
-the seed. The seed waits for this only briefly (`SEED_WAIT_NS` in `readiness.py`). When the member
+the seed. The seed waits for this only briefly (`SEED_WAIT_NS` in `seed_wait.py`). When the member
 at a configured join address is suspected or leaves, the other members therefore send join requests
 to that address at short intervals, until a member responds there.
 

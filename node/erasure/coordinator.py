@@ -16,7 +16,7 @@ from coterie.crdt import CausalContext
 from coterie.crdt.maintenance.erasure import delete_map_key, write_barrier
 from coterie.crdt.store.store import DROP_SLICE_LEAVES
 from coterie.gossip import Peer
-from coterie.gossip.lifecycle.readiness import SEED_WAIT_NS
+from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
 from coterie.gossip.roster import Process
 from coterie.node.configuration.durations import NS
 from coterie.node.erasure.keys import is_sharded, recovered_keys, store_keys

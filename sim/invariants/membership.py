@@ -107,7 +107,7 @@ class MembersChecker:
         observer.last_step = clock
         if observer.is_waiting:
             observer.listed_addresses.update(membership.addresses())
-            if peer.readiness.ready or not peer._components.readiness_check._is_waiting:
+            if peer.readiness.ready or not peer._components.readiness_check._seed_wait.is_waiting:
                 observer.is_waiting = False
                 self._check_stopped_waiting(host, peer, observer, now)
         observer.max_health_factor = max(observer.max_health_factor, membership.health.factor)

@@ -83,7 +83,7 @@ class Process(LaneOwner):
         self.replicas = ShardReplicas(store.replica, store.clock, self._save, self.lanes.writer)
         self.replicas.load(directory.records)
         self.merge_snapshot(directory.snapshot)
-        self.lanes.acquire(0)
+        self.lanes.start_acquiring(0)
         self.run_pending()
 
     def _save(self, key, record):

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from coterie.gossip import Address
-from coterie.gossip.lifecycle import readiness
+from coterie.gossip.lifecycle import admission_requests
 from coterie.gossip.timing import SECOND
 from coterie.node import Config, Node, SyncTimeout
 from coterie.node.errors import ConfigError
@@ -422,7 +422,7 @@ async def test_readiness_reason_is_cleared_when_another_member_joins() -> None:
 
 async def test_unreachable_advertised_address_is_logged(caplog, monkeypatch):
     """Simulate a container that advertises a port without publishing it."""
-    monkeypatch.setattr(readiness, "UNREACHABLE_WARNING_DELAY_NS", SECOND // 10)
+    monkeypatch.setattr(admission_requests, "UNREACHABLE_WARNING_DELAY_NS", SECOND // 10)
     # This socket never responds.
     with bind(Address("127.0.0.1", 0)) as other:
         advertised = f"127.0.0.1:{other.getsockname()[1]}"
