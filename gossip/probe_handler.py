@@ -17,7 +17,7 @@ from .messaging.broadcasts import Broadcasts
 from .peer_context import PeerContext
 from .probing.coordinate_client import CoordinateClient
 from .probing.prober import Prober
-from .replication.push_pull import Replication
+from .replication.replication import Replication
 from .wire.claims import encode_claim
 from .wire.messages import Ack, Position, Probe, encode_claims, new_ack
 
@@ -120,5 +120,5 @@ class ProbeHandler:
         """Start anti-entropy with `origin` if its data or its member table differs."""
         # Track only listed members, so that the member table bounds the memory used.
         if (member := self._membership.get(origin.name)) is not None:
-            self._replication.on_hash(member, origin.epoch, data_hash, own_hash, now)
+            self._replication.contexts.on_hash(member, origin.epoch, data_hash, own_hash, now)
             self._anti_entropy.on_digest(origin.reply_to, data_hash, table_hash, now)

@@ -33,7 +33,7 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.rpc import Responder, Rpc
 from coterie.gossip.wire.rpc_kinds import RpcKind
 
-from .push_pull import Replication
+from .replication import Replication
 
 ARBITER_PROTOCOL = 6
 """The first protocol version whose members act as arbiters."""

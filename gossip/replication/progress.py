@@ -1,9 +1,15 @@
-"""What each other member is known to have."""
+"""What each other member is known to have.
+
+Each listed member has at most one `MemberProgress`. Reports and acknowledgments advance it, and
+`ProgressTracker.forget` discards it when the member's process ends, because the next process may
+have lost data. The unfinished exchanges with that process, such as pulls, end at the same moment.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from typing import Protocol, TypeVar
 
 from coterie.crdt import CausalContext, Store
 from coterie.gossip.member import Claim, has_disk
@@ -68,6 +74,15 @@ class MemberProgress:
         return self._reached
 
 
+class Exchanges(Protocol):
+    """A part of replication that keeps track of its exchanges with each member."""
+
+    def forget(self, name: str) -> None: ...
+
+
+E = TypeVar("E", bound=Exchanges)
+
+
 class ProgressTracker:
     """Holds the `MemberProgress` of the listed members."""
 
@@ -76,6 +91,13 @@ class ProgressTracker:
         self._store = store
         self.by_name: dict[str, MemberProgress] = {}
         self._completed_syncs = 0
+        """The number of range syncs that the cached `accepts_short_context` flags reflect."""
+        self._attached: tuple[Exchanges, ...] = ()
+
+    def attach(self, part: E) -> E:
+        """Make `part` forget a member whenever this tracker does, and return `part`."""
+        self._attached += (part,)
+        return part
 
     def of(self, member: Claim) -> MemberProgress:
         """Return the record of `member`, creating an empty record if there is none."""
@@ -90,8 +112,10 @@ class ProgressTracker:
         progress = self.of(member)
         if context is not progress.reported:
             if progress.reported is None:
+                # A new member may lack batches that were truncated before it was listed.
                 self._store.batches.relist_truncated()
             elif not context.covers(progress.reported):
+                # A newer report has overtaken this one.
                 return
             has_acks = progress.seen is not progress.reported
             progress.seen = _union(progress.seen, context) if has_acks else context
@@ -100,8 +124,10 @@ class ProgressTracker:
             progress.committed = _union(progress.committed, committed)
 
     def forget(self, name: str) -> None:
-        """Discard the record of a member that is gone or has restarted."""
+        """Discard the record of a member that is gone or has restarted, and end its exchanges."""
         self.by_name.pop(name, None)
+        for part in self._attached:
+            part.forget(name)
 
     def reported_by(self, name: str) -> CausalContext | None:
         """Return the latest causal context that the member `name` has sent, or None."""

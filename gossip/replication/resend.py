@@ -16,6 +16,7 @@ from coterie.gossip.transport.send_queue import EXPRESS_LANE
 from coterie.gossip.wire.messages import Delta, DeltaEnd, encode
 
 from .fragments import context_request
+from .sessions import NO_SESSION
 
 MAX_RESENT_DOTS = 256
 """Maximum number of dots to resend, starting with the newest. The member pulls the rest."""
@@ -33,6 +34,6 @@ def resend_updates(store: Store, outbox: Outbox, member: Claim, dots: CausalCont
         if (key := store.log.get(replica, {}).get(counter)) is not None:
             keys[key] = (*keys.get(key, ()), (replica, counter, counter))
     fragments = store.encode_messages(keys, outbox.max_fragment_bytes, is_recent=True)
-    frames = [encode(Delta(0, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
+    frames = [encode(Delta(NO_SESSION, DeltaEnd.DONE, fragment)) for _, fragment in fragments]
     frames.append(encode(context_request(store)))
     outbox.transport.transfer(member, frames, lane=EXPRESS_LANE)

@@ -1,0 +1,204 @@
+"""Finds out which updates the other members have, and tells them which this member has.
+
+A causal context lists the updates that a member has seen. It is too long for every probe, so probes
+and acks carry its hash (`data_hash.py`). Equal hashes reveal the other member's context at no cost.
+If the hashes differ, each of the two members sends its context in a `ContextReport`.
+
+Every context that arrives, in whichever message, ends up in `record`. There it may allow the log to
+be truncated, or show that this member has to pull.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import CausalContext, Store
+from coterie.crdt.core.codec import encode as encode_fragment
+from coterie.crdt.core.fragment import Fragment
+from coterie.crdt.store.formats import STORE
+from coterie.gossip.member import Claim
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import SECOND
+from coterie.gossip.wire.messages import (
+    ContextReport,
+    encode,
+)
+
+from .data_hash import CONTEXT_HASH_BYTES, DataHash, confirms_commit
+from .divergence import DivergenceRepair
+from .expected_pushes import ExpectedPushes
+from .fragments import decode_fragment
+from .progress import ProgressTracker
+from .pull_client import PullClient
+from .range_sync_client import RangeSyncClient
+from .stability import Stability
+
+MAX_UNREPORTED_UPDATES = 16_000
+"""After this many updates, a member reports its context to all members. Probes reach one member
+at a time, so the logs of a large and busy cluster would otherwise exceed `Timing.horizon_events`.
+"""
+
+BUSY_AFTER_PUSH_NS = SECOND
+"""For this long after a push, hashes that differ probably show only updates in flight."""
+
+
+class ContextExchange:
+    """Sends the local causal context, and records the contexts of other members in `progress`."""
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        *,
+        data_hash: DataHash,
+        progress: ProgressTracker,
+        stability: Stability,
+        pull_client: PullClient,
+        expected_pushes: ExpectedPushes,
+        range_sync: RangeSyncClient,
+        divergence: DivergenceRepair,
+    ) -> None:
+        self._membership = shared.membership
+        self._transport = shared.outbox.transport
+        self._store = store
+        self._data_hash = data_hash
+        self._progress = progress
+        self._stability = stability
+        self._pull_client = pull_client
+        self._expected_pushes = expected_pushes
+        self._range_sync = range_sync
+        self._divergence = divergence
+        self._busy_until = 0
+        self._reported_dot_count = store.context.count_dots()
+        """The number of updates in the context when it was last reported to all members."""
+
+    def on_push(self, now: int) -> None:
+        """Record that this member has sent or received a push."""
+        self._busy_until = now + BUSY_AFTER_PUSH_NS
+
+    # Comparing hashes.
+
+    def on_hash(self, member: Claim, epoch: int, remote: bytes, local: bytes, now: int) -> None:
+        """Compare the data hashes in a probe or ack, and start anti-entropy if they differ.
+
+        Args:
+            member: The listed member with the sender's name.
+            epoch: The sender's epoch.
+            remote: The sender's hash.
+            local: This member's hash, which the caller has just computed.
+            now: The current time.
+        """
+        store, data_hash = self._store, self._data_hash
+        if store.range_merger.progress is not None:
+            # The member is reachable, so it can continue a range sync that has lost its server.
+            self._range_sync.resume(member.name, now)
+        if remote[:CONTEXT_HASH_BYTES] != local[:CONTEXT_HASH_BYTES]:
+            self._on_different_context(member, now)
+            return
+
+        # The member has exactly the local updates.
+        if data_hash.uncommitted:
+            # The local hash cannot tell the member which of them are on disk here.
+            self.report(member, is_equal=True)
+        recorded = None
+        if (known := self._progress.by_name.get(member.name)) is not None:
+            recorded = known.committed if known.has_disk else known.reported
+        is_new = recorded is None or recorded is not data_hash.context_copy
+        if is_new:
+            self._record_equal_context(member.name, epoch, remote, now)
+        elif store.log or store.unlogged_keys or store._evicted.garbage:
+            # The previous truncation may have been waiting for an absent member.
+            self._stability.schedule_truncation(now)
+
+        # Equal leaves matter only if they end an earlier difference.
+        if remote != local or self._divergence.differs_since:
+            self._divergence.compare(member.name, remote, now)
+
+    def _on_different_context(self, member: Claim, now: int) -> None:
+        """Report the context and plan a pull, because hashes do not show who is ahead."""
+        self.report(member)
+        if now >= self._busy_until:
+            self._pull_client.schedule(member.name, None, now)
+
+    def _record_equal_context(self, name: str, epoch: int, remote: bytes, now: int) -> None:
+        context = self._data_hash.hashed_context()
+        committed = context if confirms_commit(remote) else None
+        self.record(name, epoch, context, now, committed=committed)
+
+    # Sending the local context.
+
+    def report(self, member: Claim, *, is_equal: bool = False) -> None:
+        """Send the local context to `member`, or only its hash if the member has the same."""
+        summary = b"" if is_equal else self._store.summary()
+        data_hash = self._data_hash.compute(even_uncommitted=is_equal)
+        uncommitted = b""
+        if spans := self._data_hash.uncommitted:
+            uncommitted = encode_fragment(STORE, Fragment({}, CausalContext(spans)))
+        report = ContextReport(data_hash, summary, uncommitted)
+        self._transport.send(member, encode(report), key=("context", is_equal))
+
+    def report_after_many_updates(self) -> None:
+        """Report to all members if the context has grown by `MAX_UNREPORTED_UPDATES`."""
+        dot_count = self._store.context.count_dots()
+        if dot_count - self._reported_dot_count >= MAX_UNREPORTED_UPDATES:
+            self._reported_dot_count = dot_count
+            for member in self._membership.others():
+                self.report(member)
+
+    # Receiving contexts.
+
+    def on_report(self, report: ContextReport, sender: Claim, now: int) -> None:
+        """Record which updates `sender` has, and which of them it has committed."""
+        store = self._store
+        store.abort_open_batch()
+        if report.context:
+            context = decode_fragment(store, report.context).known
+        elif report.data_hash.startswith(self._data_hash.compute()[:CONTEXT_HASH_BYTES]):
+            context = store.context.copy()
+            self._divergence.compare(sender.name, report.data_hash, now)
+        else:
+            # The report refers to a local context that has changed since the probe.
+            return
+        committed = context
+        if report.uncommitted:
+            committed = _without(context, decode_fragment(store, report.uncommitted).known)
+        self.record(sender.name, sender.epoch, context, now, committed=committed)
+        self._pull_client.on_context(sender.name, context, now)
+
+    def receive(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
+        """Decode, record and return the causal context sent by member `name`.
+
+        Schedule a pull if the member is ahead.
+        """
+        remote_context = decode_fragment(self._store, context).known
+        self.record(name, epoch, remote_context, now)
+        return remote_context
+
+    def record(
+        self,
+        name: str,
+        epoch: int,
+        context: CausalContext,
+        now: int,
+        *,
+        committed: CausalContext | None = None,
+    ) -> None:
+        """Record the causal context of member `name`, if `epoch` is its current epoch.
+
+        A restarted member may have lost data, so a context is valid for a single epoch only.
+        `committed` is the part of `context` that is on the member's disk, if that is known.
+        """
+        member = self._membership.get(name)
+        if member is None or member.epoch != epoch:
+            # Ignoring unknown senders bounds this state by the size of the member table.
+            return
+        self._progress.record_report(member, context, committed)
+        self._stability.schedule_truncation(now)
+        if not self._store.context.covers(context):
+            self._expected_pushes.on_member_ahead(name, context, now)
+
+
+def _without(context: CausalContext, dots: CausalContext) -> CausalContext:
+    """Return `context` without `dots`, relative to the same baseline if possible."""
+    baseline = context.baseline
+    if any(low <= baseline.vector.get(replica, 0) for replica, low, _ in dots.spans()):
+        return CausalContext(context.beyond(dots))
+    return CausalContext(context.without_baseline().beyond(dots), baseline)

@@ -1,0 +1,277 @@
+"""`Replication`, which assembles the parts of delta replication for the rest of the peer.
+
+An update reaches a member in one of three ways. Each is the fallback of the previous one:
+
+1. *Push.* The writer sends the update directly to all members.
+2. *Pull.* Every probe carries a hash of the sender's causal context, which lists the updates that
+   it has seen. If the hashes differ, the two members exchange their contexts, and the member that
+   is behind requests exactly what it is missing from the other's log.
+3. *Range sync.* If the log no longer has those updates, the members compare ranges of keys.
+
+A converged cluster sends no replication traffic at all. Messages may be lost, duplicated or
+reordered, because merging is idempotent and commutative. See `docs/explanation/replication.md`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from coterie.crdt import CausalContext, Store
+from coterie.gossip.expiry.entry_expiry import EntryExpiry
+from coterie.gossip.expiry.name_expiry import NameExpiry
+from coterie.gossip.internal_maps import InternalMaps
+from coterie.gossip.member import Claim
+from coterie.gossip.members.reconnect import Reconnect
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.rpc import Rpc
+
+from .absences import Absences
+from .ack_client import AckClient
+from .ack_server import AckServer
+from .baselines import Baselines
+from .context_exchange import ContextExchange
+from .context_pruner import ContextPruner
+from .data_hash import Commits, DataHash
+from .divergence import DivergenceRepair
+from .expected_pushes import ExpectedPushes
+from .failure_notices import FailureNotices
+from .lag import LagMonitor
+from .merge_buffer import MergeBuffer
+from .progress import Durability, ProgressTracker
+from .pull_client import PullClient
+from .pull_handler import PullHandler
+from .pull_server import PullServer
+from .push_receiver import PushReceiver
+from .push_sender import PushSender
+from .range_sync_client import RangeSyncClient
+from .range_sync_server import RangeSyncServer
+from .resend import resend_updates
+from .sessions import SessionNumbers
+from .stability import Stability
+
+
+class Replication:
+    """Keeps the local store in sync with the stores of the other members.
+
+    Args:
+        expected: Returns the names of all members that may hold this member's writes.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        maps: InternalMaps,
+        reconnect: Reconnect,
+        expected: Callable[[], Collection[str]],
+        absences: Absences,
+        notices: FailureNotices,
+        entry_expiry: EntryExpiry,
+        commits: Commits,
+        rpc: Rpc,
+    ) -> None:
+        self._membership = shared.membership
+        self._outbox = shared.outbox
+        self._transport = shared.outbox.transport
+        self._work = shared.work
+        self._store = store
+        self.on_unsent_writes: Callable[[], None] = lambda: None
+        """Called just before the store's unsent writes are taken for a push."""
+
+        # What this member and the others have.
+        data_hash = DataHash(store, commits)
+        self.hash = data_hash.compute
+        self.progress = ProgressTracker(shared.membership, store)
+        # An attached part forgets a member together with the member's progress.
+        attach = self.progress.attach
+        self.lag = attach(LagMonitor(shared, store))
+
+        # Garbage collection.
+        self._pruner = ContextPruner(shared, store)
+        self.baselines = attach(Baselines(shared, store))
+        self.stability = Stability(
+            shared,
+            store,
+            self.progress,
+            reconnect,
+            expected,
+            absences,
+            notices,
+            self._on_log_truncated,
+        )
+        self.name_expiry = NameExpiry(shared, store, maps, entry_expiry, self._is_catching_up)
+
+        # Transfers of data, and their acknowledgments.
+        self._sessions = attach(SessionNumbers(shared))
+        self._merge_buffer = MergeBuffer(store)
+        self._push_sender = attach(
+            PushSender(shared, store, self.progress, self._on_writes_collected)
+        )
+        self.range_sync_client = attach(
+            RangeSyncClient(shared, store, self._sessions.allocate, self._on_range_sync_done)
+        )
+        self.range_sync_server = attach(RangeSyncServer(shared, store))
+        self._pull_client = attach(
+            PullClient(
+                shared,
+                store,
+                rpc,
+                self.range_sync_client,
+                self._sessions.allocate,
+                self._pruner.start,
+            )
+        )
+        self._pull_server = attach(PullServer(shared, store))
+        self._expected_pushes = attach(ExpectedPushes(shared, store, self._pull_client, self.lag))
+        self.ack_client = attach(AckClient(shared, store, self.progress, self._push_sender))
+        self.ack_server = attach(
+            AckServer(shared, store, commits.when_durable, self._expected_pushes.on_member_ahead)
+        )
+        self.divergence = attach(DivergenceRepair(shared, store, data_hash, self.range_sync_client))
+
+        # The handlers of incoming messages.
+        self.contexts = ContextExchange(
+            shared,
+            store,
+            data_hash=data_hash,
+            progress=self.progress,
+            stability=self.stability,
+            pull_client=self._pull_client,
+            expected_pushes=self._expected_pushes,
+            range_sync=self.range_sync_client,
+            divergence=self.divergence,
+        )
+        self.push_receiver = PushReceiver(
+            store,
+            merge_buffer=self._merge_buffer,
+            push_sender=self._push_sender,
+            expected_pushes=self._expected_pushes,
+            pull_client=self._pull_client,
+            contexts=self.contexts,
+            pruner=self._pruner,
+            stability=self.stability,
+            ack_server=self.ack_server,
+        )
+        self.pull_handler = PullHandler(
+            shared,
+            store,
+            commits=commits,
+            sessions=self._sessions,
+            contexts=self.contexts,
+            merge_buffer=self._merge_buffer,
+            pull_client=self._pull_client,
+            pull_server=self._pull_server,
+            range_sync_server=self.range_sync_server,
+            ack_server=self.ack_server,
+        )
+
+    # Sending local writes.
+
+    @property
+    def has_unpushed_writes(self) -> bool:
+        """Whether any local writes are waiting for a push."""
+        return self._push_sender.has_unsent
+
+    @property
+    def is_push_scheduled(self) -> bool:
+        """Whether a timer will push the store's unsent writes, so that they need no wakeup."""
+        return self._push_sender.next_push_at is not None
+
+    def is_sending(self) -> bool:
+        """Return whether a push or a response waits to be sent to a member that is responding."""
+        return any(
+            self._push_sender.has_backlog_for(name) or self._pull_server.is_responding(name)
+            for name in (member.name for member in self._membership.others())
+            if not self._transport.is_stalled(name)
+        )
+
+    def queue_local_writes(self, now: int) -> None:
+        """Push the new local writes, or schedule a push if the last push was too recent."""
+        self._push_sender.on_local_writes(now)
+
+    def flush(self, now: int) -> None:
+        """Push the local writes without waiting for the push interval."""
+        self._push_sender.push(now)
+
+    def resend(
+        self, dots: CausalContext, names: Collection[str], *, only_congested: bool
+    ) -> list[str]:
+        """Queue the updates `dots` for the members `names`, and return the recipients."""
+        recipients = []
+        for name in names:
+            member = self._membership.get(name)
+            if member is not None and (not only_congested or self._push_sender.is_delayed(name)):
+                resend_updates(self._store, self._outbox, member, dots)
+                recipients.append(name)
+        return recipients
+
+    # The progress of other members.
+
+    def seen_by(self, name: str) -> CausalContext | None:
+        """Return the updates that member `name` is known to have, or None before its report."""
+        progress = self.progress.by_name.get(name)
+        return None if progress is None or progress.reported is None else progress.seen
+
+    def held_by(self, context: CausalContext) -> tuple[str, ...]:
+        """Return the other live full members known to have every update in `context`."""
+        return self.progress.members_with(context, Durability.SEEN)
+
+    def is_held_by_all(self, now: int) -> bool:
+        """Return whether every member that counts for stability is known to hold all local data."""
+        context = self._store.context
+        if not context:
+            return True
+        is_complete = len(self.held_by(context)) == len(self._membership.full_others())
+        return is_complete and not self.stability.is_waiting(now)
+
+    def request_contexts(self, now: int, names: Collection[str] | None = None) -> None:
+        """Push the local writes, and then exchange causal contexts with the members `names`.
+
+        Unlike an acknowledgment, a context also shows what this member is missing. `names` defaults
+        to the full members whose latest context lacks any of the local data.
+        """
+        self._push_sender.push(now)
+        for member in self._membership.others():
+            if self._has_outdated_report(member) if names is None else member.name in names:
+                self._push_sender.request_context(member)
+        self._transport.flush(now)
+
+    def _has_outdated_report(self, member: Claim) -> bool:
+        reported = self.progress.reported_by(member.name)
+        is_current = reported is not None and reported.covers(self._store.context)
+        return not is_current and not member.is_observer
+
+    def receive_context(self, name: str, epoch: int, context: bytes, now: int) -> CausalContext:
+        """Decode, record and return a causal context that another component has received."""
+        return self.contexts.receive(name, epoch, context, now)
+
+    def forget(self, name: str) -> None:
+        """Discard all state about a member that is gone or has restarted."""
+        # The log may be retained for the member's restart, starting from its last progress.
+        self.stability.on_process_stopped(name)
+        self.progress.forget(name)
+
+    # Callbacks of the parts.
+
+    def _on_writes_collected(self, now: int) -> None:
+        self.on_unsent_writes()
+        self.contexts.on_push(now)
+        self.stability.schedule_truncation(now)
+
+    def _on_range_sync_done(self, name: str, context: CausalContext | None, now: int) -> None:
+        """Pull the updates made during a range sync. `context` is the server's latest, if known."""
+        self.divergence.on_range_sync_done(name, now)
+        self._pruner.start(now)
+        self.ack_server.on_merged(now)
+        if context is None or not self._store.context.covers(context):
+            self._pull_client.schedule(name, context, now, immediately=True)
+
+    def _is_catching_up(self, now: int) -> bool:
+        return self._store.range_merger.progress is not None or self.lag.is_behind(now)
+
+    def _on_log_truncated(self) -> None:
+        """Garbage-collect the state that grows with the number of restarts."""
+        self.baselines.maybe_rebase()
+        if (lanes := self._store.lanes) is not None and (lanes.tombstones or lanes.erased):
+            self._work.add("lanes")
+        self.contexts.report_after_many_updates()

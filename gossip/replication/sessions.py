@@ -1,0 +1,45 @@
+"""Session numbers, which match the responses of pulls and range syncs with their requests.
+
+A small request triggers a large response, so a replayed request could be used for amplification.
+Each request therefore has a higher number than its sender's previous one, and is served only once.
+"""
+
+from __future__ import annotations
+
+from coterie.gossip.member import Claim
+from coterie.gossip.peer_context import PeerContext
+
+NO_SESSION = 0
+"""The session of a `Pull` that asks only for a causal context, and of a `Delta` that is pushed."""
+
+REPLAY_WINDOW_SESSIONS = 1024
+"""How many of a member's most recent session numbers count as replays: minutes' worth for the
+busiest member. Older numbers are accepted, because otherwise a single forged pull with a huge
+number would lock out the real member forever.
+"""
+
+
+class SessionNumbers:
+    """Numbers this member's requests, and detects replays of other members' requests."""
+
+    def __init__(self, shared: PeerContext) -> None:
+        self._last_allocated = shared.random.stream("replication").getrandbits(32)
+        self._latest_sessions: dict[str, tuple[int, int]] = {}
+        """The epoch and the latest session number of each requester."""
+
+    def allocate(self) -> int:
+        """Return the session number for a new request."""
+        self._last_allocated += 1
+        return self._last_allocated
+
+    def accept(self, sender: Claim, session: int) -> bool:
+        """Record a request from `sender`, or return False if the request is a replay."""
+        epoch, latest = self._latest_sessions.get(sender.name, (sender.epoch, 0))
+        if epoch == sender.epoch and latest - REPLAY_WINDOW_SESSIONS < session <= latest:
+            return False
+        self._latest_sessions[sender.name] = (sender.epoch, session)
+        return True
+
+    def forget(self, name: str) -> None:
+        """Discard the session number of a member that is gone or has restarted."""
+        self._latest_sessions.pop(name, None)
