@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from coterie.gossip.member import Origin
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.replication.push_pull import Replication
+from coterie.gossip.replication.replication import Replication
 from coterie.gossip.wire.messages import IndirectAdmission, IndirectAdmissionRequest
 
 from .readiness import ReadinessCheck

@@ -23,7 +23,7 @@ from coterie.gossip.member import (
     Origin,
 )
 from coterie.gossip.peer_context import PeerContext
-from coterie.gossip.replication.push_pull import Replication
+from coterie.gossip.replication.replication import Replication
 from coterie.gossip.wire.claims import encode_claim
 from coterie.gossip.wire.messages import (
     Admission,

@@ -18,7 +18,8 @@ from coterie.gossip.members.anti_entropy import AntiEntropy
 from coterie.gossip.members.membership import Membership
 from coterie.gossip.outbox import Outbox
 from coterie.gossip.probing.prober import Prober
-from coterie.gossip.replication.push_pull import Replication
+from coterie.gossip.replication.context_exchange import ContextExchange
+from coterie.gossip.replication.push_receiver import PushReceiver
 from coterie.gossip.wire.envelope import TAG_BYTES, Cipher
 from coterie.gossip.wire.messages import HASH_BYTES, Ack, ProbeRequest
 
@@ -109,20 +110,20 @@ def lost_write(patch: Any) -> None:
 
 def false_receipt(patch: Any) -> None:
     """Assume that the sender of a pull or a push has every local change."""
-    original, merge = Replication._record_context, Replication.on_push
+    original, merge = ContextExchange.record, PushReceiver.on_push
 
-    def record(self: Replication, name: str, *args: Any, **kwargs: Any) -> None:
+    def record(self: ContextExchange, name: str, *args: Any, **kwargs: Any) -> None:
         original(self, name, *args, **kwargs)
-        if name in self.progress.by_name:
-            self.progress.by_name[name].seen = self._store.context.copy()
+        if name in self._progress.by_name:
+            self._progress.by_name[name].seen = self._store.context.copy()
 
-    def on_push(self: Replication, push: Any, sender: Any, now: int) -> None:
+    def on_push(self: PushReceiver, push: Any, sender: Any, now: int) -> None:
         merge(self, push, sender, now)
-        if sender.name in self.progress.by_name:
-            self.progress.by_name[sender.name].seen = self._store.context.copy()
+        if sender.name in self._contexts._progress.by_name:
+            self._contexts._progress.by_name[sender.name].seen = self._store.context.copy()
 
-    patch.setattr(Replication, "_record_context", record)
-    patch.setattr(Replication, "on_push", on_push)
+    patch.setattr(ContextExchange, "record", record)
+    patch.setattr(PushReceiver, "on_push", on_push)
 
 
 def dot_twice(patch: Any) -> None:

@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 
+from coterie.gossip.wire.messages import Pull
 from coterie.node import runtime
 from tests.node.sharded_cluster import on_peer
 from tests.waiting import until
@@ -12,16 +13,15 @@ def stalled_downloads(source):
     """Make `source` ignore downloads, and treat its links as congested by them."""
 
     def stall(peer):
-        replication = peer._components.replication
-        on_pull = replication.on_pull
-        replication.on_pull = lambda pull, *rest: bool(pull.session) or on_pull(pull, *rest)
-        replication._transport.is_congested = lambda _: True
+        handlers = peer._components.dispatcher._member_handlers
+        on_pull = handlers[Pull]
+        handlers[Pull] = lambda pull, *rest: None if pull.session else on_pull(pull, *rest)
+        peer._components.transport.is_congested = lambda _: True
 
     def resume(peer):
-        del (
-            peer._components.replication.on_pull,
-            peer._components.replication._transport.is_congested,
-        )
+        components = peer._components
+        components.dispatcher._member_handlers[Pull] = components.replication.pull_handler.on_pull
+        del components.transport.is_congested
 
     on_peer(source, stall)
     try:

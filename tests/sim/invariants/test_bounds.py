@@ -21,7 +21,7 @@ DATA = frozenset(
     "_chunks _irregular _known _overdue _queues _names_to_correct _expired _queried sweeps "
     "_log _ranges _recovered _to_prune _unsaved_batches _vector at changed "
     "ended entries extra hidden history internal log noted pending removals taken "
-    "_postponed _uncommitted replaced tombstones unlogged unsaved unsent".split()
+    "_postponed uncommitted replaced tombstones unlogged unsaved unsent".split()
 )
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
@@ -86,7 +86,7 @@ def test_every_collection_of_a_member_has_a_limit() -> None:
         ("cached large tags", "membership.tags._large_tags"),
         ("large tags to fetch", "membership.tags.missing"),
         ("leave acks", "leave._acknowledged"),
-        ("pull sessions", "replication._latest_sessions"),
+        ("pull sessions", "replication._sessions._latest_sessions"),
         ("event stream starts", "broadcasts._stream_starts"),
         ("events from unknown origins", "broadcasts._unknown_origin_events"),
     ],
