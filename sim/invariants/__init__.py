@@ -38,7 +38,7 @@ from coterie.sim.invariants.catalog import (
     invariant_of,
 )
 from coterie.sim.invariants.coordination import CoordinationChecker, LimitsChecker, ServicesChecker
-from coterie.sim.invariants.data import DataChecker, is_syncing
+from coterie.sim.invariants.data import DataChecker
 from coterie.sim.invariants.encryption import EncryptionChecker
 from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.failure_detection import DeparturesChecker, SuspicionsChecker
@@ -46,7 +46,7 @@ from coterie.sim.invariants.keys import KeysChecker
 from coterie.sim.invariants.member_events import MemberEventsChecker
 from coterie.sim.invariants.membership import MembersChecker, RecordsChecker
 from coterie.sim.invariants.oracle import Cell, Oracle
-from coterie.sim.invariants.peer_state import ProcessId, process_id
+from coterie.sim.invariants.peer_state import ProcessId, is_syncing, process_id
 from coterie.sim.invariants.replays import ReplaysChecker
 from coterie.sim.invariants.sharded_counters import ShardedCounterChecker
 from coterie.sim.invariants.sharded_erasure import ErasureChecker

@@ -82,7 +82,9 @@ class BroadcastsChecker:
         """When an origin last listed another process under a receiver's name, by both processes."""
         self._sent_bytes = 0
         self._overflow_at: int | None = None
-        """When the events first added up to half of a send queue, which a plan can shrink."""
+        """When the payloads first added up to half of a send queue. From then on, a full queue may
+        drop an event even in a run without faults.
+        """
 
     def on_send(
         self,
@@ -109,8 +111,7 @@ class BroadcastsChecker:
             if other.running and (not only or other.member in only)
             if (other.member, other.process._components.membership.me.epoch) in listed
         )
-        # Direct queries are neither ordered nor retransmitted by gap repair.
-        if is_filtered or number > MIN_DIRECT_QUERY_NUMBER:
+        if is_filtered or _is_direct_query(number):
             receivers = ()
         self._sent_bytes += len(repr(payload))
         if self._overflow_at is None and 2 * self._sent_bytes > send_queue.MAX_UNRELIABLE_BYTES:
@@ -152,10 +153,12 @@ class BroadcastsChecker:
             report(Rule.EVENT_INTEGRITY, f", was never sent on {event.topic!r}")
         elif sent.targets and host.member not in sent.targets:
             report(Rule.EVENT_INTEGRITY, f", sent only to {', '.join(sent.targets)}")
-        if origin is None or number > MIN_DIRECT_QUERY_NUMBER:
+        if origin is None or _is_direct_query(number):
             return
+
         deliveries = self._deliveries.setdefault(receiver, {}).setdefault(origin, Deliveries())
         if deliveries.origin_name != name and deliveries.last:
+            # The origin was renamed, and may repeat its events under the new name.
             self._report.exempt(Exemption.RENAMED_BEFORE_READY)
             deliveries.last = min(deliveries.last, number - 1)
         deliveries.origin_name = name
@@ -209,7 +212,7 @@ class BroadcastsChecker:
                 yield from missing[self._reported_losses[receiver, source.member] :]
 
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
-        """Describe the undelivered events between members of `core`."""
+        """Describe the undelivered events within `core`, the hosts that must converge."""
         for host, origin, number, sent in self.undelivered():
             if host.name in core and origin in core:
                 when = f"sent at {sent.at / SECOND:.1f} s"
@@ -225,6 +228,11 @@ class BroadcastsChecker:
                 age = (now - sent.at) / SECOND
                 detail = f"missing event {number} from {origin}, sent {age:.1f} s ago"
                 self._report(Rule.EVENT_LATENCY, host.name, now, detail)
+
+
+def _is_direct_query(number: int) -> bool:
+    """Return whether a query goes straight to its targets, without ordering or gap repair."""
+    return number > MIN_DIRECT_QUERY_NUMBER
 
 
 MAX_QUERY_OVERRUN_NS = 2 * SECOND

@@ -1,4 +1,8 @@
-"""The invariants, the exemptions from them, and the report that collects violations."""
+"""The invariants, the exemptions from them, and the report that collects violations.
+
+This module is an index of `docs/reference/guarantees/`, which explains each promise and each
+exception. The string values are part of released formats, so only the constants' names may change.
+"""
 
 from __future__ import annotations
 

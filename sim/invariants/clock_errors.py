@@ -1,4 +1,8 @@
-"""Records when the time of a process was wrong, and by how much."""
+"""Records when the time of a process was wrong, and by how much.
+
+A process has two sources of time: its wall clock, and the clock of another member, which it
+*follows* while the cluster outvotes its own. Either can be wrong. All values are in nanoseconds.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ class ClockError:
     amount: int
     """The error, rounded to whole seconds. Positive if the clock was ahead."""
     until: int
+    """The latest true time at which the clock may still have had this error."""
 
 
 class ClockErrors:
@@ -44,6 +49,7 @@ class ClockErrors:
     def lag(self, since: int) -> int:
         """Return how far the time of any process may have been behind at or after `since`."""
         lowest = min((error.amount for error in self._errors if error.until >= since), default=0)
+        # Rounding may have hidden up to half a second of the lag.
         return SECOND // 2 - lowest if lowest < 0 else 0
 
     def spread(self, since: int) -> int:

@@ -2,7 +2,8 @@
 
 The checker knows which process added each presence entry, which terms were issued, and which
 members are candidates. Members may legitimately disagree while faults persist, so most properties
-can only be checked once the core has converged: see the `describe_divergence` methods.
+are checked only at the end of a plan, by the `describe_divergence` methods. Their argument `core`
+names the hosts that were healed, and must therefore converge.
 
 Each service registration gets a unique number, which is stored as the port of its record. This lets
 the checker trace any record back to the node that registered it. Hits admitted by a rate limit are
@@ -34,7 +35,7 @@ SAMPLE_KEYS = tuple(f"job {number}" for number in range(8))
 
 
 class IssuedTerm(NamedTuple):
-    """An issued election term, and the update of its claim."""
+    """An election term, and the write with which its leader claimed the term."""
 
     term: Term
     claim: CausalContext
@@ -84,6 +85,7 @@ class CoordinationChecker:
                 detail = f"{term} of {name!r} is older than {earlier}, which the leader had seen"
                 self._report(Rule.UNIQUE_TERMS, host.name, now, detail)
         self._terms_by_election.setdefault(name, []).append(IssuedTerm(term, candidacy.claim_dot))
+        # Every process that the leader lists must have seen the term before the leader acts.
         listed = {replica_name(claim.extensions) for claim in peer._components.membership.others()}
         for other in self._hosts:
             store = other.process.store if other.running else None
@@ -95,7 +97,7 @@ class CoordinationChecker:
         """Report key owners and presence entries whose members are not listed as running."""
         owner = peer._components.membership.get(peer.ownership.owner(SAMPLE_KEYS[0]) or host.member)
         self._report.checked(Rule.OWNER_IS_RUNNING)
-        if owner is None or not (owner.state.running or peer.phase != "running"):
+        if owner is None or (peer.phase == "running" and not owner.state.running):
             detail = f"{owner} is the owner of {SAMPLE_KEYS[0]!r}"
             self._report(Rule.OWNER_IS_RUNNING, host.name, now, detail)
         for topic in list(peer.presences._topics):
@@ -136,6 +138,7 @@ class CoordinationChecker:
         yield from self._describe_election_divergence(hosts)
 
     def _describe_election_divergence(self, hosts: list[Host]) -> Iterator[str]:
+        """Describe the elections that do not have exactly one leader, known to all `hosts`."""
         leaders_by_election: dict[str, list[str]] = {}
         members = {host.member for host in hosts}
         for host in hosts:
@@ -262,6 +265,7 @@ class AdmittedHits(NamedTuple):
     process: ProcessId
     hits: int
     is_published: bool
+    """Whether the process is certain to tell the other members about these hits."""
 
 
 class LimitsChecker:
@@ -297,13 +301,15 @@ class LimitsChecker:
         earlier = self._approximate_hits.setdefault((limit, peer.store.clock.wall() // length), [])
         due = [past for past in earlier if past.process == process or past.at < now - SECOND]
         known = sum(past.hits for past in due if past.process == process or past.is_published)
-        self._report.exempt(Exemption.COUNTS_UNPUBLISHED, when=known < sum(p.hits for p in due))
+        has_unpublished = known < sum(past.hits for past in due)
+        self._report.exempt(Exemption.COUNTS_UNPUBLISHED, when=has_unpublished)
         if fault_free and peer.readiness.ready:
             self._report.checked(Rule.APPROXIMATE_LIMIT)
             if known + hits > HITS_PER_WINDOW:
                 detail = f"{hits} hits on {name!r} were admitted after {known} known hits"
                 detail += f", limit {HITS_PER_WINDOW}"
                 self._report(Rule.APPROXIMATE_LIMIT, host.name, now, detail)
-        # Plans that lower the number of slots leave a single slot for several limits.
+        # A member publishes its counts in a fixed number of slots, one per limit. If a plan lowers
+        # that number to one, the limits compete for the slot.
         has_slots = rate_counters.MAX_PUBLISHED_KEYS > 1
         earlier.append(AdmittedHits(now, process, hits, is_published=has_slots))

@@ -6,21 +6,30 @@ which writes must be live under a key: every write in the context, except those 
 in the context had seen and therefore replaced. The checker compares each replica with the model,
 one key at a time, as keys change.
 
-A ready member must never expose a partial batch. The checker records the updates and keys of each
-batch. A member that has seen one update of a batch, whether its write is live or already replaced,
-must have seen them all. In addition, random plans transfer amounts between accounts in batches, so
-the balances that a reader sees must always add up to zero.
+For example, A puts `x`, and B sees that put and removes `x`. A replica whose context has only A's
+update must store the put, or a write was lost. A replica whose context has both updates must not
+store it, or a write was resurrected.
+
+A *write* is the tuple (timestamp, replica, counter, payload), and its *dot* is (replica, counter).
+A *leaf*, of the type `Entry`, holds the concurrent writes of one key, winner first.
+
+Three mechanisms let a correct store differ from the model:
+
+* A write with a TTL disappears without an update.
+* A map delete writes a tombstone, which is garbage-collected once all members have seen it.
+* A *range sync* copies leaves from another member, one key range at a time, and extends the causal
+  context only at the end. Meanwhile, a key can have an *extra context* of further updates.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from coterie.crdt import CausalContext, LWWMap, PNCounter, Store
+from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.context import Dot, Span
 from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, non_expiring
 from coterie.crdt.core.fragment import Entry, Write, dot_of, union
@@ -28,17 +37,21 @@ from coterie.crdt.core.values import DELETED, expiry_of, is_expiring
 from coterie.crdt.store.store import parse_key
 from coterie.gossip import Peer
 from coterie.gossip.commit_scheduler import MAX_COMMIT_DELAY_NS
-from coterie.gossip.replication.range_sync_client import MAX_SYNC_ATTEMPTS
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
 from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
+from coterie.sim.invariants.batches import BatchesChecker
 from coterie.sim.invariants.catalog import Exemption, Report, Rule
 from coterie.sim.invariants.encryption import EncryptionChecker
 from coterie.sim.invariants.exemptions import DURABLE_AFTER_NS, Exemptions, Origin
 from coterie.sim.invariants.lanes import LanesChecker
 from coterie.sim.invariants.oracle import Oracle
-from coterie.sim.invariants.peer_state import ProcessId, process_id, sync_server_context
-from coterie.sim.value_paths import ValuePath, values_equal
+from coterie.sim.invariants.peer_state import (
+    dots_of,
+    is_syncing,
+    sync_server_context,
+)
+from coterie.sim.value_paths import values_equal
 
 DIGEST_SAMPLING_THRESHOLD = 64
 """Controls how often digests are compared. Below this number of updates, every context is compared.
@@ -69,6 +82,13 @@ class PastContext(NamedTuple):
     context: CausalContext
 
 
+class KeyProgress(NamedTuple):
+    """How many updates of a key have been examined, and which of them a replica had not seen."""
+
+    examined: int = 0
+    unseen: Sequence[Dot] = ()
+
+
 @dataclass(slots=True)
 class Replica:
     """The data of one process, as of the last check."""
@@ -83,8 +103,7 @@ class Replica:
     """The keys that may differ from `live`, in the order of their first change."""
     hidden: dict[bytes, None] = field(default_factory=dict)
     """The keys with writes that have expired according to the replica's clock."""
-    unseen: dict[bytes, tuple[int, list[Dot]]] = field(default_factory=dict)
-    """For each key, how many of its updates have been examined, and which of them were missing."""
+    key_progress: dict[bytes, KeyProgress] = field(default_factory=dict)
     range_sync_context: CausalContext = field(default_factory=CausalContext)
     """The merged contexts of the replica's range sync partners. A range sync applies the partner's
     removals before their dots enter the local context.
@@ -137,6 +156,7 @@ class DataChecker:
         if previous is not None and host.index not in self._may_lose_data and not host.diskless:
             replica.range_sync_context = previous.range_sync_context
             self._check_durability(host, previous, store.context, now)
+        # A disk that is still too slow may lose data in the next crash too.
         if host.disk.health.sync * SECOND + MAX_COMMIT_DELAY_NS <= DURABLE_AFTER_NS:
             self._may_lose_data.discard(host.index)
         self.on_step(host, peer, now)
@@ -163,6 +183,7 @@ class DataChecker:
         self._may_lose_data = {swapped.get(index, index) for index in self._may_lose_data}
 
     def _check_durability(self, host: Host, old: Replica, loaded: CausalContext, now: int) -> None:
+        """Check that a new process has `loaded` all that its predecessor `old` had to persist."""
         cutoff = (now if old.exited_at is None else old.exited_at) - DURABLE_AFTER_NS
         durable = [past.context for past in old.past_contexts if past.at <= cutoff]
         self._report.checked(Rule.DURABILITY)
@@ -182,9 +203,8 @@ class DataChecker:
             entry = store._live_writes(key)
             write = next((write for write in entry if dot_of(write) == dot), None)
             seen = union(store.context, store.extra_context_of(key))
-            if len(entry) > (write is not None):
-                # The update did not replace the other live writes of its key.
-                siblings = [other for other in dots_of(entry) if other != dot]
+            if siblings := [other for other in dots_of(entry) if other != dot]:
+                # The update left these writes in place, so the model treats them as concurrent.
                 spans = CausalContext((writer, number, number) for writer, number in siblings)
                 seen = CausalContext(seen.beyond(spans))
             dots = self._dots_by_key.setdefault(key, [])
@@ -210,6 +230,7 @@ class DataChecker:
         """Check the keys that changed in the last step of a process."""
         replica, store = self._replicas[host.index], peer.store
         self.lanes.on_step(host, peer, now)
+        # Dropping an expired write does not notify the checker, so look for such keys.
         dropped = [key for key in replica.hidden if not store._live_writes(key)]
         replica.touched.update(dict.fromkeys(dropped))
         replica.hidden = dict(store.expiries.hidden)
@@ -271,17 +292,25 @@ class DataChecker:
                 if not self._is_exempt(key, now):
                     self._report_dot(Rule.NO_RESURRECTION, host, now, dot, problem)
             elif dot in replica.context and dot not in dots_of(replica.live.get(key, ())):
-                may_return = update.expires_at is not None and (
-                    self._exemptions.half_of_the_clocks_were_wrong(update.origin.at)
-                    or self._exemptions.may_have_dropped_early(host)
-                )
-                # A repair may copy back a tombstone that another member has not collected yet.
-                may_return |= is_tombstone(write)
-                if write is not entry[0]:
-                    may_return |= self._lost_to_a_tombstone(key, write, context)
+                may_return = self._may_return(host, update, context, is_winner=write is entry[0])
                 if not may_return and not self._is_exempt(key, now):
                     problem = "reappeared after it was removed here"
                     self._report_dot(Rule.NO_RESURRECTION, host, now, dot, problem)
+
+    def _may_return(
+        self, host: Host, update: Update, context: CausalContext, *, is_winner: bool
+    ) -> bool:
+        """Return whether `host` may store a write again, after it has seen and removed it."""
+        write = update.write
+        assert write is not None
+        may_have_expired_early = update.expires_at is not None and (
+            self._exemptions.half_of_the_clocks_were_wrong(update.origin.at)
+            or self._exemptions.may_have_dropped_early(host)
+        )
+        # A repair may copy back a tombstone that another member has not collected yet, along with
+        # the puts that the tombstone hides.
+        is_hidden_put = not is_winner and self._lost_to_a_tombstone(update.key, write, context)
+        return may_have_expired_early or is_tombstone(write) or is_hidden_put
 
     def _check_missing_writes(
         self, host: Host, replica: Replica, key: bytes, context: CausalContext, now: int
@@ -293,6 +322,8 @@ class DataChecker:
         known_removals = union(known, sync_context) if sync_context else known
         live = dots_of(store._live_writes(key))
         were_live = dots_of(replica.live.get(key, ()))
+        # Only a write that was live, or has just been seen, can have gone missing since the last
+        # check.
         for dot in (*were_live, *self._take_new_dots(replica, key, context)):
             update = self._updates.get(dot)
             if dot in live or update is None or update.write is None:
@@ -304,6 +335,7 @@ class DataChecker:
                 # The tombstone was garbage-collected after all members had seen it.
                 continue
             if (delete := self._replaced_by(update, known_removals)) is not None:
+                # Only the partner of a range sync has seen the update that removed the write.
                 self._early_deletes.add(delete)
             elif self._would_be_visible(replica, key, known, now):
                 has_ttl = update.expires_at is not None
@@ -319,7 +351,11 @@ class DataChecker:
         return [self._updates[dot] for dot in self._dots_by_key.get(key, ())]
 
     def _is_exempt(self, key: bytes, now: int) -> bool:
-        """Return whether members may disagree about a key until they have repaired it."""
+        """Return whether members may disagree about a key until they have repaired it.
+
+        This applies to a damaged key, and to a key with a put that may have arrived after the
+        tombstone of a concurrent delete was collected.
+        """
         if key in self.damaged_keys:
             return self._report.exempt(self.damaged_keys[key])
         updates = self._updates_of(key)
@@ -351,22 +387,29 @@ class DataChecker:
         return self._differs_in_exempt_keys(store, _live_leaves(other), now)
 
     def _differs_in_exempt_keys(self, store: Store, other: Mapping[bytes, Entry], now: int) -> bool:
+        """Return whether some leaves differ, and an exemption explains each difference.
+
+        Equal leaves give False, because they cannot explain why two digests differ.
+        """
+
         def visible(entries: Mapping[bytes, Entry], key: bytes) -> Entry:
             entry = non_expiring(entries.get(key, ()))
             return entry if entry and store.schema.leaf_type(key).is_visible(entry) else ()
 
         is_different = False
-        differing = []
+        unexplained = []
         leaves = _live_leaves(store)
         for key in sorted({*leaves, *other}):
             entry, other_entry = visible(leaves, key), visible(other, key)
             if not values_equal(entry, other_entry):
                 is_different = True
                 if not self._differ_in_losers(store, key, entry, other_entry):
-                    differing.append(key)
+                    unexplained.append(key)
         early = {self._updates[dot].key for dot in self._early_deletes if dot not in store.context}
-        self._report.exempt(Exemption.EARLY_DELETE, when=not early.isdisjoint(differing))
-        return is_different and all(key in early or self._is_exempt(key, now) for key in differing)
+        self._report.exempt(Exemption.EARLY_DELETE, when=not early.isdisjoint(unexplained))
+        return is_different and all(
+            key in early or self._is_exempt(key, now) for key in unexplained
+        )
 
     def _differ_in_losers(self, store: Store, key: bytes, entry: Entry, other: Entry) -> bool:
         """Return whether two leaves have the same winner, and differ only in deleted puts."""
@@ -400,9 +443,10 @@ class DataChecker:
     def _take_new_dots(self, replica: Replica, key: bytes, context: CausalContext) -> list[Dot]:
         """Return the dots of `key` that have entered `context` since the key was last checked."""
         dots = self._dots_by_key.get(key, [])
-        examined, unseen = replica.unseen.get(key, (0, []))
+        examined, unseen = replica.key_progress.get(key, KeyProgress())
         candidates = [*unseen, *dots[examined:]]
-        replica.unseen[key] = len(dots), [dot for dot in candidates if dot not in context]
+        unseen = [dot for dot in candidates if dot not in context]
+        replica.key_progress[key] = KeyProgress(len(dots), unseen)
         return [dot for dot in candidates if dot in context]
 
     def _replaced_by(self, update: Update, context: CausalContext) -> Dot | None:
@@ -474,139 +518,9 @@ class DataChecker:
         )
 
 
-def dots_of(entry: Entry) -> list[Dot]:
-    """Return the dots of the writes in `entry`."""
-    return [(replica, counter) for _, replica, counter, _ in entry]
-
-
 def is_tombstone(write: Write | None) -> bool:
     """Return whether `write` deletes a map key."""
     return write is not None and write[-1] is DELETED
-
-
-def is_syncing(store: Store) -> bool:
-    """Return whether `store` may have leaves that its causal context does not cover yet.
-
-    This is the case during a range sync, and after a crash has interrupted one.
-    """
-    return store.range_merger.progress is not None or any(
-        dot not in store.context
-        for key in store.extra_contexts
-        for dot in dots_of(store._live_writes(key))
-    )
-
-
-ACCOUNT_PREFIX = "account "
-"""The name prefix of the counters between which random plans transfer amounts."""
-
-LEDGER = "ledger"
-"""The name of the map that records the latest transfer twice, as a debit and as a credit."""
-
-
-class RecordedBatch(NamedTuple):
-    """A batch: its author, and the dot and key of each of its updates."""
-
-    author: str
-    updates: tuple[tuple[Dot, bytes], ...]
-
-    def count_seen(self, store: Store) -> int:
-        """Return the number of updates of this batch that `store` has seen."""
-        return sum(
-            dot in store.context or dot in store.extra_context_of(key) for dot, key in self.updates
-        )
-
-    def is_partial(self, store: Store) -> bool:
-        """Return whether `store` has seen some, but not all, updates of this batch."""
-        return 0 < self.count_seen(store) < len(self.updates)
-
-
-@dataclass(slots=True)
-class BatchReader:
-    """The batches of one process, as of the last check."""
-
-    examined: int = 0
-    """The number of batches that the process either has completely, or has in `incomplete`."""
-    incomplete: list[RecordedBatch] = field(default_factory=list)
-    is_missing_data: bool = False
-    """Whether the process became ready without the announced data, and has not caught up since."""
-    exhausted_sync: object = None
-    """The progress of the latest range sync that used all its attempts."""
-    split_by_sync: list[RecordedBatch] = field(default_factory=list)
-    """The batches that were partial when `exhausted_sync` completed."""
-    values: dict[str, Any] = field(default_factory=dict)
-    """The open ledger and accounts, cached because opening a value is slow."""
-
-
-class BatchesChecker:
-    """Checks that batches are atomic at every ready member."""
-
-    def __init__(self, oracle: Oracle, report: Report) -> None:
-        self._oracle = oracle
-        self._report = report
-        self._batches: list[RecordedBatch] = []
-        self._readers: defaultdict[ProcessId, BatchReader] = defaultdict(BatchReader)
-        self._accounts: dict[str, None] = {}
-
-    def on_batch(self, host: Host, store: Store, since: int) -> None:
-        """Record the local updates of `store` after the counter `since` as one batch."""
-        log = store.log.get(store.replica, {})
-        counters = range(since + 1, store.context.last(store.replica) + 1)
-        updates = [((store.replica, counter), log[counter]) for counter in counters]
-        if len(updates) > 1:
-            self._batches.append(RecordedBatch(host.name, tuple(updates)))
-
-    def register_accounts(self, *accounts: str) -> None:
-        """Register `accounts` as counters between which the plan transfers amounts."""
-        self._accounts |= dict.fromkeys(accounts)
-
-    def check(self, host: Host, peer: Peer, now: int) -> None:
-        """Report partial batches and unbalanced accounts at a ready member."""
-        if not self._batches:
-            return
-        store, reader = peer.store, self._readers[process_id(host)]
-        # A range sync can use up its attempts before the member is ready.
-        self._record_exhausted_sync(reader, peer)
-        if not peer.readiness.ready:
-            return
-        batches = (*reader.incomplete, *self._batches[reader.examined :])
-        reader.incomplete = [b for b in batches if b.count_seen(store) < len(b.updates)]
-        partial = [batch for batch in reader.incomplete if batch.count_seen(store)]
-        if partial and peer.readiness.reason and not reader.examined:
-            reader.is_missing_data = True
-        reader.examined = len(self._batches)
-        if reader.is_missing_data and (partial or is_syncing(store)):
-            self._report.exempt(Exemption.READY_WITHOUT_DATA)
-            return
-        reader.is_missing_data = False
-        if partial and all(batch in reader.split_by_sync for batch in partial):
-            self._report.exempt(Exemption.SYNC_ATTEMPTS_EXHAUSTED)
-            return
-        self._report.checked(Rule.ATOMIC_BATCH)
-        for batch in partial[-1:]:
-            seen = f"{batch.count_seen(store)} of {len(batch.updates)}"
-            detail = f"only {seen} updates in a batch from {batch.author}"
-            self._report(Rule.ATOMIC_BATCH, host.name, now, detail)
-        if self._accounts:
-            self._check_balance(host, peer, reader.values, now)
-
-    def _check_balance(self, host: Host, peer: Peer, values: dict[str, Any], now: int) -> None:
-        for name in (*self._accounts, LEDGER):
-            if name not in values:
-                values[name] = peer.open_value(name, LWWMap if name == LEDGER else PNCounter)
-        total = sum(values[name].value for name in self._accounts)
-        ledger_total = sum(values[LEDGER].values())
-        paths = (ValuePath(PNCounter.NAME, name) for name in self._accounts)
-        if ledger_total or (total and not any(map(self._oracle.may_have_lost_increments, paths))):
-            detail = f"the accounts add up to {total} and the ledger to {ledger_total}, expected 0"
-            self._report(Rule.ATOMIC_BATCH, host.name, now, detail)
-
-    def _record_exhausted_sync(self, reader: BatchReader, peer: Peer) -> None:
-        """Record the partial batches if a range sync has just merged its last attempt."""
-        client = peer._components.replication.range_sync_client
-        is_exhausted = client._attempts >= MAX_SYNC_ATTEMPTS and client._progress.is_complete
-        if is_exhausted and client._progress is not reader.exhausted_sync:
-            reader.exhausted_sync = client._progress
-            reader.split_by_sync = [b for b in self._batches if b.is_partial(peer.store)]
 
 
 def _live_leaves(store: Store) -> dict[bytes, Entry]:

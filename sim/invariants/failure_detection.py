@@ -7,6 +7,15 @@ process that was paused and then accuses other members because of the acks that 
 
 A graceful leave must complete in bounded time. In a cluster with no other faults, all members must
 learn of a crash within the time stated in `docs/reference/guarantees/membership.md`.
+
+The checks depend on these fields of `Timing`:
+
+* `verdicts`: the number of accusers that a member requires to accept another's failure declaration.
+* `refusals`: the number of accusers with an ICMP port unreachable error that end a suspicion early.
+* `witnesses`: the number of members that an accuser asks to probe the suspect.
+* `late`: the delay of a timer beyond which a process assumes that it was paused.
+
+Zero disables each of the last three.
 """
 
 from __future__ import annotations
@@ -17,7 +26,7 @@ from math import log, log10
 from typing import NamedTuple
 
 from coterie import gossip
-from coterie.gossip import MemberEvent, Peer, Timing
+from coterie.gossip import Case, MemberEvent, Peer, Timing
 from coterie.gossip.identity import member_id
 from coterie.gossip.lifecycle.handoff import MAX_HANDOFF_NS
 from coterie.gossip.lifecycle.leave import MIN_SHARD_HANDOFF_NS
@@ -39,9 +48,17 @@ class TableSize(NamedTuple):
     unsuspected: int
 
 
+class SizeRange(NamedTuple):
+    """The extremes of a member table during a suspicion, whose timeout depends on the size."""
+
+    smallest: int
+    largest: int
+    fewest_unsuspected: int
+
+
 @dataclass(slots=True)
 class StepHistory:
-    """The recent steps of a process. All times are on the process's own clock."""
+    """The recent steps (datagrams, timers and calls) of a process, on the process's own clock."""
 
     latest_step: int
     previous_step: int
@@ -51,8 +68,8 @@ class StepHistory:
     reported_states: dict[str, str] = field(default_factory=dict)
     joined_at: dict[str, int] = field(default_factory=dict)
 
-    def sizes_since(self, start: int) -> tuple[int, int, int]:
-        """Return the minimum size, maximum size and fewest unsuspected members since `start`."""
+    def sizes_since(self, start: int) -> SizeRange:
+        """Return the sizes during a suspicion that began at `start` and has just ended."""
         first = self._index_at(start)
         *earlier, current = [size.members for size in self.sizes[first:]]
         # The suspect has just left the count of the current table.
@@ -60,7 +77,7 @@ class StepHistory:
         # The table may have shrunk in the step that opened the suspicion, after its timer was set.
         before = self.sizes[first - 1].members if first and self.sizes[first].since == start else 0
         unsuspected = min(size.unsuspected for size in self.sizes[first:])
-        return min(counts), max(*counts, before), unsuspected
+        return SizeRange(min(counts), max(*counts, before), unsuspected)
 
     def suspecting_since(self, time: int) -> int:
         """Return the start of the period up to `time` in which some member was always suspected."""
@@ -179,6 +196,7 @@ class SuspicionsChecker:
 
         Also report a failure declared so late that the process must have been paused.
         """
+        # A `Case` is the record of one suspicion. The latest comes first.
         timing, cases = peer._components.timing, peer.suspicions(claim.name)
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             # If a single failure declaration suffices, any accuser is believed immediately.
@@ -189,28 +207,19 @@ class SuspicionsChecker:
         case = cases[0]
         self._report.checked(Rule.NO_EARLY_FAILURE)
         assert case.ended is not None
-        # Each accuser maps to whether it has received an ICMP port unreachable error.
-        accusers = dict(case.accusers)
-        icmp_errors = sum(accusers.values())
-        duration = case.ended - case.began
         history = self._histories[process_id(host)]
-        min_size, max_size, unsuspected = history.sizes_since(case.began)
-        if timing.refusals and icmp_errors >= max(2, min(timing.refusals, min_size - 1)):
-            # Enough members have found the port closed, which ends a suspicion early.
+        sizes = history.sizes_since(case.began)
+        if self._has_enough_accusers(timing, claim, case, sizes):
             return
-        needed = min(timing.verdicts, max(2, min_size - 1))
-        declarers = self._declarers.get((claim.name, claim.epoch, claim.incarnation), ())
-        if any(len({*accusers, declarer}) >= needed for declarer in declarers):
-            return
+        duration = case.ended - case.began
         waited = duration + ROUNDING_TOLERANCE_NS
-        if unsuspected == 1 and timing.refusals and icmp_errors:
-            # A member that suspects all others counts the timeout from its first suspicion.
-            shortest = suspicion_timeout(timing, min_size, min_size, unsuspected)
-            waited_for_all = waited + case.began - history.suspecting_since(case.began)
-            if waited >= min(shortest, timing.probe_interval) and waited_for_all >= shortest:
-                return
+        if _has_waited_as_sole_survivor(timing, case, history, waited):
+            return
+        accusers = dict(case.accusers)
+        min_size, max_size, unsuspected = sizes
         summary = f"{claim.name} failed after {duration / SECOND:.3f} s"
         summary += f", accused by {', '.join(accusers)}"
+        # With too few accusers, only the timeout of this process can justify the failure.
         if case.verdict != host.member:
             detail = f"{summary}, declared by {case.verdict}"
             self._report(Rule.NO_EARLY_FAILURE, host.name, now, detail)
@@ -222,6 +231,39 @@ class SuspicionsChecker:
             if duration > longest + max(timing.late, longest // 4) + ROUNDING_TOLERANCE_NS:
                 detail = f"{summary}, long after the timeout"
                 self._report(Rule.NO_BLAME_AFTER_PAUSE, host.name, now, detail)
+
+    def _has_enough_accusers(
+        self, timing: Timing, claim: Claim, case: Case, sizes: SizeRange
+    ) -> bool:
+        """Return whether the accusers in `case` justify a failure before the suspicion timeout."""
+        others = sizes.smallest - 1
+        if timing.refusals and _count_icmp_errors(case) >= max(2, min(timing.refusals, others)):
+            return True
+        needed = min(timing.verdicts, max(2, others))
+        accusers = {name for name, _ in case.accusers}
+        declarers = self._declarers.get((claim.name, claim.epoch, claim.incarnation), ())
+        return any(len(accusers | {declarer}) >= needed for declarer in declarers)
+
+
+def _count_icmp_errors(case: Case) -> int:
+    """Return the number of accusers that have found the suspect's port closed."""
+    return sum(dict(case.accusers).values())
+
+
+def _has_waited_as_sole_survivor(
+    timing: Timing, case: Case, history: StepHistory, waited: int
+) -> bool:
+    """Return whether a process that suspects all other members has `waited` long enough.
+
+    No member is left to confirm its suspicions. If the suspect's port is closed, the process
+    therefore uses the shortest timeout, and counts it from its first suspicion of any member.
+    """
+    members, _, unsuspected = history.sizes_since(case.began)
+    if unsuspected != 1 or not timing.refusals or not _count_icmp_errors(case):
+        return False
+    shortest = suspicion_timeout(timing, members, members, unsuspected)
+    waited_for_all = waited + case.began - history.suspecting_since(case.began)
+    return waited >= min(shortest, timing.probe_interval) and waited_for_all >= shortest
 
 
 def suspicion_timeout(timing: Timing, members: int, accusers: int, unsuspected: int) -> int:
@@ -295,16 +337,17 @@ class DeparturesChecker:
         wait = peer._components.timing.leave_timeout
         # Without faults, the other members quickly receive all data and acknowledge the leave.
         limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
-        with_faults = wait + MAX_LEAVE_OVERRUN_NS
+        limit_with_faults = wait + MAX_LEAVE_OVERRUN_NS
         others = [other.process for other in self._hosts if other.running and other is not host]
+        # Handing off data takes extra time. The caller has added an explicit wait to `clock`.
         if peer.store.context and not has_handover:
-            with_faults += MAX_HANDOFF_NS
+            limit_with_faults += MAX_HANDOFF_NS
         if not fault_free or not all(other.has_caught_up for other in others):
-            limit = with_faults
+            limit = limit_with_faults
         if not peer.roster.running():
             limit += 2 * peer._components.timing.pull_delay
         deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if peer.rebalancer.is_used else 0)
-        grace = max(0, with_faults - limit)
+        grace = max(0, limit_with_faults - limit)
         self._leaving[host.index] = PendingLeave(process_id(host), deadline, clock, grace)
 
     def on_crash(self, host: Host, now: int, delay: int) -> None:

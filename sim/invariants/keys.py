@@ -1,6 +1,7 @@
-"""Checks that the keyrings of the remaining members converge, and that expelled members stay out.
+"""Checks that keyrings converge, and that expelled members stay out.
 
-Unlike an operator, the checker can see which secrets an expelled process holds.
+A keyring lists the cluster's valid secrets, its members and its expulsions. Unlike an operator, the
+checker can see which secrets an expelled process holds.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 from coterie.gossip import Peer
 from coterie.gossip.encryption.keyring import Keyring
 from coterie.gossip.identity import member_id
+from coterie.gossip.member import Claim
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Exemption, Report, Rule
 from coterie.sim.invariants.peer_state import running_hosts
@@ -31,39 +33,53 @@ class KeysChecker:
         if not expelled:
             return
         self._report.checked(Rule.EXPULSION_ENFORCED)
+        self._check_not_listed(host, peer, expelled, now)
+        # A closed keyring admits only listed members, so a leaked secret is harmless.
+        if not ring.closed:
+            self._check_secrets_revoked(ring, expelled, now)
+
+    def _check_not_listed(self, host: Host, peer: Peer, expelled: set[bytes], now: int) -> None:
         for claim in peer._components.membership.claims():
-            claimed_id = member_id(claim.key) if claim.state.running else None
-            if claimed_id not in expelled or claim.name == host.member:
+            is_other_running = claim.state.running and claim.name != host.member
+            if not is_other_running or member_id(claim.key) not in expelled:
                 continue
-            has_restarted = (claimed_id, claim.epoch) not in ring.expulsions
-            if has_restarted and claim.accuser and (claim.key, claim.epoch) in self.lied_about:
+            if self._may_come_from_lie(claim, peer.keys.ring):
                 self._report.exempt(Exemption.LIE_ABOUT_EXPELLED)
             else:
                 detail = f"{claim.name} is listed as running"
                 self._report(Rule.EXPULSION_ENFORCED, host.name, now, detail)
-        if ring.closed:
-            # A closed keyring admits only listed members, so a leaked secret is harmless.
-            return
-        for other in self._hosts:
-            other_peer = other.peer
-            if (
-                other_peer is None
-                or member_id(other_peer._components.membership.me.key) not in expelled
-            ):
+
+    def _may_come_from_lie(self, claim: Claim, ring: Keyring) -> bool:
+        """Return whether a malicious member may have caused `claim` about an expelled member.
+
+        An expulsion names one epoch of a member, and a restart begins a new epoch. A false
+        accusation about the new epoch gets the member listed as a suspect, which counts as running.
+        """
+        has_restarted = (member_id(claim.key), claim.epoch) not in ring.expulsions
+        is_accusation = bool(claim.accuser)
+        was_lied_about = (claim.key, claim.epoch) in self.lied_about
+        return has_restarted and is_accusation and was_lied_about
+
+    def _check_secrets_revoked(self, ring: Keyring, expelled: set[bytes], now: int) -> None:
+        for host in self._hosts:
+            peer = host.peer
+            if peer is None or member_id(peer._components.membership.me.key) not in expelled:
                 continue
-            if {*other_peer.keys.ring.secrets, other_peer.keys.secret} & {*ring.secrets}:
-                detail = f"{other.name} is expelled, but still holds a valid secret"
-                self._report(Rule.EXPULSION_ENFORCED, other.name, now, detail)
+            held_secrets = {*peer.keys.ring.secrets, peer.keys.secret}
+            if not held_secrets.isdisjoint(ring.secrets):
+                detail = f"{host.name} is expelled, but still holds a valid secret"
+                self._report(Rule.EXPULSION_ENFORCED, host.name, now, detail)
 
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
-        """Describe the members of `core` whose keyrings have not converged yet."""
+        """Describe the keyrings that still differ in `core`, the hosts that must converge."""
         hosts = running_hosts(self._hosts, core)
-        for host in hosts:
-            ring, first_ring = host.process.keys.ring, hosts[0].process.keys.ring
+        rings = {host.name: host.peer.keys.ring for host in hosts if host.peer is not None}
+        for name, ring in rings.items():
+            first_ring = rings[hosts[0].name]
             if _expel_each_other(first_ring, ring):
                 self._report.exempt(Exemption.MUTUAL_EXPULSION)
             elif ring != first_ring:
-                yield f"{host.name} has a different keyring from {hosts[0].name}"
+                yield f"{name} has a different keyring from {hosts[0].name}"
 
 
 def _expel_each_other(a: Keyring, b: Keyring) -> bool:

@@ -1,11 +1,21 @@
 """Checks that each counter lane has one writer at a time.
 
-Breaking a rule of `coterie.gossip.counters.lanes` loses increments only in rare histories, and
-only then does the oracle notice. This checker detects the first write that breaks a rule, so a
-sweep finds the bug much sooner.
+A counter is the sum of its *parts*, each of which stores running totals. A *lane* is the exclusive
+right to write one part in every counter, and passes from process to process. If two processes both
+raised a total from 5 to 6, one increment would be lost. Three rules prevent this:
+
+1. Only the owner of a lane changes or removes its parts. Other members may reset a part, and may
+   remove a reset part if they record its totals, as erasure and archiving do.
+2. The owner has seen all earlier increments in the lane.
+3. The key of a completely reset part is never used again.
+
+Breaking a rule changes the value of a counter only in rare histories. This checker detects the
+first write that breaks a rule, so a sweep finds the bug much sooner.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from coterie.crdt import PNCounter, Store
 from coterie.crdt.core.fragment import Write
@@ -19,6 +29,17 @@ from coterie.sim.invariants.catalog import Report, Rule
 from coterie.sim.invariants.exemptions import Exemptions, Origin
 
 
+class Totals(NamedTuple):
+    """The sums of the increments and of the decrements in a part."""
+
+    up: int
+    down: int
+
+
+REMOVED = Totals(MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL)
+"""The totals of a removed part. Any later write has lower totals, and so counts as a reuse."""
+
+
 class LanesChecker:
     """Tracks the increments in every lane."""
 
@@ -28,8 +49,8 @@ class LanesChecker:
         self.is_purging = False
         """Whether `erase` is removing stable tombstones, which it does in every lane."""
         self._latest_increments: dict[str, Origin] = {}
-        self._totals: dict[bytes, tuple[int, int]] = {}
-        """The sums of the increments and of the decrements of each part, as last written."""
+        self._totals: dict[bytes, Totals] = {}
+        """The totals of each part, as last written."""
 
     def on_write(self, store: Store, key: bytes, write: Write | None, origin: Origin) -> None:
         """Check a write or a removal if `key` belongs to a part of a counter."""
@@ -40,20 +61,35 @@ class LanesChecker:
             return
         lane = lane_of(counter_part(key))
         self._report.checked(Rule.ONE_LANE_OWNER)
-        is_recorded = self.is_purging or (write is None and _is_archived(origin.process.peer, key))
-        detail = "" if is_recorded else self._describe_other_owner(lane, store)
-        # The owner may not have seen an erased or archived tombstone, and then continues the part.
-        if write is None and not is_recorded:
-            self._totals[key] = MAX_COUNTER_TOTAL, MAX_COUNTER_TOTAL
-        elif write is not None:
-            detail = self._describe_unseen_increment(lane, store) or detail
-            self._latest_increments[lane] = origin
-            _, _, _, (up, down, up_reset, down_reset, *_) = write
-            if self._is_reused(key, up, down, up_reset, down_reset):
-                detail = "the writer reused the key of a completely reset part"
-            self._totals[key] = up, down
+        if write is None:
+            detail = self._record_removal(store, key, lane, origin)
+        else:
+            detail = self._record_increment(store, key, lane, write, origin)
         if detail and not self._exemptions.lanes_were_shared(origin.at):
             self._report(Rule.ONE_LANE_OWNER, origin.process.host.name, origin.at, detail)
+
+    def _record_removal(self, store: Store, key: bytes, lane: str, origin: Origin) -> str:
+        """Record the removal of a part, and describe the rule that it breaks, if any."""
+        # The owner may not have seen an erased or archived tombstone, and then continues the part.
+        if self.is_purging or _is_archived(origin.process.peer, key):
+            return ""
+        self._totals[key] = REMOVED
+        return self._describe_other_owner(lane, store)
+
+    def _record_increment(
+        self, store: Store, key: bytes, lane: str, write: Write, origin: Origin
+    ) -> str:
+        """Record an increment or a decrement, and describe the rule that it breaks, if any."""
+        _, _, _, (up, down, up_reset, down_reset, *_) = write
+        totals, reset = Totals(up, down), Totals(up_reset, down_reset)
+        detail = self._describe_unseen_increment(lane, store)
+        if key in self._totals and _is_reused(self._totals[key], totals, reset):
+            detail = "the writer reused the key of a completely reset part"
+        elif not detail and not self.is_purging:
+            detail = self._describe_other_owner(lane, store)
+        self._latest_increments[lane] = origin
+        self._totals[key] = totals
+        return detail
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check that a process has seen all increments in the lanes that it owns."""
@@ -76,11 +112,10 @@ class LanesChecker:
                 return f"the writer changed a part in a lane owned by {process.host.name}"
         return ""
 
-    def _is_reused(self, key: bytes, up: int, down: int, up_reset: int, down_reset: int) -> bool:
-        if key not in self._totals:
-            return False
-        last_up, last_down = self._totals[key]
-        return (last_up, last_down) == (up_reset, down_reset) or up < last_up or down < last_down
+
+def _is_reused(previous: Totals, totals: Totals, reset: Totals) -> bool:
+    """Return whether a write continues a completely reset part, or starts a part over."""
+    return previous == reset or totals.up < previous.up or totals.down < previous.down
 
 
 def _is_archived(peer: Peer, key: bytes) -> bool:

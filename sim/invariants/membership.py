@@ -7,6 +7,9 @@ for that member. It checks the full table periodically, and less often in larger
 Only a member itself may change its address or tags or announce its leave, and an accusation must
 come from the accuser that it names. The checker therefore also compares every table with the
 records that each process really had, and verifies the signature of every accusation.
+
+A *claim* is one entry of a member table. Its *epoch* grows with each restart of the member, and its
+*incarnation* whenever the member refutes a suspicion or changes its record.
 """
 
 from __future__ import annotations
@@ -102,7 +105,8 @@ class MembersChecker:
         membership, timing = peer._components.membership, peer._components.timing
         if observer.own_claim is not membership.me:
             self._check_own_claim(host, observer, membership.me, now)
-        if clock - observer.last_step > timing.probe_interval + timing.probe_timeout // 2:
+        was_paused = clock - observer.last_step > timing.probe_interval + timing.probe_timeout // 2
+        if was_paused:
             self._restart_detection(observer)
         observer.last_step = clock
         if observer.is_waiting:
@@ -130,17 +134,16 @@ class MembersChecker:
             for claim in membership.claims():
                 self._check_claim(host, peer, observer, claim, now)
         self._report.checked(Rule.BOUNDED_MEMORY)
-        # A process that is renamed may try the name of each other member in turn.
+        # The size limits depend on the number of names that were ever in use. A process that is
+        # renamed may try the name of each other member in turn.
         names = sum(h.boots * size if h.member != h.name else 1 for h in self._hosts)
         for detail in oversized_collections(host, peer, max(names, size)):
             self._report(Rule.BOUNDED_MEMORY, host.name, now, detail)
 
     def on_member_event(self, host: Host, peer: Peer, name: str, now: int) -> None:
         """Check the claim about member `name`, for which a process has just reported an event."""
-        observer, claim = (
-            self._observers.get(process_id(host)),
-            peer._components.membership.get(name),
-        )
+        observer = self._observers.get(process_id(host))
+        claim = peer._components.membership.get(name)
         if observer is not None and claim is not None:
             self._check_claim(host, peer, observer, claim, now)
 
@@ -200,6 +203,13 @@ class MembersChecker:
             if (claim.name, claim.epoch, claim.incarnation) not in self._announced:
                 detail = f"{claim.name} never announced {_precedence(claim)}"
                 self._report(Rule.NO_FORGED_INCARNATION, host.name, now, detail)
+        self._check_crash_detected(host, peer, observer, belief, now)
+
+    def _check_crash_detected(
+        self, host: Host, peer: Peer, observer: Observer, belief: Belief, now: int
+    ) -> None:
+        """Report a process that has listed an exited member as running for too long."""
+        claim = belief.claim
         down_since = self._down_since.get(claim.name)
         if down_since is None or not claim.state.running or peer.phase != "running":
             belief.stale_since = None
@@ -320,7 +330,7 @@ class RecordsChecker:
             self._report(Rule.NO_FORGED_RECORD, host.name, now, detail)
 
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
-        """Describe the stale tags among the members of `core`."""
+        """Describe the stale tags within `core`, the hosts that must converge."""
         peers = {host.member: host.peer for host in self._hosts if host.peer and host.name in core}
         for name, peer in peers.items():
             for member in peer.members():

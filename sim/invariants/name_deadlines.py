@@ -1,4 +1,14 @@
-"""Tracks the deadlines that clients set with `expire`, and recognizes the drops that are due."""
+"""Tracks the deadlines that clients set with `expire`, and recognizes the drops that are due.
+
+`expire` schedules the removal of everything under a name. The removal is no client call, so the
+oracle, which checks reads against the clients' calls, would report it as data loss. This module
+tells the oracle of each removal that a deadline justifies. Any other removal remains a violation.
+
+When a deadline passes, members *hide* the earlier writes, and list them in a replicated *cutoff*.
+Hiding can be undone, because a clock may be wrong or an extension may be in flight. A cutoff is
+*confirmed* once the deadline has certainly passed, and *final* once extensions no longer apply. A
+cutoff that is both is *irrevocable*, and the members then *drop* its writes.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +53,12 @@ class NameDeadlines:
         self._exemptions = exemptions
         self._deadlines: dict[str, list[Deadline]] = {}
         self._drops: set[tuple[str, int]] = set()
+        """The name and the time of each cutoff that `take_drops` has yielded."""
         self._cutoffs: dict[tuple[str, str], Cutoffs] = {}
         """The cutoffs by replica and name, as of the replica's previous step."""
 
     def record(self, process: Process, name: str, after: int | None, now: int) -> None:
-        """Record that a client of `process` set the deadline of `name`, or cancelled it."""
+        """Record that `name` expires `after` nanoseconds from now. None cancels the deadline."""
         context = process.peer.store.context.copy()
         deadlines = self._deadlines.setdefault(name, [])
         for deadline in deadlines:
@@ -65,14 +76,14 @@ class NameDeadlines:
             previous = self._cutoffs.get((store.replica, name), {})
             self._cutoffs[store.replica, name] = stored = Deadlines(store).cutoffs(name)
             updates = store._writes_of(cutoffs_key(name))
-            for time, cutoff in (stored or previous).items() if updates else ():
-                # A confirmed cutoff can also be removed together with its name.
-                is_irrevocable = cutoff.is_irrevocable if stored else cutoff.is_confirmed
-                if not is_irrevocable or (name, time) in self._drops:
+            if not updates:
+                continue
+            for time, cutoff in _irrevocable_cutoffs(stored, previous).items():
+                if (name, time) in self._drops:
                     continue
                 # Only a write after the deadline allows a drop despite an extension (DATA-49).
-                is_final = bool(cutoff.resumed)
-                if any(self._is_due(d, process, now, is_final=is_final) for d in deadlines):
+                has_later_write = bool(cutoff.resumed)
+                if any(self._is_due(d, process, now, is_final=has_later_write) for d in deadlines):
                     self._drops.add((name, time))
                     origin = Origin(process, now, dot_of(updates[0]))
                     yield name, Drop(origin, due_at(cutoff.deadline) - WALL_CLOCK_START_NS)
@@ -85,6 +96,7 @@ class NameDeadlines:
         """Return the names of which a client of `process` does not see all writes."""
         store = process.peer.store
         for name in self._deadlines:
+            # Like a client's read, this hides the writes whose deadline has just passed.
             store._before_access(name)
         return {name for name in self._deadlines if store._hidden.keys(data_prefix(name))}
 
@@ -105,12 +117,22 @@ class NameDeadlines:
     def _is_due(self, deadline: Deadline, process: Process, now: int, *, is_final: bool) -> bool:
         """Return whether `process` may act on `deadline`. With `is_final`, ignore extensions."""
         exemptions, seen = self._exemptions, process.peer.store.context
-        # A writer that corrects the deadline writes it again, concurrently with its replacement.
+        # A replaced deadline is void, unless its writer had a wrong clock. That writer stores a
+        # corrected deadline, which can be concurrent with the replacement.
         is_replaced = not is_final and any(map(seen.covers, deadline.replacements))
         if is_replaced and not deadline.writer.had_wrong_time:
             return False
         latest = now + exemptions.slack
         if deadline.due_at <= latest or exemptions.most_clocks_were_wrong(deadline.set_at):
             return True
+        # A writer whose clock was behind stored too early a time, which applies until corrected.
         has_passed = deadline.assigned_at <= latest
         return has_passed and exemptions.may_lack_correction(process, deadline.writer)
+
+
+def _irrevocable_cutoffs(stored: Cutoffs, previous: Cutoffs) -> Cutoffs:
+    """Return the irrevocable cutoffs of a name, given its cutoffs after and before a step."""
+    if stored:
+        return {time: cutoff for time, cutoff in stored.items() if cutoff.is_irrevocable}
+    # A confirmed cutoff can also be removed together with its name, within one step.
+    return {time: cutoff for time, cutoff in previous.items() if cutoff.is_confirmed}

@@ -2,6 +2,12 @@
 
 Each increment of a counter adds a different power of four. The digits of a result in base four
 therefore show how often each increment has been applied.
+
+For example, three increments add 1, 4 and 16. The total 17 is 101 in base four, so the second
+increment is missing. The total 25 is 121, so the second increment was applied twice.
+
+One replica of a key, its *executor*, applies the increments in order. After a membership change or
+a timeout, a key can briefly have two executors, which may overwrite each other's increments.
 """
 
 from __future__ import annotations
@@ -53,6 +59,7 @@ class ShardedCounterChecker:
         self._started_counts: Counter[str] = Counter()
         self._acked: dict[str, list[Increment]] = {}
         self._slow_finished_at: dict[str, int] = {}
+        """When each key last had an increment that was pending beyond `MAX_UNDISTURBED_NS`."""
         self._pending: dict[str, set[int]] = {}
         """The start times of the unacknowledged increments of each key."""
 

@@ -5,6 +5,20 @@ read may miss a recent write, but once all members have been connected for `MAX_
 after a write was acknowledged, every later read must reflect the write. To detect a lost write, the
 checker searches every member and every disk, and counts the failures that occurred while shards
 were under-replicated.
+
+The checks follow the life of a write:
+
+1. When the write is acknowledged, it must have the required number of replicas (`on_write_acked`).
+2. Once it has *propagated* as described above, no read may return an older value (`check_read`).
+3. It may be lost only if as many members fail as it has replicas (`_check_losses`). The count of
+   failures starts over whenever all shards are fully replicated again.
+4. At the end of a plan, the healed hosts, called the *core*, must agree on it
+   (`check_converged_replicas`).
+
+A *participant* is a member that stores shards. The *executor* of a write is the replica that
+assigns its dot and its expiry. A replica is *complete* once it has caught up with the shard's
+previous holders. A set of shards is a bit mask. Predicates that accept a documented exception also
+count it in the report.
 """
 
 from __future__ import annotations
@@ -67,7 +81,9 @@ class Write:
     timestamp: Bounds
     """Bounds on the write's timestamp, which are final once the write is acknowledged."""
     copies: int
-    """The required number of replicas before the acknowledgement, and the actual number after."""
+    """The number of replicas that the write is expected to have, so fewer failures must not lose
+    it. The acknowledgement updates the number, and it falls when the cluster shrinks.
+    """
     connected_since: int | None
     """The time since which all members had been connected when the write started."""
     follows: frozenset[Write] = frozenset()
@@ -205,7 +221,7 @@ class ShardingChecker:
         """Mark the writes that must be visible everywhere by now, and check that none is lost."""
         self._forget_repaired_failures(now)
         self._count_tombstones(now)
-        if not self._is_fully_connected(network):
+        if not self._poll_connectivity(network):
             self._connected_since = None
             return
         if self._connected_since is None:
@@ -220,7 +236,7 @@ class ShardingChecker:
                 write.propagated_at = now if write.is_propagated else None
 
     def on_key_written(self, host: Host, location: ShardKey) -> None:
-        """Record the start of any kind of write, which competes for the memory of own writes."""
+        """Record the start of any write. A member tracks only its latest writes to each shard."""
         shard, encoded_key = location
         self._written_keys.setdefault((process_id(host), shard), set()).add(encoded_key)
 
@@ -233,7 +249,9 @@ class ShardingChecker:
         timestamp = self._timestamp_bounds()
         write = Write(number, process_id(host), now, deletes, ttl, timestamp, copies, since)
         writes = self._writes.setdefault(key, [])
-        if since is not None and now - since >= MAX_PROPAGATION_NS and not self._failures:
+        is_settled = since is not None and now - since >= MAX_PROPAGATION_NS
+        if is_settled and not self._failures:
+            # Every replica has the propagated writes, so the executor will see and replace them.
             write.follows = frozenset(w for w in writes if w.is_propagated and not w.is_lost)
         writes.append(write)
         return write
@@ -241,12 +259,12 @@ class ShardingChecker:
     def on_write_acked(
         self, host: Host, key: str, write: Write, network: Network, now: int
     ) -> None:
-        """Check that an acknowledged write has enough replicas."""
+        """Record the order and the holders of an acknowledged write, and check its replicas."""
         peer = host.process
         write.acked_at = now
         write.known_hosts = frozenset(h.index for h in self._hosts if self._has_met(peer, h))
         is_connected = self._connected_since == write.connected_since and not self._failures
-        if not is_connected or not self._is_fully_connected(network):
+        if not is_connected or not self._poll_connectivity(network):
             write.follows = frozenset()
         # A write that finds a later timestamp on its key is retried with a timestamp above that.
         latest = max(self._timestamp_bounds().high, *(w.timestamp.high for w in self._writes[key]))
@@ -264,17 +282,24 @@ class ShardingChecker:
             for earlier in self._writes[key]
             if not all(_has_write(holder, key, earlier) for _, holder in write.holders)
         )
+        self._check_replica_count(host, key, write, network, now)
+
+    def _check_replica_count(
+        self, host: Host, key: str, write: Write, network: Network, now: int
+    ) -> None:
+        """Check that a newly acknowledged write has enough replicas, and set `write.copies`."""
+        peer = host.process
         required = min(write.copies, _required_replicas(peer, key))
         required = min([required, *self._limits_of_leavers(host, network, now)])
-        write.copies = self._count_replicas(key, write)
-        if write.copies + self._failures < required:
-            problem = f"was acknowledged with {write.copies} of {required} replicas"
-            self._report_unconfirmed(write, key, now, problem)
+        found = self._count_replicas(key, write)
+        if found + self._failures < required:
+            problem = f"was acknowledged with {found} of {required} replicas"
+            self._report_not_durable(write, key, now, problem)
         # A member that stores a concurrent write is no additional replica of this write.
         exact_copies = self._count_replicas(key, write, or_later=False)
-        write.copies = max(min(write.copies, required), exact_copies)
+        copies = max(min(found, required), exact_copies)
         # Replicas beyond the replication factor are handed off.
-        write.copies = min(write.copies, peer.rebalancer.placement.replication_factor)
+        write.copies = min(copies, peer.rebalancer.placement.replication_factor)
 
     def _count_tombstones(self, now: int) -> None:
         for peer in current_peers(self._hosts):
@@ -349,6 +374,8 @@ class ShardingChecker:
             self._report.checked(Rule.FRESH_SHARD_READ)
             is_due = write.is_propagated
             if write.process == process_id(host):
+                # A reader must see its own write sooner: if the result claims to include it, or if
+                # one holder was reachable both at the start and at the end of the read.
                 holders = _reachable_holders(host, key, write, network, now)
                 is_due |= found.authority == HAS_OWN_WRITES or not read.sources.isdisjoint(holders)
             if not is_due or not self._is_older(key, number, write):
@@ -392,13 +419,15 @@ class ShardingChecker:
             replica = _replica(peer, key)
             if replica is None or write.dot in replica.seen:
                 continue
-            # A replica records each holder that it gave up on as a dot of "lost <name>".
+            # A replica records each holder that it gave up on as the dot ("lost <name>", epoch).
+            # It must have had a documented reason for each.
             reasons = [
                 self._why_not_awaited(peer, name.removeprefix("lost "), epoch)
                 for name, _, epoch in replica.seen.spans()
                 if name.startswith("lost ")
             ]
-            if reasons and reasons[0] and all(reasons):
+            if reasons and all(reasons):
+                assert reasons[0] is not None
                 return self._report.exempt(reasons[0])
         return False
 
@@ -524,7 +553,7 @@ class ShardingChecker:
         failed_hosts = {f"n{process.host_index}" for process in self._failed_processes}
         return len(self._failed_processes) + len(self.expelled - failed_hosts)
 
-    def _report_unconfirmed(self, write: Write, key: str, now: int, problem: str) -> None:
+    def _report_not_durable(self, write: Write, key: str, now: int, problem: str) -> None:
         writer = self._hosts[write.process.host_index]
         self._report(Rule.SHARD_DURABILITY, writer.name, now, f"{write} on {key!r} {problem}")
 
@@ -569,7 +598,8 @@ class ShardingChecker:
     ) -> bool:
         """Return whether the value `number` was written strictly before `last`.
 
-        Concurrent writes are not older, because any of them may win.
+        None stands for an absent key. Concurrent writes are not older, because any of them may win.
+        `is_final` means that the plan has ended, so wrong clocks should have been corrected.
         """
         writes = self._writes[key]
         # The candidates are the writes that could have produced the value.
@@ -580,21 +610,30 @@ class ShardingChecker:
             w is last or w.acked_at is None or w.acked_at >= last.started_at for w in candidates
         ):
             return False
-        unordered = [w for w in candidates if w not in last.follows]
-        missed = [w for w in candidates if w in last.unseen]
+        exemption = self._why_earlier_may_win(key, candidates, last, is_final)
+        if exemption is not None:
+            self._report.exempt(exemption)
+        return exemption is None
+
+    def _why_earlier_may_win(
+        self, key: str, earlier: list[Write], last: Write, is_final: bool
+    ) -> Exemption | None:
+        """Return why one of the `earlier` writes may win against `last`, or None if none may."""
+        writes = self._writes[key]
+        # Only timestamps order these writes relative to `last`.
+        unordered = [w for w in earlier if w not in last.follows]
+        missed = [w for w in earlier if w in last.unseen]
         # If a later write replaced `last` and expired, nothing beats a write that both had missed.
         successors = [w for w in writes if w.number > last.number and w.unseen.intersection(missed)]
         if any(self._may_have_expired(w, is_final) for w in (last, *successors)) and unordered:
-            self._report.exempt(Exemption.OUTLIVED_EXPIRED_ENTRY)
-        elif last.is_delete and any(w.known_hosts.isdisjoint(last.known_hosts) for w in candidates):
-            self._report.exempt(Exemption.DELETE_IN_SEPARATE_CLUSTER)
-        elif last.is_delete and any(self._outlived_tombstone(w, last) for w in missed):
-            self._report.exempt(Exemption.SHARD_PUT_BEYOND_HORIZON)
-        elif any(w.timestamp.high > last.timestamp.low + MAX_SKEW_NS for w in unordered):
-            self._report.exempt(Exemption.ORDERED_BY_WRONG_CLOCKS)
-        else:
-            return True
-        return False
+            return Exemption.OUTLIVED_EXPIRED_ENTRY
+        if last.is_delete and any(w.known_hosts.isdisjoint(last.known_hosts) for w in earlier):
+            return Exemption.DELETE_IN_SEPARATE_CLUSTER
+        if last.is_delete and any(self._outlived_tombstone(w, last) for w in missed):
+            return Exemption.SHARD_PUT_BEYOND_HORIZON
+        if any(w.timestamp.high > last.timestamp.low + MAX_SKEW_NS for w in unordered):
+            return Exemption.ORDERED_BY_WRONG_CLOCKS
+        return None
 
     def _outlived_tombstone(self, put: Write, delete: Write) -> bool:
         """Return whether `put` arrived after members could purge the tombstone of `delete`."""
@@ -622,7 +661,7 @@ class ShardingChecker:
                 last.is_lost = True
                 if not may_be_lost:
                     problem = f"was lost after only {self._failures} failures"
-                    self._report_unconfirmed(last, key, now, problem)
+                    self._report_not_durable(last, key, now, problem)
 
     def _forget_repaired_failures(self, now: int) -> None:
         """Forget earlier failures if all shards are fully replicated again."""
@@ -664,8 +703,11 @@ class ShardingChecker:
         for write in chain.from_iterable(self._writes.values()):
             write.copies = min(write.copies, members + self._failures)
 
-    def _is_fully_connected(self, network: Network) -> bool:
-        """Return whether all running members are mutually reachable and listed as running."""
+    def _poll_connectivity(self, network: Network) -> bool:
+        """Return whether all running members are mutually reachable and listed as running.
+
+        An address change or an expulsion is too brief to observe, so the next poll returns False.
+        """
         link_faults = {network.faults, *(link.faults for link in network._links.values())}
         if network.cuts or not all(map(_is_healthy_link, link_faults)):
             return False
@@ -747,10 +789,10 @@ def _required_replicas(peer: Peer, key: str) -> int:
 
 def _is_healthy_link(faults: Faults) -> bool:
     """Return whether a link with `faults` delivers most datagrams promptly."""
-    harmless = replace(
+    other_faults = replace(
         faults, loss=0.0, delay=0.0, duplicate=0.0, reorder=0.0, replay=0.0, silent=0.0, mtu=0.0
     )
     if 0 < faults.mtu < MAX_DATAGRAM:
         return False
     is_fast = nanoseconds(faults.delay, "delay") <= MAX_DELAY_NS
-    return harmless == replace(Faults(), delay=0.0) and is_fast and faults.loss <= MAX_LOSS
+    return other_faults == replace(Faults(), delay=0.0) and is_fast and faults.loss <= MAX_LOSS

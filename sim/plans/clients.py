@@ -8,10 +8,11 @@ from typing import Any
 
 from coterie.crdt import CrdtError
 from coterie.sim.environment.event_queue import nanoseconds
+from coterie.sim.invariants.batches import ACCOUNT_PREFIX, LEDGER
 from coterie.sim.invariants.catalog import Exemption
-from coterie.sim.invariants.data import ACCOUNT_PREFIX, LEDGER, is_syncing
 from coterie.sim.invariants.histories import ABSENT, Effect
-from coterie.sim.invariants.oracle import Cell, Change
+from coterie.sim.invariants.oracle import UNKNOWN_TTL, Cell, Change
+from coterie.sim.invariants.peer_state import is_syncing
 from coterie.sim.plans.actions import SESSIONS, write_target
 from coterie.sim.plans.plan import Step
 from coterie.sim.simulation import Simulation
@@ -19,9 +20,6 @@ from coterie.sim.value_paths import ValuePath
 
 COUNTER_SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
 """The sign with which each action adds its amount to a counter."""
-
-UNKNOWN_TTL = -1
-"""The TTL of an undeleted session, whose deadline the step does not reveal."""
 
 UNRESETTABLE_TYPES = ("gcounter", "bounded")
 
