@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any
+
+import trio
 
 from coterie.crdt.core.mutation_lock import mutator
 from coterie.node.concurrency.node_lock import reads
 from coterie.node.configuration.config import checked_tags
 from coterie.node.runtime import Runtime
+
+
+@trio.lowlevel.enable_ki_protection
+def set_tags(runtime: Runtime, tags: Mapping[str, str]) -> None:
+    """Replace all tags of the local member. Raise `ConfigError` if they are invalid."""
+    tags = checked_tags(tags)
+    runtime.active_peer().set_tags(tags, runtime.now())
+    runtime.mark_changed()
 
 
 class Tags(MutableMapping[str, str]):
@@ -32,7 +42,7 @@ class Tags(MutableMapping[str, str]):
         """Apply `edit` to a copy of the tags, store the copy, and return the result of `edit`."""
         tags = dict(self._runtime().started_peer().tags)
         result = edit(tags)
-        self._runtime().set_tags(checked_tags(tags))
+        set_tags(self._runtime(), tags)
         return result
 
     def __getitem__(self, key: str) -> str:

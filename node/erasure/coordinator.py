@@ -1,6 +1,6 @@
 """Implements `Node.erase` at the member that the application calls.
 
-`local_erasure.py` has each member's part, and `erasure/sharded.py` covers sharded maps.
+`participant.py` has each member's part, and `sharded.py` covers sharded maps.
 
 The member first catches up with all others, because it can remove only the writes that it has seen.
 An erasure then usually takes one round of confirmations. It takes further rounds if members start
@@ -19,6 +19,7 @@ from coterie.gossip import Peer
 from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
 from coterie.gossip.roster import Process
 from coterie.node.configuration.durations import NS
+from coterie.node.context import POLL_SECONDS, NodeContext
 from coterie.node.erasure.keys import is_sharded, recovered_keys, store_keys
 from coterie.node.erasure.protocol import (
     DIRECT_ERASURE_TOPIC,
@@ -26,10 +27,11 @@ from coterie.node.erasure.protocol import (
     MAX_REPORTED_DIRECTORIES,
     Confirmation,
     Erasure,
+    ErasureRequest,
 )
 from coterie.node.erasure.sharded import ErasureTarget, ShardedErasure, collect_responses
 from coterie.node.observers import require_service
-from coterie.node.runtime import POLL_SECONDS, Runtime
+from coterie.node.startup.data_wait import wait_for_initial_data
 
 FIRST_RETRY_DELAY_SECONDS = 0.1
 """The delay before the second round. It doubles, because every round rewrites all databases."""
@@ -39,14 +41,14 @@ CONTEXT_REQUEST_INTERVAL_SECONDS = 0.5
 Confirmations = dict[Process, Confirmation]
 
 
-async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: float) -> Erasure:
+async def erase_everywhere(node: NodeContext, target: ErasureTarget, timeout: float) -> Erasure:
     """Remove `target`, and wait up to `timeout` seconds for all members to confirm."""
     # No member can confirm while a possible seed waits for its cluster.
-    await runtime.wait_for_initial_data(SEED_WAIT_NS / NS)
-    require_service(runtime.active_peer(), "erase data")
+    await wait_for_initial_data(node, SEED_WAIT_NS / NS)
+    require_service(node.active_peer(), "erase data")
     deadline = trio.current_time() + timeout
-    sharded = ShardedErasure(runtime.shard_calls, runtime.messaging, target)
-    roster = runtime.active_peer().roster
+    sharded = ShardedErasure(node.shard_calls, node.messaging, target)
+    roster = node.active_peer().roster
     confirmations: Confirmations = {}
     delay = FIRST_RETRY_DELAY_SECONDS
     caught_up: set[Process] = set()
@@ -54,8 +56,8 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
     while True:
         if not caught_up.issuperset(roster.processes().values()):
             with trio.move_on_at((trio.current_time() + deadline) / 2):
-                await _catch_up(runtime, caught_up)
-            if await _remove_from_store(runtime, target):
+                await _catch_up(node, caught_up)
+            if await _remove_from_store(node, target):
                 confirmations.clear()
         processes = roster.processes()
         if sharded.is_needed():
@@ -68,20 +70,18 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
                     confirmations[process] = confirmation._replace(has_tombstones=True)
             # Leave a third of the time for the members to wipe their files.
             await sharded.run((deadline - trio.current_time()) * 2 / 3)
-        confirmations |= await _request_confirmations(runtime, target, deadline)
-        if recovered := recovered_keys(runtime.active_peer(), target):
-            await _remove_keys(runtime, recovered)
+        confirmations |= await _request_confirmations(node, target, deadline)
+        if recovered := recovered_keys(node.active_peer(), target):
+            await _remove_keys(node, recovered)
             confirmations.clear()
 
-        missing = _missing_members(runtime, confirmations, sharded)
+        missing = _missing_members(node, confirmations, sharded)
         ahead = {name for name, process in roster.processes().items() if process not in caught_up}
         collected.update(
             each.name for each, sent in confirmations.items() if not sent.has_tombstones
         )
         waiting = (
-            missing
-            or ahead
-            or _blocking_collection(runtime.active_peer(), confirmations, collected)
+            missing or ahead or _blocking_collection(node.active_peer(), confirmations, collected)
         )
         # The confirmations may have revealed that another member has just begun to use shards.
         has_new_work = bool(recovered) or roster.processes() != processes or sharded.is_needed()
@@ -92,15 +92,15 @@ async def erase_everywhere(runtime: Runtime, target: ErasureTarget, timeout: flo
         delay *= 2
 
 
-async def _catch_up(runtime: Runtime, caught_up: set[Process]) -> None:
+async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
     """Wait for the writes that the running processes have now, and add them to `caught_up`."""
-    peer = runtime.active_peer()
+    peer = node.active_peer()
     # A causal context that contains this new update cannot be older than this call.
-    replica, counter = runtime.apply(write_barrier, peer.store)
+    replica, counter = node.apply(write_barrier, peer.store)
     barrier = CausalContext([(replica, counter, counter)])
     request_at = trio.current_time()
     while True:
-        processes = runtime.active_peer().roster.processes().values()
+        processes = node.active_peer().roster.processes().values()
         caught_up.update(
             each for each in processes if peer.stability.has_report_after(each.name, barrier)
         )
@@ -109,39 +109,40 @@ async def _catch_up(runtime: Runtime, caught_up: set[Process]) -> None:
             return
         if trio.current_time() >= request_at:
             request_at = trio.current_time() + CONTEXT_REQUEST_INTERVAL_SECONDS
-            runtime.apply(peer.request_contexts, runtime.now(), ahead)
-        await runtime.driver.wait_for_datagrams(POLL_SECONDS)
+            node.apply(peer.request_contexts, node.now(), ahead)
+        await node.driver.wait_for_datagrams(POLL_SECONDS)
 
 
-async def _remove_from_store(runtime: Runtime, target: ErasureTarget) -> bool:
+async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> bool:
     """Remove the local leaves of `target`, and return whether there were any."""
-    peer = runtime.active_peer()
+    peer = node.active_peer()
     had_leaves = any(map(peer.store._live_writes, store_keys(peer, target)))
     # A tombstone contains the key, which the erasure of a sharded entry must not spread.
     is_only_sharded = is_sharded(peer, target.name) and target.name not in peer.names(target.name)
     if not target.is_prefix and not is_only_sharded:
-        runtime.apply(delete_map_key, peer.store, target.name, target.key)
-    await _remove_keys(runtime, store_keys(runtime.active_peer(), target))
+        node.apply(delete_map_key, peer.store, target.name, target.key)
+    await _remove_keys(node, store_keys(node.active_peer(), target))
     return had_leaves
 
 
-async def _remove_keys(runtime: Runtime, keys: list[bytes]) -> None:
+async def _remove_keys(node: NodeContext, keys: list[bytes]) -> None:
     for start in range(0, len(keys), DROP_SLICE_LEAVES):
-        runtime.apply(runtime.active_peer().store.remove, keys[start : start + DROP_SLICE_LEAVES])
+        node.apply(node.active_peer().store.remove, keys[start : start + DROP_SLICE_LEAVES])
         await trio.lowlevel.checkpoint()
 
 
 async def _request_confirmations(
-    runtime: Runtime, target: ErasureTarget, deadline: float
+    node: NodeContext, target: ErasureTarget, deadline: float
 ) -> Confirmations:
     """Make all members wipe their logs and files, and return their confirmations."""
-    peer = runtime.active_peer()
-    barrier = runtime.apply(write_barrier, peer.store)
+    peer = node.active_peer()
+    replica, counter = node.apply(write_barrier, peer.store)
+    request = ErasureRequest(replica, counter, *target)
     confirmations: Confirmations = {}
 
     async def ask(topic: str, names: list[str] | None) -> None:
         timeout = max(deadline - trio.current_time(), POLL_SECONDS)
-        answers = await runtime.query(topic, [*barrier, *target], timeout, where=names)
+        answers = await node.subscribers.query(topic, list(request), timeout, where=names)
         for process, payload in (await collect_responses(peer, answers, names)).items():
             if (confirmation := Confirmation.from_payload(payload)) is not None:
                 confirmations[process] = confirmation
@@ -154,10 +155,10 @@ async def _request_confirmations(
 
 
 def _missing_members(
-    runtime: Runtime, confirmations: Confirmations, sharded: ShardedErasure
+    node: NodeContext, confirmations: Confirmations, sharded: ShardedErasure
 ) -> set[str]:
     """Return the names of the running and absent members that may still have the values."""
-    peer = runtime.active_peer()
+    peer = node.active_peer()
     roster = peer.roster
     running, directories = roster.processes(), roster.absent_directories()
     wiped: set[str] = set()
@@ -167,7 +168,7 @@ def _missing_members(
             # The member may have stopped since it confirmed.
             wiped.add(process.directory_id)
     uncleared = {*sharded.waiting()}
-    names = {*roster.with_data_in_memory(), *peer.stability.awaited(runtime.now()), *uncleared}
+    names = {*roster.with_data_in_memory(), *peer.stability.awaited(node.now()), *uncleared}
     names -= running.keys()
     # For an absent member with a directory, only the state of that directory matters.
     names -= {directory.name for directory in directories}

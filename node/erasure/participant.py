@@ -1,4 +1,4 @@
-"""Each member's part of an erasure; `erase.py` coordinates the members.
+"""Each member's part of an erasure; `coordinator.py` coordinates the members.
 
 A plain removal only drops the values from memory. Their keys stay in the delta logs until every
 member has seen the removal, and on disk the bytes survive in database pages and in SQLite's
@@ -26,9 +26,9 @@ from coterie.node.erasure.keys import recovered_keys
 from coterie.node.erasure.orphans import wipe_orphan
 from coterie.node.erasure.protocol import Confirmation
 from coterie.node.erasure.sharded import ErasureTarget
-from coterie.node.initial_copy import has_unknown_directory
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.logs.events import log_event
+from coterie.node.startup.initial_copy import has_unknown_directory
 from coterie.node.storage.disk import READER_BUSY_REASON, Disk
 from coterie.node.storage.wal_space import NO_SPACE_REASON
 
@@ -54,13 +54,11 @@ class LocalErasure:
     _shared_dir: SharedDataDir | None
     _target: ErasureTarget
 
-    async def run(self, requester: str, barrier: Any) -> Confirmation | None:
-        """Wipe the data that was removed before `requester` wrote the dot `barrier`.
+    async def run(self, requester: str, removed: CausalContext) -> Confirmation | None:
+        """Wipe the data that the member `requester` has removed with the updates `removed`.
 
         Return None if a database cannot be wiped.
         """
-        replica, last = barrier
-        removed = CausalContext([(str(replica), 1, int(last))] if last else [])
         self._apply(self._peer.stability.on_erasure, clock())
         await self._receive_removals(requester, removed)
         store, (name, key, is_prefix) = self._peer.store, self._target

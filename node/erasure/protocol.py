@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from coterie.crdt import CausalContext
+
 ERASURE_TOPIC = "coterie.erased"
 """The topic of the query that asks members to confirm an erasure."""
 
@@ -24,6 +26,22 @@ class Erasure:
     """Whether every member has confirmed that the data is gone."""
     waiting: tuple[str, ...]
     """The names of the absent members, and of the members that could not wipe the data."""
+
+
+class ErasureRequest(NamedTuple):
+    """The payload of a query for confirmations. The field order is on the wire."""
+
+    replica: str
+    counter: int
+    """With `replica`, the dot of an update that the requester made after removing the data."""
+    name: str
+    key: Any
+    is_prefix: bool
+    """With `name` and `key`, the arguments of `Node.erase`."""
+
+    def updates(self) -> CausalContext:
+        """Return the requester's own updates up to the request, which include the removals."""
+        return CausalContext([(str(self.replica), 1, int(self.counter))] if self.counter else [])
 
 
 class Confirmation(NamedTuple):

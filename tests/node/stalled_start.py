@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 from coterie.gossip.wire.messages import Pull
-from coterie.node import runtime
+from coterie.node.startup import data_wait
 from tests.node.sharded_cluster import on_peer
 from tests.waiting import until
 
@@ -38,4 +38,4 @@ def join_source(node, source):
 
 def limit_wait(monkeypatch, seconds):
     """Let calls wait for data until `seconds` after the beginning of a node's start."""
-    monkeypatch.setattr(runtime, "MAX_START_WAIT_SECONDS", seconds)
+    monkeypatch.setattr(data_wait, "MAX_START_WAIT_SECONDS", seconds)

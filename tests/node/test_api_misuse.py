@@ -103,7 +103,7 @@ def test_log_lines_name_coterie_in_any_log_format(tmp_path, log_format, line):
 
 
 async def test_unresponsive_join_address_is_logged(caplog, monkeypatch):
-    monkeypatch.setattr("coterie.node.runtime.JOIN_WARNING_SECONDS", 2.0)
+    monkeypatch.setattr("coterie.node.joins.JOIN_WARNING_SECONDS", 2.0)
     caplog.set_level(logging.WARNING, "coterie")
     async with (
         Node(trio_nodes.config("one")) as one,

@@ -13,7 +13,8 @@ import trio.testing
 
 from coterie import AsyncioNode, BlockingNode, Node
 from coterie.node import NodeClosed
-from coterie.node.runtime import Runtime
+from coterie.node.joins import Joins
+from coterie.node.runtime import Phase, Runtime
 from coterie.node.threaded import blocking
 from tests.node.every_call import assert_documented, error_of, every_call, open_handles
 from tests.node.trio_nodes import config
@@ -21,7 +22,7 @@ from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
-START_STEPS = {"opening": "_derive_cluster_key", "joining": "_wait_for_siblings"}
+START_STEPS = {"opening": (Runtime, "_load_peer"), "joining": (Joins, "wait_for_siblings")}
 """Where a start pauses: before and after the peer exists."""
 
 phases = pytest.mark.parametrize("phase", ["new", *START_STEPS, "leaving", "left", "closed"])
@@ -43,14 +44,14 @@ class Pause:
     def __init__(self, monkeypatch, phase):
         self.reached, self.resume = threading.Event(), threading.Event()
         if phase in START_STEPS:
-            step = getattr(Runtime, START_STEPS[phase])
+            step = getattr(*START_STEPS[phase])
 
             async def paused(*args):
                 self.reached.set()
                 await eventually(self.resume.is_set, 60)
                 return await step(*args)
 
-            monkeypatch.setattr(Runtime, START_STEPS[phase], paused)
+            monkeypatch.setattr(*START_STEPS[phase], paused)
 
 
 def run(call):
@@ -87,7 +88,7 @@ def begin_long_leave(node):
 
 def end_long_leave(node):
     assert node.phase == "leaving"
-    node._runtime._is_stopped = True
+    node._runtime._phase = Phase.CLOSING
 
 
 @runs

@@ -27,7 +27,16 @@ class FakeRuntime:
     def started_peer(self) -> Any:
         return SimpleNamespace(tags=self.written[-1])
 
-    def set_tags(self, tags: dict[str, str]) -> None:
+    def active_peer(self) -> Any:
+        return self
+
+    def now(self) -> int:
+        return 0
+
+    def mark_changed(self) -> None:
+        pass
+
+    def set_tags(self, tags: dict[str, str], now: int) -> None:
         self.written.append(dict(tags))
 
 

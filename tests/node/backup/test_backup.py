@@ -15,6 +15,7 @@ from coterie import AsyncioNode, BlockingNode, Node
 from coterie.gossip.restore.options import RestoreOptions
 from coterie.node import BackupError
 from coterie.node.backup.backup import read_chunks, verify
+from coterie.node.backup.operations import restore_file
 from tests.crdt.corruption import mutated
 from tests.node.backup.files import encode_backup
 from tests.node.trio_nodes import config
@@ -225,7 +226,7 @@ def without_mac(path):
 
 async def restore_untrusted(node, file, *, take_rights=False):
     options = RestoreOptions(undelete=True, take_rights=take_rights)
-    restored = await node._runtime.restore(file, options, is_trusted=False)
+    restored = await restore_file(node._runtime, file, options, is_trusted=False)
     return restored.written, restored.left_out
 
 

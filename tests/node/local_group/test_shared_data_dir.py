@@ -12,10 +12,11 @@ import trio
 from coterie import BlockingNode, Config, Node
 from coterie.gossip.lifecycle import local_sources, saved_state
 from coterie.gossip.replication.range_sync_client import RangeSyncClient
-from coterie.node import CopiesUnreachable, local_startup
+from coterie.node import CopiesUnreachable
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group import shared_data_dir
 from coterie.node.local_group.shared_data_dir import SharedDataDir
+from coterie.node.startup import local_startup
 from tests.node.directories import subdirectories
 from tests.node.sharded_cluster import fill, leave_without_handoff, on_peer
 from tests.node.trio_nodes import config

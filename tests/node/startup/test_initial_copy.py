@@ -10,8 +10,8 @@ import pytest
 
 from coterie import BlockingNode, Config
 from coterie.gossip.persistence import IDENTITY_KEY, SAVE_TIME_KEY
-from coterie.node import initial_copy, runtime
 from coterie.node.errors import NodeError
+from coterie.node.startup import initial_copy, resources
 from tests.node.directories import files_with
 from tests.waiting import until
 
@@ -73,7 +73,7 @@ def test_start_that_was_interrupted_after_the_copy_can_be_repeated(config, first
         raise InterruptedError
 
     with monkeypatch.context() as patch:
-        patch.setattr(runtime, "copy_initial_data", copy_and_fail)
+        patch.setattr(resources, "copy_initial_data", copy_and_fail)
         with pytest.raises(NodeError):
             BlockingNode(config).start()
     del first.map("sessions")["0"]

@@ -1,0 +1,60 @@
+"""Takes and restores the backups of a running node, with the keys of its cluster."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from functools import partial
+from typing import BinaryIO
+
+import trio
+
+from coterie.gossip.restore.options import RestoreOptions
+from coterie.node.backup import backup
+from coterie.node.backup.restore import Restored, restore_backup
+from coterie.node.context import NodeContext
+from coterie.node.driver import clock
+
+
+@trio.lowlevel.enable_ki_protection
+def backup_contents(node: NodeContext, *, sharded: bool) -> AsyncGenerator[bytes, None]:
+    """Return a generator of the blocks of a backup file."""
+    peer = node.active_peer()
+    peer.store.on_change = node.subscribers.watchers.notice
+    keys = _backup_keys(node)
+    mac_key = keys[-1] if keys else b""
+    shards = node.shard_calls if sharded else None
+    return backup.stream_backup(peer, node.subscribers.watchers.unfiltered, mac_key, shards)
+
+
+@trio.lowlevel.enable_ki_protection
+async def restore_file(
+    node: NodeContext, file: BinaryIO, options: RestoreOptions, *, is_trusted: bool
+) -> Restored:
+    """Merge the backup in `file`, as described in `Node.restore`.
+
+    Unless `is_trusted` is set, values that would be unpickled are skipped, except when the
+    backup was made by a member that had this cluster's secret.
+    """
+    keys = None if is_trusted else _backup_keys(node)
+    on_progress = partial(_on_restore_progress, node)
+    restored = await restore_backup(node.shard_calls, file, options, on_progress, keys)
+    if options.take_rights and not options.dry_run:
+        node.apply(node.active_peer().take_orphaned_rights, clock(), options.only)
+    node.apply(node.active_peer().wake, clock())
+    if node.disk is not None:
+        await node.disk.flush()
+    return restored
+
+
+def _backup_keys(node: NodeContext) -> tuple[bytes, ...]:
+    """Return the keys that authenticate backups.
+
+    A cluster without a secret has none, because anyone could derive its key.
+    """
+    return node.active_peer().keys.ring.secrets if node.config.secret_bytes else ()
+
+
+def _on_restore_progress(node: NodeContext) -> None:
+    """Replicate and save the data merged so far, or raise `NodeClosed` if the node has left."""
+    node.active_peer()
+    node.driver.wake()

@@ -1,0 +1,59 @@
+"""Logs the warnings and membership events that a node's peer reports."""
+
+from __future__ import annotations
+
+import logging
+
+from coterie import gossip
+from coterie.gossip.effects import OperatorWarning
+from coterie.node.context import NodeContext
+from coterie.node.diagnosis.warning_messages import (
+    ERROR_KINDS,
+    format_name_conflict,
+    format_warning,
+    port_hint,
+)
+from coterie.node.hints import add_options_to_hints
+from coterie.node.logs.members import MAJOR_EVENTS, log_member_event
+from coterie.node.startup.options import StartOptions
+from coterie.node.startup.resources import Resources
+
+log = logging.getLogger("coterie")
+
+
+class EffectLog:
+    """Chooses the level and the hints of each message to suit the way in which the node runs."""
+
+    def __init__(self, node: NodeContext, options: StartOptions, resources: Resources) -> None:
+        self._node = node
+        self._options = options
+        self._resources = resources
+
+    @property
+    def _is_application_node(self) -> bool:
+        return not (self._options.is_agent or self._options.is_recovering)
+
+    def on_member_event(self, event: gossip.MemberEvent) -> None:
+        """Log a name conflict, and in an application also a join, failure, recovery or leave."""
+        if isinstance(event, gossip.NameConflict):
+            text, extra = format_name_conflict(event)
+            log.warning("%s", text, extra=extra)
+        elif self._is_application_node and isinstance(event, MAJOR_EVENTS):
+            log_member_event(event)
+
+    def on_warning(self, warning: OperatorWarning) -> None:
+        """Log `warning`, with hints that the operator can run as they are."""
+        level = logging.ERROR if warning.kind in ERROR_KINDS else logging.WARNING
+        # When a local group shuts down, one process is always last, so do not warn about it.
+        is_last = warning.kind == "last copy" or (
+            warning.kind == "last holder"
+            and not self._node.started_peer().roster.running_full_members()
+        )
+        if is_last and self._resources.group is not None:
+            level = logging.INFO
+        hint = port_hint(warning, self._node.config.cluster, self._resources.well_known_ports)
+        text, extra = format_warning(warning, hint)
+        # An agent cannot be reached with `--application`.
+        if self._node.config.application is not None and self._is_application_node:
+            text = add_options_to_hints(text, ["--application", self._node.config.application])
+        log.log(level, "%s", text, extra=extra)

@@ -1,0 +1,133 @@
+"""Makes a starting node wait for its cluster's data.
+
+Without the wait, an application that reads right after the start would find every value empty.
+If the start gives up after `ready_timeout`, calls that act on a missing entry still fail.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+import trio
+
+from coterie import gossip
+from coterie.gossip.counters.lanes import LANE_TIMEOUT_NS
+from coterie.node import observers
+from coterie.node.concurrency.node_lock import uninterrupted
+from coterie.node.configuration.durations import NS, setting_seconds
+from coterie.node.context import NodeContext
+from coterie.node.errors import NodeClosed
+from coterie.node.initial_data import MAX_START_WAIT_SECONDS, InitialDataMissing
+from coterie.node.logs.events import log_event
+from coterie.node.startup.local_startup import LocalStartup
+from coterie.node.startup.options import StartOptions
+from coterie.node.startup.resources import Resources
+
+log = logging.getLogger("coterie")
+
+DATA_POLL_SECONDS = 0.02
+"""How often a starting node checks whether it still has to wait, when no datagram arrives."""
+
+LANE_POLL_SECONDS = 0.002
+"""How often a starting node checks whether it has inherited a counter lane."""
+
+
+@uninterrupted
+class DataWait:
+    """The wait of a node's start, and of later calls, for the initial data."""
+
+    def __init__(self, node: NodeContext, options: StartOptions, resources: Resources) -> None:
+        self._node = node
+        self._options = options
+        self._resources = resources
+        self._start_began_at = 0
+
+    def on_start(self) -> None:
+        """Begin the period in which calls may wait."""
+        self._start_began_at = self._node.now()
+
+    @property
+    def timeout(self) -> float:
+        """How many seconds the start waits for the cluster's data."""
+        return (
+            setting_seconds(self._node.config.ready_timeout) if self._options.waits_for_data else 0
+        )
+
+    @property
+    def may_calls_wait(self) -> bool:
+        """Whether the start began so recently that a call may still wait for its progress."""
+        return self._node.now() - self._start_began_at < MAX_START_WAIT_SECONDS * NS
+
+    async def run(self, local_startup: LocalStartup, nursery: trio.Nursery) -> None:
+        """Wait for the data and for a counter lane, and keep the events that arrive meanwhile."""
+        peer, subscribers = self._node.driver.peer, self._node.subscribers
+        is_awaiting_lane = peer.is_awaiting_lane
+        if is_awaiting_lane or (self.timeout and peer.lacks_initial_data):
+            # A process with siblings has normally joined them by now, and reports no such joins.
+            # It must not report them just because they were slow.
+            has_siblings = bool(self._resources.sibling_addresses)
+            with subscribers.holding_events(nursery, membership=not has_siblings):
+                await self._wait_for_data(peer, local_startup)
+                await self._wait_for_lane(peer)
+            # Programs may rely on a restart with counters always reporting the first joins.
+            subscribers.first_events.survives_reads = is_awaiting_lane
+        if self._options.ignores_data_dir:
+            _warn_if_observer_is_alone(peer)
+
+    async def _wait_for_data(self, peer: gossip.Peer, local_startup: LocalStartup) -> None:
+        """Wait for the cluster's data, and warn if it has not arrived after `timeout` seconds."""
+        timeout = self.timeout
+        with suppress(NodeClosed):
+            await wait_for_initial_data(self._node, timeout)
+        if peer.phase != "running":
+            # Another task has called `leave`.
+            return
+        if timeout:
+            # The timeout applies to other members, not to the node's own data directory.
+            await local_startup.read_directories_now()
+        if timeout and peer.lacks_initial_data:
+            log.warning(
+                "continuing after %g s without the cluster's data, which reads as absent until it"
+                " arrives (%s); raise `ready_timeout`, or call `wait_ready`",
+                timeout,
+                peer.readiness.reason,
+                extra=log_event("node.incomplete", "seconds", "reason"),
+            )
+
+    async def _wait_for_lane(self, peer: gossip.Peer) -> None:
+        """Delay startup briefly, so that the first increments continue an existing counter lane.
+
+        A lane is a writer's own part of a counter. A new lane at every restart would make the
+        counter grow, so the node first tries to take over the lane of an earlier process.
+        """
+        with trio.move_on_after(LANE_TIMEOUT_NS / NS):
+            while peer.is_awaiting_lane:
+                await self._node.driver.wait_for_datagrams(LANE_POLL_SECONDS)
+
+    def require_initial_data(self, subject: str) -> None:
+        """Raise `InitialDataMissing` if the missing entry `subject` may still arrive."""
+        peer = self._node.started_peer()
+        if not self._node.accepts_calls:
+            return
+        if peer.lacks_initial_data:
+            reason = peer.readiness.reason
+            raise InitialDataMissing(subject, reason, may_wait=self.may_calls_wait)
+        if self._options.ignores_data_dir and not peer.observer_state.has_synced():
+            raise observers.unknown_entry_error(subject)
+
+
+async def wait_for_initial_data(node: NodeContext, timeout: float) -> None:
+    """Wait until the node no longer lacks its cluster's data, or for `timeout` seconds."""
+    with trio.move_on_after(timeout):
+        while node.active_peer().lacks_initial_data:
+            await node.driver.wait_for_datagrams(DATA_POLL_SECONDS)
+
+
+def _warn_if_observer_is_alone(peer: gossip.Peer) -> None:
+    if not peer.lacks_initial_data and not peer.roster.running_full_members():
+        log.warning(
+            "this observer has found no full member, so the data in `data_dir` reads as"
+            " absent until the service starts",
+            extra=log_event("observer.alone"),
+        )
