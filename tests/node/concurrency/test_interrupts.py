@@ -27,8 +27,11 @@ PACKAGE_DIRECTORY = str(Path(package.__file__).parent)
 
 
 START_AND_SAVE = [
-    *("Node.__aenter__", "Runtime.start", "Runtime._create_components", "Runtime._open_disk"),
-    *("Runtime._start_tasks", "Runtime._wait_for_siblings"),
+    *("Node.__aenter__", "Runtime.start", "Runtime._create_components", "Runtime._load_peer"),
+    *("Runtime._open_resources", "Runtime._start_tasks", "Runtime._connect_store"),
+    *("Resources.open_socket", "Resources.enter_group", "Resources.open_data_dir"),
+    *("Resources._open_disk", "inherit_keyring", "DataWait.run"),
+    *("Joins.find_addresses", "Joins.start_peer", "Joins.wait_for_siblings"),
     *("Disk.__init__", "Disk.load", "Disk.save", "Disk.run", "Disk._collect_and_commit"),
     *("Disk.commit", "Disk._commit_pending", "Disk._commit", "Disk._check_files"),
 ]

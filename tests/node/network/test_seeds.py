@@ -304,7 +304,7 @@ async def test_node_does_not_join_its_own_address(
 async def test_lookup_result_is_ignored_after_leaving(resolver: Resolver) -> None:
     async with Node(config("gone", join=["a.test"])) as node:
         await node.leave()
-        node._runtime.join_resolved(seeds.ResolvedSeeds(addresses_of("127.0.0.1"), []))
+        node._runtime.joins.join_resolved(seeds.ResolvedSeeds(addresses_of("127.0.0.1"), []))
         assert join_addresses(node) == []
 
 
