@@ -19,7 +19,7 @@ from coterie.sim.invariants.replays import ReplaysChecker
 from coterie.sim.plans import liveness
 
 ROOT = Path(__file__).parents[3]
-MANUAL = ROOT / "docs/reference/guarantees"
+MANUAL = ROOT / "docs"
 EXCEPTION_ID = re.compile(r"\b(?:DATA|MEMBER|COORD|SHARD)-\d+\b")
 
 UNCOUNTED_ALLOWANCES = [
@@ -43,23 +43,28 @@ UNCOUNTED_ALLOWANCES = [
 
 
 def documented_ids():
-    pages = "".join(page.read_text("utf-8") for page in sorted(MANUAL.glob("*.md")))
-    return set(re.findall(r'^\* <a id="[a-z]+-\d+"></a>\*\*([A-Z]+-\d+)\*\*', pages, re.MULTILINE))
+    pages = "".join(page.read_text("utf-8") for page in sorted(MANUAL.rglob("*.md")))
+    return re.findall(r'^\* <a id="[a-z]+-\d+"></a>\*\*([A-Z]+-\d+)\*\*', pages, re.MULTILINE)
 
 
 def simulator_source():
     return "".join(path.read_text("utf-8") for path in sorted((ROOT / "sim").rglob("*.py")))
 
 
+def test_no_id_is_defined_twice():
+    ids = documented_ids()
+    assert sorted(ids) == sorted(set(ids))
+
+
 def test_every_exemption_cites_documented_exceptions():
-    documented = documented_ids()
+    documented = set(documented_ids())
     for exemption in Exemption:
         assert exemption.exception_ids, exemption.name
         assert {*exemption.exception_ids} <= documented, exemption.name
 
 
 def test_every_id_in_the_source_is_documented():
-    assert {*EXCEPTION_ID.findall(simulator_source())} - documented_ids() == set()
+    assert {*EXCEPTION_ID.findall(simulator_source())} - set(documented_ids()) == set()
 
 
 def test_every_exemption_is_used():
