@@ -43,7 +43,7 @@ A7. An expiry may be off by `EXPIRY_TOLERANCE_SECONDS`. Of two writes within
     `TIMESTAMP_TOLERANCE_SECONDS`, either may win.
 A8. An erasure may be incomplete near a fault, or wait for members that started or stopped.
 A9. A recovery gets `WAIT_TIMEOUT_SECONDS` for each step, and so does a start.
-A10. After a fault, rights of a bounded counter may have no heir (DATA-42 to DATA-48).
+A10. After a fault, rights of a bounded counter may have no heir (DATA-42).
 A11. A member counts toward the copies that other members promise from `DISCOVERY_SECONDS` after it
     has become ready, not counting faults. A saved session must reach all of those members only if
     the saving member is ready, and no fault is near.
