@@ -77,26 +77,34 @@ RENAMED_MEMBERS: dict[str, dict[str, str]] = {
     "ShardedMap": {"here": "_get_local", "listed": "read_page"},
     "Simulation": {"befell": "fault_counts", "broke": "raise_violation"},
     "Store": {
+        "abandon_batch": "abort_and_close_batch",
         "ahead": "extra_context_of",
         "change": "write_many",
+        "changed_internal_keys": "queues.changed_internal_keys",
+        "changed_rights": "queues.changed_rights",
         "changed_since": "keys_changed_since",
+        "compacted_log": "update_log.compacted",
         "comparer": "range_merger",
         "cut": "truncate_log",
-        "door": "lock",
+        "door": "_lock",
         "drop_ended": "drop_expired",
         "drop_some": "drop_slice",
-        "ended": "newly_expired",
+        "ended": "queues.newly_expired",
         "ends": "expiries",
         "every": "values_of_type",
         "extra": "extra_contexts",
         "fragments": "encode_messages",
         "guard": "check_reader",
-        "internal": "changed_internal_keys",
+        "has_unsent_internal": "queues.has_unsent_internal",
+        "history": "update_log.history",
+        "internal": "queues.changed_internal_keys",
         "is_behind": "needs_range_sync",
         "joined": "join_count",
         "known": "context_of",
         "lacks_batches": "is_missing_batches",
+        "lock": "_lock",
         "missing": "missing_updates",
+        "newly_expired": "queues.newly_expired",
         "order": "key_index",
         "outline": "range_sync_summary",
         "read": "decode",
@@ -106,7 +114,11 @@ RENAMED_MEMBERS: dict[str, dict[str, str]] = {
         "settle": "complete_pending_change",
         "shown": "is_visible",
         "stand_on": "use_baseline",
-        "unlogged": "unlogged_keys",
+        "unchecked_keys": "queues.unchecked_keys",
+        "unlogged": "queues.unlogged_keys",
+        "unlogged_keys": "queues.unlogged_keys",
+        "unsaved": "queues.unsaved",
+        "unsent": "queues.unsent",
         "will_end": "schedule_expiry",
         "work": "abort_open_batch",
     },
@@ -194,7 +206,7 @@ def _current_names(instance: object) -> set[str]:
 
 def _alias(cls: type, target: str) -> object:
     """Return a class attribute that forwards to the member `target` of `cls`."""
-    from functools import wraps
+    from functools import reduce, wraps
     from inspect import getattr_static, iscoroutinefunction, isdatadescriptor, isfunction
     from operator import attrgetter
 
@@ -213,7 +225,8 @@ def _alias(cls: type, target: str) -> object:
         return wraps(member)(lambda self, *args, **kwargs: lookup(self)(*args, **kwargs))
     if isdatadescriptor(member):
         # This is a property, a slot, or an attribute that only instances have.
-        return property(lookup, lambda self, value: setattr(self, target, value))
+        *path, name = target.split(".")
+        return property(lookup, lambda self, new: setattr(reduce(getattr, path, self), name, new))
     return _ClassAttribute(target)
 
 

@@ -116,14 +116,14 @@ class InternalMaps:
         prefix = section(b"", INTERNAL + name, LWWMap)
         self._changed[prefix] = on_changed
         if is_limited:
-            self._store.limited_prefixes += (prefix,)
+            self._store.limit_internal_value(prefix)
         if is_barrier:
-            self._store.short_contexts.barrier_prefixes += (prefix,)
+            self._store.short_contexts.add_barrier_prefix(prefix)
         return InternalMap.view_of(self._store, prefix, (LWWMap.KIND, len(prefix)))
 
     def run_callbacks(self) -> None:
         """Run the callbacks for every key that has changed since the last call."""
-        keys = self._store.changed_internal_keys
+        keys = self._store.queues.changed_internal_keys
         while keys:
             key = next(reversed(keys))
             prefix = parse_key(key)[2]

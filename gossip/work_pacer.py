@@ -53,18 +53,18 @@ class WorkPacer:
     @property
     def new_writes(self) -> int:
         """The number of local writes since the previous wakeup."""
-        return self._store._last_counter - self._counted_writes
+        return self._store.last_counter - self._counted_writes
 
     @property
     def has_many_writes(self) -> bool:
         """Whether the local writes since the previous wakeup amount to a slice."""
-        return self._store._last_counter - self._counted_writes >= UPDATES_PER_SLICE
+        return self._store.last_counter - self._counted_writes >= UPDATES_PER_SLICE
 
     def begin_wakeup(self, now: int) -> None:
         """Set `slices` from the local and merged updates since the previous wakeup."""
         store = self._store
-        updates = store._last_counter - self._counted_writes + self._extra_updates
-        updates += store._merged_updates - self._counted_merges
+        updates = store.last_counter - self._counted_writes + self._extra_updates
+        updates += store.update_log.merged_updates - self._counted_merges
         self._unindexed_updates += updates
         if (earned := updates // UPDATES_PER_SLICE) > 0:
             # A single large update is no reason for a long pause, because idle time may follow it.
@@ -78,7 +78,7 @@ class WorkPacer:
         if self._unindexed_updates >= UPDATES_PER_SLICE:
             # The indexes have no timer, because they normally wait for idle time.
             self._unindexed_updates = 0
-            store._trim_indexes(1 + self.credit)
+            store.trim_indexes(1 + self.credit)
         if self.credit:
             self.slices = min(1 + self.credit, self.max_slices)
             self.credit -= min(self.credit, self.slices)
@@ -86,5 +86,8 @@ class WorkPacer:
     def end_wakeup(self) -> None:
         """Skip the jobs' own updates, or each slice of a large removal would enlarge the next."""
         store = self._store
-        self._counted_writes, self._counted_merges = store._last_counter, store._merged_updates
+        self._counted_writes, self._counted_merges = (
+            store.last_counter,
+            store.update_log.merged_updates,
+        )
         self.slices, self._extra_updates, self.counted_version = 1, 0, store.version

@@ -92,7 +92,7 @@ class Subscribers:
         watcher = self.add(Watcher(store, prefix, since, exact=exact, converter=converter))
         self.watchers.add(watcher)
         # The callback slows down every write, so it is not installed until it is needed.
-        store.on_change = self.watchers.notice
+        store.set_callbacks(on_change=self.watchers.notice)
         return watcher
 
     async def query(

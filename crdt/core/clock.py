@@ -99,6 +99,10 @@ class HybridClock:
         """Return the raw wall clock reading, which may be wrong."""
         return self._now()
 
+    def use_cluster_time(self, cluster_time: Callable[[], int]) -> None:
+        """Expire writes by the time on which the members agree, instead of the wall clock."""
+        self.cluster_time = cluster_time
+
     def current_time(self) -> int:
         """Return the time to check expiry against: the cluster time, or else the wall clock."""
         return self._now() if self.cluster_time is None else self.cluster_time()

@@ -158,18 +158,18 @@ class Kernel:
         """Called with a missing key before a default is written. A starting node raises."""
         self.lanes: LaneWriter | None = None
         """In a cluster, the lane in which this replica increments counters."""
-        self._timed_names: dict[bytes, str] = {}
+        self.timed_names: dict[bytes, str] = {}
         """In a cluster, the names that have a deadline or have just expired, by key prefix."""
-        self._before_access: Callable[[str], None] = _ignore_name
-        """Hides a name in `_timed_names` if its deadline has passed."""
-        self._before_write: Callable[[str], None] = _ignore_name
-        """Called before the application updates a name in `_timed_names`."""
+        self.before_access: Callable[[str], None] = _ignore_name
+        """Hides a name in `timed_names` if its deadline has passed."""
+        self.before_write: Callable[[str], None] = _ignore_name
+        """Called before the application updates a name in `timed_names`."""
         self.join_count = 0
         """Increases with every join. The leaves of other replicas can grow only through a join."""
         self._joins_since_prune = 0
         self._base_context: BaseContext | None = None
         """A snapshot of the context since the last join. None disables the fast path of `write`."""
-        self._last_counter = 0
+        self.last_counter = 0
         """The local replica's latest counter. Valid only while `_base_context` is set."""
         self._pending_change: Change | SingleWrite | None = None
         """The change that is being applied, which may be only partly done."""
@@ -183,12 +183,12 @@ class Kernel:
         base = self._base_context
         if base is None or self._pending_change is not None or key in self.extra_contexts:
             return self._write_slowly(key, payload, stamp)
-        counter = self._last_counter + 1
+        counter = self.last_counter + 1
         entry = ((stamp, self.replica, counter, payload),)
         try:
             # An exception at any line leaves a consistent state, because a dot without a write is
             # equivalent to a removal of nothing.
-            self.context._vector[self.replica] = self._last_counter = counter
+            self.context._vector[self.replica] = self.last_counter = counter
             self.entries[key] = entry
             if (changed_keys := self.key_index.changed_keys) is not None:
                 changed_keys[key] = None
@@ -199,7 +199,7 @@ class Kernel:
 
     def _write_slowly(self, key: bytes, payload: Payload, stamp: int) -> LocalUpdate:
         """Perform `write` as a `Change`, which works in any state of the kernel."""
-        self._check_writes([(key, payload, stamp)])
+        self.check_writes([(key, payload, stamp)])
         self.complete_pending_change()
         replaced = self.entries.get(key, ())
         base = self._base_context or BaseContext(self.replica, self.context.without_baseline())
@@ -232,7 +232,7 @@ class Kernel:
         Raises:
             OutOfRange: A counter would exceed `MAX_COUNTER`. Nothing is changed.
         """
-        self._check_writes(writes)
+        self.check_writes(writes)
         self.complete_pending_change()
         replica = self.replica
         change, known = self._reserve_dots(len(writes) + len(removals), self._base_context)
@@ -268,14 +268,14 @@ class Kernel:
         writes: list[NewWrite] = []
         removals: list[bytes] = []
         for key in keys:
-            tombstone = self.schema.leaf_type(key).tombstone_for(self._live_writes(key))
+            tombstone = self.schema.leaf_type(key).tombstone_for(self.live_writes(key))
             if tombstone is None:
                 removals.append(key)
             else:
                 writes.append((key, tombstone, 0))
         return writes, removals
 
-    def _check_writes(self, writes: Sequence[NewWrite]) -> None:
+    def check_writes(self, writes: Sequence[NewWrite]) -> None:
         """Raise if `writes` are not allowed. Only a store rejects writes."""
 
     def _reserve_dots(self, count: int, base: BaseContext | None) -> tuple[Change, CausalContext]:
@@ -339,7 +339,7 @@ class Kernel:
             self.expiries.update(change.leaves, change.removed_keys)
         if not change.is_local:
             self.join_count += 1
-        self._last_counter = vector.get(self.replica, 0)
+        self.last_counter = vector.get(self.replica, 0)
         self._base_context = change.base
 
     def _notify(self, change: Change) -> None:
@@ -437,7 +437,7 @@ class Kernel:
         self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
     ) -> bool:
         """Join the live writes of one key, and return whether they changed."""
-        local = self._writes_of(key)
+        local = self.writes_of(key)
         if key_context.beyond:
             known = union(known, key_context.beyond)
         entry = join_entries(local, self.context, self.extra_context_of(key), remote, known)
@@ -446,11 +446,11 @@ class Kernel:
         self._set_writes(key, entry)
         return True
 
-    def _writes_of(self, key: bytes) -> Entry:
+    def writes_of(self, key: bytes) -> Entry:
         """Return the writes of `key` that take part in a join. A store includes its removals."""
         return self.entries.get(key, ())
 
-    def _live_writes(self, key: bytes) -> Entry:
+    def live_writes(self, key: bytes) -> Entry:
         """Return the live writes of `key`. A store includes the writes that it hides."""
         return self.entries.get(key, ())
 

@@ -38,7 +38,7 @@ class LaneWriter:
         self.erased: dict[str, dict[str, tuple[int, int]]] = {}
         """The increments and decrements of the parts whose tombstones were erased, by lane."""
         self.archived_lanes: set[bytes] = set()
-        """The lanes that have parts in the archive (`part_archive.py`)."""
+        """The lanes that have parts in the archive (`maintenance/part_archive.py`)."""
         self.archive_sizes: dict[str, int] = {}
         """The encoded size of each block of the archive."""
         self.unchecked_parts: dict[bytes, None] = {}
@@ -67,7 +67,9 @@ class LaneWriter:
         return self.writer_ids[lane].next_dot(shard_id)
 
     def on_keys_changed(self, keys: Iterable[bytes]) -> None:
-        """Add the relevant `keys` to `unchecked_parts`."""
+        """Add those `keys` to `unchecked_parts` that may be parts in `archived_lanes`."""
+        if not self.archived_lanes:
+            return
         for key in keys:
             if _apparent_lane(key) in self.archived_lanes:
                 self.unchecked_parts[key] = None

@@ -144,14 +144,14 @@ def mutator(
 
         @wraps(method)
         def after_expiry_check(value: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if (name := value._kernel._timed_names.get(value._name_prefix)) is not None:
-                value._kernel._before_access(name)
+            if (name := value._kernel.timed_names.get(value._name_prefix)) is not None:
+                value._kernel.before_access(name)
             return method(value, *args, **kwargs)
 
         @wraps(method)
         def change(value: Any, /, *args: Any, **kwargs: Any) -> Any:
             lock: MutationLock | None = value._lock
-            if of_value and value._name_prefix in value._kernel._timed_names:
+            if of_value and value._name_prefix in value._kernel.timed_names:
                 if lock is not None:
                     return lock.change(after_expiry_check, value, args, kwargs)
                 return after_expiry_check(value, *args, **kwargs)

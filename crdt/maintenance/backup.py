@@ -80,7 +80,7 @@ class Backup:
             else:
                 store.hashes.hash_leaves(len(store.hashes.changed))
                 self._cursor = None
-                self._pending = [*store.hashes.hidden]
+                self._pending = [*store.hashes.invisible]
             return True
         if not self._pending and len(self._changed) > SNAPSHOT_SLICE_KEYS:
             self._pending, self._changed = [*self._changed], {}
@@ -101,7 +101,7 @@ class Backup:
     def _copy(self, keys: Iterable[bytes]) -> None:
         store = self._store
         for key in keys:
-            self._entries[key] = store._writes_of(key)
+            self._entries[key] = store.writes_of(key)
             if key in store.extra_contexts:
                 self._extra[key] = store.extra_contexts[key]
             else:

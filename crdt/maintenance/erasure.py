@@ -15,7 +15,8 @@ from coterie.crdt.core.lanes import lane_of
 from coterie.crdt.core.paths import kinds, section
 from coterie.crdt.core.values import DELETED, Value, element_to_key
 from coterie.crdt.store.batch import MAX_BATCH_KEYS
-from coterie.crdt.store.store import INTERNAL, Store, counter_part
+from coterie.crdt.store.formats import counter_part
+from coterie.crdt.store.store import INTERNAL, Store
 from coterie.crdt.types.counter import MAX_COUNTER_TOTAL
 from coterie.crdt.types.ewflag import EWFlag
 from coterie.crdt.types.lwwmap import LWWMap

@@ -26,12 +26,14 @@ code path.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 from weakref import ref
 
 from coterie.crdt.core.context import MAX_COUNTER, CausalContext, Span
 from coterie.crdt.core.errors import CrdtError
 from coterie.crdt.core.fragment import Entry, NewWrite
+from coterie.crdt.core.kernel import Change
 from coterie.crdt.core.paths import CACHE_PREFIXES
 from coterie.crdt.core.values import pack, packable
 
@@ -76,6 +78,16 @@ class Missing(NamedTuple):
     """Whether the result was cut short by a limit."""
 
 
+@dataclass(slots=True)
+class Block:
+    """The `with` block of a batch, as its caller describes it."""
+
+    caller: Callable[[], object]
+    """Returns the identity of the current task."""
+    has_exited: bool = False
+    """The caller may set this after the block, in case an interrupt has skipped the exit."""
+
+
 class BlockToken:
     """A token that lives as long as a batch's `with` block. Used through a weak reference."""
 
@@ -88,21 +100,37 @@ class OpenBatch:
     last_counter: int
     """The local replica's counter from before the batch."""
 
-    def __init__(self, token: BlockToken, caller: Callable[[], object]) -> None:
-        """Open a batch for the current task, whose identity `caller` returns."""
-        self.token = ref(token)
+    def __init__(self, token: BlockToken, block: Block) -> None:
+        self._token = ref(token)
+        self.block = block
         self.originals: dict[bytes, tuple[Entry, Entry]] = {}
         """The live writes and the removals of every modified key, from before the batch."""
         self.accessed_names: set[str] = set()
         """The names with deadlines that the block has used."""
         self.is_aborted = False
         """Whether the batch was rolled back because the node needed the store while it was open."""
-        self._caller = caller
-        self._task = caller()
+        self._task = block.caller()
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether the block has ended. After an interrupt, the batch may still be open."""
+        return self.block.has_exited or self._token() is None
+
+    def rollback(self) -> Change:
+        """Return the change that undoes the block's updates."""
+        change = Change(self.context, self.last_counter)
+        for key, (entry, removals) in self.originals.items():
+            if entry:
+                change.leaves[key] = entry
+            else:
+                change.removed_keys.append(key)
+            if removals:
+                change.removals[key] = removals
+        return change
 
     def check(self) -> None:
         """Raise `CrdtError` if the current task may not write, or if the batch was rolled back."""
-        if self._caller() is not self._task:
+        if self.block.caller() is not self._task:
             raise CrdtError(
                 "cannot write while another task has a batch open; nothing was changed. The body of"
                 " a batch must not block or await"

@@ -24,8 +24,8 @@ from coterie.crdt.core.kernel import Kernel
 from coterie.crdt.types.replicated import stamps
 
 from .batch import BatchIndex, required_dots
-from .leaf_hashes import RangeMerger
 from .pull_plan import DotsByKey
+from .range_merger import RangeMerger
 
 MAX_COMPACTED_LOG_DOTS = 250_000
 """Maximum number of last dots to keep. The oldest segment is evicted first."""

@@ -32,6 +32,7 @@ from coterie.crdt.core.paths import check, leaf_type, walk
 from coterie.crdt.core.range_sync import RangeContext
 from coterie.crdt.core.schema import TYPES, Kind, Schema
 from coterie.crdt.core.values import REMOVED, pack, unpack, unpack_all
+from coterie.crdt.types.pncounter import PNCounter
 from coterie.crdt.types.replicated import Replicated
 
 from .batch import MAX_BATCH_KEYS
@@ -478,3 +479,9 @@ def _parse_legacy_leaf(key: bytes, body: Any) -> tuple[list[Any], tuple[object, 
                         (payload,) = unpack_payloads(payloads, 1)
                         return [stamp, names[index], counter, payload], (*names, *spans)
     return None
+
+
+def counter_part(key: bytes) -> bytes:
+    """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`."""
+    *_, innermost = walk(key, TYPES)
+    return key[innermost.end :] if innermost.kind is PNCounter else b""

@@ -169,14 +169,14 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
                 if is_single_lookup:
                     return method(self, *args, **kwargs)
                 # This inlines `_hide_if_expired`, which has no effect inside a critical section.
-                timed_names = self._kernel._timed_names
+                timed_names = self._kernel.timed_names
                 is_timed = (
                     self._name_prefix in timed_names and not lock.critical_section._is_owned()
                 )
                 try:
                     with lock.critical_section:
                         if is_timed and self._name_prefix in timed_names:
-                            self._kernel._before_access(timed_names[self._name_prefix])
+                            self._kernel.before_access(timed_names[self._name_prefix])
                         return method(self, *args, **kwargs)
                 finally:
                     if lock.deferred and not lock.critical_section._is_owned():

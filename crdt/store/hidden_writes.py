@@ -96,7 +96,7 @@ class HiddenWrites:
 
     def writes(self, prefix: bytes) -> Iterator[Write]:
         """Iterate over the visible and the hidden writes of a name."""
-        return (write for key in self._keys_of(prefix) for write in self._kernel._live_writes(key))
+        return (write for key in self._keys_of(prefix) for write in self._kernel.live_writes(key))
 
     def _keys_of(self, prefix: bytes) -> list[bytes]:
         visible = self._kernel.key_index.range_with_overdue(prefix, after_prefix(prefix))
@@ -142,14 +142,14 @@ class HiddenWrites:
                 self._classify(name, key)
 
     def _covered(self, name: HiddenName, key: bytes, bounds: Bounds) -> Entry:
-        writes = self._kernel._live_writes(key)
+        writes = self._kernel.live_writes(key)
         if key in name.replaced_parts:
             writes = tuple(dict.fromkeys(writes + name.replaced_parts[key]))
         return tuple([write for write in writes if is_covered(write, bounds)])
 
     def _classify(self, name: HiddenName, key: bytes) -> None:
         kernel = self._kernel
-        live, kind = kernel._live_writes(key), kernel.schema.leaf_type(key)
+        live, kind = kernel.live_writes(key), kernel.schema.leaf_type(key)
         hidden = self._covered(name, key, name.bounds) if live and kind.is_visible(live) else ()
         shown = live
         if hidden:
@@ -182,7 +182,7 @@ class HiddenWrites:
                 removal.keys.append(key)
             else:
                 removal.resets.append((key, reset, 0))
-            live = self._kernel._live_writes(key)
+            live = self._kernel.live_writes(key)
             removal.kept[key] = tuple([write for write in live if not is_covered(write, bounds)])
             replaced = name.replaced_parts.pop(key, ())
             if later := tuple([write for write in replaced if not is_covered(write, bounds)]):

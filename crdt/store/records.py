@@ -1,8 +1,7 @@
 """Builds the disk records of a store, and restores a store from them.
 
-`store_format.py` defines how each record is encoded. This module decides which records to write or
-delete, and tracks what has changed since the last save. The one exception is `Store.unsaved`, which
-stays in the store because every write updates it.
+`formats.py` defines how each record is encoded. This module decides which records to write or
+delete. The changed keys come from `WorkQueues.unsaved`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from coterie.crdt.core.range_sync import RangeContext, RangeSyncProgress
 from coterie.crdt.core.values import packable
 
 from .batch import BatchIndex
-from .evicted_log import EvictedLog
 from .formats import (
     BASELINE_HASH_RECORD,
     BASELINE_RECORD,
@@ -39,8 +37,11 @@ from .formats import (
     read_baseline,
     read_records,
 )
-from .leaf_hashes import LeafHashes, RangeMerger
+from .leaf_hashes import LeafHashes
+from .queues import WorkQueues
+from .range_merger import RangeMerger
 from .saved_log import SavedLog
+from .update_log import UpdateLog
 
 MIN_SHARING_LEAVES = 8
 """Minimum number of leaves for which a common extra context gets a record of its own."""
@@ -77,13 +78,11 @@ class StoreState(Protocol):
     removals: dict[bytes, Entry]
     extra_contexts: dict[bytes, CausalContext]
     log: dict[str, dict[int, bytes]]
-    unsaved: dict[bytes, list[Span]]
-    changed_internal_keys: dict[bytes, None]
+    queues: WorkQueues
     hashes: LeafHashes
     range_merger: RangeMerger
     batches: BatchIndex
-    _truncated: CausalContext
-    _evicted: EvictedLog
+    update_log: UpdateLog
     _plan: Change
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
@@ -131,9 +130,12 @@ class StoreRecords:
         self._possibly_saved: set[bytes] | None = None
         """Includes every key that has a record. Only `coalesce` sets it, until the next save."""
 
-    def add_batch(self, replica: str, first: int, last: int) -> None:
-        """Schedule a record for the batch that consists of `replica`'s dots `first` to `last`."""
-        self._unsaved_batches[batch_record_key(replica, first)] = last.to_bytes(8, "big")
+    def add_change(self, change: Change) -> None:
+        """Schedule the records for the batches and the truncated dots of `change`."""
+        for replica, first, last in change.batches:
+            self._unsaved_batches[batch_record_key(replica, first)] = last.to_bytes(8, "big")
+        if change.truncated is not None:
+            self.has_truncated = True
 
     def delete_batch(self, replica: str, first: int) -> None:
         """Schedule the deletion of the record of `replica`'s batch that starts at `first`."""
@@ -152,27 +154,27 @@ class StoreRecords:
         """Reduce the unsaved changes to one for each key that is in the store or on the disk."""
         store = self._store
         tables = store.entries, store.removals, store.extra_contexts
-        keys: Iterable[bytes] = store.unsaved
+        keys: Iterable[bytes] = store.queues.unsaved
         if (saved := self._possibly_saved) is not None:
             # A key that has come and gone since the last save needs no deletion.
             gone = set(keys).difference(saved)
             for table in tables:
                 gone = gone.difference(table)
             keys = filterfalse(gone.__contains__, keys)
-        elif len(store.unsaved) > len(store.entries) + MAX_EXTRA_UNSAVED_KEYS:
+        elif len(store.queues.unsaved) > len(store.entries) + MAX_EXTRA_UNSAVED_KEYS:
             self._possibly_saved = set(keys).union(*tables)
         # The records of the unsaved dots are built from the log.
-        store.unsaved = {key: [] for key in keys}
+        store.queues.unsaved = {key: [] for key in keys}
         self._to_delete = [*CausalContext(self._to_delete).spans()]
 
     def take(self, prefix: bytes) -> list[Record]:
         """Return the pending records with `prefix` before each key, and mark them as saved."""
         store = self._store
-        if not store.unsaved and not self.has_truncated:
+        if not store.queues.unsaved and not self.has_truncated:
             return []
         if store.extra_contexts:
             # Otherwise a leaf is saved with its extra context now, and again without it later.
-            store.prune([*filter(store.extra_contexts.__contains__, store.unsaved)])
+            store.prune([*filter(store.extra_contexts.__contains__, store.queues.unsaved)])
             self._share_extra_contexts()
         records: list[Record] = [(CONTEXT_RECORD, store.summary())]
         baseline = store.context.baseline
@@ -190,8 +192,8 @@ class StoreRecords:
         records.extend(self._unsaved_batches.items())
         records = [(prefix + name, data) for name, data in records]
         leaf_prefix = prefix + LEAF_RECORD
-        records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.unsaved]
-        store_state = store.unsaved, store.range_merger.unsaved_ranges
+        records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.queues.unsaved]
+        store_state = store.queues.unsaved, store.range_merger.unsaved_ranges
         own_state = self._to_delete, self.has_truncated, self._unsaved_batches
         log_records = self._log.unsaved
         try:
@@ -199,7 +201,7 @@ class StoreRecords:
             return records
         except BaseException:
             # The caller did not receive the records, so the next call must produce them again.
-            store.unsaved, store.range_merger.unsaved_ranges = store_state
+            store.queues.unsaved, store.range_merger.unsaved_ranges = store_state
             self._to_delete, self.has_truncated, self._unsaved_batches = own_state
             self._log.unsaved = log_records
             raise
@@ -209,8 +211,8 @@ class StoreRecords:
         store = self._store
         if sum(map(len, store.log.values())) <= MAX_SAVED_OVERWRITES:
             return
-        new_dots = self._log.new_dots(store.context, store._truncated)
-        if new_dots.count_dots() > len(store.unsaved) + MAX_SAVED_OVERWRITES:
+        new_dots = self._log.new_dots(store.context, store.update_log.truncated)
+        if new_dots.count_dots() > len(store.queues.unsaved) + MAX_SAVED_OVERWRITES:
             self.has_truncated = True
             self._omitted = union(self._omitted, new_dots)
             batches = self._unsaved_batches
@@ -219,7 +221,7 @@ class StoreRecords:
     def _truncation_records(self) -> Iterator[Record]:
         """Yield the records of the dots that the saved log lacks."""
         store = self._store
-        truncated, evicted = store._truncated, store._evicted.dots
+        truncated, evicted = store.update_log.truncated, store.update_log.evicted.dots
         batches = store.batches.truncated_batches()
         if self._omitted:
             self._omitted = CausalContext(self._omitted.beyond(truncated))
@@ -242,7 +244,7 @@ class StoreRecords:
         # The leaves from one message are adjacent, and have the same context object.
         groups: list[Fragment] = []
         leaves: dict[bytes, Entry] = {}
-        for key in filter(extras.__contains__, store.unsaved):
+        for key in filter(extras.__contains__, store.queues.unsaved):
             entry = store.entries.get(key, ())
             if len(entry) == 1 and key not in store.removals and not has_compact_record(store, key):
                 if not groups or groups[-1].known is not extras[key]:
@@ -260,8 +262,12 @@ class StoreRecords:
         """Return the changes to the log records. Safe to repeat until `discard` is called."""
         store, log = self._store, self._log
         log.truncate(self._to_delete)
-        log.record_replaced(store.unsaved, store.entries)
-        unlogged = union(store._truncated, self._omitted) if self._omitted else store._truncated
+        log.record_replaced(store.queues.unsaved, store.entries)
+        unlogged = (
+            union(store.update_log.truncated, self._omitted)
+            if self._omitted
+            else store.update_log.truncated
+        )
         log.extend(store.log, store.entries, store.context, unlogged)
         if store.range_merger.progress is not None and store.extra_contexts:
             # If any record were missing, release 0.4.0 would also log the writes of the unfinished
@@ -291,7 +297,7 @@ class StoreRecords:
 
     def discard(self) -> None:
         """Drop the pending records without building them."""
-        self._store.unsaved = {}
+        self._store.queues.unsaved = {}
         self._store.range_merger.unsaved_ranges = []
         self._to_delete = []
         self._log.unsaved = {}
@@ -310,12 +316,16 @@ class StoreRecords:
             store.learn_baseline(self._saved_baseline)
         saved = read_records(records, prefix, store.decode)
         if prefix + EVICTED_RECORD in records:
-            store._evicted.dots = store.decode(records[prefix + EVICTED_RECORD]).known.copy()
+            store.update_log.evicted.dots = store.decode(
+                records[prefix + EVICTED_RECORD]
+            ).known.copy()
             self._has_evicted_record = True
         draft = store._draft()
         plan = draft._plan
         draft.context.merge(saved.context)
-        store.changed_internal_keys.update(dict.fromkeys(filter(_is_internal_key, saved.entries)))
+        store.queues.changed_internal_keys.update(
+            dict.fromkeys(filter(_is_internal_key, saved.entries))
+        )
         plan.leaves = saved.entries
         for key in dict.fromkeys(saved.removed):
             draft._set_writes(key, plan.leaves.pop(key))
@@ -327,7 +337,7 @@ class StoreRecords:
             store.range_merger.progress = RangeSyncProgress()
         store.log.update(saved.log)
         self._log.load(saved)
-        store.unsaved.update(saved.repaired)
+        store.queues.unsaved.update(saved.repaired)
         store._commit_draft(draft)
         # Applying the plan flagged the truncated dots as changed, but they came from the disk.
         self.has_truncated = False

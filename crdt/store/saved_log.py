@@ -11,11 +11,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from coterie.crdt.core.context import CausalContext, Span
 from coterie.crdt.core.fragment import Entry, Write, dot_of
 
 from .formats import SavedState, log_record_key
+
+HAS_RECORD: Final = None
+"""Stands in for the key of a log entry that has a record of its own."""
 
 
 class SavedLog:
@@ -27,7 +31,7 @@ class SavedLog:
         self._context = CausalContext()
         """The store's context at the last call to `extend`."""
         self._entries: defaultdict[str, dict[int, bytes | None]] = defaultdict(dict)
-        """The key of each implied entry, or None if it has a record, by replica and counter."""
+        """The key of each implied entry, or `HAS_RECORD`, by replica and counter."""
         self._implying_writes: dict[bytes, Write] = {}
         """The write that implies each of those entries, by key."""
 
@@ -36,7 +40,7 @@ class SavedLog:
         self._context = saved.context.copy()
         self._implying_writes = saved.implying_writes
         for replica, log in saved.log.items():
-            self._entries[replica] = dict.fromkeys(log)
+            self._entries[replica] = dict.fromkeys(log, HAS_RECORD)
         for key, (_, replica, counter, _) in saved.implying_writes.items():
             self._entries[replica][counter] = key
         for key, spans in saved.repaired.items():
@@ -50,7 +54,7 @@ class SavedLog:
             entries = self._entries[replica]
             last = min(high, self._context.last(replica))
             for counter in filter(entries.__contains__, range(low, last + 1)):
-                if (key := entries[counter]) is None:
+                if (key := entries[counter]) is HAS_RECORD:
                     self.unsaved[log_record_key(replica, counter)] = None
                 else:
                     self._implying_writes.pop(key, None)
@@ -76,7 +80,11 @@ class SavedLog:
 
     def new_dots(self, context: CausalContext, truncated: CausalContext) -> CausalContext:
         """Return the dots that `extend` would add."""
-        return CausalContext(CausalContext(context.beyond(self._context)).beyond(truncated))
+        return CausalContext(self._new_spans(context, truncated))
+
+    def _new_spans(self, context: CausalContext, truncated: CausalContext) -> Iterable[Span]:
+        since_last_save = CausalContext(context.beyond(self._context))
+        return since_last_save.beyond(truncated)
 
     def extend(
         self,
@@ -86,7 +94,7 @@ class SavedLog:
         truncated: CausalContext,
     ) -> None:
         """Add the entries of `log` whose dots have entered `context` since the previous call."""
-        for replica, low, high in CausalContext(context.beyond(self._context)).beyond(truncated):
+        for replica, low, high in self._new_spans(context, truncated):
             keys, entries = log.get(replica, {}), self._entries[replica]
             for counter in filter(keys.__contains__, range(low, high + 1)):
                 key = keys[counter]
@@ -100,4 +108,4 @@ class SavedLog:
 
     def _add_record(self, replica: str, counter: int, key: bytes) -> None:
         self.unsaved[log_record_key(replica, counter)] = key
-        self._entries[replica][counter] = None
+        self._entries[replica][counter] = HAS_RECORD

@@ -1,7 +1,20 @@
 """Short causal contexts, which make the size of a push independent of the number of replicas.
 
 The receiver of a leaf must learn which writes of the key the sender knows to be dead. The sender's
-full context says so, but has an entry for every replica. A *short context* has only
+full context says so, but has an entry for every replica. With 200 members, the context is far
+larger than the write that it accompanies.
+
+The obvious design sends only the dot that the write has replaced. Suppose that A and B both have
+B's write `b1` to a key, and that A overwrites the key twice:
+
+    A: a1 replaces b1  -- lost -->
+    A: a2 replaces a1  ---------->  B: has b1 and a2
+
+B takes `b1` for a concurrent write, and keeps it. B now shows a value that A has overwritten, next
+to the new value in an `MVRegister`, or again after `a2` has expired. Listing every dot that the key
+has ever had would be correct, but the list would grow without limit.
+
+Instead, `a2` names `b1` too, until A's writes to the key are stable. A *short context* has only
 
 * the sender's own dots, up to the latest dot in the fragment, and
 * its *dependencies*: the dots of other replicas that are live in the fragment's leaves, or that the
@@ -57,6 +70,14 @@ class ShortContexts:
         """The prefixes of the keys whose readers wait for everything that the writer had seen."""
         self.is_barrier: Callable[[bytes], bool] | None = None
         """Selects further keys that need the full context, in pushes and in pull responses."""
+
+    def add_barrier_prefix(self, prefix: bytes) -> None:
+        """Push the keys under `prefix` with the full context."""
+        self.barrier_prefixes += (prefix,)
+
+    def set_barrier_filter(self, is_barrier: Callable[[bytes], bool] | None) -> None:
+        """Send the keys that `is_barrier` selects with the full context. None selects no key."""
+        self.is_barrier = is_barrier
 
     def before_write(self, key: bytes, entry: Entry) -> None:
         """Record that a local update is about to replace the writes `entry` of `key`."""

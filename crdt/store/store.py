@@ -28,27 +28,27 @@ store therefore retains a removal while its dot is in the log, and merges and se
 
 **Garbage collection.** An update is *stable* once every replica has seen it and this replica has
 seen all concurrent updates. Its log entry, and any tombstone that it left, can then be dropped.
+
+**Ownership.** `Store` applies changes, and reports each change to its parts, which the constructor
+lists. Code outside `crdt` may read the store and empty its queues, but assigns no attribute.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from hashlib import blake2b
-from itertools import chain, filterfalse, islice, repeat
+from itertools import filterfalse, islice
 from typing import Self, TypeVar
 
 from coterie.crdt.core.clock import MAX_TIMESTAMP, HybridClock
 from coterie.crdt.core.codec import baseline_of, encode
 from coterie.crdt.core.context import NO_BASELINE, Baseline, CausalContext, Span
 from coterie.crdt.core.errors import CrdtError
-from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, non_expiring
 from coterie.crdt.core.fragment import (
     EMPTY_CONTEXT,
     NO_KEY_CONTEXT,
     PAYLOAD,
-    TOMBSTONE_TYPES,
     BaseContext,
     Entry,
     Fragment,
@@ -58,12 +58,8 @@ from coterie.crdt.core.fragment import (
     Payload,
     add_spans,
     append_span,
-    covered_dots,
-    dot_of,
     dots,
     possible_tombstones,
-    span_end,
-    union,
 )
 from coterie.crdt.core.kernel import MAX_FAST_PATH_COUNTER, Change, Kernel
 from coterie.crdt.core.key_index import KeyIndex
@@ -75,27 +71,23 @@ from coterie.crdt.core.keys import (
     escape,
     first_component,
 )
-from coterie.crdt.core.lanes import lane_of
+from coterie.crdt.core.lanes import LaneWriter
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, RUN_INLINE, MutationLock, mutator
 from coterie.crdt.core.paths import require_type, section, sections, walk
 from coterie.crdt.core.schema import TYPES
-from coterie.crdt.core.values import REMOVED, Expired, expiry_of
-from coterie.crdt.types.bounded_counter import BoundedCounter
-from coterie.crdt.types.pncounter import PNCounter
+from coterie.crdt.core.values import REMOVED
 from coterie.crdt.types.replicated import Replicated, stamps
 from coterie.old_names import with_old_names
 
 from .batch import (
     MAX_BATCH_KEYS,
-    MAX_MESSAGE_BYTES,
-    BatchIndex,
+    Block,
     BlockToken,
     Missing,
     OpenBatch,
     required_dots,
 )
-from .compaction import CompactedLog
-from .evicted_log import EvictedLog, LogEntry
+from .bulk_join import join_simple_leaves
 from .formats import (
     INTERNAL,
     INTERNAL_KEY_PREFIX,
@@ -105,10 +97,15 @@ from .formats import (
     decode_message,
     parse_key,
 )
+from .garbage_collector import GarbageCollector
 from .hidden_writes import HiddenWrites, Removal
-from .leaf_hashes import LeafHashes, RangeMerger
+from .leaf_hashes import LeafHashes
+from .message_builder import KeysToSend, MessageBuilder
+from .queues import WorkQueues
+from .range_merger import RangeMerger
 from .records import StoreRecords, has_compact_record, leaf_record
 from .short_context import ShortContexts
+from .update_log import UpdateLog
 from .write_limits import WriteLimits
 
 __all__ = ["INTERNAL", "Store", "parse_key"]
@@ -121,17 +118,8 @@ MAX_CONTEXT_WIDTH = 8
 DROP_SLICE_LEAVES = 1000
 """Number of leaves removed per slice when a large value is dropped. Takes about 20 ms."""
 
-TRUNCATE_SLICE_DOTS = 500
-"""Number of dots truncated from the log per slice. Takes a few milliseconds."""
-
 MAX_EXTRA_STALE_KEYS = 4096
 """By how much the backlog of an index may exceed the number of keys in the store."""
-
-MIN_BULK_JOIN_LEAVES = 4
-"""A message with fewer leaves gains nothing from the fast path of the merge."""
-
-MAX_HISTORY_DOTS = 4096
-"""Number of truncated log entries retained so that a subscriber can resume. About 500 kB."""
 
 MAX_BASELINES = 4
 """Number of recent baselines retained, because messages in flight may still refer to them."""
@@ -157,85 +145,60 @@ class Store(Kernel):
         super().__init__(replica, clock, StoreSchema)
         self._lock: MutationLock | None = MutationLock()
 
-        # Replicated state. Outside a batch, each dot of the context is in `log` or in `_truncated`.
-        self.log: dict[str, dict[int, bytes]] = {}
-        """The key that each update changed, by replica and counter."""
-        self._truncated = CausalContext()
-        """The dots that were truncated from the log, or adopted without their keys. Only grows."""
-        self._evicted = EvictedLog()
-        self._known_stable = EMPTY_CONTEXT
-        """The latest argument of `truncate_log`. Adopted dots are truncated but may be unstable."""
         self.removals: dict[bytes, Entry] = {}
-        """The removals that are not yet stable. Their payload, `REMOVED`, is never in `entries`.
-        This table also has the hidden writes of expired names; see `hidden_writes.py`.
+        """The writes that are merged, sent and saved with their key, but that no reader may find:
+        the removals that are not stable yet, and the writes that `hidden` has put here.
         """
         self.baselines: dict[bytes, Baseline] = {}
         """The recent baselines by ID, oldest first. The context's own baseline is never evicted."""
-        self.has_batch_exited = False
-        """Set by a wrapper of `batch` when its block ends, in case an interrupt skips the exit."""
-        self._open_batch: OpenBatch | None = None
+        self.open_batch: OpenBatch | None = None
         """The batch whose block is running. Its updates are not logged, queued or announced."""
-
-        # Data derived from the state.
         self.version = 0
         """Increases with every local update and every merge."""
-        self._merged_updates = 0
-        """The approximate number of updates that merges have logged or compacted."""
+        # Each cache starts with the `version` for which it is valid.
+        self._summary_cache = (-1, b"")
+        self._beyond_cache = (-1, EMPTY_CONTEXT, EMPTY_CONTEXT)
+
+        # The parts of the store.
+        self.queues = WorkQueues()
+        """The changed keys that the node has yet to send, save or examine."""
+        # The node hides expired entries in the background, so a read need not hide all of them.
         self.expiries.defers_hiding = True
         self.key_index = KeyIndex(self.is_visible, self._all_keys, self._path_steps, self.expiries)
         self.hashes = LeafHashes(self, self.removals, self.abort_open_batch)
         """The hashes for range sync. Code that modifies a leaf must add it to `hashes.changed`."""
         self.range_merger = RangeMerger(self, self.hashes)
-        self._hidden = HiddenWrites(self, self._place_writes)
-        self.batches = BatchIndex(self.log)
+        """Merges the key ranges that arrive in a range sync."""
+        self.update_log = UpdateLog(self, self.range_merger, self.queues)
+        self.log = self.update_log.keys
+        """The key that each logged update has changed, by replica and counter."""
+        self.batches = self.update_log.batches
+        """The batches among the logged updates."""
+        self.hidden = HiddenWrites(self, self._place_writes)
+        """The writes of the names whose deadline (`Node.expire`) has passed."""
         self.short_contexts = ShortContexts(self.replica)
-        self.history: deque[LogEntry] = deque(maxlen=MAX_HISTORY_DOTS)
-        """The most recently truncated log entries, oldest first."""
-        self._records = StoreRecords(self)
-        # Each cache starts with the `version` for which it is valid.
-        self._summary_cache = (-1, b"")
-        self._beyond_cache = (-1, EMPTY_CONTEXT, EMPTY_CONTEXT)
-
-        # Queues of work for the node. A dict whose values are None is an ordered set.
-        self.unsent: dict[bytes, list[Span]] = {}
-        """The dots of the local updates since the last `take_unsent`, by key."""
-        self.has_unsent_internal = False
-        """Whether `unsent` has a key of one of the node's own values."""
-        self.unsaved: dict[bytes, list[Span]] = {}
-        """Every key whose disk record is out of date, with its dots that the saved log lacks."""
-        self.newly_expired: dict[bytes, None] = {}
-        """The keys with expired writes, waiting for `drop_expired`."""
-        self.unlogged_keys: dict[bytes, None] = {}
-        """The keys of the tombstones and removals whose dots may not be in the log."""
-        self.changed_internal_keys: dict[bytes, None] = {}
-        """The changed keys of the node's own values, whose names start with `INTERNAL`."""
-        self.changed_rights: dict[bytes, None] | None = None
-        """If not None, collects the prefixes of the bounded counters that merges have changed."""
-        self.unchecked_keys: dict[bytes, None] | None = None
-        """If not None, collects the keys that merges and local updates write, oldest first."""
-
-        self.compacted_log = CompactedLog(
-            self, self.log, self.batches, self.range_merger, self.unlogged_keys
+        """Remembers what each local write has replaced, so that its push can be small."""
+        self._messages = MessageBuilder(self, self.removals, self.update_log, self.leaf)
+        self.records = StoreRecords(self)
+        self.collector = GarbageCollector(
+            self,
+            self.removals,
+            self.update_log,
+            self.queues,
+            self.hashes,
+            self.short_contexts,
+            self.records,
         )
 
-        # Settings and callbacks, which the node assigns. No callback may modify the store.
+        # The node changes these settings and callbacks with the methods under "Setup".
         self.limits: WriteLimits | None = None
-        """The size limits of local writes. Merges are never limited."""
         self.limited_prefixes: tuple[bytes, ...] = ()
-        """The node's own values that `limits` applies to, because they hold application data. A
-        full node needs its other values, such as deadlines and invalidations, to clean up.
-        """
         self.frozen = False
-        """Whether the member has left, so that every local write raises `frozen_error(message)`."""
         self.frozen_error: Callable[[str], Exception] = CrdtError
         self.check_reader: Callable[[], None] = lambda: None
-        """Called before every read of the key index. It may raise to reject other threads."""
         self.on_write: Callable[[], None] = lambda: None
-        """Called after each local change, and possibly again after an interrupt."""
         self.on_change: Callable[[bytes], None] = lambda _: None
-        """Called with each key that a local update, a merge or an expiry has changed."""
         self._before_merge: Callable[[str], None] = lambda _: None
-        """Called before a merge changes a name in `_timed_names`."""
 
     # The interface for applications.
 
@@ -249,8 +212,8 @@ class Store(Kernel):
         if not isinstance(name, str):
             raise TypeError(f"name must be a str, not {type(name).__name__}; try: str(name)")
         prefix = section(b"", name, kind)
-        if prefix[:-1] in self._timed_names:
-            self._before_access(name)
+        if prefix[:-1] in self.timed_names:
+            self.before_access(name)
         require_type(self.key_index, prefix, TYPES)
         value = kind.view_of(self, prefix, (kind.KIND, len(prefix)))
         value._lock = self._lock
@@ -264,15 +227,14 @@ class Store(Kernel):
         """
         for encoded_name, path in sections(self.key_index, b"", escape(encode_key(prefix))):
             name = str(decode_key(encoded_name))
-            if path[:-1] in self._timed_names:
-                self._before_access(name)
-                if path[:-1] in self._hidden.names and not self.count(path):
+            if path[:-1] in self.timed_names:
+                self.before_access(name)
+                if path[:-1] in self.hidden.names and not self.count(path):
                     continue
             if not name.startswith(INTERNAL):
                 yield name, TYPES[path[-1]]
 
-    @contextmanager
-    def batch(self, caller: Callable[[], object] = lambda: None) -> Iterator[None]:
+    def batch(self, caller: Callable[[], object] = lambda: None) -> AbstractContextManager[None]:
         """Apply the updates in a `with` block atomically, on this replica and on all others.
 
         If the block raises, all of its updates are rolled back. A nested batch becomes part of the
@@ -289,22 +251,7 @@ class Store(Kernel):
             CrdtError: The batch was rolled back because its block waited.
             ValueError: The batch exceeds `MAX_BATCH_KEYS` keys or `MAX_BATCH_BYTES` bytes.
         """
-        self._check_writable()
-        if self._open_batch is not None:
-            yield
-            return
-        # Only this frame holds a strong reference, so the token is freed when the block exits.
-        token = BlockToken()
-        open_batch = OpenBatch(token, caller)
-        try:
-            self._begin_batch(open_batch)
-            yield
-            self._end_batch(open_batch, commit=True)
-        except BaseException:
-            # If a second interrupt stops the rollback, its traceback retains this frame.
-            del token
-            self._end_batch(open_batch, commit=False)
-            raise
+        return self.run_batch(Block(caller))
 
     def drop(self, name: str) -> None:
         """Remove everything that this replica has seen under `name`, regardless of its type.
@@ -318,16 +265,73 @@ class Store(Kernel):
         if not self.remove(list(self.keys(encode_component(encode_key(name))))):
             raise KeyError(name)
 
+    # Setup by the node.
+
+    def set_callbacks(
+        self,
+        *,
+        on_write: Callable[[], None] | None = None,
+        on_change: Callable[[bytes], None] | None = None,
+        check_reader: Callable[[], None] | None = None,
+        confirm_absence: Callable[[str | bytes], None] | None = None,
+        replica_of: Callable[[str], str] | None = None,
+        frozen_error: Callable[[str], Exception] | None = None,
+    ) -> None:
+        """Replace the given callbacks, and keep the others. No callback may modify the store.
+
+        Args:
+            on_write: Called after each local change, and possibly again after an interrupt.
+            on_change: Called with each key that a local update, a merge or an expiry has changed.
+            check_reader: Called before a read of the key index. It may raise to reject a thread.
+            confirm_absence: Called with a missing key before `setdefault` writes. It may raise.
+            replica_of: Returns the replica of a member, for a transfer of a counter's rights.
+            frozen_error: Builds the exception for a write after `freeze`, from its message.
+        """
+        self.on_write = on_write or self.on_write
+        self.on_change = on_change or self.on_change
+        self.check_reader = check_reader or self.check_reader
+        self.confirm_absence = confirm_absence or self.confirm_absence
+        self.replica_of = replica_of or self.replica_of
+        self.frozen_error = frozen_error or self.frozen_error
+
+    def enable_deadlines(
+        self,
+        before_access: Callable[[str], None],
+        before_write: Callable[[str], None],
+        before_merge: Callable[[str], None],
+    ) -> None:
+        """Let the node hide a name that has just expired, before anything uses its old writes.
+
+        The store calls the callbacks only for `timed_names`, the names that have a deadline.
+        """
+        self.before_access, self.before_write = before_access, before_write
+        self._before_merge = before_merge
+
+    def enable_lanes(self) -> LaneWriter:
+        """Increment counters in *lanes*, which are parts that pass from process to process."""
+        self.lanes = LaneWriter(self.replica)
+        return self.lanes
+
+    def disable_lock(self) -> None:
+        """Stop locking the store and its values, because the node serializes all mutations."""
+        self._lock = None
+
+    def set_limits(self, limits: WriteLimits | None) -> None:
+        """Limit the size of the application's writes. Merges are never limited."""
+        self.limits = limits
+
+    def limit_internal_value(self, prefix: bytes) -> None:
+        """Apply the limits to one of the node's own values, because it holds application data.
+
+        The node's other values, such as deadlines, are exempt. A full node needs them to clean up.
+        """
+        self.limited_prefixes += (prefix,)
+
+    def freeze(self) -> None:
+        """Reject all further local writes, because the member has left and cannot send them."""
+        self.frozen = True
+
     # Local access for the node.
-
-    @property
-    def lock(self) -> MutationLock | None:
-        """The lock of the store and its values, or None if the node serializes all mutations."""
-        return self._lock
-
-    @lock.setter
-    def lock(self, lock: MutationLock | None) -> None:
-        self._lock = lock
 
     def has_name(self, name: str) -> bool:
         """Return whether `types` includes `name`."""
@@ -336,7 +340,7 @@ class Store(Kernel):
             return False
         # Updating the index costs more than a write, so first try the key that was written last,
         # and a key from the stale index.
-        key = self.log.get(self.replica, {}).get(self._last_counter, b"")
+        key = self.log.get(self.replica, {}).get(self.last_counter, b"")
         if not key.startswith(prefix):
             key = self.key_index.guess_first(prefix)
         if key.startswith(prefix) and key not in self.expiries.deadlines and self.is_visible(key):
@@ -360,11 +364,12 @@ class Store(Kernel):
     def write(self, key: bytes, payload: Payload, stamp: int = 0) -> LocalUpdate:
         """Write `payload` under a new dot, replacing all live writes of `key`.
 
-        This is the hot path. In the common case it updates the tables directly, which is three
-        times faster than applying a `Change`, and must have the same effect.
+        This is the hot path. In the common case it performs the steps of `_apply` and `_notify`
+        inline, which is three times faster than building a `Change`. A test compares both paths.
         """
         base, replica = self._base_context or self._renew_base_context(), self.replica
         log = self.log.get(replica)
+        # The fast path handles only an accepted write to a key that has no state besides its leaf.
         if (
             base is None
             or log is None
@@ -376,7 +381,7 @@ class Store(Kernel):
             or (self.limits is not None and not self.limits.admits(key, payload))
         ):
             return self._write_slowly(key, payload, stamp)
-        counter = self._last_counter + 1
+        counter = self.last_counter + 1
         entry = ((stamp, replica, counter, payload),)
         previous = self.entries.get(key, ())
         for _, writer, _, _ in previous:
@@ -385,33 +390,35 @@ class Store(Kernel):
                 break
         # A delta's context omits the baseline, so the delta must then name the writes it replaces.
         replaced = () if self.context._baseline is NO_BASELINE else previous
-        if self._open_batch is not None:
+        if self.open_batch is not None:
             self._check_writable()
-            if self._open_batch is None:
+            if self.open_batch is None:
                 # The check above has just rolled the batch back.
                 return self._write_slowly(key, payload, stamp)
-            self._open_batch.originals.setdefault(key, (previous, ()))
+            # Only readers see this write. The end of the batch logs and queues the net effect.
+            self.open_batch.originals.setdefault(key, (previous, ()))
             self.entries[key] = entry
-            self.context._vector[replica] = self._last_counter = counter
+            self.context._vector[replica] = self.last_counter = counter
             self.hashes.changed[key] = None
             self.key_index.mark_changed(key)
             self.version += 1
             return entry, counter, base, replaced
-        span = replica, counter, counter
+        span, queues = (replica, counter, counter), self.queues
         try:
+            # After an interrupt, `complete_pending_change` repeats the write from this record.
             self._pending_change = key, entry, counter, base
             self.entries[key] = entry
-            self.context._vector[replica] = self._last_counter = counter
+            self.context._vector[replica] = self.last_counter = counter
             log[counter] = key
-            for queue in (self.unsaved, self.unsent):
+            for queue in (queues.unsaved, queues.unsent):
                 if spans := queue.get(key):
                     append_span(spans, span)
                 else:
                     queue[key] = [span]
             self.hashes.changed[key] = None
             if key.startswith(INTERNAL_KEY_PREFIX):
-                self.changed_internal_keys[key] = None
-                self.has_unsent_internal = True
+                queues.changed_internal_keys[key] = None
+                queues.has_unsent_internal = True
             if (changed_keys := self.key_index.changed_keys) is not None:
                 changed_keys[key] = None
             self.version += 1
@@ -424,12 +431,16 @@ class Store(Kernel):
         return entry, counter, base, replaced
 
     def _renew_base_context(self) -> BaseContext | None:
-        """Enable the fast path of `write` again after a merge, if the store's state allows it."""
+        """Return a new snapshot of the context, or None if `write` cannot use its fast path.
+
+        A delta needs the context at the time of its write. To avoid a copy for each write, all
+        writes between two merges share this snapshot, and add only their own counter.
+        """
         if (
             self._pending_change is None
-            and self._open_batch is None
+            and self.open_batch is None
             and self.range_merger.newcomer_keys is None
-            and 0 < self.context.last(self.replica) == self._last_counter < MAX_FAST_PATH_COUNTER
+            and 0 < self.context.last(self.replica) == self.last_counter < MAX_FAST_PATH_COUNTER
         ):
             self._base_context = BaseContext(self.replica, self.context.without_baseline())
         return self._base_context
@@ -437,9 +448,7 @@ class Store(Kernel):
     @mutator(if_reentrant=RUN_INLINE)
     def remove(self, keys: Sequence[bytes]) -> bool:
         """Remove the observed writes of `keys` in one change. Return whether there were any."""
-        existing = [
-            key for key in dict.fromkeys(keys) if key in self.entries or key in self._hidden
-        ]
+        existing = [key for key in dict.fromkeys(keys) if key in self.entries or key in self.hidden]
         if existing:
             self.write_many(*self.plan_removal(existing), as_batch=len(existing) <= MAX_BATCH_KEYS)
         return bool(existing)
@@ -464,12 +473,12 @@ class Store(Kernel):
             raise self.frozen_error(
                 "cannot write: this member has left the cluster, so the change would not replicate"
             )
-        if self._open_batch is not None:
+        if self.open_batch is not None:
             # The block has exited without cleanup if a second interrupt followed the first.
-            if self._has_exited(self._open_batch):
-                self._roll_back(self._open_batch)
+            if self.open_batch.has_exited:
+                self._roll_back(self.open_batch)
             else:
-                self._open_batch.check()
+                self.open_batch.check()
 
     def _all_keys(self) -> Collection[bytes]:
         self.check_reader()
@@ -479,34 +488,61 @@ class Store(Kernel):
         """Find the keys through the indexes, so that the cost does not depend on other values."""
         high = after_prefix(prefix)
         keys = [*self.key_index.range_with_overdue(prefix, high)]
-        keys += self.hashes.hidden.irange(prefix, high, (True, False))
+        keys += self.hashes.invisible.irange(prefix, high, (True, False))
         keys += [key for key in self.hashes.changed if key.startswith(prefix)]
         return [key for key in dict.fromkeys(keys) if key in self.entries]
 
     # Batches. The block writes to the tables directly, so that it can read its own writes. At the
     # end, the store rolls the writes back, and reapplies their net effect as a single change.
 
+    @contextmanager
+    def run_batch(self, block: Block) -> Iterator[None]:
+        """Run `block` as a batch. A wrapper of `batch` uses `block` to report the block's end."""
+        self._check_writable()
+        if self.open_batch is not None:
+            yield
+            return
+        # Only this frame holds a strong reference, so the token is freed when the block exits.
+        token = BlockToken()
+        open_batch = OpenBatch(token, block)
+        try:
+            self._begin_batch(open_batch)
+            yield
+            self._end_batch(open_batch, commit=True)
+        except BaseException:
+            # If a second interrupt stops the rollback, its traceback retains this frame.
+            del token
+            self._end_batch(open_batch, commit=False)
+            raise
+
     @property
     def in_batch(self) -> bool:
-        """Whether the block of a batch is running."""
-        return self._open_batch is not None
+        """Whether a batch is open."""
+        return self.open_batch is not None
+
+    @property
+    def has_batch_exited(self) -> bool:
+        """Whether a batch is open only because an interrupt has skipped the exit of its block."""
+        return self.open_batch is not None and self.open_batch.block.has_exited
+
+    @has_batch_exited.setter
+    def has_batch_exited(self, has_exited: bool) -> None:
+        if self.open_batch is not None:
+            self.open_batch.block.has_exited = has_exited
 
     def abort_open_batch(self) -> None:
-        """Roll back any open batch, so that its writes are not sent or saved.
+        """Roll back any open batch before the node reads, so that no part of it is sent or saved.
 
         The node can find a batch open only if the block is waiting. The batch stays open in an
-        aborted state, so that the remaining writes of the block fail.
+        aborted state, so that all local writes fail until the block has ended.
         """
-        open_batch = self._open_batch
+        open_batch = self.open_batch
         if open_batch is not None:
-            self._roll_back(open_batch, keep_open=not self._has_exited(open_batch))
+            self._roll_back(open_batch, keep_open=not open_batch.has_exited)
 
-    def _has_exited(self, open_batch: OpenBatch) -> bool:
-        return self.has_batch_exited or open_batch.token() is None
-
-    def abandon_batch(self) -> None:
-        """Roll back and close any open batch, so that the node itself can write."""
-        open_batch = self._open_batch
+    def abort_and_close_batch(self) -> None:
+        """Abort any open batch, but accept writes again at once, because the node has to write."""
+        open_batch = self.open_batch
         if open_batch is not None:
             self._roll_back(open_batch)
             open_batch.is_aborted = True
@@ -516,8 +552,7 @@ class Store(Kernel):
         self.complete_pending_change()
         open_batch.context = self.context
         open_batch.last_counter = self.context._vector.get(self.replica, 0)
-        # No signal handler may run between the two assignments.
-        self.has_batch_exited, self._open_batch = False, open_batch
+        self.open_batch = open_batch
 
     @mutator(if_reentrant=REJECT_IF_REENTRANT)
     def _end_batch(self, open_batch: OpenBatch, *, commit: bool) -> None:
@@ -530,20 +565,12 @@ class Store(Kernel):
 
     def _roll_back(self, open_batch: OpenBatch, *, keep_open: bool = False) -> None:
         """Undo the updates that a batch has made so far. Safe to repeat if interrupted."""
-        if self._open_batch is not open_batch:
+        if self.open_batch is not open_batch:
             return
         if not open_batch.is_aborted:
-            change = Change(open_batch.context, open_batch.last_counter)
-            for key, (entry, removals) in open_batch.originals.items():
-                if entry:
-                    change.leaves[key] = entry
-                else:
-                    change.removed_keys.append(key)
-                if removals:
-                    change.removals[key] = removals
-            self._commit(change)
+            self._commit(open_batch.rollback())
         open_batch.is_aborted = keep_open
-        self._open_batch = open_batch if keep_open else None
+        self.open_batch = open_batch if keep_open else None
 
     # Sending: choosing the keys that a peer needs, and encoding them.
 
@@ -551,17 +578,15 @@ class Store(Kernel):
         """Return the dots of the local updates since the previous call, by key."""
         self.abort_open_batch()
         self.complete_pending_change()
-        unsent, self.unsent = self.unsent, {}
-        self.has_unsent_internal = False
-        if self.unchecked_keys is not None:
-            self.unchecked_keys.update(dict.fromkeys(unsent))
-        if self.lanes is not None and self.lanes.archived_lanes:
+        unsent = self.queues.take_unsent()
+        if self.lanes is not None:
             self.lanes.on_keys_changed(unsent)
         return {key: tuple(spans) for key, spans in unsent.items()}
 
     def needs_range_sync(self, peer_context: CausalContext) -> bool:
         """Return whether a peer is missing updates that are no longer in the log."""
-        return bool(self._truncated.common(CausalContext(self.context.beyond(peer_context))))
+        missing = CausalContext(self.context.beyond(peer_context))
+        return bool(self.update_log.truncated.common(missing))
 
     def missing_updates(self, peer_context: CausalContext) -> Missing:
         """Return the next keys and dots that a peer is missing. They must all be in the log."""
@@ -570,16 +595,13 @@ class Store(Kernel):
 
     def encode_messages(
         self,
-        keys: Mapping[bytes, tuple[Span, ...]],
+        keys: KeysToSend,
         size: int,
         *,
         for_range_sync: bool = False,
         is_recent: bool = False,
     ) -> Iterator[tuple[list[bytes], bytes]]:
         """Encode `keys` into messages, and yield the keys and the bytes of each message.
-
-        Each message lists the batches that it depends on, so that the receiver can reject a message
-        that would expose part of a batch.
 
         Args:
             keys: The keys to send, each with the dots that the receiver may add to its context.
@@ -590,62 +612,22 @@ class Store(Kernel):
                 that has been truncated from the log, and do not depend on such batches.
         """
         self.abort_open_batch()
-        batches_by_key: dict[bytes, list[Span]] = {}
-        if for_range_sync:
-            groups = [[key] for key in keys]
-            shared_batches = self.batches.latest()
-        else:
-            groups, batches_by_key = self._group_by_batch(keys)
-            is_recent = is_recent and not (self.compacted_log.has_batches or self._evicted.dots)
-            shared_batches = [] if is_recent else self.batches.global_dependencies(self.context)
-        # Only encoding reveals a message's size, so each attempt corrects the estimate of the next.
-        start, group_count = 0, 16 if size < MAX_MESSAGE_BYTES else len(groups)
-        while start < len(groups):
-            selected = groups[start : start + group_count]
-            message_keys = [*chain.from_iterable(selected)]
-            entries, key_contexts = self._gather_leaves(message_keys, keys)
-            batches = {*shared_batches}
-            if batches_by_key:
-                batches.update(*map(batches_by_key.get, message_keys, repeat(())))
-            fragment = Fragment(entries, self.context, key_contexts, batches=sorted(batches))
-            data = encode(STORE, fragment, relative=True)
-            groups_that_fit = max(1, len(selected) * size // len(data))
-            if len(data) > size and len(selected) > 1:
-                group_count = min(groups_that_fit, len(selected) - 1)
-            elif len(data) > MAX_MESSAGE_BYTES and len(message_keys) > 1:
-                # The group is too large for any message, so its keys lose their atomicity.
-                groups[start : start + 1] = [[key] for key in message_keys]
-                for key in entries:
-                    batches_by_key.pop(key, None)
-            else:
-                yield message_keys, data
-                start += len(selected)
-                # Aim slightly low, because a message that is too large must be encoded again.
-                group_count = groups_that_fit - groups_that_fit // 16
+        yield from self._messages.encode(
+            keys, size, for_range_sync=for_range_sync, is_recent=is_recent
+        )
 
-    def fragment_of(self, keys: Mapping[bytes, tuple[Span, ...]]) -> Fragment:
-        """Return unsent `keys` as one message, which is valid until the next change.
-
-        Updates that have become stable in the meantime are omitted, because garbage collection may
-        have dropped their effect.
-        """
+    def fragment_of(self, keys: KeysToSend) -> Fragment:
+        """Return unsent `keys` as one message, which is valid until the next change."""
         self.abort_open_batch()
-        log = self.log.get(self.replica, {})
-        keys = {key: spans for key, spans in keys.items() if span_end(spans[-1]) in log}
-        entries, key_contexts = self._gather_leaves([*keys], keys)
-        batches = {*self.batches_of(keys), *self.batches.global_dependencies(self.context)}
-        return Fragment(entries, self.context, key_contexts, batches=sorted(batches))
+        return self._messages.fragment_of(keys)
 
-    def batches_of(self, keys: Mapping[bytes, tuple[Span, ...]]) -> list[Span]:
+    def batches_of(self, keys: KeysToSend) -> list[Span]:
         """Return the logged batches on which a message with `keys` depends."""
-        if not self.batches:
-            return []
-        _, batches_by_key = self._group_by_batch(keys)
-        return sorted({*chain.from_iterable(batches_by_key.values())})
+        return self._messages.batches_of(keys)
 
     def leaf(self, key: bytes, spans: tuple[Span, ...]) -> tuple[Entry, KeyContext]:
         """Return the current state of `key`, to be sent as the effect of the dots `spans`."""
-        entry = self._writes_of(key)
+        entry = self.writes_of(key)
         if len(entry) == 1:
             _, replica, counter, _ = entry[0]
             if spans == ((replica, counter, counter),):
@@ -680,33 +662,6 @@ class Store(Kernel):
         """
         state = self.hashes.combined().to_bytes(16, "big") + self.context.fingerprint()
         return blake2b(state, digest_size=16).hexdigest()
-
-    def _group_by_batch(
-        self, keys: Mapping[bytes, tuple[Span, ...]]
-    ) -> tuple[list[list[bytes]], dict[bytes, list[Span]]]:
-        """Return the groups of keys that must share a message, and the batches of each key."""
-        batched = {
-            key: covered_dots(*self.leaf(key, keys[key])) for key in keys if key in self.batches
-        }
-        groups, batches_by_key = self.batches.group_keys(batched) if batched else ([], {})
-        return [[key] for key in keys if key not in batched] + groups, batches_by_key
-
-    def _gather_leaves(
-        self, keys: Sequence[bytes], dots_by_key: Mapping[bytes, tuple[Span, ...]]
-    ) -> tuple[dict[bytes, Entry], dict[bytes, KeyContext]]:
-        """Return the entries and per-key contexts of a message that contains `keys`."""
-        # In a range sync, most leaves are sent exactly as they are stored, so copy them in bulk.
-        entries = dict(zip(keys, map(self.entries.get, keys, repeat(())), strict=True))
-        key_contexts: dict[bytes, KeyContext] = {}
-        removals, extra = self.removals, self.extra_contexts
-        for key in keys:
-            if dots_by_key[key] or key in removals or key in extra or not entries[key]:
-                entries[key], key_context = self.leaf(key, dots_by_key[key])
-                if key_context != NO_KEY_CONTEXT or not entries[key]:
-                    key_contexts[key] = key_context
-                if not entries[key]:
-                    del entries[key]
-        return entries, key_contexts
 
     def _beyond_context(self, extra: CausalContext) -> CausalContext:
         """Return the part of `extra` beyond the main context. Consecutive keys often share it."""
@@ -780,10 +735,7 @@ class Store(Kernel):
     @property
     def stable(self) -> CausalContext:
         """A copy of the truncated dots, which all known replicas have seen."""
-        if self.compacted_log.segments or self._evicted.dots:
-            unstable = union(self.compacted_log.dots, self._evicted.dots)
-            return CausalContext(self._truncated.beyond(unstable))
-        return self._truncated.copy()
+        return self.update_log.stable_dots()
 
     def truncate_log(self, stable: CausalContext) -> bool:
         """Truncate one slice of the log, collect its tombstones, and return whether more remain.
@@ -792,141 +744,28 @@ class Store(Kernel):
             stable: A causally stable context: every replica has seen these updates, and this
                 replica has seen all updates that are concurrent with them.
         """
-        if self._open_batch is not None:
+        if self.open_batch is not None:
             self.abort_open_batch()
             # `stable` may contain uncommitted dots of the batch.
             return False
         self.complete_pending_change()
-        self._known_stable = stable.copy()
-        self.batches.mark_stable(stable, self.context)
-        if self._truncate_compacted_log(stable) or self._collect_evicted(stable):
-            return True
-        budget = TRUNCATE_SLICE_DOTS
-        for replica, low, high in CausalContext(stable.beyond(self._truncated)).spans():
-            # Only the dots before a replica's first gap can be truncated.
-            if high <= stable.seen(replica):
-                count = min(high - low + 1, budget)
-                self._collect_updates(self._remove_from_log(replica, low, low + count - 1), stable)
-                budget -= count
-                if not budget:
-                    return True
-        baseline = self.context.baseline
-        if self._truncated.baseline is not baseline and stable.baseline is baseline:
-            self._truncated.use_baseline(baseline)
-        # Tombstones from a range sync or from disk can be collected once their dots are stable too.
-        is_syncing = self.range_merger.progress is not None
-        if not self.unlogged_keys or is_syncing or not stable.covers(self._truncated):
-            return False
-        for _ in range(min(budget, len(self.unlogged_keys))):
-            key, _ = self.unlogged_keys.popitem()
-            self._collect_key(key, stable)
-        return bool(self.unlogged_keys)
+        return self.collector.truncate(
+            stable, is_range_syncing=self.range_merger.progress is not None
+        )
 
     def remove_tombstones(self, keys: Iterable[bytes]) -> None:
         """Remove the counter parts among `keys` that are fully reset."""
         if reset := [key for key in keys if key in self.entries and not self.is_visible(key)]:
             self.write_many((), reset)
 
-    def _truncate_compacted_log(self, stable: CausalContext) -> bool:
-        """Collect one slice of the stable compacted keys, and return whether more remain."""
-        self.compacted_log.truncate(stable)
-        keys = self.compacted_log.stable_keys
-        for key in keys[-TRUNCATE_SLICE_DOTS:]:
-            self._collect_key(key, stable)
-            if key not in self.entries and key not in self.removals:
-                self.unlogged_keys.pop(key, None)
-        del keys[-TRUNCATE_SLICE_DOTS:]
-        return bool(keys)
-
-    def _collect_evicted(self, stable: CausalContext) -> bool:
-        """Collect one slice of the stable evicted dots, and return whether more may remain."""
-        if not self._evicted.dots:
-            return False
-        updates = self._evicted.take_stable(stable, TRUNCATE_SLICE_DOTS)
-        self._collect_updates(updates, stable)
-        return len(updates) == TRUNCATE_SLICE_DOTS
-
-    def _evict_log(self, max_dots: int) -> bool:
-        """Evict a slice of the oldest dots in the longest log. Return whether there were any."""
-        if self._open_batch is not None:
+    def evict_log(self, max_dots: int) -> bool:
+        """Shorten the log by a slice of dots that are not stable. Return whether there were any."""
+        if self.open_batch is not None:
             return False
         self.complete_pending_change()
-        spans = [*self.context.beyond(self._truncated)]
-        spans = [(name, low, high) for name, low, high in spans if high <= self.context.seen(name)]
-        if not spans:
-            return False
-        replica, low, high = max(spans, key=lambda span: len(self.log.get(span[0], ())))
-        high = min(high, low + min(max_dots, TRUNCATE_SLICE_DOTS) - 1)
-        keys = map(self.log[replica].__getitem__, range(low, high + 1))
-        if self.batches and any(map(self.batches.__contains__, keys)):
-            # The keys of these batches are about to be forgotten, so every message must list them.
-            last = self.batches.end_of(replica, high)
-            self.batches.learn([(replica, last, last)])
-        self._evicted.dots.add_span(replica, low, high)
-        for _, counter, key in self._remove_from_log(replica, low, high):
-            if (
-                key in self.removals
-                or key in self.extra_contexts
-                or key in self.short_contexts.replaced
-                or (key in self.entries and not self.is_visible(key))
-            ):
-                self._evicted.add_garbage(key, replica, counter)
-        return True
+        return self.collector.evict(max_dots)
 
-    def _remove_from_log(self, replica: str, low: int, high: int) -> list[LogEntry]:
-        """Remove and return the oldest log entries of `replica`, from `low` to `high`."""
-        log = self.log.get(replica, {})
-        removed = [(replica, each, log.pop(each)) for each in range(low, high + 1) if each in log]
-        self.history.extend(removed)
-        for _, counter, key in removed if self.batches else ():
-            if key in self.batches and (first := self.batches.truncate(key, replica, counter)):
-                self._records.delete_batch(replica, first)
-        if not log:
-            self.log.pop(replica, None)
-        self._truncated.add_span(replica, low, high)
-        self._records.delete_log_entries((replica, low, high))
-        return removed
-
-    def _collect_updates(self, updates: list[LogEntry], stable: CausalContext) -> None:
-        for replica, counter, key in updates:
-            if key in self.short_contexts.replaced and replica == self.replica:
-                self.short_contexts.on_truncated(key, self._writes_of(key), counter)
-            self._collect_key(key, stable)
-
-    def _collect_key(self, key: bytes, stable: CausalContext) -> None:
-        """Garbage-collect the extra context, removals and tombstone of `key` if they are stable."""
-        if key in self.extra_contexts:
-            self.prune((key,))
-        if key in self.removals:
-            if unstable := tuple(
-                write
-                for write in self.removals[key]
-                if write[PAYLOAD] is not REMOVED or dot_of(write) not in stable
-            ):
-                self.removals[key] = unstable
-                return
-            self.short_contexts.on_collected(key, map(dot_of, self.removals.pop(key)))
-            self._mark_dirty(key)
-        entry = self.entries.get(key)
-        if not entry and self.lanes is not None and self.lanes.tombstones:
-            self.lanes.on_key_removed(key)
-        if (
-            entry
-            and type(entry[0][PAYLOAD]) in TOMBSTONE_TYPES
-            and key not in self.extra_contexts
-            and not self.is_visible(key)
-            and non_expiring(entry) is entry  # Expired writes reappear if the clock moves back.
-            and stable.covers(dots(entry))
-        ):
-            if self.lanes is not None and self.schema.leaf_type(key) is PNCounter:
-                # Only the part's writer knows that no later version exists. The owner of the part's
-                # lane calls `remove_tombstones`. Without an owner, the tombstone is archived.
-                self.lanes.tombstones.setdefault(lane_of(counter_part(key)), {})[key] = None
-                return
-            self.short_contexts.on_collected(key, map(dot_of, self.entries.pop(key)))
-            self._mark_dirty(key)
-
-    def _trim_indexes(self, slices: int) -> None:
+    def trim_indexes(self, slices: int) -> None:
         """Update up to `slices` slices of each index whose backlog has outgrown the store.
 
         A smaller backlog can wait for a read or for idle time.
@@ -937,11 +776,6 @@ class Store(Kernel):
             has_sorted = self.key_index.count_stale() > limit and self.key_index.advance()
             if not (has_hashed or has_sorted):
                 return
-
-    def _mark_dirty(self, key: bytes) -> None:
-        """Schedule `key` to be hashed and saved again, for a modification that has no dot."""
-        self.hashes.changed[key] = None
-        add_spans(self.unsaved, key, [])
 
     # Expiry (TTL). An expired write is hidden at first, and dropped when the node decides so.
 
@@ -969,45 +803,18 @@ class Store(Kernel):
             confirmed_ns: The latest confirmed time. Writes that expire later are kept.
             exempt: The dots of writes that must be kept regardless.
         """
-        entry = self.entries.get(key, ())
-        expired = [write for write in entry if type(write[PAYLOAD]) is Expired]
-        dropped = [
-            write
-            for write in expired
-            if (include_unstable or dot_of(write) in self._truncated)
-            and (include_unstable or dot_of(write) not in self.compacted_log.dots)
-            and (include_unstable or dot_of(write) not in self._evicted.dots)
-            and expiry_of(write[PAYLOAD]) * EXPIRY_UNIT_NS <= confirmed_ns
-            and dot_of(write) not in exempt
-        ]
-        if dropped:
-            self.short_contexts.on_collected(key, map(dot_of, dropped))
-            self._mark_dirty(key)
-            if remaining := tuple(write for write in entry if write not in dropped):
-                self.entries[key] = remaining
-            else:
-                del self.entries[key]
-            self._collect_key(key, self._known_stable)
-            if key not in self.entries:
-                self.hashes.discard(key)
-            elif not self.is_visible(key):
-                self.unlogged_keys[key] = None
-            if key.startswith(INTERNAL_KEY_PREFIX):
-                self.changed_internal_keys[key] = None
-        if len(dropped) < len(expired):
-            return False
-        self.expiries.hidden.pop(key, None)
-        return True
+        return self.collector.drop_expired(key, include_unstable, confirmed_ns, exempt)
 
-    # The hidden writes of expired names.
+    # Expired names. `hidden` decides which writes to hide, and the node removes them later.
 
-    def _live_writes(self, key: bytes) -> Entry:
+    def live_writes(self, key: bytes) -> Entry:
+        """Return the live writes of `key`, including hidden writes."""
         if key not in self.removals:
             return self.entries.get(key, ())
-        return tuple([write for write in self._writes_of(key) if write[PAYLOAD] is not REMOVED])
+        return tuple([write for write in self.writes_of(key) if write[PAYLOAD] is not REMOVED])
 
     def _place_writes(self, key: bytes, shown: Entry, hidden: Entry) -> None:
-        """Divide the live writes of `key` between the two tables. Safe to repeat if interrupted."""
+        """Divide the live writes of `key` between `entries` and `removals`. Safe to repeat."""
         hidden += tuple([w for w in self.removals.get(key, ()) if w[PAYLOAD] is REMOVED])
         if hidden:
             self.removals[key] = hidden
@@ -1020,13 +827,13 @@ class Store(Kernel):
         if shown:
             # The checks that follow a merge have skipped the writes while they were hidden.
             self.join_count += 1
-            self._queue_checks(leaves)
+            self.queues.add_merged(leaves)
             if self.lanes is not None:
                 self.lanes.on_keys_changed(leaves)
         if self._pending_change is None:
             self.on_change(key)
 
-    def _remove_hidden(self, removal: Removal) -> None:
+    def remove_hidden(self, removal: Removal) -> None:
         """Apply `removal`. Unlike other updates, it replaces only some writes of its keys."""
         self._check_writable()
         self.complete_pending_change()
@@ -1035,6 +842,7 @@ class Store(Kernel):
             change.leaves[key] = ((stamp, self.replica, counter, payload),)
         change.removed_keys = removal.keys
         self._record_local_dots(change)
+        # Every key now has its dot, so the writes that stay can be put back.
         change.removed_keys = [key for key in removal.keys if not removal.kept[key]]
         for key, kept in removal.kept.items():
             if kept:
@@ -1061,22 +869,11 @@ class Store(Kernel):
             seen = self.decode(position).known
         except UnknownBaseline:
             return None
-        changed: dict[bytes, None] = {}
-        history = {(replica, counter): key for replica, counter, key in self.history}
-        for replica, low, high in self.context.beyond(seen):
-            log = self.log.get(replica, {})
-            if high - low >= len(log) + len(history):
-                return None
-            for counter in range(low, high + 1):
-                key = log.get(counter) or history.get((replica, counter))
-                if key is None:
-                    return None
-                # Move the key to the end.
-                changed[key] = changed.pop(key, None)
-                if len(changed) > max_keys:
-                    return None
+        changed = self.update_log.keys_since(seen, max_keys)
+        if changed is None:
+            return None
         # Hiding has no dot, so the subscriber may have missed it.
-        changed.update(dict.fromkeys(islice(self._hidden.all_keys(), max_keys + 1)))
+        changed.update(dict.fromkeys(islice(self.hidden.all_keys(), max_keys + 1)))
         return list(changed) if len(changed) <= max_keys else None
 
     # Persistence. The node saves key-value records, which `StoreRecords` builds.
@@ -1084,7 +881,7 @@ class Store(Kernel):
     @property
     def is_unsaved(self) -> bool:
         """Whether `take_records` would return any records."""
-        return bool(self.unsaved) or self._records.has_truncated
+        return bool(self.queues.unsaved) or self.records.has_truncated
 
     def take_records(self, prefix: bytes = b"") -> list[Record]:
         """Return the changes since the previous call as records whose keys start with `prefix`.
@@ -1093,11 +890,11 @@ class Store(Kernel):
         """
         self.abort_open_batch()
         self.complete_pending_change()
-        return self._records.take(prefix)
+        return self.records.take(prefix)
 
     def discard_records(self) -> None:
         """Drop the pending records without building them. For nodes that have no disk."""
-        self._records.discard()
+        self.records.discard()
 
     @mutator(if_reentrant=RUN_INLINE)
     def load(self, records: Mapping[bytes, bytes], prefix: bytes = b"") -> None:
@@ -1106,7 +903,7 @@ class Store(Kernel):
         Raises:
             CrdtError: The records are malformed. No data is loaded.
         """
-        self._records.load(records, prefix)
+        self.records.load(records, prefix)
         self.prune()
         if self.context.width > MAX_CONTEXT_WIDTH:
             self.use_baseline(self.context.as_baseline())
@@ -1117,7 +914,8 @@ class Store(Kernel):
     # Extensions of the kernel's atomic changes. `_commit` calls `_apply` and then `_notify`, and
     # repeats both after an exception, so each of their steps must be idempotent.
 
-    def _check_writes(self, writes: Sequence[NewWrite]) -> None:
+    def check_writes(self, writes: Sequence[NewWrite]) -> None:
+        """Raise if the store accepts no local writes now, or if `writes` exceed a limit."""
         self._check_writable()
         if self.limits is not None:
             self.limits.check(self.entries, filter(self._is_limited, writes))
@@ -1129,12 +927,12 @@ class Store(Kernel):
     def _commit(self, change: Change) -> None:
         if change.is_local:
             self._record_local_dots(change)
-        elif self._timed_names:
+        elif self.timed_names:
             for prefix in dict.fromkeys(map(first_component, change.new_dots)):
-                if prefix in self._timed_names:
-                    self._before_merge(self._timed_names[prefix])
-            if self._hidden.names:
-                self._hidden.before_merge(change.new_dots)
+                if prefix in self.timed_names:
+                    self._before_merge(self.timed_names[prefix])
+            if self.hidden.names:
+                self.hidden.before_merge(change.new_dots)
         super()._commit(change)
 
     def _record_local_dots(self, change: Change) -> None:
@@ -1147,11 +945,11 @@ class Store(Kernel):
             change.removals[key] = ((0, replica, counter, REMOVED),)
         for key in new_dots:
             if key in self.entries or key in self.removals:
-                self.short_contexts.before_write(key, self._writes_of(key))
-        if self._open_batch is not None:
+                self.short_contexts.before_write(key, self.writes_of(key))
+        if self.open_batch is not None:
             for key in new_dots:
                 original = self.entries.get(key, ()), self.removals.get(key, ())
-                self._open_batch.originals.setdefault(key, original)
+                self.open_batch.originals.setdefault(key, original)
             change.new_dots = {}
         elif change.is_batch and len(new_dots) > 1:
             change.batches = [(replica, first, first + len(new_dots) - 1)]
@@ -1164,66 +962,30 @@ class Store(Kernel):
             for key in changed:
                 self.removals.pop(key, None)
         self.removals.update(change.removals)
-        if self._hidden.names:
-            self._hidden.on_changed(changed)
+        if self.hidden.names:
+            self.hidden.on_changed(changed)
         changed.update(dict.fromkeys(change.new_dots))
         self.hashes.changed.update(changed)
         if self.limits is not None:
             self.limits.count_leaves(change.leaves)
-        if self.lanes is not None and self.lanes.archived_lanes:
+        if self.lanes is not None:
             self.lanes.on_keys_changed(changed)
-        self._log_and_queue(change)
+        self.update_log.add_change(change)
+        self.queues.add_change(change)
+        if change.batches or change.truncated is not None:
+            self.records.add_change(change)
         if change.range_sync is not None or change.truncated is not None:
+            # These leaves came without log entries, so no truncation would find their garbage.
             tombstones = filterfalse(self.is_visible, possible_tombstones(change.leaves))
-            self.unlogged_keys.update(dict.fromkeys((*tombstones, *change.removals)))
+            self.queues.unlogged_keys.update(dict.fromkeys((*tombstones, *change.removals)))
         if change.range_sync is not None:
             self.range_merger.progress = change.range_sync
         elif self.range_merger.newcomer_keys is not None:
+            # A new member's first range sync must know every key that did not come from the sync.
+            # The fast path of `write` does not report its keys, so it stays disabled.
             self.range_merger.newcomer_keys.update(changed)
-            # Disable the fast path of `write`, which does not update `newcomer_keys`.
             self._base_context = None
-        if change.truncated is not None:
-            self._truncated = union(self._truncated, change.truncated)
-            self._records.has_truncated = True
-            self._merged_updates += len(change.new_dots)
         self.version += 1
-
-    def _log_and_queue(self, change: Change) -> None:
-        """Add the dots and batches of `change` to the log, and its keys to the node's queues."""
-        for key, spans in change.new_dots.items():
-            if key.startswith(INTERNAL_KEY_PREFIX):
-                self.changed_internal_keys[key] = None
-                self.has_unsent_internal |= change.is_local
-            if not spans:
-                # Sharing the empty list is safe, because it is replaced and never mutated.
-                self.unsaved.setdefault(key, spans)
-                continue
-            add_spans(self.unsaved, key, spans)
-            if change.is_local:
-                add_spans(self.unsent, key, spans)
-            for replica, low, high in spans:
-                log = self.log.get(replica) or self.log.setdefault(replica, {})
-                log[low] = key
-                if not change.is_local:
-                    self._merged_updates += high - low + 1
-                if low < high:
-                    log.update(dict.fromkeys(range(low, high + 1), key))
-        if not change.is_local:
-            self._queue_checks(change.leaves)
-        for batch in change.batches:
-            self.batches.add(*batch)
-            self._records.add_batch(*batch)
-
-    def _queue_checks(self, keys: Collection[bytes]) -> None:
-        """Queue the merged `keys` for the node's checks of counters."""
-        if self.changed_rights is not None:
-            for key in keys:
-                if BoundedCounter.KIND in key and self.schema.leaf_type(key) is BoundedCounter:
-                    _, _, prefix = parse_key(key)
-                    self.changed_rights[prefix] = None
-        if self.unchecked_keys is not None:
-            for key in keys:
-                self.unchecked_keys[key] = self.unchecked_keys.pop(key, None)
 
     def _notify(self, change: Change) -> None:
         if change.is_local and change.new_dots:
@@ -1233,9 +995,8 @@ class Store(Kernel):
 
     def _on_expiry_change(self, key: bytes) -> None:
         super()._on_expiry_change(key)
-        self.hashes.changed[key] = self.newly_expired[key] = None
-        if key.startswith(INTERNAL_KEY_PREFIX):
-            self.changed_internal_keys[key] = None
+        self.hashes.changed[key] = None
+        self.queues.add_expired(key)
         self.on_change(key)
 
     # Extensions of the kernel's merge. A merge runs on a *draft*: a shallow copy of the store that
@@ -1258,50 +1019,19 @@ class Store(Kernel):
         self, key: bytes, remote: Entry, key_context: KeyContext, known: CausalContext
     ) -> bool:
         if not remote:
+            # The sender has already collected the garbage that these dots have left.
             latest = {replica: high for replica, _, high in key_context.covered}
             self.short_contexts.on_collected(key, latest.items())
         return super()._join_leaf(key, remote, key_context, known)
 
     def _join_in_bulk(self, fragment: Fragment) -> Fragment:
-        """Join each leaf that is one new write, and that replaces at most one local write."""
-        if len(fragment.entries) < MIN_BULK_JOIN_LEAVES:
-            return fragment
-        known, key_contexts, plan = fragment.known, fragment.key_contexts, self._plan
-        entries, extra_contexts, removals = self.entries, self.extra_contexts, self.removals
-        remaining: dict[bytes, Entry] = {}
-        # The run of consecutive new dots that has not been added to the context yet.
-        writer, first, last = "", 1, 0
-        is_new = False
-        for key, entry in fragment.entries.items():
-            _, replica, counter, payload = entry[0]
-            if replica != writer or counter != last + 1:
-                if first <= last:
-                    self.context.add_span(writer, first, last)
-                writer, first, last = replica, counter, counter - 1
-                is_new = counter > self.context.last(replica)
-            local = entries.get(key)
-            if (
-                not is_new
-                or len(entry) > 1
-                or payload is REMOVED
-                or key in key_contexts
-                or key in extra_contexts
-                or key in removals
-                or (local and (len(local) > 1 or dot_of(local[0]) not in known))
-            ):
-                remaining[key] = entry
-            else:
-                plan.leaves[key] = entry
-                plan.new_dots[key] = [(replica, counter, counter)]
-                last = counter
-        if first <= last:
-            self.context.add_span(writer, first, last)
-        return Fragment(remaining, known, key_contexts)
+        return join_simple_leaves(self, self.removals, fragment)
 
     def _record_dots(self, key: bytes, spans: list[Span]) -> None:
         add_spans(self._plan.new_dots, key, spans)
 
-    def _writes_of(self, key: bytes) -> Entry:
+    def writes_of(self, key: bytes) -> Entry:
+        """Return all that a merge needs of `key`: its live writes and its removals."""
         removals = self.removals.get(key)
         entry = self.entries.get(key, ())
         return tuple(sorted(entry + removals, reverse=True)) if removals else entry
@@ -1315,13 +1045,7 @@ class Store(Kernel):
     def _drop_extra(self, key: bytes) -> None:
         if key not in self.extra_contexts or not has_compact_record(self, key):
             # The key's record on disk must be rewritten without the context, or deleted.
-            add_spans(self.unsaved, key, [])
+            add_spans(self.queues.unsaved, key, [])
         super()._drop_extra(key)
-        if key in self.hashes.hidden:
+        if key in self.hashes.invisible:
             self.hashes.changed[key] = None
-
-
-def counter_part(key: bytes) -> bytes:
-    """Return the name of the part at `key`, or b"" if `key` does not belong to a `PNCounter`."""
-    *_, innermost = walk(key, TYPES)
-    return key[innermost.end :] if innermost.kind is PNCounter else b""

@@ -124,7 +124,7 @@ class Counter(Replicated):
 
     def _parts(self) -> Sums | list[bytes]:
         """Return the cached sums, or the keys of the parts if there are only a few."""
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         kernel = self._kernel
         if not self._prefix and len(kernel.entries) <= MAX_UNCACHED_PARTS:

@@ -37,9 +37,9 @@ class GCounter(Counter):
         if n == 0:
             return self._change([])
         full_key = self._prefix + self.replica.encode()
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             # A hidden part must stay intact, because it may be revealed again.
-            while full_key not in self._kernel.entries and self._kernel._live_writes(full_key):
+            while full_key not in self._kernel.entries and self._kernel.live_writes(full_key):
                 full_key += b"+"
         total = self._total(self._kernel.entries.get(full_key, ())) + n
         # Test a cheap upper bound first, and compute the exact value only near the limit.

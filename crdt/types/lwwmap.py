@@ -154,7 +154,7 @@ class LWWMap(Replicated, DictMethods[Value]):
         return self._change(list(zip(keys, repeat(DELETED), stamps)))
 
     def _last_key(self) -> Key | None:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         entries = self._entries(self._kernel.key_index.descending(self._prefix))
         return next((key for key, _ in entries), None)
@@ -171,7 +171,7 @@ class LWWMap(Replicated, DictMethods[Value]):
         self.delete(key)
 
     def __getitem__(self, key: Key) -> Value:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         try:
             entry = self._kernel.entries[self._prefix + encode_key(key)]
@@ -197,7 +197,7 @@ class LWWMap(Replicated, DictMethods[Value]):
         return map(decode_key, self._keys())
 
     def __len__(self) -> int:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         return self._kernel.count(self._prefix)
 
@@ -233,7 +233,7 @@ class LWWMap(Replicated, DictMethods[Value]):
 
     def prefix(self, prefix: Key) -> Iterator[tuple[StoredKey, Value]]:
         """Iterate over the entries whose key starts with `prefix`, in key order."""
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         low = self._prefix + encode_key(prefix)
         return self._entries(self._kernel.key_index.list_range(low, after_prefix(low)))
@@ -287,7 +287,7 @@ class LWWMap(Replicated, DictMethods[Value]):
         return [payload if payload is DELETED else check_expiring(payload) for payload in payloads]
 
     def _bounds(self, start: Key | None, stop: Key | None) -> tuple[bytes, bytes | None]:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         low = self._prefix + (b"" if start is None else encode_key(start))
         high = after_prefix(self._prefix) if stop is None else self._prefix + encode_key(stop)

@@ -118,7 +118,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         return self.value == other if isinstance(other, dict) else NotImplemented
 
     def __contains__(self, key: object) -> bool:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         try:
             path = self._prefix + encode_component(encode_key(key))  # type: ignore[arg-type]
@@ -128,13 +128,13 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         return self._kernel.key_index.any_key(path) is not None
 
     def __len__(self) -> int:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         return self._kernel.key_index.names(self._prefix)
 
     def __iter__(self) -> Iterator[StoredKey]:
         """Iterate over a snapshot of the keys, in order."""
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         names = [name for name, _ in sections(self._kernel.key_index, self._prefix)]
         return map(decode_key, dict.fromkeys(names))
@@ -146,7 +146,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         If a key was created concurrently with several types, the first type in this list is shown:
         counter, flag, register, mvregister, set, map.
         """
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         values: dict[Key, Any] = {}
         # Use an explicit stack, because maps can nest deeper than Python's recursion limit.
@@ -175,7 +175,7 @@ class ORMap(Replicated, Mapping[StoredKey, Any]):
         return check(key, cls.INSIDE)
 
     def _open(self, key: Key, kind: type[T]) -> T:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         path = section(self._prefix, key, kind)
         require_type(self._kernel.key_index, path, self._kernel.schema.INSIDE)

@@ -147,7 +147,7 @@ class ORSet(Replicated, SetMethods):
         return latest_value(self._entry(key), self.clock) is not DELETED
 
     def __len__(self) -> int:
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         return self._kernel.count(self._prefix)
 
@@ -160,7 +160,7 @@ class ORSet(Replicated, SetMethods):
 
         This suits slow consumers. Elements added or removed during iteration may or may not appear.
         """
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         low = self._prefix
         keys = self._kernel.key_index.walk(low, after_prefix(low))

@@ -125,16 +125,16 @@ class Replicated(Schema, ABC):
     def _hide_if_expired(self) -> None:
         """Hide this value if the deadline of its name has passed.
 
-        Callers first test `_timed_names` themselves, so that other names do not pay for a call.
+        Callers first test `timed_names` themselves, so that other names do not pay for a call.
         """
         kernel, lock = self._kernel, self._lock
-        if (name := kernel._timed_names.get(self._name_prefix)) is None:
+        if (name := kernel.timed_names.get(self._name_prefix)) is None:
             return
         if lock is None:
-            kernel._before_access(name)
+            kernel.before_access(name)
         # An operation that has begun must see the same state until it ends.
         elif not lock.critical_section._is_owned():  # type: ignore[attr-defined]
-            lock.read(kernel._before_access, name)
+            lock.read(kernel.before_access, name)
 
     def _has_cached_leaf(self) -> bool:
         """Return whether the most recently seen leaf of this value is still visible.
@@ -208,7 +208,7 @@ class Replicated(Schema, ABC):
 
     def state(self) -> Fragment:
         """Return the full state as a fragment that another value of this type can merge."""
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         return self._kernel.state(self._prefix)
 
@@ -323,8 +323,8 @@ class Replicated(Schema, ABC):
         """Write `payload` to `full_key`, which includes the prefix, and return the delta."""
         if self._prefix:
             self._require_type(full_key)
-            if self._name_prefix in self._kernel._timed_names:
-                self._kernel._before_write(self._kernel._timed_names[self._name_prefix])
+            if self._name_prefix in self._kernel.timed_names:
+                self._kernel.before_write(self._kernel.timed_names[self._name_prefix])
         kind, prefix_length = self._root
         update = self._kernel.write(full_key, payload, stamp)
         return Delta(kind, (), full_key[prefix_length:], update)
@@ -351,8 +351,8 @@ class Replicated(Schema, ABC):
             # All keys belong to this value, so checking the first key is enough.
             for key, _, _ in writes[:1]:
                 self._require_type(key)
-            if self._name_prefix in self._kernel._timed_names:
-                self._kernel._before_write(self._kernel._timed_names[self._name_prefix])
+            if self._name_prefix in self._kernel.timed_names:
+                self._kernel.before_write(self._kernel.timed_names[self._name_prefix])
         fragment = self._kernel.write_many(writes, removals)
         if prefix_length:
             entries = {key[prefix_length:]: entry for key, entry in fragment.entries.items()}
@@ -365,13 +365,13 @@ class Replicated(Schema, ABC):
 
     def _entry(self, key: bytes) -> Entry:
         """Return the live writes of `key`, or an empty tuple."""
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         return self._kernel.entries.get(self._prefix + key, ())
 
     def _keys(self) -> Iterator[bytes]:
         """Return an iterator over a sorted snapshot of the visible keys."""
-        if self._name_prefix in self._kernel._timed_names:
+        if self._name_prefix in self._kernel.timed_names:
             self._hide_if_expired()
         prefix_length = len(self._prefix)
         keys = self._kernel.key_index.list_range(self._prefix, after_prefix(self._prefix))

@@ -31,7 +31,7 @@ from coterie.crdt.maintenance.part_archive import (
     locate,
     merge_totals,
 )
-from coterie.crdt.store.store import counter_part
+from coterie.crdt.store.formats import counter_part
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND

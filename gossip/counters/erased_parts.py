@@ -14,7 +14,7 @@ from collections.abc import Collection
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.lanes import SEPARATOR, LaneWriter, lane_of
 from coterie.crdt.maintenance.erasure import ERASED_PARTS, parse_totals, restore_tombstone
-from coterie.crdt.store.store import counter_part
+from coterie.crdt.store.formats import counter_part
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND
@@ -59,22 +59,23 @@ class ErasedParts:
         """Check the next slice of keys, and remove the records in the `owned` lanes."""
         store = self._store
         if not self._writer.erased:
-            store.unchecked_keys = None
+            store.queues.disable_unchecked_keys()
             self._obsolete = []
             return
+        unchecked = store.queues.unchecked_keys
         # A scan of all keys begins only once the previous scan is about to end.
-        if store.unchecked_keys is None or (
-            self._has_new_records and len(store.unchecked_keys) <= MAX_CHECKED_KEYS_PER_SLICE
+        if unchecked is None or (
+            self._has_new_records and len(unchecked) <= MAX_CHECKED_KEYS_PER_SLICE
         ):
-            store.unchecked_keys = dict.fromkeys(store.entries)
+            unchecked = store.queues.enable_unchecked_keys(store.entries)
             self._has_new_records = False
             self._obsolete = []
         # The most recently written keys are checked first. A part that was here before its record
         # arrived counts in full until the scan reaches it.
-        for _ in range(min(len(store.unchecked_keys), MAX_CHECKED_KEYS_PER_SLICE)):
-            key, _ = store.unchecked_keys.popitem()
+        for _ in range(min(len(unchecked), MAX_CHECKED_KEYS_PER_SLICE)):
+            key, _ = unchecked.popitem()
             self._check(key)
-        if store.unchecked_keys:
+        if unchecked:
             self._timers.set("check", now + MILLISECOND, lambda _: self._work.add("lanes"))
         else:
             self._remove_obsolete(owned)
@@ -91,7 +92,7 @@ class ErasedParts:
 
         The owner has seen every increment in its lane, so no unknown version of a part can return.
         """
-        if self._store.unsent:
+        if self._store.queues.unsent:
             # A local increment may continue an erased part, and its key has not been checked yet.
             return
         if not self._obsolete:

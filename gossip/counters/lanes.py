@@ -38,7 +38,6 @@ from typing import NamedTuple
 
 from coterie.crdt import Store
 from coterie.crdt.core.context import Dot
-from coterie.crdt.core.lanes import LaneWriter
 from coterie.crdt.core.shard_writer import parse_writer_id
 from coterie.crdt.core.values import Value, pack
 from coterie.gossip.counters.archived_parts import ArchivedParts
@@ -119,7 +118,7 @@ class Lanes:
         self._when_saved = when_saved
         rpc.handlers[RpcKind.LANE_REQUEST] = self._on_lane_request
         rpc.handlers[RpcKind.LANE_CONFIRMATION] = self._on_confirm_request
-        self.writer = store.lanes = LaneWriter(store.replica)
+        self.writer = store.enable_lanes()
         self._erased_parts = ErasedParts(shared, store, maps, self.writer)
         self.archive = ArchivedParts(shared, store, maps, self.writer, self._unowned_lanes)
         self._created = store.replica

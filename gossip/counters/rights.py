@@ -74,14 +74,14 @@ class CounterRights:
     @property
     def is_busy(self) -> bool:
         """Whether there are rights to take."""
-        return self._scan is not None or bool(self._store.changed_rights)
+        return self._scan is not None or bool(self._store.queues.changed_rights)
 
     # Handing off rights.
 
     def has_counters(self) -> bool:
         """Return True if a bounded counter exists, or if there are too many values to check."""
         # An expired counter needs an heir too, because an extension may reveal it.
-        for index, key in enumerate(self._store._hidden.all_keys()):
+        for index, key in enumerate(self._store.hidden.all_keys()):
             if index >= MAX_BLOCKING_SCAN_VALUES or leaf_type(key) is BoundedCounter:
                 return True
         for index, counter in enumerate(self._store.values_of_type(BoundedCounter)):
@@ -110,7 +110,8 @@ class CounterRights:
         if recipient is not None:
             self._transfer_all(recipient)
         self.has_handed_off = True
-        self._scan = self._store.changed_rights = None
+        self._scan = None
+        self._store.queues.disable_changed_rights()
         if successor is None or not self.has_counters():
             return False
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
@@ -191,13 +192,13 @@ class CounterRights:
         has_grown = not inherited.issubset(self._inherited)
         self._inherited = inherited
         if not inherited:
-            self._store.changed_rights = None
+            self._store.queues.disable_changed_rights()
         elif has_grown:
             self._begin_scan()
 
     def _begin_scan(self) -> None:
         if not self.has_handed_off:
-            self._store.changed_rights = {}
+            self._store.queues.enable_changed_rights()
             self._scan = self._store.values_of_type(BoundedCounter)
             self._work.add("rights")
 
@@ -232,8 +233,8 @@ class CounterRights:
         if not store.in_batch and not store.key_index.advance():
             counters = [*islice(self._scan or (), MAX_SCANNED_VALUES_PER_SLICE)]
             is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
-            while store.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:
-                prefix, _ = store.changed_rights.popitem()
+            while store.queues.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:
+                prefix, _ = store.queues.changed_rights.popitem()
                 kind = BoundedCounter.KIND, len(prefix)
                 counters.append(BoundedCounter.view_of(store, prefix, kind))
             with store.unlimited():

@@ -155,7 +155,7 @@ class EntryExpiry:
     def _set_timer(self, now: int) -> None:
         ends = self._store.expiries
         expires_at = self._scheduled_expiry = ends.next_expiry_ns
-        delays = [0] if self._store.newly_expired else []
+        delays = [0] if self._store.queues.newly_expired else []
         if expires_at is not None:
             delays.append(expires_at - self._clock())
         if self._retained:
@@ -180,8 +180,8 @@ class EntryExpiry:
         # Drop nothing until the writer of an entry has had time to correct its expiry.
         bounds = NOTHING_EXPIRED if "correct" in self._timers else self._bounds()
         new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
-        for _ in range(min(max_keys, len(store.newly_expired))):
-            key, _ = store.newly_expired.popitem()
+        for _ in range(min(max_keys, len(store.queues.newly_expired))):
+            key, _ = store.queues.newly_expired.popitem()
             if not self._drop(key, new_bounds, at_once=False):
                 self._retained.append(
                     RetainedKey(key, now + EXPIRED_RETENTION_NS, self._grace_until)

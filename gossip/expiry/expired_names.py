@@ -92,7 +92,7 @@ class ExpiredNames:
     def __init__(self, store: Store, clock: DeadlineClock) -> None:
         self._store = store
         self._clock = clock
-        self._hidden = store._hidden
+        self._hidden = store.hidden
         self._deadlines = Deadlines(store)
         self.upcoming: dict[str, Entry] = {}
         """The deadlines that this member has learned in time, and that have not passed yet. The
@@ -122,7 +122,7 @@ class ExpiredNames:
             or (saved_at is not None and saved_at < due_at(deadline) and not cutoff.is_confirmed)
         ):
             self.upcoming[name] = (deadline,)
-            self._store._timed_names[data_prefix(name)] = name
+            self._store.timed_names[data_prefix(name)] = name
         if cutoffs:
             self.refresh(name)
 
@@ -165,9 +165,9 @@ class ExpiredNames:
         else:
             self.upcoming.pop(name, None)
         if upcoming or name in self.expired or prefix in self._hidden.names:
-            self._store._timed_names[prefix] = name
+            self._store.timed_names[prefix] = name
         else:
-            self._store._timed_names.pop(prefix, None)
+            self._store.timed_names.pop(prefix, None)
 
     def _dropped_by_old_member(self, name: str, writes: Entry) -> list[Cutoff]:
         state = self.expired.get(name)
@@ -272,7 +272,7 @@ class ExpiredNames:
             written = self._deadlines.set(name, at)
             if at is not None:
                 if name not in self.upcoming:
-                    self._store._timed_names[data_prefix(name)] = name
+                    self._store.timed_names[data_prefix(name)] = name
                 self.upcoming[name] = written
                 return
         else:
@@ -408,7 +408,7 @@ class ExpiredNames:
     def _remove(self, name: str, bounds: Bounds, max_keys: int) -> int:
         removal = self._hidden.take_removal(data_prefix(name), bounds, max_keys)
         if removal.kept:
-            self._store._remove_hidden(removal)
+            self._store.remove_hidden(removal)
         return len(removal.kept)
 
     # Writing the cutoffs.

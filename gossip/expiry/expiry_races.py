@@ -65,7 +65,7 @@ class ExpiryRaces:
         logged = (log[counter] for counter in counters if counter in log)
         truncated = (
             key
-            for replica, counter, key in store.history
+            for replica, counter, key in store.update_log.history
             if replica == store.replica and counter in counters
         )
         return any(key.startswith(prefix) for key in chain(logged, truncated))

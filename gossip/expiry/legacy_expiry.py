@@ -254,7 +254,7 @@ class LegacyExpiry:
             return False
         self.is_active = is_active
         barrier = self._deadlines.is_under_marker if is_active else None
-        self._store.short_contexts.is_barrier = barrier
+        self._store.short_contexts.set_barrier_filter(barrier)
         self._changed = dict.fromkeys(names if is_active else (), False)
         for name in [*self._known]:
             self._forget(name)

@@ -140,7 +140,7 @@ class NameExpiry:
         self._membership = shared.membership
         self._timers = shared.timers.scope(NameExpiry)
         self._store = store
-        self._hidden = store._hidden
+        self._hidden = store.hidden
         self._maps = maps
         self._expiry = expiry
         self._is_behind = is_behind
@@ -170,14 +170,12 @@ class NameExpiry:
             maps.open(name.removeprefix(INTERNAL), self._on_changed)
         expiry.on_clock_change = self._on_clock_change
         self._names.on_passed = self._on_passed
-        store._before_access = self._before_access
-        store._before_write = self._names.before_write
-        store._before_merge = self._before_merge
+        store.enable_deadlines(self._before_access, self._names.before_write, self._before_merge)
 
     def recover(self, quorum: Quorum, persistence: Persistence) -> None:
         """Start tracking the deadlines that were loaded from the disk."""
         self._quorum = quorum
-        keys = self._store.changed_internal_keys
+        keys = self._store.queues.changed_internal_keys
         for section in (DEADLINES_SECTION, CUTOFFS_SECTION):
             for key in [key for key in keys if key.startswith(section)]:
                 del keys[key]
@@ -246,14 +244,14 @@ class NameExpiry:
             self._legacy.on_changed(name, is_local=True)
         if name not in self._known_after:
             self._shared.pacer.add_updates(UPDATES_PER_NAME)
-        self._known_after[name] = self._store._last_counter
+        self._known_after[name] = self._store.last_counter
         self._changed[name] = True
         self._names.set_deadline(name, at)
 
     # Following the store.
 
     def _before_access(self, name: str) -> None:
-        if (batch := self._store._open_batch) is not None:
+        if (batch := self._store.open_batch) is not None:
             # For a batch, a name does not expire between two accesses.
             if name in batch.accessed_names and not batch.is_aborted:
                 return
@@ -390,7 +388,7 @@ class NameExpiry:
 
     def _schedule_check(self, now: int) -> None:
         """Make sure that a check runs when the next work is due."""
-        if self._store.frozen or not (self._store._timed_names or self._names_to_correct):
+        if self._store.frozen or not (self._store.timed_names or self._names_to_correct):
             return
         delay = min(
             self._to_hide.delay(self._store.clock.current_time()),
@@ -440,7 +438,7 @@ class NameExpiry:
         state = self._names.expired.get(name)
         if state is None or state.barrier is None:
             return False
-        if not self._store._known_stable.covers(state.barrier):
+        if not self._store.collector.declared_stable.covers(state.barrier):
             return False
         # Stability eventually ignores absent members. If they are the majority, it proves nothing.
         view = self._quorum.view
@@ -457,7 +455,11 @@ class NameExpiry:
             del self._unstable[name]
             self._to_remove.set(name, now + self._takeover_delay(name))
         store = self._store
-        if self._unstable and not store.log and not store._known_stable.covers(store.context):
+        if (
+            self._unstable
+            and not store.log
+            and not store.collector.declared_stable.covers(store.context)
+        ):
             # Stability is computed only while the log has an update.
             name = next(iter(self._unstable))
             store.write(*self._deadlines.cutoffs_write(name, self._deadlines.cutoffs(name)))
@@ -522,13 +524,13 @@ class NameExpiry:
     # Correcting local deadlines that were set under a wrong clock.
 
     def _on_clock_change(self, now: int) -> None:
-        self._names_to_correct = [*self._store._timed_names.values()]
+        self._names_to_correct = [*self._store.timed_names.values()]
         self._schedule_check(now)
 
     def correct_writes(self) -> None:
         """Correct all deadlines that this process set before a clock step, before it leaves."""
         if self._expiry.has_clock_steps and not self._store.in_batch:
-            self._names_to_correct = [*self._store._timed_names.values()]
+            self._names_to_correct = [*self._store.timed_names.values()]
             while self._names_to_correct:
                 self._correct_slice()
 

@@ -175,7 +175,7 @@ class CacheArbiter:
 
     def _open(self, name: str, stamp: int) -> CacheEntries:
         """Return the cache for a request, or raise one of `MALFORMED_ERRORS`."""
-        self._store.abandon_batch()
+        self._store.abort_and_close_batch()
         self._store.open(name, LWWMap)
         if name.startswith(INTERNAL) or type(stamp) is not int or not 0 < stamp <= MAX_TIMESTAMP:
             raise ValueError("malformed cache request")

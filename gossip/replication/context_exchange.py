@@ -104,7 +104,7 @@ class ContextExchange:
         is_new = recorded is None or recorded is not data_hash.context_copy
         if is_new:
             self._record_equal_context(member.name, epoch, remote, now)
-        elif store.log or store.unlogged_keys or store._evicted.garbage:
+        elif store.log or store.queues.unlogged_keys or store.update_log.evicted.garbage:
             # The previous truncation may have been waiting for an absent member.
             self._stability.schedule_truncation(now)
 

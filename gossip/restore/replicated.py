@@ -184,7 +184,7 @@ class StoreRestore:
                 low = high
 
     def _join_leaf(self, key: bytes, fragment: Fragment) -> LeafVersions:
-        live, saved = self._store._writes_of(key), fragment.entries.get(key, ())
+        live, saved = self._store.writes_of(key), fragment.entries.get(key, ())
         if not self.is_included(key, saved):
             return LeafVersions(key, live, (), live)
         saved_extra = fragment.key_contexts.get(key, NO_KEY_CONTEXT).beyond
@@ -241,7 +241,7 @@ class StoreRestore:
         merged = self._expiries.unexpired(
             key, {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
         )
-        if (hidden := self._store._hidden.names.get(first_component(key))) is not None:
+        if (hidden := self._store.hidden.names.get(first_component(key))) is not None:
             live, merged = uncovered(live, hidden.bounds), uncovered(merged, hidden.bounds)
         if options.only is not None and (saved or merged != live):
             tally.found.add(name)
@@ -264,7 +264,7 @@ class StoreRestore:
             if rewrite.problem:
                 tally.add_problem(name, rewrite.problem)
             if writes := [(leaf, payloads[0], 0) for leaf, payloads in rewrite.writes.items()]:
-                self._store._check_writes(writes)
+                self._store.check_writes(writes)
         if name in self._merged_deadlines:
             saved_deadline = self._saved_deadlines.get(name)
             before = self._with_deadline(before, self._live_deadline(name))
@@ -293,7 +293,7 @@ class StoreRestore:
     def merged_ranges(self) -> Iterator[tuple[Range, Fragment]]:
         """Yield the joined state. `BackupRestore` must merge each range as it is yielded."""
         store = self._store
-        store.abandon_batch()
+        store.abort_and_close_batch()
         self.provenance.record_imports()
         known = self._join.context(store.replica)
         for span, fragment, leaves in self._joined_ranges():
@@ -328,12 +328,12 @@ class StoreRestore:
             saved = {leaf: entry for leaf, entry in group if self.is_included(leaf, entry)}
             saved = self._expiries.unexpired(key, saved)
             if saved and not key.startswith(INTERNAL_KEY_PREFIX):
-                store._before_access(name_of(key))
+                store.before_access(name_of(key))
                 keys = store.keys(key) if leaf_type(key) in COUNTER_TYPES else [key]
                 live = {leaf: store.entries.get(leaf, ()) for leaf in keys}
                 rewrite = self._plan_rewrite(key, live, saved)
                 if rewrite.writes or rewrite.amount:
-                    store._before_write(name_of(key))
+                    store.before_write(name_of(key))
                 if rewrite.content is not None and name_of(key) != finished_name:
                     finished_name = name_of(key)
                     self._rewrite_deadline(finished_name)

@@ -16,6 +16,7 @@ from typing import Any
 
 from coterie.crdt import Store
 from coterie.crdt.core.mutation_lock import REJECT_IF_REENTRANT, mutator
+from coterie.crdt.store.batch import Block
 from coterie.node.concurrency.interrupts import interrupt_safe_contextmanager
 from coterie.node.concurrency.node_lock import NodeLock, SharedNodeLock, uninterrupted
 
@@ -59,6 +60,7 @@ def current_asyncio_task() -> object:
 @interrupt_safe_contextmanager
 def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iterator[None]:
     """Run a batch on a threaded node. The node's thread is blocked until the block ends."""
+    block = Block(current_asyncio_task)
     is_aborted = False
 
     def abort() -> None:
@@ -74,13 +76,12 @@ def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iter
         is_nested = store.in_batch and not store.has_batch_exited
         abort_handle = None if loop is None or is_nested else loop.call_soon(abort)
         try:
-            batch = store.batch(current_asyncio_task)
+            batch = store.run_batch(block)
             with Batch(lock, batch):
                 yield
         finally:
-            if not is_nested:
-                # Unlike a call, an assignment cannot be interrupted.
-                store.has_batch_exited = True
+            # Unlike a call, an assignment cannot be interrupted.
+            block.has_exited = True
             if is_aborted:
                 lock.mutex.acquire()
             elif abort_handle is not None:

@@ -114,7 +114,7 @@ class Watchers:
         store, leaf = self._store, key
         if store is None:
             return
-        is_hidden = store._hidden.names and key not in store.entries and key in store._hidden
+        is_hidden = store.hidden.names and key not in store.entries and key in store.hidden
         if key in self._expired_keys:
             # An expired key is hidden first and removed later, which is one change to a reader.
             if not is_hidden:
@@ -234,7 +234,7 @@ class Watcher(Reader[Change]):
 
         Changes that were read since the subscriber was last caught up may be delivered again.
         """
-        mark = HIDDEN_NAMES_MARK if self._had_hidden_names or self._store._hidden.names else ""
+        mark = HIDDEN_NAMES_MARK if self._had_hidden_names or self._store.hidden.names else ""
         return mark + urlsafe_b64encode(self._store.position(self._delivered)).decode("ascii")
 
     @property
@@ -249,7 +249,7 @@ class Watcher(Reader[Change]):
     def _advance_position(self) -> None:
         if not self._pending and not self._missed:
             self._delivered, self._had_hidden_names = self._store.context.copy(), False
-        if self._store._hidden.names:
+        if self._store.hidden.names:
             self._had_hidden_names = True
 
     def notice(self, key: bytes) -> None:

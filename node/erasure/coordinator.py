@@ -116,7 +116,7 @@ async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
 async def _remove_from_store(node: NodeContext, target: ErasureTarget) -> bool:
     """Remove the local leaves of `target`, and return whether there were any."""
     peer = node.active_peer()
-    had_leaves = any(map(peer.store._live_writes, store_keys(peer, target)))
+    had_leaves = any(map(peer.store.live_writes, store_keys(peer, target)))
     # A tombstone contains the key, which the erasure of a sharded entry must not spread.
     is_only_sharded = is_sharded(peer, target.name) and target.name not in peer.names(target.name)
     if not target.is_prefix and not is_only_sharded:

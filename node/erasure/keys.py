@@ -24,7 +24,7 @@ def store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
             raise
         return []
     is_selected = leaf_filter(target.name, target.key, prefix=target.is_prefix)
-    keys += filter(is_selected, peer.store._hidden.all_keys())
+    keys += filter(is_selected, peer.store.hidden.all_keys())
     if target.key is None:
         # A deadline contains its name, and would also apply to later writes.
         for record in (deadline_key(target.name), cutoffs_key(target.name)):
@@ -48,5 +48,5 @@ def recovered_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
     return [
         key
         for key in keys
-        if any(replica not in running for _, replica, _, _ in peer.store._live_writes(key))
+        if any(replica not in running for _, replica, _, _ in peer.store.live_writes(key))
     ]

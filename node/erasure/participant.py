@@ -70,7 +70,7 @@ class LocalErasure:
                 has_tombstones = not await self._until_stable(_logged_dots(store))
         if has_tombstones:
             self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)
-        store.history.clear()
+        store.update_log.history.clear()
         store.short_contexts.clear_collected()
         clear_decoder_caches()
         store.expiries.compact()
@@ -104,7 +104,7 @@ class LocalErasure:
         """Wait until `updates` have left the log. Return False if an absent member needs them."""
         store = self._peer.store
         # The store has no event to wait on.
-        while store.unlogged_keys or not store.stable.covers(updates):
+        while store.queues.unlogged_keys or not store.stable.covers(updates):
             if self._peer.stability.awaited(clock()):
                 return False
             # The other members wait for this member's commit too.
@@ -145,7 +145,9 @@ def _half_of_remaining_time() -> float:
 def _logged_dots(store: Store) -> CausalContext:
     """Return the dots whose keys the store keeps until they are stable."""
     logged = [(name, 1, max(log)) for name, log in store.log.items() if log]
-    evicted = [(name, 1, max(keys.values())) for name, keys in store._evicted.garbage.items()]
+    evicted = [
+        (name, 1, max(keys.values())) for name, keys in store.update_log.evicted.garbage.items()
+    ]
     return CausalContext(logged + evicted)
 
 

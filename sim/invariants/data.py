@@ -152,7 +152,7 @@ class DataChecker:
         replica = Replica(store, last_modeled=store.context.last(store.replica))
         replica.touched.update(dict.fromkeys([*self._dots_by_key, *store.entries]))
         self._replicas[host.index] = replica
-        store.on_change = replica.touched.setdefault
+        store.set_callbacks(on_change=replica.touched.setdefault)
         if previous is not None and host.index not in self._may_lose_data and not host.diskless:
             replica.range_sync_context = previous.range_sync_context
             self._check_durability(host, previous, store.context, now)
@@ -200,7 +200,7 @@ class DataChecker:
             replica.last_modeled = counter
             dot = store.replica, counter
             key = log[counter]
-            entry = store._live_writes(key)
+            entry = store.live_writes(key)
             write = next((write for write in entry if dot_of(write) == dot), None)
             seen = union(store.context, store.extra_context_of(key))
             if siblings := [other for other in dots_of(entry) if other != dot]:
@@ -231,7 +231,7 @@ class DataChecker:
         replica, store = self._replicas[host.index], peer.store
         self.lanes.on_step(host, peer, now)
         # Dropping an expired write does not notify the checker, so look for such keys.
-        dropped = [key for key in replica.hidden if not store._live_writes(key)]
+        dropped = [key for key in replica.hidden if not store.live_writes(key)]
         replica.touched.update(dict.fromkeys(dropped))
         replica.hidden = dict(store.expiries.hidden)
         if store.version == replica.version and not dropped:
@@ -269,7 +269,7 @@ class DataChecker:
             self._report.checked(Rule.NO_INVENTED_WRITE, Rule.NO_RESURRECTION, Rule.NO_LOST_WRITE)
             self._check_live_writes(host, replica, key, context, now)
             self._check_missing_writes(host, replica, key, context, now)
-            replica.live[key] = replica.store._live_writes(key)
+            replica.live[key] = replica.store.live_writes(key)
         replica.touched.clear()
         replica.context = context
 
@@ -277,7 +277,7 @@ class DataChecker:
         self, host: Host, replica: Replica, key: bytes, context: CausalContext, now: int
     ) -> None:
         """Check that every write under `key` is in the model, and has not been replaced."""
-        entry = replica.store._live_writes(key)
+        entry = replica.store.live_writes(key)
         for write in entry:
             dot = dot_of(write)
             update = self._updates.get(dot)
@@ -320,7 +320,7 @@ class DataChecker:
         ahead = store.extra_context_of(key)
         known = union(context, ahead) if ahead else context
         known_removals = union(known, sync_context) if sync_context else known
-        live = dots_of(store._live_writes(key))
+        live = dots_of(store.live_writes(key))
         were_live = dots_of(replica.live.get(key, ()))
         # Only a write that was live, or has just been seen, can have gone missing since the last
         # check.
@@ -331,7 +331,7 @@ class DataChecker:
             if self._has_expired(update, now) or self._replaced_by(update, known) is not None:
                 continue
             leaf_type = store.schema.leaf_type(update.key)
-            if dot in store._truncated and not leaf_type.is_visible((update.write,)):
+            if dot in store.update_log.truncated and not leaf_type.is_visible((update.write,)):
                 # The tombstone was garbage-collected after all members had seen it.
                 continue
             if (delete := self._replaced_by(update, known_removals)) is not None:
@@ -525,7 +525,7 @@ def is_tombstone(write: Write | None) -> bool:
 
 def _live_leaves(store: Store) -> dict[bytes, Entry]:
     """Return a copy of all leaves, with the hidden writes of expired names."""
-    return store.entries | {key: store._live_writes(key) for key in store._hidden.all_keys()}
+    return store.entries | {key: store.live_writes(key) for key in store.hidden.all_keys()}
 
 
 def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:

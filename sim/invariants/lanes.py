@@ -21,7 +21,7 @@ from coterie.crdt import PNCounter, Store
 from coterie.crdt.core.fragment import Write
 from coterie.crdt.core.lanes import lane_of
 from coterie.crdt.maintenance.part_archive import locate
-from coterie.crdt.store.store import counter_part
+from coterie.crdt.store.formats import counter_part
 from coterie.crdt.types.counter import MAX_COUNTER_TOTAL
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host

@@ -75,7 +75,7 @@ class NameDeadlines:
         for name, deadlines in self._deadlines.items():
             previous = self._cutoffs.get((store.replica, name), {})
             self._cutoffs[store.replica, name] = stored = Deadlines(store).cutoffs(name)
-            updates = store._writes_of(cutoffs_key(name))
+            updates = store.writes_of(cutoffs_key(name))
             if not updates:
                 continue
             for time, cutoff in _irrevocable_cutoffs(stored, previous).items():
@@ -97,8 +97,8 @@ class NameDeadlines:
         store = process.peer.store
         for name in self._deadlines:
             # Like a client's read, this hides the writes whose deadline has just passed.
-            store._before_access(name)
-        return {name for name in self._deadlines if store._hidden.keys(data_prefix(name))}
+            store.before_access(name)
+        return {name for name in self._deadlines if store.hidden.keys(data_prefix(name))}
 
     def is_hiding(self, process: Process, name: str, now: int) -> bool:
         """Return whether `process` hides writes of `name`, and a deadline allows that."""

@@ -238,6 +238,6 @@ class Cluster:
             assert store.context == first.context
             assert not store.extra_contexts
             assert store.range_merger.progress is None
-            if not (store._truncated or first._truncated):
+            if not (store.update_log.truncated or first.update_log.truncated):
                 assert store.log == first.log
             assert store.digest() == first.digest()

@@ -128,7 +128,7 @@ def test_stalled_disk_keeps_no_keys_that_have_come_and_gone():
     net.run(1)
     peer.commits.is_disk_busy = True
     peak_backlogs(net, peer, add_and_remove, 14)
-    assert len(peer.store.unsaved) < 8 * STEP_WRITES
+    assert len(peer.store.queues.unsaved) < 8 * STEP_WRITES
     peer.set("s").add("added during the stall")
     peer.commits.is_disk_busy = False
     wake_once(net, peer)
@@ -204,7 +204,7 @@ def test_message_cannot_expose_part_of_an_evicted_batch(evicted_dots, is_recent)
         for name in "ab":
             writer.open(name, PNCounter).increment(100)
     writer.open("a", PNCounter).increment()
-    writer._evict_log(evicted_dots)
+    writer.evict_log(evicted_dots)
     key, spans = next(iter(writer.take_unsent().items()))
     for _, message in writer.encode_messages({key: spans}, 1000, is_recent=is_recent):
         slow.join(slow.decode(message))
@@ -215,6 +215,6 @@ def test_erasure_waits_for_an_evicted_removal():
     writer = store.Store("writer", HybridClock())
     writer.open("a", PNCounter).increment()
     writer.drop("a")
-    writer._evict_log(2)
+    writer.evict_log(2)
     assert not writer.log
     assert not writer.stable.covers(_logged_dots(writer))

@@ -204,7 +204,7 @@ async def test_isolated_write_is_flushed_without_the_timer_task(autojump_clock) 
         spy = Spy(node)
         node.map("m")["key"] = 1
         await trio.testing.wait_all_tasks_blocked()
-        assert not spy.peer.store.unsent
+        assert not spy.peer.store.queues.unsent
         assert spy.calls == []
 
 
@@ -218,7 +218,7 @@ async def test_write_causes_no_wakeup_while_a_push_is_scheduled(autojump_clock) 
         entries["key"] = "last"
         assert not node._runtime.lock.has_pending_changes
         await trio.sleep(0.025)
-        assert not peer.store.unsent
+        assert not peer.store.queues.unsent
 
 
 async def test_error_in_a_flush_stops_the_node_but_not_the_event_loop() -> None:

@@ -233,9 +233,9 @@ def send(sender, receiver, *, all_keys=False):
 def expire(store, *, at_once=True):
     """Hide and drop expired writes, as a member does when its expiry timer fires."""
     store.expiries.hide()
-    for key in list(store.newly_expired):
+    for key in list(store.queues.newly_expired):
         if store.drop_expired(key, include_unstable=at_once):
-            del store.newly_expired[key]
+            del store.queues.newly_expired[key]
 
 
 def test_expired_sessions_leave_no_state_behind(time):
@@ -250,7 +250,7 @@ def test_expired_sessions_leave_no_state_behind(time):
         while store.truncate_log(store.context.copy()):
             pass
         expire(store, at_once=False)
-    held = (store.entries, store.log, store.newly_expired, store.expiries.deadlines)
+    held = (store.entries, store.log, store.queues.newly_expired, store.expiries.deadlines)
     assert [len(each) for each in held] == [0] * 4
     assert len(store.hashes.changed) <= 50  # Only the deleted keys remain.
     assert len(store.expiries._queue) == 0
@@ -382,7 +382,9 @@ def assert_converges_after_expiry(history):
         cluster.expire(number, at_once=True)
     cluster.converge()
     cluster.verify()
-    assert all(not store.expiries.deadlines and not store.newly_expired for store in cluster.stores)
+    assert all(
+        not store.expiries.deadlines and not store.queues.newly_expired for store in cluster.stores
+    )
 
 
 @at_least(36)

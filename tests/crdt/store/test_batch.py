@@ -25,7 +25,7 @@ from coterie.crdt import (
 )
 from coterie.crdt.core.fragment import Fragment
 from coterie.crdt.store import batch as batch_module
-from coterie.crdt.store import store as store_module
+from coterie.crdt.store import message_builder
 from coterie.crdt.store.formats import decode_fragment
 from tests.crdt.cluster import new_store
 from tests.crdt.disk import Disk, load_store
@@ -78,8 +78,8 @@ def test_batch_is_visible_in_its_block_and_notifies_on_commit() -> None:
         store.open("a", PNCounter).decrement()
         assert store.open("a", PNCounter).value == -1
         store.open("b", PNCounter).increment()
-        assert (notified, woken, store.unsent, store.is_unsaved) == ([], [], {}, False)
-    assert (len(notified), len(woken), len(store.unsent)) == (2, 1, 2)
+        assert (notified, woken, store.queues.unsent, store.is_unsaved) == ([], [], {}, False)
+    assert (len(notified), len(woken), len(store.queues.unsent)) == (2, 1, 2)
     assert {balance for _, balance in notified} == {(0, 0)}
 
 
@@ -128,7 +128,7 @@ def test_exception_rolls_back_batch() -> None:
         assert len(list(store.types())) == 2
         1 / 0  # noqa: B018
     assert observable_state(store) == before
-    assert (store.unsent, store.version > version) == ({}, True)
+    assert (store.queues.unsent, store.version > version) == ({}, True)
     store.check()
     for name, (kind, _, change) in FILL.items():
         change(store.open(name, kind))
@@ -144,7 +144,7 @@ def test_nested_batch_is_part_of_outer_batch() -> None:
         with suppress(KeyError), store.batch():
             store.open("c", PNCounter).increment()
             raise KeyError
-        assert store.unsent == {}
+        assert store.queues.unsent == {}
     assert len(push_messages(store)) == 1
     assert store.open("c", PNCounter).value == 1
 
@@ -160,7 +160,7 @@ def test_oversized_batch_is_rolled_back(entries: dict[str, Any], limit: str) -> 
     store = new_store("a")
     with pytest.raises(ValueError, match=limit), store.batch():
         store.open("m", LWWMap).update(entries)
-    assert (len(store.open("m", LWWMap)), store.unsent) == (0, {})
+    assert (len(store.open("m", LWWMap)), store.queues.unsent) == (0, {})
     entries.popitem()
     with store.batch():
         store.open("m", LWWMap).update(entries)
@@ -292,7 +292,7 @@ def test_limited_pull_response_contains_only_complete_batches(
 
 
 def test_batch_over_message_limit_is_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "MAX_MESSAGE_BYTES", 60)
+    monkeypatch.setattr(message_builder, "MAX_MESSAGE_BYTES", 60)
     first, second = new_store("a"), new_store("b")
     move(first, "a", "b")
     fragments = pull_messages(first, second)

@@ -44,7 +44,7 @@ class Replicas:
             self.now += seconds * SECOND
             for store in self.stores:
                 store.expiries.hide()
-                for expired in list(store.newly_expired):
+                for expired in list(store.queues.newly_expired):
                     CacheEntries.repair(store, expired)
                     store.expiries.hide()
                     store.drop_expired(expired, include_unstable=True)

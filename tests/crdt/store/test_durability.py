@@ -41,7 +41,7 @@ def test_crash_between_transactions_loses_no_replicated_data(
     crash, context, digest = data.draw(st.sampled_from(states))
     restarted = load_store(disk.read(crash), "reborn")
     assert (restarted.context, restarted.digest()) == (context, digest)
-    assert not restarted.unsent
+    assert not restarted.queues.unsent
     assert restarted.take_records() == []
     # The store continues as a new replica. All stores converge, including on the old replica's last
     # updates.

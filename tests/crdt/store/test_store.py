@@ -174,12 +174,12 @@ def test_unsent_dots_are_coalesced_and_returned_once() -> None:
         visits.increment()
     store.open("s", ORSet).add("x")
     assert len(written) == 4
-    assert store.unsent
+    assert store.queues.unsent
     assert [*store.take_unsent().values()] == [(("a", 1, 3),), (("a", 4, 4),)]
-    assert not store.unsent
+    assert not store.queues.unsent
     assert store.take_unsent() == {}
     pull(store, other := new_store("b"))
-    assert not other.unsent
+    assert not other.queues.unsent
 
 
 def test_message_covering_too_many_dots_is_rejected() -> None:

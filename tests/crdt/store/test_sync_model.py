@@ -135,7 +135,7 @@ def test_model_needs_each_rule_of_short_contexts(monkeypatch, owner, name, short
 @given(st.lists(steps_with_truncation, min_size=30, max_size=90))
 def test_bulk_join_has_the_effect_of_the_general_join(history: list[Step]) -> None:
     def final_states(min_leaves):
-        with patch("coterie.crdt.store.store.MIN_BULK_JOIN_LEAVES", min_leaves):
+        with patch("coterie.crdt.store.bulk_join.MIN_BULK_JOIN_LEAVES", min_leaves):
             stores = Cluster().run(history).stores
         return [(store.state(), store.removals, store.log) for store in stores]
 

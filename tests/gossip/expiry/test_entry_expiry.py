@@ -46,7 +46,9 @@ def test_expiry_drops_entries_without_extra_datagrams():
     before = net.sent
     net.run(20)
     assert entry_counts(peers) == [0, 0, 0]
-    assert not any(peer.store.log or peer.store.newly_expired or peer.names() for peer in peers)
+    assert not any(
+        peer.store.log or peer.store.queues.newly_expired or peer.names() for peer in peers
+    )
     assert net.sent - before <= idle + 3
 
 

@@ -33,7 +33,7 @@ class Member:
         store.lanes = LaneWriter(self.replica)
         store.load({key: value for key, value in self.disk.items() if value is not None})
         self.names = ExpiredNames(store, self)
-        store._before_write = self.names.before_write
+        store.before_write = self.names.before_write
         self.names.recover(NAME, self.time)
         self.value = store.open(NAME, ORMap)
         self.refresh()
@@ -56,7 +56,7 @@ class Member:
 
     def refresh(self):
         self.names.refresh(NAME)
-        self.store._hidden.advance(data_prefix(NAME))
+        self.store.hidden.advance(data_prefix(NAME))
 
     def set_clock(self, time):
         self.time = time

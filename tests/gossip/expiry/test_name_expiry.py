@@ -17,7 +17,7 @@ from tests.gossip.virtual_network import VirtualNetwork, address_of
 def is_clean(net):
     """Return whether no member hides writes or stores cutoffs."""
     stores = [peer.store for peer in net.peers.values()]
-    return not any(store._hidden.names or store.count(CUTOFFS_SECTION) for store in stores)
+    return not any(store.hidden.names or store.count(CUTOFFS_SECTION) for store in stores)
 
 
 def restart(net, name):
@@ -105,7 +105,7 @@ def test_stored_deadline_that_waits_for_a_trusted_clock_blocks_no_new_deadline()
     expire(net, b, "new", 1)
     net.run(3)
     assert not a.names()
-    net.until(lambda: [*a.store._hidden.names] == [data_prefix("quota")], 10)
+    net.until(lambda: [*a.store.hidden.names] == [data_prefix("quota")], 10)
     net.run(660)
     assert is_clean(net)
 
@@ -322,7 +322,7 @@ def test_windows_do_not_accumulate_while_a_member_is_absent():
         net.run(0.5)
         assert a.counter("quota").value == b.counter("quota").value == 2
         net.run(0.6)
-    assert len([*a.store._hidden.all_keys()]) <= 4
+    assert len([*a.store.hidden.all_keys()]) <= 4
     net.heal()
     net.run(40)
     assert values(net) == {0}

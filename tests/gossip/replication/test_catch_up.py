@@ -83,7 +83,7 @@ def test_mutual_catch_up_does_not_send_overwritten_updates(write):
     net.run(10)
     for store in [peer.store for peer in peers]:
         assert not store.range_merger.completed_syncs
-        assert not store.compacted_log.segments
+        assert not store.update_log.compacted.segments
         assert not store.removals
         assert not store.extra_contexts
 
@@ -96,8 +96,8 @@ def test_compacted_updates_are_relayed_with_whole_batches(restarts, monkeypatch)
     net.run(1)
     net.cut(["n0", "n1"], ["n2"])
     net.until(lambda: relay.map("n0").value == writer.map("n0").value, 30)
-    assert relay.store.compacted_log.segments
-    assert not relay.store.stable.common(relay.store.compacted_log.dots)
+    assert relay.store.update_log.compacted.segments
+    assert not relay.store.stable.common(relay.store.update_log.compacted.dots)
     net.run(1)
     net.kill("n0")
     if restarts:

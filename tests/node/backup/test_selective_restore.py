@@ -172,7 +172,7 @@ async def test_hidden_writes_are_not_undeleted_and_can_be_erased(path):
         assert await node.restore(path, undelete=True) == 1
         assert node.map("cart") == {"new": 1}
         store = internal_api.peer(node).store
-        assert [*store._hidden.all_keys()]
+        assert [*store.hidden.all_keys()]
         await node.erase("cart")
         assert not [key for key in (*store.entries, *store.removals) if b"cart" in key]
 

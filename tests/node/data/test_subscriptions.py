@@ -128,7 +128,7 @@ def test_resumed_watch_gets_a_snapshot_if_the_history_is_gone(store):
     since = watcher.position
     store.open("m", LWWMap)["c"] = 3
     store.truncate_log(store.context.copy())
-    store.history.clear()
+    store.update_log.history.clear()
     assert read(watch(store, since)) == [Snapshot({"m": {"a": 1, "b": 2, "c": 3}})]
     assert store.context.covers(CausalContext([("r", 1, 3)]))
 

@@ -31,7 +31,7 @@ def test_expiry_is_reported_once_as_a_removal():
     store.expiries.hide()
     changes = [watcher.poll() for _ in range(3)]
     assert sorted(changes[:2], key=repr) == [ElementRemoved("s", "x"), EntryDeleted("m", "k")]
-    for key in list(store.newly_expired):
+    for key in list(store.queues.newly_expired):
         store.drop_expired(key, include_unstable=True)
     assert [changes[2], watcher.poll()] == [NO_ITEM, NO_ITEM]
 

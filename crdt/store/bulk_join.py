@@ -1,0 +1,61 @@
+"""The fast path of a store's merge, for messages with many ordinary writes.
+
+The general merge compares the writes and the contexts of each key, and adds one dot at a time to
+the causal context. Most leaves of a large message are *simple*: the leaf is a single write that the
+store has not seen, and the key has at most one local write, which the sender has seen. A simple
+leaf just replaces the local leaf, and a run of consecutive dots enters the context in one step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from coterie.crdt.core.fragment import (
+    Entry,
+    Fragment,
+    dot_of,
+)
+from coterie.crdt.core.kernel import Kernel
+from coterie.crdt.core.values import REMOVED
+
+MIN_BULK_JOIN_LEAVES = 4
+"""A message with fewer leaves gains nothing from the fast path."""
+
+
+def join_simple_leaves(
+    draft: Kernel, removals: Mapping[bytes, Entry], fragment: Fragment
+) -> Fragment:
+    """Add the simple leaves of `fragment` to the plan of `draft`, and return the other leaves."""
+    if len(fragment.entries) < MIN_BULK_JOIN_LEAVES:
+        return fragment
+    known, key_contexts, plan = fragment.known, fragment.key_contexts, draft._plan
+    entries, extra_contexts = draft.entries, draft.extra_contexts
+    remaining: dict[bytes, Entry] = {}
+    # The run of consecutive new dots that has not been added to the context yet.
+    writer, first, last = "", 1, 0
+    is_new = False
+    for key, entry in fragment.entries.items():
+        _, replica, counter, payload = entry[0]
+        if replica != writer or counter != last + 1:
+            if first <= last:
+                draft.context.add_span(writer, first, last)
+            writer, first, last = replica, counter, counter - 1
+            is_new = counter > draft.context.last(replica)
+        local = entries.get(key)
+        if (
+            not is_new
+            or len(entry) > 1
+            or payload is REMOVED
+            or key in key_contexts
+            or key in extra_contexts
+            or key in removals
+            or (local and (len(local) > 1 or dot_of(local[0]) not in known))
+        ):
+            remaining[key] = entry
+        else:
+            plan.leaves[key] = entry
+            plan.new_dots[key] = [(replica, counter, counter)]
+            last = counter
+    if first <= last:
+        draft.context.add_span(writer, first, last)
+    return Fragment(remaining, known, key_contexts)

@@ -1,0 +1,238 @@
+"""Truncates a store's log, and drops the garbage that the truncated updates have left.
+
+Suppose that A deletes a map entry while B still has an earlier, concurrent put of that entry on the
+way to A. If A dropped its tombstone at once, the put would bring the entry back. A therefore keeps
+the tombstone until the delete is *stable*: every replica has the delete, and A has all updates that
+are concurrent with it. The same applies to the other garbage of a key, which is the record of a
+removal and the key's extra context (see `store.py`).
+
+The node finds out which dots are stable. All work is done in slices, so the node stays responsive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from coterie.crdt.core.context import CausalContext
+from coterie.crdt.core.expiry import EXPIRY_UNIT_NS, non_expiring
+from coterie.crdt.core.fragment import (
+    EMPTY_CONTEXT,
+    PAYLOAD,
+    TOMBSTONE_TYPES,
+    Entry,
+    Write,
+    add_spans,
+    dot_of,
+    dots,
+)
+from coterie.crdt.core.kernel import Kernel
+from coterie.crdt.core.lanes import lane_of
+from coterie.crdt.core.values import REMOVED, Expired, expiry_of
+from coterie.crdt.types.pncounter import PNCounter
+
+from .evicted_log import LogEntry
+from .formats import (
+    INTERNAL_KEY_PREFIX,
+    counter_part,
+)
+from .leaf_hashes import LeafHashes
+from .queues import WorkQueues
+from .records import StoreRecords
+from .short_context import ShortContexts
+from .update_log import UpdateLog
+
+TRUNCATE_SLICE_DOTS = 500
+"""Number of dots truncated from the log per slice. Takes a few milliseconds."""
+
+
+class GarbageCollector:
+    """Removes data from the parts of one store. It creates no dots, so peers are not involved."""
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        removals: dict[bytes, Entry],
+        log: UpdateLog,
+        queues: WorkQueues,
+        hashes: LeafHashes,
+        short_contexts: ShortContexts,
+        records: StoreRecords,
+    ) -> None:
+        self._kernel = kernel
+        self._removals = removals
+        self._log = log
+        self._queues = queues
+        self._hashes = hashes
+        self._short_contexts = short_contexts
+        self._records = records
+        self.declared_stable = EMPTY_CONTEXT
+        """The dots that the node declared stable in its latest call of `truncate`."""
+
+    # Truncating stable dots.
+
+    def truncate(self, stable: CausalContext, *, is_range_syncing: bool) -> bool:
+        """Truncate one slice of the `stable` dots, and return whether more work remains."""
+        log, context = self._log, self._kernel.context
+        self.declared_stable = stable.copy()
+        log.batches.mark_stable(stable, context)
+        if self._truncate_compacted_log(stable) or self._collect_evicted(stable):
+            return True
+        budget = TRUNCATE_SLICE_DOTS
+        for replica, low, high in CausalContext(stable.beyond(log.truncated)).spans():
+            # Only the dots before a replica's first gap can be truncated.
+            if high <= stable.seen(replica):
+                count = min(high - low + 1, budget)
+                self._collect_updates(self._remove_from_log(replica, low, low + count - 1), stable)
+                budget -= count
+                if not budget:
+                    return True
+        if log.truncated.baseline is not context.baseline and stable.baseline is context.baseline:
+            log.truncated.use_baseline(context.baseline)
+        # Tombstones from a range sync or from disk can be collected once their dots are stable too.
+        unlogged_keys = self._queues.unlogged_keys
+        if not unlogged_keys or is_range_syncing or not stable.covers(log.truncated):
+            return False
+        for _ in range(min(budget, len(unlogged_keys))):
+            key, _ = unlogged_keys.popitem()
+            self._collect_key(key, stable)
+        return bool(unlogged_keys)
+
+    def _truncate_compacted_log(self, stable: CausalContext) -> bool:
+        """Collect one slice of the stable compacted keys, and return whether more remain."""
+        self._log.compacted.truncate(stable)
+        keys = self._log.compacted.stable_keys
+        for key in keys[-TRUNCATE_SLICE_DOTS:]:
+            self._collect_key(key, stable)
+            if key not in self._kernel.entries and key not in self._removals:
+                self._queues.unlogged_keys.pop(key, None)
+        del keys[-TRUNCATE_SLICE_DOTS:]
+        return bool(keys)
+
+    def _collect_evicted(self, stable: CausalContext) -> bool:
+        """Collect one slice of the stable evicted dots, and return whether more may remain."""
+        if not self._log.evicted.dots:
+            return False
+        updates = self._log.evicted.take_stable(stable, TRUNCATE_SLICE_DOTS)
+        self._collect_updates(updates, stable)
+        return len(updates) == TRUNCATE_SLICE_DOTS
+
+    def _remove_from_log(self, replica: str, low: int, high: int) -> list[LogEntry]:
+        """Truncate the dots of `replica` from `low` to `high`, in memory and on the disk."""
+        removed, batches = self._log.truncate(replica, low, high), self._log.batches
+        if batches:
+            for _, counter, key in removed:
+                if key in batches and (first := batches.truncate(key, replica, counter)):
+                    self._records.delete_batch(replica, first)
+        self._records.delete_log_entries((replica, low, high))
+        return removed
+
+    # Evicting dots that are not stable yet.
+
+    def evict(self, max_dots: int) -> bool:
+        """Evict a slice of the oldest dots in the longest log. Return whether there were any."""
+        kernel, log = self._kernel, self._log
+        logged = kernel.context.beyond(log.truncated)
+        spans = [
+            (name, low, high) for name, low, high in logged if high <= kernel.context.seen(name)
+        ]
+        if not spans:
+            return False
+        replica, low, high = max(spans, key=lambda span: len(log.keys.get(span[0], ())))
+        high = min(high, low + min(max_dots, TRUNCATE_SLICE_DOTS) - 1)
+        keys = map(log.keys[replica].__getitem__, range(low, high + 1))
+        if log.batches and any(map(log.batches.__contains__, keys)):
+            # The keys of these batches are about to be forgotten, so every message must list them.
+            last = log.batches.end_of(replica, high)
+            log.batches.learn([(replica, last, last)])
+        log.evicted.dots.add_span(replica, low, high)
+        for _, counter, key in self._remove_from_log(replica, low, high):
+            has_garbage = (
+                key in self._removals
+                or key in kernel.extra_contexts
+                or key in self._short_contexts.replaced
+                or (key in kernel.entries and not kernel.is_visible(key))
+            )
+            if has_garbage:
+                log.evicted.add_garbage(key, replica, counter)
+        return True
+
+    # Dropping the garbage of single keys.
+
+    def _collect_updates(self, updates: list[LogEntry], stable: CausalContext) -> None:
+        for replica, counter, key in updates:
+            if key in self._short_contexts.replaced and replica == self._kernel.replica:
+                self._short_contexts.on_truncated(key, self._kernel.writes_of(key), counter)
+            self._collect_key(key, stable)
+
+    def _collect_key(self, key: bytes, stable: CausalContext) -> None:
+        """Drop the extra context, the removals and the tombstone of `key` if they are stable."""
+        kernel = self._kernel
+        if key in kernel.extra_contexts:
+            kernel.prune((key,))
+        if key in self._removals:
+            # The table also has the hidden writes of expired names, which are not garbage.
+            retained = tuple(
+                write
+                for write in self._removals[key]
+                if write[PAYLOAD] is not REMOVED or dot_of(write) not in stable
+            )
+            if retained:
+                self._removals[key] = retained
+                return
+            self._on_dropped(key, self._removals.pop(key))
+        entry = kernel.entries.get(key)
+        if not entry:
+            if kernel.lanes is not None and kernel.lanes.tombstones:
+                kernel.lanes.on_key_removed(key)
+        elif type(entry[0][PAYLOAD]) in TOMBSTONE_TYPES and not kernel.is_visible(key):
+            self._collect_tombstone(key, entry, stable)
+
+    def _collect_tombstone(self, key: bytes, entry: Entry, stable: CausalContext) -> None:
+        kernel = self._kernel
+        # An expired write reappears if the clock moves back, so only `drop_expired` may drop it.
+        has_ttl = non_expiring(entry) is not entry
+        if has_ttl or key in kernel.extra_contexts or not stable.covers(dots(entry)):
+            return
+        if kernel.lanes is not None and kernel.schema.leaf_type(key) is PNCounter:
+            # A later increment would continue the totals that this tombstone has reset. Only the
+            # process that writes the part can rule that out, so it decides (`core/lanes.py`).
+            kernel.lanes.tombstones.setdefault(lane_of(counter_part(key)), {})[key] = None
+        else:
+            self._on_dropped(key, kernel.entries.pop(key))
+
+    def drop_expired(
+        self, key: bytes, include_unstable: bool, confirmed_ns: int, exempt: CausalContext
+    ) -> bool:
+        """Drop the expired writes of `key`, as `Store.drop_expired` describes."""
+        entry = self._kernel.entries.get(key, ())
+        expired = [write for write in entry if type(write[PAYLOAD]) is Expired]
+        dropped = [
+            write
+            for write in expired
+            if (include_unstable or self._log.is_stable(dot_of(write)))
+            and expiry_of(write[PAYLOAD]) * EXPIRY_UNIT_NS <= confirmed_ns
+            and dot_of(write) not in exempt
+        ]
+        if dropped:
+            self._on_dropped(key, dropped)
+            if remaining := tuple(write for write in entry if write not in dropped):
+                self._kernel.entries[key] = remaining
+            else:
+                del self._kernel.entries[key]
+            self._collect_key(key, self.declared_stable)
+            if key not in self._kernel.entries:
+                self._hashes.discard(key)
+            elif not self._kernel.is_visible(key):
+                self._queues.unlogged_keys[key] = None
+            if key.startswith(INTERNAL_KEY_PREFIX):
+                self._queues.changed_internal_keys[key] = None
+        if len(dropped) < len(expired):
+            return False
+        self._kernel.expiries.hidden.pop(key, None)
+        return True
+
+    def _on_dropped(self, key: bytes, writes: Iterable[Write]) -> None:
+        """Record that `key` has lost `writes`, so that it is hashed and saved again."""
+        self._short_contexts.on_collected(key, map(dot_of, writes))
+        self._hashes.changed[key] = None
+        add_spans(self._queues.unsaved, key, [])

@@ -1,0 +1,151 @@
+"""Builds the messages with which a store sends the current state of some keys.
+
+Each message lists the batches that it depends on, so that the receiver can reject a message that
+would expose part of a batch (see `batch.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, repeat
+
+from coterie.crdt.core.codec import encode
+from coterie.crdt.core.context import Span
+from coterie.crdt.core.fragment import (
+    NO_KEY_CONTEXT,
+    Entry,
+    Fragment,
+    KeyContext,
+    covered_dots,
+    span_end,
+)
+from coterie.crdt.core.kernel import Kernel
+
+from .batch import (
+    MAX_MESSAGE_BYTES,
+)
+from .formats import (
+    STORE,
+)
+from .update_log import UpdateLog
+
+KeysToSend = Mapping[bytes, tuple[Span, ...]]
+"""Keys, each with the dots that the receiver may add to its context."""
+
+INITIAL_GROUPS_PER_MESSAGE = 16
+"""The first guess of how many keys, or groups of batched keys, fit in a message."""
+
+
+class MessageBuilder:
+    """Reads the parts of one store, which must not have an open batch.
+
+    Args:
+        leaf: Returns the writes and the context to send for a key and its dots.
+    """
+
+    def __init__(
+        self,
+        kernel: Kernel,
+        removals: Mapping[bytes, Entry],
+        log: UpdateLog,
+        leaf: Callable[[bytes, tuple[Span, ...]], tuple[Entry, KeyContext]],
+    ) -> None:
+        self._kernel = kernel
+        self._removals = removals
+        self._log = log
+        self._leaf = leaf
+
+    def encode(
+        self, keys: KeysToSend, size: int, *, for_range_sync: bool, is_recent: bool
+    ) -> Iterator[tuple[list[bytes], bytes]]:
+        """Yield messages of about `size` bytes, as `Store.encode_messages` describes."""
+        batches_by_key: dict[bytes, list[Span]] = {}
+        if for_range_sync:
+            groups = [[key] for key in keys]
+            shared_batches = self._log.batches.latest()
+        else:
+            groups, batches_by_key = self._group_by_batch(keys)
+            is_recent = is_recent and not (
+                self._log.compacted.has_batches or self._log.evicted.dots
+            )
+            shared_batches = (
+                [] if is_recent else self._log.batches.global_dependencies(self._kernel.context)
+            )
+        # Only encoding reveals a message's size, so each attempt corrects the estimate of the next.
+        start = 0
+        group_count = INITIAL_GROUPS_PER_MESSAGE if size < MAX_MESSAGE_BYTES else len(groups)
+        while start < len(groups):
+            selected = groups[start : start + group_count]
+            message_keys = [*chain.from_iterable(selected)]
+            entries, key_contexts = self._gather_leaves(message_keys, keys)
+            batches = {*shared_batches}
+            if batches_by_key:
+                batches.update(*map(batches_by_key.get, message_keys, repeat(())))
+            fragment = Fragment(
+                entries, self._kernel.context, key_contexts, batches=sorted(batches)
+            )
+            data = encode(STORE, fragment, relative=True)
+            groups_that_fit = max(1, len(selected) * size // len(data))
+            if len(data) > size and len(selected) > 1:
+                group_count = min(groups_that_fit, len(selected) - 1)
+            elif len(data) > MAX_MESSAGE_BYTES and len(message_keys) > 1:
+                # The group is too large for any message, so its keys lose their atomicity.
+                groups[start : start + 1] = [[key] for key in message_keys]
+                for key in entries:
+                    batches_by_key.pop(key, None)
+            else:
+                yield message_keys, data
+                start += len(selected)
+                # Aim slightly low, because a message that is too large must be encoded again.
+                group_count = groups_that_fit - groups_that_fit // 16
+
+    def fragment_of(self, keys: KeysToSend) -> Fragment:
+        """Return unsent `keys` as one message, which is valid until the next change.
+
+        Updates that have become stable in the meantime are omitted, because garbage collection may
+        have dropped their effect.
+        """
+        log = self._log.keys.get(self._kernel.replica, {})
+        keys = {key: spans for key, spans in keys.items() if span_end(spans[-1]) in log}
+        entries, key_contexts = self._gather_leaves([*keys], keys)
+        batches = {
+            *self.batches_of(keys),
+            *self._log.batches.global_dependencies(self._kernel.context),
+        }
+        return Fragment(entries, self._kernel.context, key_contexts, batches=sorted(batches))
+
+    def batches_of(self, keys: KeysToSend) -> list[Span]:
+        """Return the logged batches on which a message with `keys` depends."""
+        if not self._log.batches:
+            return []
+        _, batches_by_key = self._group_by_batch(keys)
+        return sorted({*chain.from_iterable(batches_by_key.values())})
+
+    def _group_by_batch(
+        self, keys: KeysToSend
+    ) -> tuple[list[list[bytes]], dict[bytes, list[Span]]]:
+        """Return the groups of keys that must share a message, and the batches of each key."""
+        batched = {
+            key: covered_dots(*self._leaf(key, keys[key]))
+            for key in keys
+            if key in self._log.batches
+        }
+        groups, batches_by_key = self._log.batches.group_keys(batched) if batched else ([], {})
+        return [[key] for key in keys if key not in batched] + groups, batches_by_key
+
+    def _gather_leaves(
+        self, keys: Sequence[bytes], dots_by_key: KeysToSend
+    ) -> tuple[dict[bytes, Entry], dict[bytes, KeyContext]]:
+        """Return the entries and per-key contexts of a message that contains `keys`."""
+        # In a range sync, most leaves are sent exactly as they are stored, so copy them in bulk.
+        entries = dict(zip(keys, map(self._kernel.entries.get, keys, repeat(())), strict=True))
+        key_contexts: dict[bytes, KeyContext] = {}
+        removals, extra = self._removals, self._kernel.extra_contexts
+        for key in keys:
+            if dots_by_key[key] or key in removals or key in extra or not entries[key]:
+                entries[key], key_context = self._leaf(key, dots_by_key[key])
+                if key_context != NO_KEY_CONTEXT or not entries[key]:
+                    key_contexts[key] = key_context
+                if not entries[key]:
+                    del entries[key]
+        return entries, key_contexts

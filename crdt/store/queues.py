@@ -1,0 +1,109 @@
+"""The keys that still need the node's attention after the store has changed.
+
+The store does no I/O and has no timers. It only adds keys to these queues, and each queue has one
+consumer, which empties it later. A dict whose values are None is an ordered set.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from coterie.crdt.core.context import Span
+from coterie.crdt.core.fragment import (
+    add_spans,
+)
+from coterie.crdt.core.kernel import Change
+from coterie.crdt.types.bounded_counter import BoundedCounter
+
+from .formats import (
+    INTERNAL_KEY_PREFIX,
+    StoreSchema,
+    parse_key,
+)
+
+
+class WorkQueues:
+    """The queues of one store. Adding a key twice is harmless, so a change can be repeated."""
+
+    def __init__(self) -> None:
+        self.unsent: dict[bytes, list[Span]] = {}
+        """For the next push: the dots of the latest local updates, by key."""
+        self.has_unsent_internal = False
+        """Whether `unsent` has a key of the node's own values, which makes the push urgent."""
+        self.unsaved: dict[bytes, list[Span]] = {}
+        """For the next commit: the keys whose disk records are out of date, with their new dots."""
+        self.newly_expired: dict[bytes, None] = {}
+        """For the expiry of entries: the keys with expired writes that can soon be dropped."""
+        self.unlogged_keys: dict[bytes, None] = {}
+        """For the garbage collector: the keys with garbage that it cannot find through the log,
+        such as the tombstones that were loaded from the disk or received in a range sync.
+        """
+        self.changed_internal_keys: dict[bytes, None] = {}
+        """For the protocol's components: the changed keys of the node's own values."""
+        self.changed_rights: dict[bytes, None] | None = None
+        """For a member that has inherited the rights of another process: the prefixes of the
+        bounded counters that merges have changed. None while this queue is disabled.
+        """
+        self.unchecked_keys: dict[bytes, None] | None = None
+        """For the check that no erased counter has come back: all written keys, oldest first. None
+        while this queue is disabled.
+        """
+
+    def add_change(self, change: Change) -> None:
+        """Queue the keys of `change`."""
+        for key, spans in change.new_dots.items():
+            if key.startswith(INTERNAL_KEY_PREFIX):
+                self.changed_internal_keys[key] = None
+                self.has_unsent_internal |= change.is_local
+            if not spans:
+                # Sharing the empty list is safe, because it is replaced and never mutated.
+                self.unsaved.setdefault(key, spans)
+                continue
+            add_spans(self.unsaved, key, spans)
+            if change.is_local:
+                add_spans(self.unsent, key, spans)
+        if not change.is_local:
+            self.add_merged(change.leaves)
+
+    def add_merged(self, keys: Collection[bytes]) -> None:
+        """Queue `keys`, which have new writes of other replicas, for the checks of counters."""
+        if self.changed_rights is not None:
+            for key in keys:
+                if BoundedCounter.KIND in key and StoreSchema.leaf_type(key) is BoundedCounter:
+                    _, _, prefix = parse_key(key)
+                    self.changed_rights[prefix] = None
+        if self.unchecked_keys is not None:
+            for key in keys:
+                self.unchecked_keys[key] = self.unchecked_keys.pop(key, None)
+
+    def add_expired(self, key: bytes) -> None:
+        """Queue `key`, whose visibility has changed because of a TTL."""
+        self.newly_expired[key] = None
+        if key.startswith(INTERNAL_KEY_PREFIX):
+            self.changed_internal_keys[key] = None
+
+    def take_unsent(self) -> dict[bytes, list[Span]]:
+        """Empty `unsent`, and return its content."""
+        unsent, self.unsent = self.unsent, {}
+        self.has_unsent_internal = False
+        # Local updates enter this queue only now, which keeps the work out of the hot path.
+        if self.unchecked_keys is not None:
+            self.unchecked_keys.update(dict.fromkeys(unsent))
+        return unsent
+
+    def enable_changed_rights(self) -> None:
+        """Start `changed_rights` as an empty queue."""
+        self.changed_rights = {}
+
+    def disable_changed_rights(self) -> None:
+        """Discard `changed_rights`, and stop adding to it."""
+        self.changed_rights = None
+
+    def enable_unchecked_keys(self, keys: Iterable[bytes]) -> dict[bytes, None]:
+        """Start `unchecked_keys` with `keys`, and return the queue."""
+        self.unchecked_keys = dict.fromkeys(keys)
+        return self.unchecked_keys
+
+    def disable_unchecked_keys(self) -> None:
+        """Discard `unchecked_keys`, and stop adding to it."""
+        self.unchecked_keys = None
