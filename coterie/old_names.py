@@ -1,4 +1,4 @@
-"""Keeps the names of earlier releases working: module paths, class members and parameters.
+"""Keeps the names of earlier releases working: module paths, members, parameters and pickles.
 
 All aliases are in the tables of this module. They exist only at run time, so neither the API
 reference nor a type checker offers them for new code.
@@ -14,6 +14,7 @@ from importlib.machinery import ModuleSpec
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from types import ModuleType
     from typing import Any, TypeVar
 
     Class = TypeVar("Class", bound=type)
@@ -65,6 +66,7 @@ RENAMED_MEMBERS: dict[str, dict[str, str]] = {
         "why": "suspicions",
     },
     "Persist": {"tells": "needs_confirmation"},
+    "RelativePath": {"place": "absolute"},
     "Replicated": {
         "checked": "check_columns",
         "find_visible_leaf": "_cache_visible_leaf",
@@ -160,6 +162,21 @@ RENAMED_PARAMETERS: dict[str, dict[str, str | None]] = {
 that the argument is ignored.
 """
 
+ADDED_FIELDS = {
+    "Faults": "replay",
+    "Member": "second_address observer",
+    "Persist": "needs_confirmation",
+    "QuorumView": "missing",
+    "Statistics": "probes suspicions suspicions_ended refutations"
+    " lost_datagrams retransmitted_datagrams links",
+    "Timing": "horizon horizon_events hide_services_after move_after",
+    "UserEvent": "size",
+}
+"""For each dataclass, the fields that its first release lacked, in the order of their addition."""
+
+CONVERTED_ON_UNPICKLING = {*ADDED_FIELDS, "CausalContext", "Delta", "HybridClock", "Replicated"}
+"""The classes with `with_old_names` whose attributes have changed. See `old_pickles.py`."""
+
 MOVED = {
     "coterie.node.client": "coterie.agent.client",
     "coterie.node.command": "coterie.cli.command",
@@ -172,17 +189,93 @@ MOVED = {
 at `node/grpc/coterie.proto`, because users generate clients from that file.
 """
 
+FORMER_MODULES = {
+    "crdt.accessors": "crdt",
+    "crdt.bounded": "crdt",
+    "crdt.clock": "crdt.core.clock",
+    "crdt.context": "crdt.core.context",
+    "crdt.counter": "crdt",
+    "crdt.delta": "crdt",
+    "crdt.errors": "crdt.core.errors",
+    "crdt.flag": "crdt",
+    "crdt.fragment": "crdt.core.fragment",
+    "crdt.guarded": "crdt",
+    "crdt.kernel": "crdt",
+    "crdt.lwwmap": "crdt",
+    "crdt.named": "crdt",
+    "crdt.order": "crdt",
+    "crdt.ormap": "crdt",
+    "crdt.orset": "crdt",
+    "crdt.registers": "crdt",
+    "crdt.replicated": "crdt",
+    "gossip.members.history": "gossip",
+    "gossip.statistics": "gossip.diagnostics.statistics",
+    "gossip.users": "gossip",
+    "gossip.users.broadcasts": "gossip",
+    "gossip.wire.selection": "gossip",
+    "node.config_loading": "node.configuration.loading",
+    "node.coordination.limits": "node",
+    "node.door": "node.concurrency.node_lock",
+    "node.hosted": "node",
+    "node.hosted.blocking": "node",
+    "node.hosted.for_asyncio": "node",
+    "node.node_lock": "node.concurrency.node_lock",
+    "node.owner": "node.concurrency.node_lock",
+    "node.settings": "node.configuration.settings",
+    "node.storage.erasure": "node",
+    "node.subscriptions": "node",
+    "node.talking": "node",
+    "node.typed_values": "node",
+    "node.watching": "node",
+    "node.worker_threads": "node.concurrency.worker_threads",
+    "sim.app.machine": "sim.app",
+    "sim.app.running": "sim.app",
+    "sim.faults": "sim",
+    "sim.handle": "sim",
+    "sim.machine": "sim",
+    "sim.machine.faults": "sim",
+}
+"""The modules in which a release defined a class that a pickle can name, each with the module or
+package that provides those classes today. All paths are relative to `coterie`.
+"""
+
+RENAMED_GLOBALS = {
+    "crdt.fragment": {
+        "Base": "old_pickles.PickledInternals",
+        "Mark": "crdt.core.fragment.KeyContext",
+    },
+    "crdt.kernel": {"Kernel": "old_pickles.PickledKernel"},
+    "crdt.order": {
+        "KeyOrder": "old_pickles.PickledInternals",
+        "Name": "old_pickles.PickledInternals",
+    },
+    "crdt.store": {"LacksBaseline": "crdt.store.UnknownBaseline"},
+    "node.config": {
+        "Folder": "node.configuration.config.RelativePath",
+        "_with_settings": "old_pickles.config_from_settings",
+    },
+    "node.errors": {
+        "NoSettingError": "node.errors.UnknownSettingError",
+        "NotYetError": "node.errors.TransientConfigError",
+        "_restored": "node.errors._unpickle_error",
+    },
+}
+"""For each released module, the replacements of internal classes and functions in its pickles."""
+
 TOP_LEVEL = ("crdt", "gossip", "node", "sim")
 """Former top-level packages. The stubs in `last_on_path/` install their finder."""
 
 LAST_ON_PATH = ("coterie", "last_on_path")
+"""The end of the entry in `sys.path` that contains those stubs."""
 
 
 # Class members and parameters.
 
 
 def with_old_names(cls: Class) -> Class:
-    """Add the released names in `RENAMED_MEMBERS` and `RENAMED_PARAMETERS` to the class `cls`."""
+    """Make the class `cls` accept the members, parameters and pickles of earlier releases."""
+    if cls.__name__ in CONVERTED_ON_UNPICKLING:
+        cls.__setstate__ = _restore_state  # type: ignore[attr-defined]
     for old_name, target in RENAMED_MEMBERS.get(cls.__name__, {}).items():
         setattr(cls, old_name, _alias(cls, target))
     cls.__dir__ = _current_names  # type: ignore[method-assign, assignment]
@@ -195,6 +288,12 @@ def with_old_names(cls: Class) -> Class:
             else:
                 setattr(cls, name, _accept_old_keywords(method, renamed))
     return cls
+
+
+def _restore_state(instance: object, state: object) -> None:
+    from coterie.old_pickles import restore_state
+
+    restore_state(instance, state)
 
 
 def _current_names(instance: object) -> set[str]:
@@ -274,6 +373,31 @@ def _accept_old_keywords(
 # Module paths.
 
 
+def add_old_globals(module_name: str) -> None:
+    """Give the imported module `module_name` its names in `RENAMED_GLOBALS`."""
+    for old_name, target in RENAMED_GLOBALS.get(module_name.removeprefix("coterie."), {}).items():
+        path, _, name = target.rpartition(".")
+        setattr(sys.modules[module_name], old_name, getattr(import_module(f"coterie.{path}"), name))
+
+
+class _Former:
+    """Finds the modules in `FORMER_MODULES`, and makes each forward to its successor."""
+
+    def find_spec(self, name: str, _path: Any = None, _target: Any = None) -> ModuleSpec | None:
+        package, _, path = name.partition(".")
+        if package == "coterie" and path in FORMER_MODULES:
+            return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
+        return None
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        """Let Python create an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        successor = import_module(f"coterie.{FORMER_MODULES[module.__name__.partition('.')[2]]}")
+        vars(module)["__getattr__"] = lambda name: getattr(successor, name)
+        add_old_globals(module.__name__)
+
+
 class _Loader:
     """Returns the existing module for an alias. A second copy would have distinct classes."""
 
@@ -283,6 +407,7 @@ class _Loader:
         return module
 
     def exec_module(self, module: Any) -> None:
+        add_old_globals(module.__spec__.name)
         # Restore the module's own spec, which importlib has replaced.
         module.__spec__ = module.__spec__.loader_state
 
@@ -340,4 +465,4 @@ def find_top_level() -> None:
         sys.meta_path.insert(0, _TopLevel())
 
 
-sys.meta_path.insert(0, _Moved())
+sys.meta_path[:0] = [_Moved(), _Former()]

@@ -6,6 +6,7 @@ import pytest
 
 from coterie.crdt import HybridClock, PNCounter, Store
 from coterie.gossip import Address, Peer, Persist
+from coterie.node.configuration.config import RelativePath
 from coterie.old_names import RENAMED_MEMBERS, RENAMED_PARAMETERS
 from tests import public_api
 from tests.gossip.virtual_network import SECRET, VirtualNetwork
@@ -52,6 +53,7 @@ def test_every_alias_belongs_to_a_class_and_leads_to_a_member():
     store = Store("replica", HybridClock())
     instances = {"Peer": net.peer("n0"), "Store": store, "HybridClock": store.clock}
     classes = {cls.__name__: cls for cls in public_api.public_classes().values()}
+    classes["RelativePath"] = RelativePath
     for class_name, members in RENAMED_MEMBERS.items():
         for old_name, target in members.items():
             assert old_name in vars(classes[class_name]), f"{class_name} lacks `with_old_names`"
