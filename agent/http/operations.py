@@ -3,9 +3,9 @@
 The table drives the data routes with their permissions and OpenAPI descriptions, the CLI
 subcommands with their shell completion, and the action names in the audit log.
 
-By default, an operation calls the method of the same name on the value. An operation that needs
-more has a method of the same name in a `TypeRoutes` subclass such as `MapRoutes`, and a function in
-`cli/subcommands/data.py`.
+By default, an operation calls the method of the same name on the value, with the key in its path
+and the fields of its body. An operation that needs more has a method of the same name in a
+`TypeRoutes` subclass such as `MapRoutes`, and a function in `cli/subcommands/data.py`.
 
 The CLI imports this module to print its help, so it must not import the CRDTs or the server.
 """
@@ -52,7 +52,7 @@ class Operation(NamedTuple):
     prints: bool = False
     """Whether the CLI prints the resulting value."""
     help: str = ""
-    """Help text of the CLI action."""
+    """Help text of the CLI action. Defaults to the CLI's text for `name`, or to `description`."""
     omitted_from: Mapping[str, str] = {}
     """Maps `command` (the CLI) or `grpc` to the reason why that interface omits this operation."""
 
