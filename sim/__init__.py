@@ -42,6 +42,8 @@ The package has these layers, from the bottom up:
 
 from typing import TYPE_CHECKING, Any
 
+# Importing this module installs the import hook for modules that have moved.
+import coterie.old_names  # noqa: F401
 from coterie import _import_lazily
 
 if TYPE_CHECKING:

@@ -115,10 +115,10 @@ def test_importing_coterie_loads_nothing_else(site, tmp_path):
 
 def test_old_names_are_the_same_modules(site, tmp_path):
     program = """
-import node, crdt.counter, sim.app, gossip.members
+import node, crdt.types.counter, sim.app, gossip.members
 from coterie import Node
 import coterie.crdt.types.counter
-assert node.Node is Node and crdt.counter is coterie.crdt.types.counter, (node, crdt.counter)
+assert node.Node is Node and crdt.types.counter is coterie.crdt.types.counter
 print(node.__name__, node.__spec__.name)
 """
     assert run(site, program, tmp_path) == "coterie.node coterie.node"

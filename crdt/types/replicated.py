@@ -383,6 +383,7 @@ def stamps(fragment: Fragment) -> list[int]:
     return [write[STAMP] for entry in fragment.entries.values() for write in entry]
 
 
+@with_old_names
 class Delta:
     """A small state that carries one or more updates.
 
