@@ -1,20 +1,27 @@
 """Sharded maps: entries that are stored on only a few members.
 
-* `announcements`: what each member publishes about its replicas, and which members are absent.
-* `placement` and `host_spreading`: which members should store each shard.
-* `redundancy`: when a shard is sufficiently replicated.
-* `replicas`: the replicas on this member, in memory and on disk.
-* `writer_table`: the compact form of their causal contexts.
-* `requests` and `fields`: the RPCs between members, and the parsers for their fields.
-* `rebalancing` and `comparison`: catch-up, repair and handoff.
-* `leave_progress`: what a leaving member still has to hand off, and what it keeps.
-* `census`: which members a new holder need not compare with.
-* `expiry`: expired entries, tombstones and clock corrections.
-* `readiness`: how long a starting member waits for shards.
-* `coordinator`: the interface for the application, which uses `reads` and `writes`.
-* `executor`: the execution and replication of a write.
-* `operations`, `entry_survey` and `operation_history`: atomic operations.
-* `names`: the registry of map names.
-* `erasure`: a member's part in an erasure.
-* `snapshots` and `snapshot_format`: the requests and the file chunks of backups.
+Terms:
+
+* Keys are hashed into 1,024 *shards*. A set of shards is a bitmap in an `int`.
+* A *participant* is a member that has announced its sharding settings. Each shard has a *preference
+  list* of participants, and the first few are its *holders*, which should store it.
+* A *replica* is one member's copy of a shard. It is *complete* once it has caught up with the
+  others. Only a complete replica may report that a key does not exist.
+* A *dot* is the ID of a write. A replica's *causal context*, `seen`, is the set of dots that it has
+  seen. Of two concurrent writes to a key, the one with the later timestamp, or `stamp`, wins.
+* A write goes from its *originator* to an *executor*, which applies and replicates it.
+* A former holder *hands off* its replica: it drops the replica once the holders have its data.
+* A stopped participant is *absent* if it may have data, and *awaited* if it is likely to return.
+
+Reading order:
+
+1. Where the data is: `shard_numbers`, `announcements`, `placement` and `replicas`. The details are
+   in `host_spreading`, `redundancy`, `writer_table` and `names`.
+2. Reads and writes: `coordinator`, `reads`, `writes` and `executor`. Their RPCs use `requests` and
+   `fields`.
+3. Atomic operations: `operations`, `read_before_write` and `operation_history`.
+4. Moving data: `rebalancing`, and then the steps of its rounds: `round_planning`, `replica_lookup`,
+   `comparison` and `transfers`.
+5. Starting and stopping: `readiness`, `leave_progress` and `departures`.
+6. Maintenance: `expiry`, `erasure`, `snapshots` and `snapshot_format`.
 """

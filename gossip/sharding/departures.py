@@ -1,4 +1,9 @@
-"""Remembers the last replicas that were on members without a data directory, to detect a loss."""
+"""Remembers the last replicas that were on members without a data directory, to detect a loss.
+
+When such a member stops, the shards of which no running member has a complete (caught-up) replica
+are *orphaned*. If no such replica turns up, another member *rebuilds* the shard: it declares its
+own replica complete, even if that is empty. Only then is the loss reported.
+"""
 
 from __future__ import annotations
 

@@ -6,7 +6,8 @@ neither a transfer nor a backup brings them back. Each changed replica also gain
 makes the next comparison with a replica that still has the writes start a repair.
 
 An absent member may have writes that no running member has seen. It is therefore left an *order* in
-an internal map, which it executes and removes when it returns. An order holds only hashes.
+an internal map, which it executes and removes when it returns. An order holds no keys, only
+*selectors*: the hash of a map's name, followed by the hash of a key if only one entry is meant.
 
 `node/erasure/sharded.py` coordinates the members.
 """
@@ -35,9 +36,7 @@ EVERYTHING = b""
 KEY_HASH_BYTES = 16
 
 ORDERS_MAP = "shard erasures"
-
-
-"""The prefix of the store keys of the orders."""
+"""The internal map of the orders. A key is a member name, a zero byte and a unique suffix."""
 
 
 def selector_for(name: str, key: str | bytes | None = None) -> bytes:

@@ -1,5 +1,8 @@
 """Tracks which replicas of a leaving member the members that stay have received.
 
+A leaving member hands off each replica to the shard's *holders*, the members that are now assigned
+the shard. A replica is *complete* if it has caught up with the others.
+
 A replica is *endangered* until one member that stays has confirmed its data. An announcement is no
 confirmation: during an outage, two leaving members would each rely on the other's replica.
 
@@ -31,19 +34,24 @@ class LeaveProgress:
     def record(self, replica: ShardReplica, version: int, names: Collection[str]) -> None:
         """Record that the members `names`, which stay, have all data of `version` of `replica`."""
         running = self._placement.running
-        if takers := {name: running[name].epoch for name in names if name in running}:
-            replica.taken_version, replica.taken_by = version, takers
+        if confirmers := {name: running[name].epoch for name in names if name in running}:
+            replica.confirmed_version, replica.confirmed_by = version, confirmers
 
-    def _is_taken(self, replica: ShardReplica) -> bool:
+    def _is_confirmed(self, replica: ShardReplica) -> bool:
         """Return whether a member has confirmed `replica`, and has not failed since.
 
         Later writes that other members execute do not count, because the executor has them too.
         """
-        return replica.taken_version >= replica.written_version and any(
-            claim.epoch == replica.taken_by[claim.name]
-            and (claim.state.running or (claim.state is LEFT and not claim.accuser))
-            for claim in filter(None, map(self._membership.get, replica.taken_by))
-        )
+        if replica.confirmed_version < replica.written_version:
+            return False
+        for name, epoch in replica.confirmed_by.items():
+            claim = self._membership.get(name)
+            if claim is not None and claim.epoch == epoch:
+                # A member that leaves of its own accord hands off the data in turn.
+                has_left_voluntarily = claim.state is LEFT and not claim.accuser
+                if claim.state.running or has_left_voluntarily:
+                    return True
+        return False
 
     def is_on_all_holders(self, shard_id: int) -> bool:
         """Return whether the current holders of a shard have all confirmed the local replica."""
@@ -51,20 +59,22 @@ class LeaveProgress:
         holders = placement.holders(shard_id)
         return (
             bool(holders)
-            and replica.taken_version >= replica.written_version
-            and all(placement.running[name].epoch == replica.taken_by.get(name) for name in holders)
+            and replica.confirmed_version >= replica.written_version
+            and all(
+                placement.running[name].epoch == replica.confirmed_by.get(name) for name in holders
+            )
         )
 
     def is_finished(self) -> bool:
-        """Return whether only replicas are left that the holders have, and that are to be kept."""
-        needed = self._placement.dependent_on_self()
+        """Return whether every remaining replica is to be retained, and is on all its holders."""
+        to_retain = self._placement.dependent_on_self()
         return all(
-            has_shard(needed, shard_id) and self.is_on_all_holders(shard_id)
+            has_shard(to_retain, shard_id) and self.is_on_all_holders(shard_id)
             for shard_id in self._replicas.by_shard
         )
 
     def has_transferable_replicas(self) -> bool:
-        """Return whether holders lack data that they can accept without an absent member."""
+        """Return whether any handoff can proceed without waiting for a stopped member."""
         replicas = self._replicas
         reachable = replicas.stored() & ~self._placement.unreachable()
         return replicas.has_data() and bool(reachable or self.endangered_shards())
@@ -77,7 +87,7 @@ class LeaveProgress:
         return [
             shard_id
             for shard_id, replica in replicas.by_shard.items()
-            if not self._is_taken(replica)
+            if not self._is_confirmed(replica)
             and (replica.has_current_writes() or has_shard(replicas.once_complete, shard_id))
         ]
 
@@ -94,17 +104,18 @@ class LeaveProgress:
         placement, me = self._placement, self._membership.me.name
         placement.refresh()
         self._replicas.measure()
-        others = (placement.sites.keys() or placement.running.keys()) - {me}
+        staying = placement.sites.keys()
+        others = (staying or placement.running.keys()) - {me}
         return any(
             self._replicas.by_shard[shard_id].size.entries
             and others.isdisjoint(placement.complete_replica_members(shard_id))
             for shard_id in self.endangered_shards()
         )
 
-    def retain_taken_replicas(self) -> None:
-        """Mark the complete replicas that other members keep up to date from now on as retained."""
+    def retain_confirmed_replicas(self) -> None:
+        """Mark the complete, confirmed replicas as retained, if this member has a disk."""
         replicas = self._replicas
         if has_disk(self._membership.me.extensions):
             for shard_id, replica in replicas.by_shard.items():
-                if has_shard(replicas.once_complete, shard_id) and self._is_taken(replica):
+                if has_shard(replicas.once_complete, shard_id) and self._is_confirmed(replica):
                     replicas.retain(shard_id)

@@ -5,6 +5,10 @@ a repair. An unknown ID therefore does not prove that an operation has not been 
 also links the timestamp of its write to the timestamp of the entry that it replaced. An operation
 has a *fence*, below which it never writes, so it is certainly not part of an entry if these links
 lead from the entry to a timestamp below the fence. Forgetting a record only breaks such a chain.
+
+For example, an increment with the fence 100 is retried on an entry with the timestamp 130. With
+records of 90 -> 120 and 120 -> 130, both for other operations, the increment can be applied. If the
+first record is missing, the write at 120 may have been the increment itself.
 """
 
 from __future__ import annotations
@@ -78,7 +82,8 @@ class OperationHistory:
 def next_stamp(operation_id: str, requested: int, previous: int) -> int:
     """Return the timestamp for an operation on an entry with the timestamp `previous`.
 
-    Timestamps identify the links, so two executors must not simply both add one.
+    Records are found by timestamp. An offset derived from the ID makes it unlikely that two
+    concurrent operations on the same entry get the same timestamp.
     """
     spread = crc32(f"{operation_id} {previous}".encode()) % TIMESTAMP_SPREAD_NS
     return max(requested, previous) + 1 + spread

@@ -1,4 +1,8 @@
-"""Transfers the data that a comparison has found missing, one bounded RPC at a time."""
+"""Transfers the data that a comparison has found missing, one bounded RPC at a time.
+
+For each shard, the sender encodes the writes that are not in the receiver's causal context. This
+member either *fetches* such writes from another member, or *pushes* them to it.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,14 @@ class Move(NamedTuple):
     shard: int
     seen: CausalContext | None
     """The member's causal context for a push, or None for a fetch."""
+
+    @classmethod
+    def fetch(cls, name: str, shard: int) -> Move:
+        return cls(name, shard, None)
+
+    @classmethod
+    def push(cls, name: str, shard: int, seen: CausalContext) -> Move:
+        return cls(name, shard, seen)
 
     @property
     def is_push(self) -> bool:
@@ -136,6 +148,7 @@ class Transfers:
             request = [RequestType.FETCH, [move.shard for move in batch], summaries]
         else:
             parts = self._encode([(move.shard, move.seen or CausalContext()) for move in batch])
+            # Requeue the shards that did not fit. The response to a push contains no shards.
             moves.extendleft(reversed(batch[len(parts) :]))
             request = [RequestType.PUSH, parts]
             batch = []
@@ -154,7 +167,8 @@ class Transfers:
         else:
             version = self._replicas.version
             self._merge(response)
-            if not fetched or self._replicas.version != version:
+            was_push = not fetched
+            if was_push or self._replicas.version != version:
                 self.progressed_at = now
             # Fetch the shards that did not fit in the response.
             received = {shard_id for shard_id, _ in response}

@@ -105,7 +105,7 @@ REQUESTS = {
     "read": [6, [[0, KEY]], [[["foreign", 1]]], WALL],
     "list": [7, [[0, b""]], [[]], WALL, [b""]],
     "compare hashes": [8, [0], [b"12345678"]],
-    "census": [9, b"table", b"\1"],
+    "lookup": [9, b"table", b"\1"],
     "list replicas": [10],
     "await replicas": [12, "id"],
 }
@@ -153,14 +153,14 @@ def compare_committed(peer, to, now):
         compare(peer, to, now)
 
 
-def request_census(peer, to, now):
+def request_lookup(peer, to, now):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(peer.rebalancer._census, "_pollable_members", lambda: [to])
-        peer.rebalancer._census.request(1, ignore, now)
+        patch.setattr(peer.rebalancer._lookup, "_pollable_members", lambda: [to])
+        peer.rebalancer._lookup.request(1, ignore, now)
 
 
 def poll(peer, _to, now):
-    peer.rebalancer._census._begin_poll(now)
+    peer.rebalancer._lookup._begin_poll(now)
 
 
 def fetch(peer, to, now, seen=None):
@@ -201,12 +201,12 @@ RESPONSES = {
     "store full": (write, RequestType.PUT, [3, "reason"]),
     "uncertain": (increment, RequestType.PUT, [4, STAMP]),
     "confirmation": (write, RequestType.REPLICATE, [STAMP]),
-    "survey": (increment, RequestType.READ, RESULTS),
+    "read-before-write": (increment, RequestType.READ, RESULTS),
     "read": (read, RequestType.READ, RESULTS),
     "list": (list_entries, RequestType.LIST, [[ENTRIES, False]]),
     "compare": (compare, RequestType.COMPARE_HASHES, [False, b"table", [[3, SUMMARY]]]),
     "committed": (compare_committed, RequestType.COMPARE_COMMITTED, [False, b"", [[3, SUMMARY]]]),
-    "census": (request_census, RequestType.CENSUS, [[b"12345678", True, [0]]]),
+    "lookup": (request_lookup, RequestType.LOOK_UP_REPLICAS, [[b"12345678", True, [0]]]),
     "list replicas": (poll, RequestType.LIST_REPLICAS, [b"table", b"\1"]),
     "fetch": (fetch, RequestType.FETCH, [[0, MISSING], [0, MISSING]]),
     "push": (push, RequestType.PUSH, []),
@@ -221,7 +221,7 @@ RESPONSES = {
 def intercept(pair, case):
     """Cause the request of `case`. Return its sender and a function that delivers a response."""
     start, request_type, _ = RESPONSES[case]
-    is_from_executor = case in ("confirmation", "survey")
+    is_from_executor = case in ("confirmation", "read-before-write")
     peer, other = (pair.first, pair.second) if is_from_executor else (pair.second, pair.first)
     callbacks = []
 
@@ -310,7 +310,7 @@ def test_every_field_of_a_response_is_checked_before_the_callback_runs(case):
         respond(msgpack.packb(response))
         assert malformed(peer) == (response is not valid), response
         # An atomic operation proceeds without a member that has not responded.
-        assert response is valid or case == "survey" or state(peer) == before
+        assert response is valid or case == "read-before-write" or state(peer) == before
 
 
 @pytest.mark.slow
@@ -350,7 +350,7 @@ def test_mutated_response_is_either_handled_or_counted_without_effect(case, data
     respond(body)
     count = malformed(peer)
     assert count <= 1
-    assert not count or case == "survey" or state(peer) == before
+    assert not count or case == "read-before-write" or state(peer) == before
     pair.check_replicas()
     assert malformed(pair.first) + malformed(pair.second) == count
 

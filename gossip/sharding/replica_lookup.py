@@ -1,17 +1,20 @@
-"""Finds the members that have no replica of a shard, with one poll for many new holders.
+"""Looks up which members have a replica of a shard, with one poll for many requesters.
 
-A new holder needs a report from every participant, because any of them may have stored a write as a
-fallback or as a former holder, and announcements can lag. After a leave, many members are new
-holders, and almost all reports say "no replica". The holders therefore request a *census* from one
-member, the *aggregator*. The aggregator polls all participants once for all waiting requests. Each
-holder then compares its replicas only with the members that the census has not ruled out.
+A *holder* is a member that is assigned a shard. Before a new holder serves reads, it runs a *round*
+in which it compares its replica with every participant in sharding, and gets a *report* from each.
+Asking only the announced replicas would fail: C may just have stored a write in place of a slow
+holder, and no announcement shows that yet.
 
-**Safety.** A census replaces a comparison only if that comparison would have returned an empty
-report:
+When one of 100 members leaves, however, about 20 new holders would each ask all the others, and
+almost all of the 2,000 reports would say "no replica". The holders therefore send a *lookup* to one
+member, the *aggregator*, which polls all participants once for all waiting lookups. Each holder
+then compares its replicas only with the members that the lookup has not ruled out.
+
+**Safety.** A lookup replaces a comparison only if that comparison would have found no replica:
 
 1. Only a member's own response rules it out. The member builds the response from the replicas that
    it stores, complete or not, and it stores a write before it confirms that write. It also lists
-   the shards for which it awaits an absent member, since a report would mention these too.
+   the shards that it *awaits*: those of stopped members that are likely to return.
 2. The response is causally later than the start of the holder's round. The aggregator answers a
    request only from a poll that it began after receiving the request, and nobody keeps a result for
    a later round. The response therefore reflects every write confirmed before the round.
@@ -19,7 +22,7 @@ report:
 4. The holder compares directly with every member that is not ruled out: one that did not respond,
    or is unknown to the aggregator. If the aggregator does not respond, no member is ruled out.
 
-A round with a census thus ends with the same reports as a round of direct comparisons whose
+A round with a lookup thus ends with the same reports as a round of direct comparisons whose
 requests arrive when the poll does. Timeouts, suspicions and the choice of the aggregator affect
 only the number of messages, and members need not agree on the aggregator. `rebalancing.py`
 describes what a holder concludes from the reports.
@@ -44,8 +47,8 @@ from .replicas import ShardReplicas
 from .requests import MIN_HEDGE_DELAY_NS, RequestType, Respond, ShardRequests
 from .shard_numbers import bit_positions, check_shard_id
 
-MIN_CENSUS_SAVINGS = 6
-"""The number of comparisons that a census must be likely to save, to justify its delay."""
+MIN_LOOKUP_SAVINGS = 6
+"""The number of comparisons that a lookup must be likely to save, to justify its delay."""
 
 POLL_DELAY_NS = 10 * MILLISECOND
 """Minimum delay from a request to its poll, which coalesces the requests that arrive together."""
@@ -54,16 +57,16 @@ POLL_INTERVAL_PER_MEMBER_NS = 2 * MILLISECOND
 """Minimum interval between polls, per participant. It bounds the aggregator's message rate."""
 
 MAX_WAITING_REQUESTS = 1024
-"""Maximum number of requests that wait for a poll. Further requests get an empty census."""
+"""Maximum number of requests that wait for a poll. Further requests get an empty result."""
 
 PROCESS_ID_BYTES = 8
 
 
 class ShardSet(NamedTuple):
-    """A census request, or a response to a poll. The field order is part of the wire format."""
+    """A lookup request, or a response to a poll. The field order is part of the wire format."""
 
     participants_hash: bytes
-    """The sender's `Placement.participants_hash`."""
+    """A hash of the running participants that the sender knows."""
     shards: int
     """A bitmap of the shards that the sender asks about, or that it stores or awaits."""
 
@@ -71,7 +74,7 @@ class ShardSet(NamedTuple):
         return [self.participants_hash, self.shards.to_bytes(shard_numbers.bitmap_bytes(), "big")]
 
 
-class CensusEntry(NamedTuple):
+class LookupEntry(NamedTuple):
     """A member's response to a poll, as the aggregator passes it on to one requester."""
 
     has_same_participants: bool
@@ -90,7 +93,7 @@ class Poll:
     """The aggregator's requests to all participants."""
 
     requests: list[WaitingRequest]
-    """The census requests to answer. All of them arrived before the poll began."""
+    """The lookup requests to answer. All of them arrived before the poll began."""
     pending_responses: int
     responses: dict[bytes, ShardSet] = field(default_factory=dict)
     """The responses so far, by process ID."""
@@ -103,10 +106,10 @@ def _parse_shard_set(fields: Sequence[Any]) -> ShardSet:
     return ShardSet(parse_as(bytes, participants_hash), int.from_bytes(bitmap, "big"))
 
 
-def _parse_census(response: Sequence[Any]) -> dict[bytes, CensusEntry]:
-    """Parse the response to `RequestType.CENSUS` into entries by process ID."""
+def _parse_lookup(response: Sequence[Any]) -> dict[bytes, LookupEntry]:
+    """Parse the response to `RequestType.LOOK_UP_REPLICAS` into entries by process ID."""
     return {
-        parse_as(bytes, process_id): CensusEntry(
+        parse_as(bytes, process_id): LookupEntry(
             parse_as(bool, is_same), frozenset(map(check_shard_id, parse_array(shard_ids)))
         )
         for process_id, is_same, shard_ids, *_ in map(parse_array, response)
@@ -114,12 +117,12 @@ def _parse_census(response: Sequence[Any]) -> dict[bytes, CensusEntry]:
 
 
 def _process_id(claim: Claim) -> bytes:
-    """Return a hash of a member's name and epoch, which keeps a census small."""
+    """Return a hash of a member's name and epoch, which keeps the response small."""
     return blake2b(f"{claim.name}\0{claim.epoch}".encode(), digest_size=PROCESS_ID_BYTES).digest()
 
 
-class Census:
-    """Requests a census, serves as the aggregator, and responds to polls."""
+class ReplicaLookup:
+    """Requests a lookup, serves as the aggregator, and responds to polls."""
 
     def __init__(
         self,
@@ -128,14 +131,14 @@ class Census:
         replicas: ShardReplicas,
         requests: ShardRequests,
     ) -> None:
-        self._timers = shared.timers.scope(Census)
+        self._timers = shared.timers.scope(ReplicaLookup)
         self._placement = placement
         self._replicas = replicas
         self._requests = requests
         self._waiting: list[WaitingRequest] = []
         """The requests for the next poll, whose timer is set unless this list is empty."""
         self._next_poll_at = 0
-        requests.serve(RequestType.CENSUS, _parse_shard_set, self._on_request)
+        requests.serve(RequestType.LOOK_UP_REPLICAS, _parse_shard_set, self._on_request)
         requests.serve(RequestType.LIST_REPLICAS, lambda _: None, self._on_poll)
 
     def _pollable_members(self) -> list[str]:
@@ -146,41 +149,46 @@ class Census:
         return POLL_INTERVAL_PER_MEMBER_NS * len(self._placement.running)
 
     def _poll_timeout(self) -> int:
+        """Return twice the time within which the slowest member normally responds."""
         delays = map(self._requests.hedge_delay, self._pollable_members())
         return 2 * max(delays, default=MIN_HEDGE_DELAY_NS)
 
     # The requester.
 
     def is_worthwhile(self, shards: int) -> bool:
-        """Return whether a census is likely to rule out enough members for the bitmap `shards`."""
+        """Return whether a lookup is likely to rule out enough members for the bitmap `shards`."""
         placement = self._placement
         savings = sum(
             not shards & (placement.assigned_shards(name) | placement.reliable_shards(name))
             for name in self._pollable_members()
         )
-        return savings >= MIN_CENSUS_SAVINGS
+        return savings >= MIN_LOOKUP_SAVINGS
 
     def request(
-        self, shards: int, on_census: Callable[[dict[str, CensusEntry], int], None], now: int
+        self, shards: int, on_lookup: Callable[[dict[str, LookupEntry], int], None], now: int
     ) -> None:
-        """Take a census of the bitmap `shards`, for which `is_worthwhile` must hold.
+        """Look up the replicas of the bitmap `shards`, for which `is_worthwhile` must hold.
 
-        `on_census` receives the entries by name, and the time. A member without an entry may have
+        `on_lookup` receives the entries by name, and the time. A member without an entry may have
         any shard.
         """
         placement = self._placement
 
-        def on_response(response: dict[bytes, CensusEntry] | None, now: int) -> None:
+        def on_response(response: dict[bytes, LookupEntry] | None, now: int) -> None:
             placement.refresh()
             names = {_process_id(claim): name for name, claim in placement.running.items()}
             entries = (response or {}).items()
-            on_census({names[key]: entry for key, entry in entries if key in names}, now)
+            on_lookup({names[key]: entry for key, entry in entries if key in names}, now)
 
         candidates = self._pollable_members()
+        # Requesters tend to choose the same aggregator: the lowest name that is not leaving.
         aggregator = min(candidates, key=lambda name: placement.statuses[name].is_leaving)
-        request = [RequestType.CENSUS, *ShardSet(placement.participants_hash, shards).encode()]
+        request = [
+            RequestType.LOOK_UP_REPLICAS,
+            *ShardSet(placement.participants_hash, shards).encode(),
+        ]
         deadline = now + POLL_DELAY_NS + self._poll_interval() + 2 * self._poll_timeout()
-        self._requests.send(aggregator, request, _parse_census, deadline, on_response, now)
+        self._requests.send(aggregator, request, _parse_lookup, deadline, on_response, now)
 
     # The aggregator.
 

@@ -1,13 +1,13 @@
-"""A census saves comparisons, and never hides a member that has a write."""
+"""A lookup saves comparisons, and never hides a member that has a write."""
 
 from collections import Counter
 
 import pytest
 
 from coterie.crdt.core.keys import encode_key
-from coterie.gossip.sharding import census, shard_numbers
-from coterie.gossip.sharding.rebalancing import Rebalancer
+from coterie.gossip.sharding import replica_lookup, shard_numbers
 from coterie.gossip.sharding.requests import RequestType, ShardRequests
+from coterie.gossip.sharding.round_planning import RoundPlanner
 from tests.gossip.sharding.cluster import populated_cluster
 from tests.gossip.virtual_network import SECOND, WALL, address_of
 
@@ -46,7 +46,7 @@ class Scenario:
         self.holder, *_, self.bystander, self.fallback = (
             cluster[name] for name in order if name != AGGREGATOR
         )
-        self.fallback.rebalancer._plan_round = lambda *_: {}
+        self.fallback.rebalancer._planner.plan = lambda *_: {}
 
     def partition(self, *names):
         pair = {*map(address_of, names)}
@@ -79,7 +79,7 @@ def test_member_that_the_aggregator_cannot_reach_is_asked_directly(cluster):
 
 
 def test_all_members_are_asked_if_the_aggregator_is_silent(cluster, sent):
-    cluster[AGGREGATOR].rebalancer._census._begin_poll = lambda _: None
+    cluster[AGGREGATOR].rebalancer._lookup._begin_poll = lambda _: None
     Scenario(cluster).check_catch_up()
     assert len(recipients(sent, RequestType.COMPARE_HASHES)) == SIZE - 1
 
@@ -89,7 +89,7 @@ def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
     # The poll stays open for the bystander, after the fallback has responded without a replica.
     scenario.partition(AGGREGATOR, scenario.bystander.name)
     results = []
-    cluster[AGGREGATOR].rebalancer._census.request(
+    cluster[AGGREGATOR].rebalancer._lookup.request(
         1, lambda *args: results.append(args), cluster.net.now
     )
     cluster.settle(AGGREGATOR)
@@ -99,10 +99,10 @@ def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
     scenario.check_catch_up()
 
 
-def test_census_lists_the_shards_that_a_member_awaits(cluster):
+def test_lookup_lists_the_shards_that_a_member_awaits(cluster):
     scenario, entries = Scenario(cluster), {}
     scenario.fallback.rebalancer.placement.awaited = lambda: {"absent": 1}
-    scenario.holder.rebalancer._census.request(
+    scenario.holder.rebalancer._lookup.request(
         1, lambda found, _: entries.update(found), cluster.net.now
     )
     cluster.settle(scenario.holder.name)
@@ -112,7 +112,7 @@ def test_census_lists_the_shards_that_a_member_awaits(cluster):
 
 
 def test_leave_shares_polls_and_compares_only_the_shards_that_move(cluster, sent, monkeypatch):
-    monkeypatch.setattr(census, "MIN_CENSUS_SAVINGS", 1)
+    monkeypatch.setattr(replica_lookup, "MIN_LOOKUP_SAVINGS", 1)
     leaver = max(
         cluster.net.peers.values(), key=lambda peer: len(peer.rebalancer.replicas.by_shard)
     )
@@ -124,17 +124,17 @@ def test_leave_shares_polls_and_compares_only_the_shards_that_move(cluster, sent
     compared = [arguments[0] for kind, _, arguments in sent if kind == RequestType.COMPARE_HASHES]
     assert set().union(*compared) == moved
     counts = Counter(kind for kind, _, _ in sent)
-    assert counts[RequestType.LIST_REPLICAS] <= SIZE * counts[RequestType.CENSUS] / 2
+    assert counts[RequestType.LIST_REPLICAS] <= SIZE * counts[RequestType.LOOK_UP_REPLICAS] / 2
 
 
 def test_rounds_examine_only_the_shard_that_changed(cluster, monkeypatch):
-    examined, has_matched = set(), Rebalancer._has_matched
+    examined, has_matched = set(), RoundPlanner._has_matched
 
     def record(self, shard_id):
         examined.add(shard_id)
         return has_matched(self, shard_id)
 
-    monkeypatch.setattr(Rebalancer, "_has_matched", record)
+    monkeypatch.setattr(RoundPlanner, "_has_matched", record)
     assert cluster.put("n0", "k0", "changed") is None
     cluster.net.run(4)
     assert examined == {shard_numbers.shard_of(encode_key("k0"))}
