@@ -50,6 +50,11 @@ class FallbackPath(NamedTuple):
     recheck_interval: int
 
 
+def _control_id(trial: Trial) -> int:
+    """Return the ID of the requests to the source address, which show that the member is up."""
+    return trial.request_id + 1
+
+
 class FallbackPaths:
     """Tests the advertised addresses of unresponsive members, and maintains fallback paths.
 
@@ -99,7 +104,7 @@ class FallbackPaths:
         request_ids = [msg.request_id for msg in datagram.messages if type(msg) is Table]
         if trial.request_id in request_ids:
             self._trials.finish(trial, Outcome.WORKING, now)
-        elif trial.request_id + 1 in request_ids:
+        elif _control_id(trial) in request_ids:
             trial.control_responses += 1
 
     def start_trials(self, now: int) -> None:
@@ -142,7 +147,7 @@ class FallbackPaths:
         self._send_join(member.name, member.address, trial.request_id)
         # Most trials end with the first test request, so the first attempt omits the control.
         if trial.attempts:
-            self._send_join(member.name, self._candidates[member.name], trial.request_id + 1)
+            self._send_join(member.name, self._candidates[member.name], _control_id(trial))
 
     def _send_join(self, name: str, address: Address, request_id: int) -> None:
         join = encode_join(encode_claim(self._membership.me), request_id)
@@ -158,6 +163,7 @@ class FallbackPaths:
             self._remove(name)
             self._timers.set(("verified", name), now + MIN_RECHECK_INTERVAL_NS, lambda _: None)
         elif not trial.control_responses:
+            # Neither address has responded, so the source address is of no use either.
             self._remove(name)
             _, latest_source = self.sources.get(name, (None, None))
             if latest_source == source:

@@ -1,13 +1,13 @@
 """Finds a seed that has restarted, before the seed starts a second, empty cluster.
 
 A seed without a data directory has no address of any other member, so the cluster has to contact
-the seed. The seed waits for this only briefly (`SEED_WAIT_NS` in `seed_wait.py`). When the member
-at a configured join address is suspected or leaves, the other members therefore send join requests
-to that address at short intervals, until a member responds there.
+the seed. The seed waits for this only briefly. When the member at a configured join address is
+suspected or leaves, the other members therefore send join requests to that address at short
+intervals, until a member responds there.
 
 A seed that is killed and restarts at once is suspected only after its next probe. With a long probe
-interval, one member therefore sends beacons to a single seed. The new process cannot read them, but
-keeps waiting while they arrive.
+interval, one member therefore sends *beacons* (empty datagrams) to a single seed. The new process
+cannot decrypt them, but keeps waiting while they arrive.
 """
 
 from __future__ import annotations
