@@ -3,7 +3,8 @@
 *Dissemination.* The origin immediately sends an event to a few random members, and every member
 forwards the event in the same way on first receipt. The event reaches the whole cluster within a
 few round trips. It is then piggybacked on a limited number of further datagrams (see
-`transmit_queue.py`). Large events and high event rates use a cheaper path (see `bursts.py`).
+`transmit_queue.py`). Large events and high event rates use a cheaper path: the origin sends such a
+*burst* directly, and the receivers acknowledge it instead of forwarding it (see `bursts.py`).
 
 *Large events* are split into parts. Each part has its own sequence number, and the parts are
 reassembled after ordering (see `reassembly.py`).
@@ -50,7 +51,7 @@ from coterie.gossip.wire.user_messages import (
 )
 
 from .bursts import STEP_INTERVAL_NS, Bursts
-from .event_stream import EventStream
+from .event_stream import EventStream, ResumePoint
 from .gap_repair import MAX_EVENTS_PER_NACK, GapRepair
 from .reassembly import Reassembler
 
@@ -114,6 +115,13 @@ class EventInFlight(NamedTuple):
     size: int
 
 
+class ReceiverStart(NamedTuple):
+    """Where the local stream starts for one process of another member."""
+
+    process: bytes | int
+    first_owed: int
+
+
 def _process_of(member: Claim) -> bytes | int:
     """Return a value that identifies the process of `member`: its replica ID, if it has one."""
     return member.extensions[:REPLICA_BYTES] or member.epoch
@@ -149,8 +157,8 @@ class Broadcasts:
         )
         self._in_flight: deque[EventInFlight] = deque()
         self._in_flight_bytes = 0
-        self._stream_starts: dict[str, tuple[bytes | int, int]] = {}
-        """For each member, its process and the last local sequence number before it was seen."""
+        self._stream_starts: dict[str, ReceiverStart] = {}
+        """For each member, the first local event that it must receive."""
         self._table_version = -1
         """A version of the member table whose members are all in `_stream_starts`."""
         self._streams: OrderedDict[str, EventStream] = OrderedDict()
@@ -161,6 +169,7 @@ class Broadcasts:
         self._unknown_origin_events: OrderedDict[
             tuple[str, int, int], tuple[SequencedMessage, str]
         ] = OrderedDict()
+        """The buffered events and their senders, by origin, epoch and sequence number."""
         self._burst_acks_due: dict[str, int] = {}
         """The number of acks still to be sent to each origin of a burst."""
         self._ticks_since_event = TICK_ROUNDS
@@ -211,6 +220,7 @@ class Broadcasts:
         self._record_missing_starts()
         if first == 1:
             deadline = now + DISCOVERY_INTERVALS * self._timing.gossip_interval
+            # While this timer runs, `_record_start` starts the stream at 1 for older processes.
             self._timers.set("discovery", deadline, lambda _: None)
         for number, frame in enumerate(frames, first):
             own.retain(number, frame)
@@ -219,8 +229,9 @@ class Broadcasts:
         own.highest = event.sequence
         own.next = event.sequence + 1
         self.counts["sent"] += 1
-        is_burst = own.is_burst(now // self._timing.gossip_interval)
-        if is_burst or len(frames) > 1 or self._bursts.sent < first - 1:
+        is_burst = own.count_arrival(now // self._timing.gossip_interval)
+        has_unsent_events = self._bursts.sent < first - 1
+        if is_burst or len(frames) > 1 or has_unsent_events:
             self._bursts.send(now)
             self._restart_ticks(now)
         else:
@@ -250,13 +261,15 @@ class Broadcasts:
         if first in own.retained:
             unsent = decode_sequenced(own.retained[first])
             if isinstance(unsent, EventPart):
+                # A partly sent event must start over with its first part.
                 first -= unsent.part_index
         self._resend_from(first, now)
 
     def _resend_from(self, first: int, now: int) -> None:
         """Restart the local stream at `first`, under the current name and epoch."""
         self._stream_starts = {
-            name: (process, first - 1) for name, (process, _) in self._stream_starts.items()
+            name: ReceiverStart(process, first)
+            for name, (process, _) in self._stream_starts.items()
         }
         old, me = self._own, self._membership.me
         self._own = own = EventStream(me.epoch, old.next, old.highest)
@@ -392,12 +405,20 @@ class Broadcasts:
             self._repair.request_missing(event.origin, stream, sender, now)
             return
         self._account_retained(event.origin, stream.retained_bytes - bytes_before)
+        self._forward_and_deliver(event, frame, stream, sender, now)
+
+    def _forward_and_deliver(
+        self, event: SequencedMessage, frame: bytes, stream: EventStream, sender: str, now: int
+    ) -> None:
+        """Gossip or acknowledge a newly buffered event, and deliver the events now in order."""
+        interval = self._timing.gossip_interval
         is_repaired = self._repair.was_requested(event.origin, event.sequence)
         if is_repaired:
             # A repaired event is old and has already spread, so it is not forwarded.
             self.counts["repaired"] += 1
             self._burst_acks_due[event.origin] = BURST_ACK_TICKS
-        elif isinstance(event, EventPart) or stream.is_burst(now // self._timing.gossip_interval):
+        elif isinstance(event, EventPart) or stream.count_arrival(now // interval):
+            # The event belongs to a burst, which is acknowledged instead of being forwarded.
             if sender == event.origin:
                 self._burst_acks_due[sender] = BURST_ACK_TICKS
             self._restart_ticks(now)
@@ -426,9 +447,9 @@ class Broadcasts:
             self._retained_bytes -= previous.retained_bytes
             # If the stream continues, it must repeat a partial event from the first part.
             resume_at = None if previous.next is None else previous.next - dropped_parts
-            stream.replaced = previous.replica, resume_at
+            stream.replaced = ResumePoint(previous.replica, resume_at)
             # A process keeps its sequence numbers if it raises its epoch, or gets its name back.
-            for old_replica, old_next in (previous.replaced, stream.replaced):
+            for old_replica, old_next in filter(None, (previous.replaced, stream.replaced)):
                 if old_next and replica and old_replica == replica:
                     stream.next = old_next
                     stream.highest = old_next - 1
@@ -498,14 +519,20 @@ class Broadcasts:
             return
         frames: list[bytes] = []
         if stream is self._own:
-            process, preceding = self._stream_starts.get(requester.name, (None, 0))
-            first_owed = (preceding if process == _process_of(requester) else stream.highest) + 1
+            first_owed = self._first_owed(requester)
             first_retained = next(iter(stream.retained), stream.highest + 1)
             if not nack.numbers or nack.numbers[0] < first_retained:
                 start = StreamStart(nack.origin, nack.epoch, first_owed, first_retained)
                 frames.append(encode_user_message(start))
         retained = [stream.retained[number] for number in nack.numbers if number in stream.retained]
         self._transport.send(requester, *frames, *retained[:MAX_EVENTS_PER_NACK])
+
+    def _first_owed(self, member: Claim) -> int:
+        """Return the first local event for `member`. An unknown process gets only future events."""
+        start = self._stream_starts.get(member.name)
+        if start is None or start.process != _process_of(member):
+            return self._own.highest + 1
+        return start.first_owed
 
     def on_stream_start(self, start: StreamStart, sender: str, now: int) -> None:
         """Apply the origin's starting point for this member, and skip events no longer retained."""
@@ -536,15 +563,15 @@ class Broadcasts:
     def _record_start(self, member: Claim) -> None:
         # A process that rejoins keeps its starting point, even if it has raised its epoch.
         process = _process_of(member)
-        previous_process, _ = self._stream_starts.get(member.name, (None, 0))
-        if previous_process == process:
+        previous = self._stream_starts.get(member.name)
+        if previous is not None and previous.process == process:
             return
-        is_older = previous_process is None and member.epoch < self._membership.me.epoch
+        is_older = previous is None and member.epoch < self._membership.me.epoch
         if is_older and "discovery" in self._timers:
-            self._stream_starts[member.name] = (process, 0)
+            self._stream_starts[member.name] = ReceiverStart(process, 1)
             self._outbox.send(member, self._encode_high_water_marks())
         else:
-            self._stream_starts[member.name] = (process, self._own.highest)
+            self._stream_starts[member.name] = ReceiverStart(process, self._own.highest + 1)
 
     def _record_missing_starts(self) -> None:
         """Record the start for members that were first seen as failed, and so never joined."""

@@ -49,6 +49,7 @@ class CoordinateClient:
         self._vivaldi = membership.vivaldi
         self._known = self._vivaldi.others
         self._sent_revisions: dict[str, int] = {}
+        """The revision of the published coordinate that each member was last sent."""
         self._published = self._vivaldi.coordinate
         self._frame = encode_position(self._published)
         self._revision = 0
@@ -58,6 +59,7 @@ class CoordinateClient:
         which the distance to `_acks` is the unused budget.
         """
         self._resend_at = 0
+        """The value of `_acks` at which the unchanged coordinate is published again."""
 
     @property
     def ignored(self) -> int:

@@ -1,4 +1,7 @@
-"""Encodes and decodes claims. Decoding rejects a claim that its subject did not sign."""
+"""Encodes and decodes claims: the signed statements about the state of a member.
+
+Decoding rejects a claim that its subject did not sign.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ from .fields import integer, name, pair, tuple_of, u64
 _TYPES = (
     int, str, bytes, bytes, int, int, int, tuple, bytes, int, int, bytes, bytes, str, bool, bytes,
 )  # fmt: skip
+"""The types of the fields on the wire, in the order of `encode_claim`."""
 
 MAX_EXTENSIONS_BYTES = 64
 """Maximum size of `Claim.extensions`, so the largest claim fits in a datagram."""

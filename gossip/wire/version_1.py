@@ -1,7 +1,8 @@
 """Recognizes datagrams in version 1 of the protocol (release 0.1).
 
-Release 0.4 sends some join requests in version 1 too, to warn any members of 0.1. Such a request
-has a marker in its nonce, and does not show that its sender is too old.
+A datagram in version 1 normally means that its sender is too old to join. However, release 0.4
+sends some join requests in version 1 too, to warn any members of 0.1. It marks these requests by
+ending the nonce with a hash of the rest of the nonce.
 """
 
 from __future__ import annotations

@@ -68,16 +68,16 @@ def test_retention_evicts_the_oldest_events_by_count_and_size() -> None:
 
 def test_burst_detection_covers_the_current_and_previous_interval() -> None:
     stream = EventStream(1, next=1)
-    assert [stream.is_burst(7) for _ in range(BURST_THRESHOLD + 3)] == [False] * BURST_THRESHOLD + [
-        True
-    ] * 3
-    assert stream.is_burst(8)
-    assert [stream.is_burst(9) for _ in range(BURST_THRESHOLD)] == [False] * BURST_THRESHOLD
-    assert not stream.is_burst(10)
-    assert [stream.is_burst(12) for _ in range(BURST_THRESHOLD + 1)] == [
+    assert [stream.count_arrival(7) for _ in range(BURST_THRESHOLD + 3)] == [
+        False
+    ] * BURST_THRESHOLD + [True] * 3
+    assert stream.count_arrival(8)
+    assert [stream.count_arrival(9) for _ in range(BURST_THRESHOLD)] == [False] * BURST_THRESHOLD
+    assert not stream.count_arrival(10)
+    assert [stream.count_arrival(12) for _ in range(BURST_THRESHOLD + 1)] == [
         False
     ] * BURST_THRESHOLD + [True]
-    assert not stream.is_burst(20)
+    assert not stream.count_arrival(20)
 
 
 def test_skipped_events_are_counted_and_never_delivered() -> None:
