@@ -139,7 +139,7 @@ def shard_thresholds(random: Random) -> dict[str, float]:
     _, low, high = SHARD_THRESHOLDS["shards"]
     return {
         "shards": log_uniform_int(random, int(low), int(high)),
-        # By default, the small cluster of a plan would never take a census.
+        # By default, the small cluster of a plan would never use a replica lookup.
         "census_savings": SHARD_THRESHOLDS["census_savings"].low,
     }
 

@@ -41,7 +41,7 @@ def keeps_entries_of_failed_members(patch):
 
 def leads_without_confirmation(patch):
     """Let a candidate lead as soon as it has claimed a term."""
-    patch.setattr(Elections, "_is_confirmed", lambda self, candidacy, now: True)
+    patch.setattr(Elections, "_collect_confirmations", lambda self, candidacy, now: True)
 
 
 def leader_ignores_later_terms(patch):

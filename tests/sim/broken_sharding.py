@@ -17,20 +17,21 @@ from coterie.gossip.sharding.placement import Placement
 from coterie.gossip.sharding.reads import ShardReader
 from coterie.gossip.sharding.rebalancing import Rebalancer
 from coterie.gossip.sharding.replicas import ShardReplicas
+from coterie.gossip.sharding.round_planning import RoundPlanner
 
 
 def drops_replica_without_handoff(patch):
     """Drop a replica that is no longer assigned to the member, without confirming the handoff."""
-    original = Rebalancer._plan_round
+    original = RoundPlanner.plan
 
     def patched(self, *args):
-        asked, copies = original(self, *args), self.replicas.by_shard
+        asked, copies = original(self, *args), self._replicas.by_shard
         for number in [number for number, replica in copies.items() if replica.is_handing_off]:
-            self.replicas.drop(number)
+            self._replicas.drop(number)
             asked.pop(number, None)
         return asked
 
-    patch.setattr(Rebalancer, "_plan_round", patched)
+    patch.setattr(RoundPlanner, "plan", patched)
 
 
 def acks_write_before_replication(patch):
