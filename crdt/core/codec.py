@@ -155,6 +155,7 @@ def encode_write(kind: int, key: bytes, update: LocalUpdate) -> bytes:
     _, header, spans, own_span = base.template
     known = spans.copy()
     known[own_span + 2] += counter
+    # The fields from `known` on. The last line removes the array header of this list.
     rest = [
         known,
         [spans[own_span], counter, 0],
@@ -179,6 +180,7 @@ def _delta_template(kind: int, base: BaseContext) -> tuple[bytes, list[int], int
     indexes: dict[str, int] = {}
     spans = _flatten_spans(known.spans(), indexes)
     own_span = max(at for at in range(0, len(spans), 3) if spans[at] == indexes[base.replica])
+    # A span is (index, low, high - low), and `encode_write` adds `high`.
     spans[own_span + 2] = -spans[own_span + 1]
     # Take the msgpack header of a nine-element array. The elements are packed in two pieces.
     array_header = _FORMAT_BYTE + pack_small([None] * 9)[:1]

@@ -197,6 +197,7 @@ class ExpiryIndex:
     def _schedule_new(self, keys: Collection[bytes]) -> list[bytes]:
         """Schedule the new `keys` that have a single visible write, and return the other keys."""
         deadlines = self.deadlines
+        # A payload with a TTL is a plain tuple of its expiry time and its content, until it hides.
         new = {
             key: payload[0]
             for key, entry in zip(keys, map(self._entries.get, keys, repeat(())), strict=True)
@@ -247,6 +248,7 @@ class ExpiryIndex:
         if not (self.defers_hiding and self._queue.has_more_due(MAX_KEYS_HIDDEN_BY_READ, now)):
             self.hide()
             return 0
+        # The reader cannot judge these keys by their deadlines, so hide their writes now.
         for key in [key for key in self._irregular if low <= key and (not high or key < high)]:
             if self.deadlines.get(key, NO_LIMIT) <= now:
                 self._hide_key(key, now_ns)
@@ -301,18 +303,22 @@ class ExpiryIndex:
             if is_expiring(payload):
                 expires_at, _ = payload
                 has_expired = expires_at * EXPIRY_UNIT_NS <= now
-                kind = Expired if has_expired and (hide or type(payload) is Expired) else tuple
-                if kind is Expired:
+                payload_type = (
+                    Expired if has_expired and (hide or type(payload) is Expired) else tuple
+                )
+                if payload_type is Expired:
                     self.hidden[key] = None
                 else:
                     deadlines.append(expires_at)
-                if kind is not type(payload):
-                    write = stamp, replica, counter, kind(payload)
+                if payload_type is not type(payload):
+                    write = stamp, replica, counter, payload_type(payload)
                     updated = (*updated[:index], write, *updated[index + 1 :])
         # Do not overwrite a write that a signal handler made in the meantime.
         if updated is not entry and entries.get(key) is entry:
             entries[key] = updated
         if len(entry) > 1 and self.defers_hiding:
+            # Reads skip an overdue key entirely, which is right only if all its writes have
+            # expired.
             if not _can_hide_together(entry, deadlines):
                 self._irregular[key] = None
                 return min(deadlines, default=None)

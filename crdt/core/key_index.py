@@ -4,6 +4,12 @@ Keeping a key sorted costs several times as much as a write, and only range quer
 the order. A write therefore just marks its key as changed. The next range query or count inserts
 the changed keys, and the very first such read sorts all keys. With many keys this takes seconds, so
 `advance` can do the work incrementally ahead of the read.
+
+An expired key normally leaves the index before the next read. If many keys expire at once, they are
+*overdue*: they stay in the index until the node has hidden them, and reads filter them out.
+
+The key of a nested value is a *path* of names, each followed by a type. A tree of these names lets
+an `ORMap` count its entries without visiting their keys.
 """
 
 from __future__ import annotations
@@ -86,6 +92,7 @@ class Index:
         self.aggregates: dict[bytes, Any] = {}
         """The aggregates by prefix. They are updated together with the keys."""
         self.prefix_lengths: frozenset[int] = frozenset()
+        """The lengths of the prefixes in `aggregates`, to find the aggregates of a key."""
 
 
 class KeyIndex:
@@ -173,23 +180,23 @@ class KeyIndex:
     def count(self, prefix: bytes = b"") -> int:
         """Count the keys that start with `prefix`, in logarithmic time."""
         stop = after_prefix(prefix)
-        now = self._prepare_read(prefix, stop)
+        overdue_at = self._prepare_read(prefix, stop)
         keys = self._current().keys
         end = len(keys) if stop is None else keys.bisect_left(stop)
         start = keys.bisect_left(prefix) if prefix else 0
-        if not now:
+        if not overdue_at:
             return int(end - start)
         if end - start <= WALK_PAGE_KEYS:
-            return len([*self._expiries.without_overdue(keys.islice(start, end), now)])
-        return max(0, int(end - start) - self._expiries.count_overdue(prefix, now))
+            return len([*self._expiries.without_overdue(keys.islice(start, end), overdue_at)])
+        return max(0, int(end - start) - self._expiries.count_overdue(prefix, overdue_at))
 
     def names(self, prefix: bytes) -> int:
         """Count the names directly under `prefix`, using an incrementally maintained tree."""
         stop = after_prefix(prefix)
-        if now := self._prepare_read(prefix, stop):
+        if overdue_at := self._prepare_read(prefix, stop):
             # The tree includes the overdue keys, so either bypass the tree or hide these keys.
             visible = self.count(prefix)
-            if visible < HIDE_TO_SCAN_RATIO * self._expiries.count_overdue(prefix, now):
+            if visible < HIDE_TO_SCAN_RATIO * self._expiries.count_overdue(prefix, overdue_at):
                 return count_components(self.range(prefix, stop), len(prefix)) if visible else 0
             self._expiries.hide_prefix(prefix)
         index = self._current()
@@ -199,9 +206,9 @@ class KeyIndex:
             for key in index.keys:
                 self._tally(names, key, 1)
             index.names = names
-        for start, middle, end in self._steps(prefix):
-            name = names.get(prefix[start:middle])
-            names = {} if name is None else name.children.get(prefix[middle:end], {})
+        for start, name_end, end in self._steps(prefix):
+            name = names.get(prefix[start:name_end])
+            names = {} if name is None else name.children.get(prefix[name_end:end], {})
         return len(names)
 
     def aggregate(self, prefix: bytes, make: Callable[[], A], max_keys: int) -> A | list[bytes]:
@@ -232,9 +239,9 @@ class KeyIndex:
 
     def range(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """Iterate over the keys in `[low, high)`, in order. A `high` of None means unbounded."""
-        now = self._prepare_read(low, high)
+        overdue_at = self._prepare_read(low, high)
         keys = self.range_with_overdue(low, high)
-        return self._expiries.without_overdue(keys, now) if now else keys
+        return self._expiries.without_overdue(keys, overdue_at) if overdue_at else keys
 
     def range_with_overdue(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """Iterate like `range`, but include the expired keys that are not hidden yet."""
@@ -248,7 +255,7 @@ class KeyIndex:
     def list_range(self, low: bytes, high: bytes | None) -> list[bytes]:
         """List the keys in `[low, high)`. Retries if a signal handler modifies the index."""
         while True:
-            now = self._prepare_read(low, high)
+            overdue_at = self._prepare_read(low, high)
             index = self._current()
             checkouts = index.checkouts
             try:
@@ -257,7 +264,7 @@ class KeyIndex:
                 # Keys were removed during the iteration.
                 continue
             if index.checkouts == checkouts:
-                return [*self._expiries.without_overdue(keys, now)] if now else keys
+                return [*self._expiries.without_overdue(keys, overdue_at)] if overdue_at else keys
 
     def walk(self, low: bytes, high: bytes | None) -> Iterator[bytes]:
         """Yield the keys in `[low, high)` page by page, tolerating writes between pages.
@@ -271,9 +278,9 @@ class KeyIndex:
     def descending(self, prefix: bytes) -> Iterator[bytes]:
         """Iterate over the keys that start with `prefix`, in reverse order."""
         stop = after_prefix(prefix)
-        now = self._prepare_read(prefix, stop)
+        overdue_at = self._prepare_read(prefix, stop)
         keys = self._current().keys.irange(prefix, stop, (True, False), reverse=True)
-        return self._expiries.without_overdue(keys, now) if now else iter(keys)
+        return self._expiries.without_overdue(keys, overdue_at) if overdue_at else iter(keys)
 
     def first(self, low: bytes, prefix: bytes = b"") -> bytes | None:
         """Return the first key at or after `low` if it starts with `prefix`, and None otherwise."""
@@ -293,11 +300,11 @@ class KeyIndex:
     def sample(self, prefix: bytes, max_keys: int) -> list[bytes]:
         """Return up to `max_keys` evenly spaced keys that start with `prefix`."""
         stop = after_prefix(prefix)
-        now = self._prepare_read(prefix, stop)
+        overdue_at = self._prepare_read(prefix, stop)
         keys = self._current().keys
         start, end = keys.bisect_left(prefix), len(keys) if stop is None else keys.bisect_left(stop)
         sample = keys[start : end : max(1, -((start - end) // max_keys))]
-        return [*(self._expiries.without_overdue(sample, now) if now else sample)]
+        return [*(self._expiries.without_overdue(sample, overdue_at) if overdue_at else sample)]
 
     def guess_first(self, low: bytes) -> bytes:
         """Return the first key at or after `low` without updating the index, or b"" if none."""
@@ -318,7 +325,7 @@ class KeyIndex:
         ]
 
     def _prepare_read(self, low: bytes, high: bytes | None) -> int:
-        """Return the result of `ExpiryIndex.prepare_read`."""
+        """Return the time by which a read must filter out overdue keys, or 0 if there are none."""
         if not (self._expiries.deadlines or self._expiries.hidden):
             return 0
         # This call rejects a reader in the wrong thread, before the reader modifies anything.
@@ -380,12 +387,12 @@ class KeyIndex:
 
     def _tally(self, names: NameTree, key: bytes, change: int) -> None:
         """Add `change` to the key count of every name along the path `key`."""
-        for start, middle, end in self._steps(key):
-            component = key[start:middle]
+        for start, name_end, end in self._steps(key):
+            component = key[start:name_end]
             name = names.setdefault(component, NameNode())
             name.keys += change
             if not name.keys:
                 # This also drops all names below this name.
                 del names[component]
                 return
-            names = name.children.setdefault(key[middle:end], {})
+            names = name.children.setdefault(key[name_end:end], {})

@@ -5,7 +5,7 @@ passes its ID on together with its counter lane (`lanes.py`). No dot is used twi
 
 1. Only the process that has an ID passes it on, to one running process, and stops using the ID.
 2. The ID travels with its last counter in every shard. The local replica may lack that dot.
-3. An ID is never parked or loaded from a disk, because a data directory can be copied.
+3. An ID is never saved for a later process, because a data directory can be copied.
 
 `tests/crdt/core/test_shard_writer_model.py` checks these rules.
 """

@@ -67,6 +67,7 @@ class Backup:
         """Copy the next slice of keys. Return False once the backup is complete."""
         store = self._store
         store.complete_pending_change()
+        # Update the indexes, then copy the visible keys, the invisible keys and the changed keys.
         if store.key_index.advance() or store.hashes.advance():
             return True
         if self._cursor is not None:

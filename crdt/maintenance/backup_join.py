@@ -83,6 +83,7 @@ class BackupJoin:
     def _join_with_aliases(
         self, key: bytes, live: Entry, extra: CausalContext, saved: Entry, known: CausalContext
     ) -> Entry:
+        """Keep each write that both sides have, or that the other side has never seen."""
         seen = self._seen()
         suffix = _alias_suffix(self._name_of(key))
 
@@ -117,6 +118,7 @@ class BackupJoin:
         context = seen.copy()
         if not self._is_selective:
             context.merge(self._known)
+        # Each new alias gets all dots that the backup has of its writer.
         for replica, low, high in self._known.spans() if self._new_aliases else ():
             for alias in self._new_aliases.get(original_replica(replica), ()):
                 if replica in (alias, original_replica(alias)):

@@ -1,6 +1,11 @@
 """Reads the entries of a backup, and writes their old content to a store again.
 
-An *entry* is what a user would count: a single leaf, or all parts of a counter.
+Merging a backup cannot undo a later update, because the store has already seen the backup's writes.
+A restore therefore makes new writes: with `undelete` for the entries that have been deleted since
+the backup, and with `overwrite` for the entries that have changed.
+
+An *entry* is what a user would count. It is a single *leaf* of the store, such as a set element, or
+all leaves of a counter. A counter has one leaf for each writer, called a *part*.
 """
 
 from __future__ import annotations
@@ -80,6 +85,7 @@ def content_of(key: bytes, leaves: Leaves, clock: HybridClock) -> Content:
 
 
 def _scratch_counter(section: bytes, parts: Leaves, replica: str) -> Any:
+    """Build a standalone counter from `parts`. The last byte of `section` gives its type."""
     counter: Counter = TYPES[section[-1]](replica)
     counter._kernel.entries.update({key[len(section) :]: entry for key, entry in parts.items()})
     return counter
@@ -95,6 +101,7 @@ class Rewrite(NamedTuple):
     amount: int = 0
     """The amount to add to a counter."""
     undeleted: int = 0
+    """The number of entries or parts to report as undeleted."""
     problem: str = ""
     """Why the entry does not get its saved content."""
 

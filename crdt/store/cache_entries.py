@@ -137,7 +137,8 @@ class CacheEntries:
         versions = [_decode(write[STAMP], write[PAYLOAD]) for write in entry]
         if len(versions) < 2:
             return versions
-        # Concurrent touches have equal timestamps, and the longest lifetime wins.
+        # Sort from newest to oldest. Concurrent touches have equal timestamps, and the longest
+        # lifetime wins.
         versions.sort(key=lambda v: (v.stamp, v.value is DELETED, v.expires_at), reverse=True)
         adds: list[Version] = []
         for version in versions:
@@ -145,6 +146,7 @@ class CacheEntries:
                 if DJANGO_SESSION_MARK in leaf_key and any(v.value is DELETED for v in versions):
                     return [Version(version.stamp, DELETED), *adds]
                 return [version, *adds]
+            # Touches can leave several copies of one add. The first has the longest lifetime.
             if all((add.stamp, add.value) != (version.stamp, version.value) for add in adds):
                 adds.insert(0, version)
         return adds
@@ -257,6 +259,7 @@ class CacheEntries:
         """Return an unmarked timestamp for a write that replaces the writes of `leaf_key`."""
         entry, clock = self._store.entries.get(leaf_key), self._store.clock
         stamp = clock.tick(entry[0][STAMP] if entry else 0)
+        # Skip a timestamp that happens to look marked, unless the clock is at its maximum.
         while stamp & ADD_MARK == ADD_MARK and stamp != (later := clock.tick(stamp)):
             stamp = later
         return stamp
@@ -281,7 +284,7 @@ class CacheEntries:
 
     @classmethod
     def repair(cls, store: Store, leaf_key: bytes) -> None:
-        """Prepare for dropping an expired write of `leaf_key`, if the key belongs to a cache."""
+        """Keep a cache's value right when the node is about to drop an expired write of a key."""
         if not leaf_key.startswith(CACHE_PREFIXES) or store.frozen or store.in_batch:
             return
         name, kind, _prefix = parse_key(leaf_key)

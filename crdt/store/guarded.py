@@ -3,6 +3,10 @@
 All mutations go through the node's lock. If several threads may call the node, `Guarded` returns
 generated subclasses of the CRDT types whose reads take the lock too. A mutation then cannot
 interleave with a read that examines several leaves.
+
+The lock (`node/concurrency/node_lock.py`) has two levels. `caller_lock` excludes other threads.
+`critical_section` marks an operation in progress: if a signal handler mutates a value meanwhile,
+the lock defers that mutation until the operation has ended.
 """
 
 from __future__ import annotations
@@ -161,6 +165,7 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         # This inlines `SharedNodeLock.read`, because the call would cost a fifth of a read's time.
         lock = self._lock
+        # Let the node's thread go first, so that a busy reader cannot starve it.
         queued = lock.node_thread_active and lock.wait_for_node_thread()
         try:
             with lock.caller_lock:
@@ -168,7 +173,8 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
                     lock.dequeue()
                 if is_single_lookup:
                     return method(self, *args, **kwargs)
-                # This inlines `_hide_if_expired`, which has no effect inside a critical section.
+                # A name with a deadline may have just expired. Only the outermost operation may
+                # hide it, because an operation must see the same state until it ends.
                 timed_names = self._kernel.timed_names
                 is_timed = (
                     self._name_prefix in timed_names and not lock.critical_section._is_owned()

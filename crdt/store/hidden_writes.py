@@ -1,5 +1,9 @@
 """Hides the writes of expired names from readers, and reveals or removes them later.
 
+When the deadline of a name (`Node.expire`) passes, the node chooses *bounds* that cover the writes
+from before the deadline. It cannot remove these writes yet, because another member may have
+extended the deadline.
+
 A hidden write moves from `Store.entries` to `Store.removals`. Like a removal, it is then merged,
 sent and saved with its key, but no reader finds it. Reads therefore need no filter, a counter
 starts a new part, and the name is free for another type. Hiding is local, and creates no update.
@@ -55,8 +59,9 @@ class HiddenName:
     pending: list[bytes] = field(default_factory=list)
     """The keys to which `bounds` has not been applied yet."""
     replaced_parts: dict[bytes, Entry] = field(default_factory=dict)
-    """The covered writes of the counter parts that a merge has changed. A later version of such a
-    part includes the expired totals, so it stays hidden until these totals are reset.
+    """The covered writes of the counter parts that a merge has changed. A *part* has one writer's
+    running totals. Its later versions include the expired totals, so they stay hidden until these
+    totals are reset.
     """
 
 
@@ -65,7 +70,9 @@ class Removal:
     """The updates that remove some hidden writes."""
 
     resets: list[NewWrite] = field(default_factory=list)
+    """The tombstones for the parts of counters."""
     keys: list[bytes] = field(default_factory=list)
+    """The keys of all other types, which need no tombstone."""
     kept: dict[bytes, Entry] = field(default_factory=dict)
     """The writes that stay, for each key of `resets` and `keys`."""
 
@@ -142,12 +149,14 @@ class HiddenWrites:
                 self._classify(name, key)
 
     def _covered(self, name: HiddenName, key: bytes, bounds: Bounds) -> Entry:
+        """Return the writes of `key` within `bounds`, including those in `replaced_parts`."""
         writes = self._kernel.live_writes(key)
         if key in name.replaced_parts:
             writes = tuple(dict.fromkeys(writes + name.replaced_parts[key]))
         return tuple([write for write in writes if is_covered(write, bounds)])
 
     def _classify(self, name: HiddenName, key: bytes) -> None:
+        """Hide the writes of `key` that the name's bounds cover, and show its other writes."""
         kernel = self._kernel
         live, kind = kernel.live_writes(key), kernel.schema.leaf_type(key)
         hidden = self._covered(name, key, name.bounds) if live and kind.is_visible(live) else ()
@@ -163,6 +172,7 @@ class HiddenWrites:
             try:
                 self._place(key, shown, hidden)
             except BaseException:
+                # Finish after an interrupt, so that no write is left in both tables.
                 self._place(key, shown, hidden)
                 raise
         if not hidden:

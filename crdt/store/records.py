@@ -1,7 +1,15 @@
 """Builds the disk records of a store, and restores a store from them.
 
-`formats.py` defines how each record is encoded. This module decides which records to write or
-delete. The changed keys come from `WorkQueues.unsaved`.
+`formats.py` defines how each record is encoded. This module decides which records a commit writes
+or deletes:
+
+* The causal context, and the *baseline* to which its encoding refers.
+* One record for each changed key. Most keys have a single write, which takes a *compact* record.
+* The *log*, which has the key of each recent update, and the batches among these updates.
+* The *truncated* dots, which have left the log. The *evicted* dots among them may not have reached
+  all replicas yet.
+* *Range records*. Keys that arrive ahead of other updates have an *extra context*. If many keys
+  have the same extra context, it is saved once, so that their records can stay compact.
 """
 
 from __future__ import annotations
@@ -35,12 +43,12 @@ from .formats import (
     batch_record_key,
     range_record,
     read_baseline,
-    read_records,
 )
 from .leaf_hashes import LeafHashes
 from .queues import WorkQueues
 from .range_merger import RangeMerger
 from .saved_log import SavedLog
+from .saved_state import read_records
 from .update_log import UpdateLog
 
 MIN_SHARING_LEAVES = 8
@@ -151,7 +159,12 @@ class StoreRecords:
         self.has_truncated = True
 
     def coalesce(self) -> None:
-        """Reduce the unsaved changes to one for each key that is in the store or on the disk."""
+        """Reduce the unsaved changes to one for each key that is in the store or on the disk.
+
+        While the disk is stalled, a job that creates and deletes keys would let the unsaved keys
+        grow without limit. Once they are many, this method notes which keys may have a record.
+        Later calls can then forget the deleted keys that never had one.
+        """
         store = self._store
         tables = store.entries, store.removals, store.extra_contexts
         keys: Iterable[bytes] = store.queues.unsaved
@@ -215,6 +228,7 @@ class StoreRecords:
         if new_dots.count_dots() > len(store.queues.unsaved) + MAX_SAVED_OVERWRITES:
             self.has_truncated = True
             self._omitted = union(self._omitted, new_dots)
+            # A batch record needs its log entries, so keep only the deletions.
             batches = self._unsaved_batches
             self._unsaved_batches = {name: None for name in batches if batches[name] is None}
 
@@ -320,6 +334,7 @@ class StoreRecords:
                 records[prefix + EVICTED_RECORD]
             ).known.copy()
             self._has_evicted_record = True
+        # Apply the leaves as one atomic change, which is planned on a draft of the store.
         draft = store._draft()
         plan = draft._plan
         draft.context.merge(saved.context)
@@ -327,13 +342,14 @@ class StoreRecords:
             dict.fromkeys(filter(_is_internal_key, saved.entries))
         )
         plan.leaves = saved.entries
-        for key in dict.fromkeys(saved.removed):
+        for key in dict.fromkeys(saved.irregular_keys):
             draft._set_writes(key, plan.leaves.pop(key))
         plan.extra_contexts = {key: extra for key, extra in saved.extra_contexts.items() if extra}
         plan.truncated = saved.truncated
         store.hashes.changed.update(dict.fromkeys(plan.extra_contexts))
         self._ranges = saved.ranges
-        if saved.unseen:
+        if saved.keys_beyond_context:
+            # A crash has interrupted a range sync, so the store needs another.
             store.range_merger.progress = RangeSyncProgress()
         store.log.update(saved.log)
         self._log.load(saved)

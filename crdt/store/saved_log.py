@@ -16,7 +16,8 @@ from typing import Final
 from coterie.crdt.core.context import CausalContext, Span
 from coterie.crdt.core.fragment import Entry, Write, dot_of
 
-from .formats import SavedState, log_record_key
+from .formats import log_record_key
+from .saved_state import SavedState
 
 HAS_RECORD: Final = None
 """Stands in for the key of a log entry that has a record of its own."""

@@ -1,5 +1,7 @@
 """The log of a store, which maps the dot of each recent update to the key that it changed.
 
+A *dot* is the ID of an update: its replica and a counter.
+
 Each dot that the store has seen is either *logged* or *truncated*. A peer that is missing only
 logged dots can pull their keys. Normally a dot is truncated once it is *stable*, which means that
 all replicas have it. A dot can also be truncated before it is stable:

@@ -6,6 +6,9 @@ updates it has seen: concurrent increments survive, and two concurrent resets ne
 same amount twice. The price is that a fully reset part remains as a tombstone until it is
 garbage-collected.
 
+In a cluster, a part belongs to a *lane*, which passes from one process to the next. A restart
+therefore adds no part.
+
 **Takeover marks.** Releases up to 0.3.0 folded the parts of exited replicas into the part of a
 running replica, and marked each folded part with the range of totals that it was moved to. These
 marks are no longer written, but stored marks are still honored: a marked part contributes its
@@ -192,6 +195,7 @@ class PNCounter(Counter):
             return self._change([])
         kernel = self._kernel
         lane = None if kernel.lanes is None else kernel.lanes.lane
+        # Continue the part of the previous update, unless it may no longer be written.
         cached_lane, full_key = self._own_key_cache
         entry = kernel.entries.get(full_key, ())
         part = entry[0][PAYLOAD] if len(entry) == 1 else _merge_parts(entry)
@@ -206,6 +210,7 @@ class PNCounter(Counter):
         total_down += down
         if total_up > MAX_COUNTER_TOTAL or total_down > MAX_COUNTER_TOTAL:
             raise OutOfRange("counter overflow: totals must fit in 63 bits")
+        # Test a cheap upper bound first, and compute the exact value only near the limit.
         join_count, magnitude = self._magnitude_cache
         if join_count != kernel.join_count:
             magnitude = self._magnitude_at_last_merge()

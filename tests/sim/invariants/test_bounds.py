@@ -21,7 +21,7 @@ DATA = frozenset(
     "_chunks _irregular _known _overdue _queues _names_to_correct _expired _queried sweeps "
     "_log _ranges _recovered _to_prune _unsaved_batches _vector at changed "
     "ended entries extra hidden history internal log noted pending removals taken "
-    "_postponed uncommitted replaced tombstones unlogged unsaved unsent".split()
+    "_removals keys _postponed uncommitted replaced tombstones unlogged unsaved unsent".split()
 )
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
