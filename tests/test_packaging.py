@@ -4,7 +4,6 @@ import compileall
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -85,9 +84,10 @@ def test_first_readme_program_prints_the_output_shown(site, tmp_path):
         r"```python\n(.*?)```\n\n```text\n(.*?)```", text, re.DOTALL
     ).groups()
     application = f"test-{uuid4()}"
-    printed = run(site, program.replace("first-steps", application), tmp_path)
+    (tmp_path / "example.py").write_text(program.replace("first-steps", application), "utf-8")
+    printed = run(site, "import runpy; runpy.run_path('example.py', run_name='__main__')", tmp_path)
     clean_up(application)
-    assert printed.replace(socket.gethostname(), "laptop") == shown.strip()
+    assert printed == shown.strip()
 
 
 @pytest.mark.parametrize(
