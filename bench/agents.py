@@ -235,7 +235,8 @@ def cpu_seconds(pid: int) -> float:
     This reads the process's CPU clock, using the ID that clock_getcpuclockid(3) would return. The
     ticks in /proc are too coarse, because an idle agent uses only one 10 ms tick in ten seconds.
     """
-    return time.clock_gettime(~pid << 3 | 2)
+    cpuclock_sched = 2
+    return time.clock_gettime(~pid << 3 | cpuclock_sched)
 
 
 def memory_mib(pid: int | None, field: str = "Private_") -> float:

@@ -3,6 +3,8 @@
 Every write produces its delta, as it would in an application that replicates it. pycrdt returns
 deltas as bytes. coterie returns lazily built objects, so writes are also measured with each delta
 encoded.
+
+A `Prepare` function does the untimed setup, and returns the `Run` function that is timed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Measures idle agent processes using kernel statistics.
 
 CPU time covers only the measurement window. A wake-up is counted each time a thread goes to sleep.
-Private memory belongs to the process alone, while resident memory includes shared libraries.
 """
 
 from __future__ import annotations

@@ -98,7 +98,7 @@ def crash_metrics(median_target: str, p99_target: str) -> tuple[Metric, ...]:
 
 
 def pause_metrics(
-    failed_target: str, recovery_target: str, suspected_target: str
+    failed_target: str = "", recovery_target: str = "", suspected_target: str = ""
 ) -> tuple[Metric, ...]:
     return (
         Metric("failed", mean("failed"), "of pauses", failed_target),

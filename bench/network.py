@@ -421,13 +421,33 @@ def build_cases(scale: float) -> dict[str, Case]:
         return max(1, round(entries * scale))
 
     return {
-        "long link": InitialSync(Link(100, 100, 100), "wan", 1, scaled(20_000), 1000, "≤ 3× TCP"),
-        "small buffer": InitialSync(Link(40, 10, 20), "wan", 1, scaled(2000), 1000, "≤ 2× TCP"),
+        "long link": InitialSync(
+            Link(rtt_ms=100, mbit_per_second=100, buffer_ms=100),
+            profile="wan",
+            members=1,
+            entries=scaled(20_000),
+            entry_bytes=1000,
+            time_target="≤ 3× TCP",
+        ),
+        "small buffer": InitialSync(
+            Link(rtt_ms=40, mbit_per_second=10, buffer_ms=20),
+            profile="wan",
+            members=1,
+            entries=scaled(2000),
+            entry_bytes=1000,
+            time_target="≤ 2× TCP",
+        ),
         "three members": InitialSync(
-            Link(60, 1, 2000), "lan", 3, scaled(2000), 500, traffic_target="≤ 1.3"
+            Link(rtt_ms=60, mbit_per_second=1, buffer_ms=2000),
+            profile="lan",
+            members=3,
+            entries=scaled(2000),
+            entry_bytes=500,
+            traffic_target="≤ 1.3",
         ),
         "busy writer": BusyWriter(
-            Link(60, 1, 200), max(MIN_WRITER_SECONDS, WRITER_SECONDS * scale)
+            Link(rtt_ms=60, mbit_per_second=1, buffer_ms=200),
+            seconds=max(MIN_WRITER_SECONDS, WRITER_SECONDS * scale),
         ),
         "import": BulkImport(scaled(200_000)),
     }

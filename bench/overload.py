@@ -1,7 +1,8 @@
 """Measures a job that writes as fast as it can to one replica. Needs Linux.
 
-After each step, the writer stores the time. The lag of the replica or the disk is the age of the
-time that it has, so the lag of the disk is what a kill would lose.
+After each batch of writes, the writer stores a *mark* in a replicated map: the JSON pair of its
+write count and the time. The lag of the replica or the disk is the age of the latest mark that it
+has, so the lag of the disk is what a kill would lose.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ class Case(NamedTuple):
     disks: Literal["no disk", "one disk", "two disks"]
     """A single disk is the writer's."""
     step: int = 1000
+    """The number of writes in a batch."""
     fault: Literal["", "slow replica", "stalled disk"] = ""
 
     @property

@@ -47,6 +47,9 @@ class Options(NamedTuple):
     stalls_disk: bool = False
 
 
+# Each workload makes one write per number. Those with two writes per iteration skip every second.
+
+
 def overwrite(node: AnyNode, numbers: range) -> None:
     entries = node.map("entries")
     for number in numbers:

@@ -90,6 +90,7 @@ def measure(progress: Progress, *, full: bool = False) -> Iterator[Measurement]:
         progress(f"starting {PROCESSES} processes")
         seed = start(0)
         members = [seed, *(start(number, seed.address) for number in range(1, PROCESSES))]
+        # The first write makes the members set up their shards, which is not measured.
         seed.call(put_some, 0, 1, 1)
         for member in members:
             member.call(wait_until_replicated, PROCESSES)

@@ -50,10 +50,13 @@ class Client:
         self._hosts = cycle(servers.hosts)
         self._cookies = [next(self._hosts).get("login", user).cookie for user in range(USERS)]
         self._saves = [0] * USERS
+        # Check that the limiter works. This view allows one hit a minute, and then returns 0.
         wait_for(lambda: not next(self._hosts).get("strict_limit", 0).number, "for a rejected hit")
 
     def request(self, view: str, user: int) -> None:
-        self._saves[user] += view == "save"
+        """Request `view`. "limit" returns 1 for an admitted hit, other views the user's saves."""
+        if view == "save":
+            self._saves[user] += 1
         expected = 1 if view == "limit" else self._saves[user]
         found = next(self._hosts).get(view, user, self._cookies[user]).number
         if found != expected:

@@ -33,6 +33,7 @@ class Setup(NamedTuple):
 
 class Response(NamedTuple):
     number: int
+    """The body. Every view of the site returns one integer."""
     cookie: str
 
 
