@@ -62,6 +62,7 @@ class LatestErasure(NamedTuple):
     """An erasure of one `key` of a value, or of the whole value if `key` is None."""
 
     barrier_dot: tuple[str, int]
+    """The update that follows the erasure. Tombstones are purged once all members have it."""
     key: str | None
 
 
@@ -131,6 +132,7 @@ class Driver:
         When the initial secret is removed, operators configure a valid secret on every node. After
         an expulsion, the members rely on their saved keyrings instead.
         """
+        # A keyring change clears `is_intact`, so an intact network still has the initial secret.
         if self.network.is_intact or self.expelled:
             return self._secret
         rings = [process.peer.keys.ring for process in self.checkers.exemptions.by_host.values()]
@@ -211,6 +213,7 @@ class Driver:
         kind = DELIVER
         is_busy = host.is_busy
         if host.peer is None:
+            # A host without a process answers with an ICMP error, unless it has no power.
             kind = Kind.REFUSE if host.powered else Kind.VANISH
         elif is_busy and host.is_full:
             kind = Kind.VANISH
@@ -277,6 +280,7 @@ class Driver:
             if peer.receive(datagram, source, clock, defer_data=True) and processes_backlog:
                 peer.process_backlog(clock)
         else:
+            # The datagram may be altered or replayed, so check what the process does with it.
             snapshot = self.checkers.replays.take_snapshot(peer, datagram)
             if peer.receive(datagram, source, clock, defer_data=True):
                 peer.process_backlog(clock)

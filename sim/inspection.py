@@ -1,7 +1,8 @@
 """The plan step `inspect`, which reads everything that an application or an operator can read.
 
 A node exposes the same information through several indexes and caches. This step compares them, and
-reports any difference as a violation of the invariant `sound`.
+reports any difference as a violation of `Rule.CONSISTENT_STATE`. The sample names, such as
+"cardamom-0", are among those that random plans write.
 """
 
 from __future__ import annotations
@@ -120,6 +121,7 @@ def _data_checks(peer: Peer, host: Host) -> Checks:
     for number, key in map(shard_key_of, ("paprika-0", "paprika-1")):
         is_served = peer.shard_coordinator.reader.get_local(number, key) is not None
         yield "a shard", not is_served or peer.rebalancer.replicas.is_complete(number)
+    # A watch that resumes from the previous inspection must report every key written since.
     if host.watch_position is not None:
         position, seen = host.watch_position
         changed = store.keys_changed_since(position, MAX_WATCHED_KEYS)

@@ -1,6 +1,11 @@
 """Plan steps for data maintenance: erasure, backup, restore, expiry and cache invalidation.
 
 Each function mirrors the corresponding `Node` method, without the file I/O and the waiting.
+
+Erasure has two steps. `erase` removes the data, and writes a marker update, the *barrier*. Once the
+barrier is *stable*, meaning that all members have it, `purge` removes the tombstones too.
+
+The module also has the operator commands and faults that are not part of the public `Handle`.
 """
 
 from __future__ import annotations
@@ -143,6 +148,7 @@ def back_up(node: Handle) -> list[bytes]:
 
 
 def _previewed(node: Handle, chunks: list[bytes], options: RestoreOptions) -> StoreRestore:
+    """Read a backup and compare it with the store, without changing the store."""
     peer = node._unpaused_peer()
     restoration = StoreRestore(peer.store, lambda: chunks, options, lambda *_: False)
     for _ in chain(restoration.scan(), restoration.preview(known_members(peer), Tally())):
@@ -155,9 +161,12 @@ def restore(node: Handle, chunks: list[bytes]) -> bool:
     peer, checkers = node._unpaused_peer(), node._driver.checkers
     restoration = _previewed(node, chunks, RestoreOptions())
     merge, merged_ranges = peer.begin_restore(), restoration.merged_ranges()
+    # A backup of another cluster requires a member that has caught up with its own cluster.
     if not (restoration.provenance.is_own or peer.has_caught_up) or not merge.begin():
         return False
     if not peer.store.context.covers(restoration.known):
+        # The merge marks all updates of the backup as seen, but skips some keys of another cluster.
+        # The checker must not report those keys as lost.
         saved_keys = [key for _, fragment in ranges(chunks) for key in fragment.entries]
         for key in (*saved_keys, *peer.store.entries):
             if not restoration.is_included(key, ()):

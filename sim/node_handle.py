@@ -1,4 +1,8 @@
-"""The handle through which a scenario controls a single node: `sim["n3"]`."""
+"""The handle through which a scenario controls a single node: `sim["n3"]`.
+
+Each action is recorded in the trace, and reported to the invariant checkers. The recorded
+descriptions are part of the trace hash, so their wording cannot change.
+"""
 
 from __future__ import annotations
 

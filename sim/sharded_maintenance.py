@@ -20,12 +20,13 @@ from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY, ReplicaState
 from coterie.sim.invariants.sharded_erasure import Erasure
 from coterie.sim.invariants.sharding import shard_key_of
 from coterie.sim.node_handle import Handle
-from coterie.sim.sharded_client import SHARD_REQUEST_TIMEOUT_NS
+from coterie.sim.sharded_client import NO_TTL, SHARD_REQUEST_TIMEOUT_NS
 
 ERASABLE_MAP = "drafts"
 """The sharded map that plans erase. Only `ErasureChecker` looks at its entries."""
 
 ReplicaStates = dict[int, ReplicaState] | None
+"""A member's response to a comparison, by shard, or None if the request failed."""
 
 
 def put_erasable(node: Handle, key: str) -> bool:
@@ -38,7 +39,7 @@ def put_erasable(node: Handle, key: str) -> bool:
         node._driver.checkers.sharding.on_key_written(node._host, (shard_of(full_key), full_key))
         deadline = now + SHARD_REQUEST_TIMEOUT_NS
         peer.shard_coordinator.put(
-            shard_of(full_key), full_key, node.name, 0, deadline, now, lambda *_: None
+            shard_of(full_key), full_key, node.name, NO_TTL, deadline, now, lambda *_: None
         )
 
     _with_shards(node, f"put {key} of {ERASABLE_MAP}", put)
@@ -59,6 +60,7 @@ def erase(node: Handle, key: str | None) -> bool:
         for shard_id in [*peer.rebalancer.replicas.by_shard]:
             eraser.erase(shard_id, selection, until)
         eraser.discard_buffers(selection, until, now)
+        # Each other member applies the erasure when it receives its *order*, a replicated record.
         others = [member.name for member in peer.members() if member.name != peer.name]
         replica = peer.store.replica
         first = peer.store.context.last(replica) + 1
@@ -76,7 +78,10 @@ def erase(node: Handle, key: str | None) -> bool:
 
 
 def back_up(node: Handle, key: str) -> bool:
-    """Take a snapshot of the shard of `key`. Return False if the shard has no complete replica."""
+    """Take a snapshot of the shard of `key`. Return False if the shard has no complete replica.
+
+    The node asks a replica which updates it has, and fetches until the snapshot covers them.
+    """
     requests = node._unpaused_peer().shard_snapshots
     shard_id, _ = shard_key_of(key)
     snapshot = empty_snapshot()
@@ -84,7 +89,7 @@ def back_up(node: Handle, key: str) -> bool:
     if not sources:
         return False
 
-    def on_range_hash_response(states: ReplicaStates) -> None:
+    def on_compared(states: ReplicaStates) -> None:
         if states and states[shard_id].is_complete:
             fetch(states[shard_id].seen or CausalContext(), [shard_id])
 
@@ -94,22 +99,24 @@ def back_up(node: Handle, key: str) -> bool:
         elif advanced:
             requests.fetch(sources[0], {shard_id: snapshot}, partial(fetch, required), node._clock)
 
-    compare = partial(
-        requests.compare, sources[0], {shard_id: UNSEEN_SUMMARY}, on_range_hash_response
-    )
+    compare = partial(requests.compare, sources[0], {shard_id: UNSEEN_SUMMARY}, on_compared)
     _with_shards(node, f"back up shard {shard_id}", compare)
     return True
 
 
 def restore(node: Handle, key: str) -> bool:
-    """Merge the latest snapshot of the shard of `key`. Return False if there is no snapshot."""
+    """Merge the latest snapshot of the shard of `key`. Return False if there is no snapshot.
+
+    The node asks each complete replica which updates it has, sends the missing ones, and asks the
+    replica to flush them.
+    """
     requests = node._unpaused_peer().shard_snapshots
     shard_id, _ = shard_key_of(key)
     snapshot = node._driver.shard_snapshots.get(shard_id)
     if snapshot is None:
         return False
 
-    def on_range_hash_response(name: str, states: ReplicaStates) -> None:
+    def on_compared(name: str, states: ReplicaStates) -> None:
         if states and (seen := states[shard_id].seen) is not None:
             requests.push(name, [(shard_id, snapshot, seen)], partial(on_pushed, name), node._clock)
 
@@ -118,9 +125,7 @@ def restore(node: Handle, key: str) -> bool:
 
     def compare(now: int) -> None:
         for name in _complete_replicas(node, shard_id):
-            requests.compare(
-                name, {shard_id: snapshot.summary()}, partial(on_range_hash_response, name), now
-            )
+            requests.compare(name, {shard_id: snapshot.summary()}, partial(on_compared, name), now)
 
     _with_shards(node, f"restore shard {shard_id}", compare)
     return True

@@ -1,4 +1,10 @@
-"""Collects the exceptions that asyncio would only log, so that they fail a simulated run."""
+"""Collects the exceptions that asyncio would only log, so that they fail a simulated run.
+
+asyncio keeps `Future._log_traceback` true until a future's exception has been retrieved, and calls
+the exception handler if it frees such a future. Failed futures are normally kept until the run
+ends. If the application has its own handler, they are *released* instead, so that the handler sees
+them.
+"""
 
 from __future__ import annotations
 

@@ -55,7 +55,10 @@ def application_code(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
 
 @contextmanager
 def redirections(create_gathering_future: Callable[..., object]) -> Iterator[None]:
-    """Install the replacements that apply within `application_code`."""
+    """Install the replacements that apply within `application_code`.
+
+    `create_gathering_future` replaces the constructor of the future that `asyncio.gather` returns.
+    """
     with ExitStack() as stack:
 
         def redirect(owner: Any, name: str, replacement: Callable[..., Any]) -> None:

@@ -1,4 +1,7 @@
-"""Shared arguments that select a run by seed or by plan file."""
+"""Shared arguments that select a run by seed or by plan file.
+
+A *canary* is a known bug that is planted on purpose, to show that the checkers detect it.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +29,10 @@ def add_canary(parser: argparse.ArgumentParser) -> None:
 def selected_run(args: argparse.Namespace) -> SavedPlan:
     """Return the run selected by `args`. `--canary` overrides the canary in the file."""
     saved = load(Path(args.file)) if args.seed is None else SavedPlan(generate_plan(args.seed))
-    if not args.canary:
+    if not args.canary or args.canary == saved.canary:
         return saved
-    recorded = saved if saved.canary == args.canary else SavedPlan(saved.plan)
-    return SavedPlan(saved.plan, recorded.invariant, recorded.trace_hash, args.canary)
+    # The recorded result does not apply to a run with another canary.
+    return SavedPlan(saved.plan, canary=args.canary)
 
 
 def load_seed_or_file(argument: str) -> SavedPlan:

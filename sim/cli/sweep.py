@@ -139,6 +139,7 @@ class Sweep:
         self.finished_seeds: set[int] = set()
         self.failures: list[Row] = []
         self.marks: Counter[str] = Counter()
+        """How often each situation that a sweep should cover was reached, such as a fault."""
         self.checks: Counter[str] = Counter()
         """How often each invariant was checked."""
         self.exemptions: Counter[str] = Counter()

@@ -8,6 +8,10 @@ separate bytes of the random draw, so disabling a fault does not change the rema
 Do not add fields to `FaultDraw`, `ExtraFaultDraw` or `IcmpDraw`. BLAKE2b produces different bytes
 for a different digest size, so every saved run with random faults would change. Give a new fault a
 separate draw, as `Link.draw_rebind` does.
+
+A draw is a uniform integer, so `draw < p * _RANGE_32` holds with the probability p. The names of
+the random streams and the keys of `fault_counts` are released formats; "refusal" means an ICMP
+error.
 """
 
 from __future__ import annotations

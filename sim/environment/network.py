@@ -1,4 +1,4 @@
-"""The simulated network: the links between hosts, and the active cuts.
+"""The simulated network: the links between hosts, and the *cuts* that block some of them.
 
 Hosts are identified by index. `link.py` decides the outcome of each datagram, and `partitions.py`
 decides which directions a cut blocks. A link is created only when faults can affect its datagrams,
@@ -38,7 +38,9 @@ class Network:
         self.cuts: dict[str, ActivePartition] = {}
         """The active cuts, by name."""
         self.is_intact = not (faults.can_corrupt or faults.replay)
-        """Whether every datagram so far must have arrived unaltered and at its intended member."""
+        """Whether members have had no reason to reject a datagram. Corruption, replays, lies and
+        keyring changes are such reasons.
+        """
         self.has_link_overrides = False
         """Whether `set_link` has ever been called."""
         self.on_rebind: Callable[[int], object] = lambda _: None

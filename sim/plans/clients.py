@@ -1,4 +1,13 @@
-"""Translates the steps of a plan into operations for the oracle."""
+"""Translates the steps of a plan into operations for the oracle.
+
+The oracle computes what each member may read from the history of each `Cell`: a counter, register,
+flag, set element or map key. Most steps name the cell that they change, but these do not:
+
+* `move` transfers an amount between two counters, and records the transfer in a ledger map.
+* `visit` puts a session with a TTL.
+* `clear`, `drop`, `erase` and a `delete` in a nested map remove many cells.
+* `undelete` rewrites deleted entries from a backup, which shows only in the values after the step.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +31,7 @@ COUNTER_SIGNS = {"increment": 1, "decrement": -1, "transfer": 0}
 """The sign with which each action adds its amount to a counter."""
 
 UNRESETTABLE_TYPES = ("gcounter", "bounded")
+"""The counters that have no reset. After a removal, the oracle accepts any value for them."""
 
 
 class Client:
@@ -35,6 +45,7 @@ class Client:
         self._peer = self._host.process
         self._oracle.prepare(self._host)
         self._last_counter = self._peer.context().last(self._peer.store.replica)
+        # Erasing one key of a map writes a tombstone, as a delete does.
         self._erases_map_key = (
             step.do == "erase"
             and "key" in step.arguments

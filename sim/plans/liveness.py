@@ -6,6 +6,14 @@ The remaining nodes are cut off permanently, and applications stop writing. The 
 `settle` seconds to become ready and to agree on membership, secrets and data. Otherwise, the
 violation lists the remaining differences. The core gets `HOLDER_TIMEOUT_NS` more if none of its
 nodes is ready and one of them is waiting for the data of a node that was cut off.
+
+Some documented states need an operator, such as a node that is configured with a removed secret. If
+the core does not converge, `settle` applies each such remedy and waits again. A converged core must
+then send little traffic, show the expected values, and hold the rights of its bounded counters.
+
+A *node* name, such as "n1", identifies a host. Its *member* name differs after a rename. A
+*keyring* lists the valid secrets and the members; of two concurrent keyrings, the higher `order`
+wins.
 """
 
 from __future__ import annotations
@@ -129,9 +137,9 @@ def _locked_out(sim: Simulation, core: Collection[str]) -> list[str]:
             and bytes.fromhex(peer.id) in winner.members
             and member_id(winner.author) in ring.members
         )
-        has_lost = valid_secret not in ring.secrets and ring != winner and not is_listed
+        has_losing_keyring = valid_secret not in ring.secrets and ring != winner and not is_listed
         # A member that has never had a keyring uses only its configured secret.
-        is_locked_out = has_lost if ring.version else peer.keys.secret != valid_secret
+        is_locked_out = has_losing_keyring if ring.version else peer.keys.secret != valid_secret
         if is_locked_out:
             names.append(name)
     return names
@@ -290,7 +298,8 @@ def max_in_flight_seconds(faults: Faults) -> float:
     Members respond to late datagrams too, which would count as traffic.
     """
     queued = (faults.queue or DEFAULT_QUEUE_BYTES) / faults.bandwidth if faults.bandwidth else 0.0
-    return queued + (faults.slow_delay or DEFAULT_SLOW_DELAY_NS / SECOND if faults.slow else 0.0)
+    slow_delay = faults.slow_delay or DEFAULT_SLOW_DELAY_NS / SECOND
+    return queued + (slow_delay if faults.slow else 0.0)
 
 
 def describe_problems(sim: Simulation, core: Collection[str], seconds: float) -> str:
@@ -330,12 +339,17 @@ def conflicting_nodes(sim: Simulation, core: Collection[str]) -> set[str]:
     A node without a configured name keeps the name on its disk, which may be the copied disk of a
     node that has this name configured.
     """
-    return {
-        host.name if host.member == "n0" else host.member
-        for host in sim._driver.hosts
-        if host.hostname and host.name in core and host.member in core
-        if host.member != host.name and not sim._hosts[host.member].hostname
-    }
+    excluded = set()
+    for host in sim._driver.hosts:
+        # `hostname` is set only on the hosts that have no configured name.
+        has_adopted_name = bool(host.hostname) and host.member != host.name
+        if not has_adopted_name or host.name not in core or host.member not in core:
+            continue
+        owner = sim._hosts[host.member]
+        if not owner.hostname:
+            # Keep n0, through which the other nodes join.
+            excluded.add(host.name if owner.name == "n0" else owner.name)
+    return excluded
 
 
 def repair_node(sim: Simulation, name: str) -> None:
@@ -344,7 +358,7 @@ def repair_node(sim: Simulation, name: str) -> None:
     A clock keeps its offset but stops drifting.
     """
     node = sim[name]
-    node.disk()
+    node.disk()  # Without arguments, this restores the healthy settings.
     node.slow(0.0)
     node.drift(0.0)
     if node.running:

@@ -85,9 +85,8 @@ class Plan:
         for declared in fields(self):
             value = getattr(self, declared.name)
             value = dict(value) if isinstance(value, Mapping) else value
-            if declared.name not in {"steps", "faults"} and value != getattr(
-                defaults, declared.name
-            ):
+            is_default = value == getattr(defaults, declared.name)
+            if declared.name not in {"steps", "faults"} and not is_default:
                 data[declared.name] = value
         faults = {
             name: value for name, value in asdict(self.faults).items()

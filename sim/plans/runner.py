@@ -1,4 +1,8 @@
-"""Executes a plan."""
+"""Executes a plan.
+
+A run starts the nodes, and performs the plan's steps. If the plan has a `settle` time, the runner
+then heals a majority of the nodes, the *core*, and checks its convergence and its throughput.
+"""
 
 from __future__ import annotations
 
@@ -56,9 +60,9 @@ def run_plan(
     progress: Progress | None = None,
     *,
     keep: bool = False,
-    before: Callable[[Simulation], object] | None = None,
-    begin: Callable[[Simulation], object] | None = None,
-    to_end: bool = False,
+    before_boot: Callable[[Simulation], object] | None = None,
+    after_boot: Callable[[Simulation], object] | None = None,
+    keep_going: bool = False,
 ) -> Outcome:
     """Run `plan` until it ends or an invariant is violated. An exception counts as a violation.
 
@@ -66,16 +70,16 @@ def run_plan(
         plan: The plan to run.
         progress: Called periodically with the current virtual time.
         keep: Retain every event in the simulation's `log`.
-        before: Called before any node starts. May schedule additional events.
-        begin: Called after the nodes have started. May schedule additional events.
-        to_end: Continue to the end of the plan after a violation.
+        before_boot: Called before any node starts. May schedule additional events.
+        after_boot: Called after the nodes have started. May schedule additional events.
+        keep_going: Continue to the end of the plan after a violation.
     """
     started_at = perf_counter()
     sim = Simulation(
         plan.nodes, plan.seed, plan.faults, keep=keep, timing=build_timing(plan.timing), boot=False
     )
-    if before is not None:
-        before(sim)
+    if before_boot is not None:
+        before_boot(sim)
     marks: Counter[str] = Counter()
     core: Sequence[str] = ()
     capacities = {name: value for name, value in plan.thresholds.items() if name in CAPACITIES}
@@ -90,9 +94,9 @@ def run_plan(
         ):
             capacity_patches.enter_context(lowered_thresholds(capacities))
             _start(sim, plan, marks)
-            if begin is not None:
-                begin(sim)
-            core = _run(sim, plan, marks, progress, to_end=to_end)
+            if after_boot is not None:
+                after_boot(sim)
+            core = _run(sim, plan, marks, progress, keep_going=keep_going)
             if core and plan.faults.bandwidth:
                 capacity_patches.close()
                 check_throughput(sim, core, plan.faults)
@@ -105,7 +109,7 @@ def run_plan(
 def _start(sim: Simulation, plan: Plan, marks: Counter[str]) -> None:
     """Start the nodes and schedule the steps."""
     steps = plan.in_order()
-    # These steps affect how the nodes start.
+    # The nodes' settings, and the outcomes (`fate`) of their first datagrams, precede the start.
     initial_steps = [step for step in steps if step.do in ("fate", "configure") and not step.at]
     for step in initial_steps:
         _perform_step(step, marks, plan.seconds, sim)
@@ -121,12 +125,12 @@ def _run(
     marks: Counter[str],
     progress: Progress | None,
     *,
-    to_end: bool,
+    keep_going: bool,
 ) -> Sequence[str]:
     """Run the plan and return the nodes that converged. Raise the first `InvariantViolation`."""
     while (remaining := round(plan.seconds - sim.now, 9)) > 0:
         sim.run(min(SLICE_SECONDS, remaining))
-        if sim.found() and not to_end:
+        if sim.found() and not keep_going:
             raise sim.found()[0]
         if progress is not None:
             progress(sim.now)

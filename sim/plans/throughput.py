@@ -40,7 +40,10 @@ DETECTION_PROBE_INTERVALS = 10
 
 
 def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> None:
-    """Check that a bulk write spreads over links with the capacity of `faults` in bounded time."""
+    """Check that a bulk write spreads over links with the capacity of `faults` in bounded time.
+
+    `core` names the nodes that have converged.
+    """
     queue = faults.queue or DEFAULT_QUEUE_BYTES
     if len(core) < 2 or faults.bandwidth < MIN_BANDWIDTH or queue < 2 * MAX_DATAGRAM:
         return

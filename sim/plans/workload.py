@@ -2,6 +2,9 @@
 
 The order of the random draws determines which plan a seed generates, so it must not change by
 accident.
+
+Names such as "marmalade" have no meaning, but are long enough for a checker to find them in a
+datagram that was not encrypted.
 """
 
 from __future__ import annotations
@@ -189,7 +192,8 @@ def draw_batch(random: Random, nodes: Sequence[str]) -> Operation:
         return "drop", {"node": node, "name": random.choice(names)}
     source, target = random.sample("abcde", 2)
     arguments = {"node": node, "amount": random.randint(1, 9), "source": source, "target": target}
-    return "move", arguments | ({"regret": True} if random.random() < 0.1 else {})
+    is_aborted = random.random() < 0.1
+    return "move", arguments | ({"regret": True} if is_aborted else {})
 
 
 def draw_text(random: Random, max_length: int) -> str:

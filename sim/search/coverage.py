@@ -4,6 +4,8 @@ A mark is a named situation with a count. Most marks are counted during the run:
 took effect, and every datagram, disk or process fault. The marks defined here are derived from the
 members' events, because the consequence of a fault is better evidence of coverage than the fault
 itself.
+
+The strings are keys in the JSON output of released versions, so their wording cannot change.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ from coterie.sim.simulation import Simulation
 
 REQUIRED_FAULT_MARKS = (
     *(spec.mark for spec in FAULT_SPECS.values() if spec.mark),
-    *("cut", "rotten", "inbox full", "writes lost"),
+    "cut",  # A partition blocked a datagram.
+    "rotten",  # A disk record was corrupted.
+    "inbox full",  # A socket buffer overflowed.
+    "writes lost",  # A power loss discarded unsynced transactions.
 )
 """The datagram, disk and process faults that a sweep must trigger."""
 
@@ -32,8 +37,15 @@ RETURNED = "a failed member came back"
 REJOINED = "a member that had left came back"
 DIFFERED = "a partition healed with differing data"
 CAUGHT_UP = "what was missed in a partition was pulled"
-REFUSED = "a datagram was refused"
-STOPPED = "a node stopped over its disk"
+DATAGRAM_REJECTED = "a datagram was refused"
+STOPPED_BY_DISK_ERROR = "a node stopped over its disk"
+BROADCAST_REPORTED_LOST = "a broadcast was told as lost"
+RESPONSE_RELAYED = "an answer went through others"
+CONVERGED = "settled"
+FAULT_FREE = "nothing went wrong"
+
+UNMATCHED_ICMP_ERROR = "refusal unknown"
+"""The drop reason of an ICMP error that belongs to no probe. No datagram was rejected."""
 
 TRANSITION_MARKS: Mapping[tuple[type | None, type], str] = {
     (MemberSuspected, MemberRecovered): REFUTED,
@@ -46,22 +58,30 @@ TRANSITION_MARKS: Mapping[tuple[type | None, type], str] = {
 MESSAGING_MARKS = {
     "in parts": "a large broadcast arrived",
     "repaired": "a broadcast was repaired",
-    "lost": "a broadcast was told as lost",
+    "lost": BROADCAST_REPORTED_LOST,
     "answers": "a query was answered",
     "late answers": "an answer came too late",
-    "relayed": "an answer went through others",
+    "relayed": RESPONSE_RELAYED,
 }
 """The marks for broadcasts and queries, keyed by the name of the member's counter."""
 
-CONSEQUENCE_MARKS = (REFUTED, RETURNED, REJOINED, DIFFERED, CAUGHT_UP, REFUSED, STOPPED)
+CONSEQUENCE_MARKS = (
+    REFUTED,
+    RETURNED,
+    REJOINED,
+    DIFFERED,
+    CAUGHT_UP,
+    DATAGRAM_REJECTED,
+    STOPPED_BY_DISK_ERROR,
+)
 
 REQUIRED_MARKS = (
     *(f"did {name}" for name in REQUIRED_ACTIONS),
     *REQUIRED_FAULT_MARKS,
     *CONSEQUENCE_MARKS,
     *MESSAGING_MARKS.values(),
-    "settled",
-    "nothing went wrong",
+    CONVERGED,
+    FAULT_FREE,
 )
 
 
@@ -75,6 +95,7 @@ class MarkCollector:
     def begin(self, sim: Simulation) -> None:
         """Schedule a check for divergent data at each heal. The checks do not affect the trace."""
         for step in self._plan.steps:
+            # `mend` removes one named cut, and `heal` removes all cuts.
             if step.do in {"mend", "heal"}:
                 sim.at(step.at, partial(self._check_divergence, step))
 
@@ -82,13 +103,14 @@ class MarkCollector:
         """Return the count of every mark that the run reached, sorted by name."""
         sim = outcome.simulation
         marks = Counter({f"did {name}": count for name, count in outcome.marks.items()})
-        marks["settled"] = marks.pop("did settled", 0)
+        # The runner counts the final convergence among the actions.
+        marks[CONVERGED] = marks.pop(f"did {CONVERGED}", 0)
         marks.update(sim.fault_counts)
         marks.update(member_marks(sim))
         marks[DIFFERED] = self._divergent_heals
-        marks[CAUGHT_UP] = int(self._divergent_heals > 0 and marks["settled"] > 0)
-        marks[STOPPED] = sum(bool(host.exit_reason) for host in sim._driver.hosts)
-        marks["nothing went wrong"] = int(is_fault_free(self._plan))
+        marks[CAUGHT_UP] = int(self._divergent_heals > 0 and marks[CONVERGED] > 0)
+        marks[STOPPED_BY_DISK_ERROR] = sum(bool(host.exit_reason) for host in sim._driver.hosts)
+        marks[FAULT_FREE] = int(is_fault_free(self._plan))
         return {name: marks[name] for name in sorted(marks) if marks[name]}
 
     def _check_divergence(self, step: Step, sim: Simulation) -> None:
@@ -116,7 +138,7 @@ def member_marks(sim: Simulation) -> Counter[str]:
     for host in sim._driver.hosts:
         if host.peer is not None:
             dropped = host.peer.statistics().dropped
-            marks[REFUSED] += sum(dropped.values()) - dropped.get("refusal unknown", 0)
+            marks[DATAGRAM_REJECTED] += sum(dropped.values()) - dropped.get(UNMATCHED_ICMP_ERROR, 0)
             counts = host.peer.user_counts()
             marks.update({mark: counts.get(name, 0) for name, mark in MESSAGING_MARKS.items()})
     return marks

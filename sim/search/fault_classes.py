@@ -6,6 +6,9 @@ which classes a plan includes.
 
 The names and order of the classes determine the plan for a seed, so add new classes at the end. An
 episode's class is named after its function.
+
+An episode consists of plan actions. `sever` blocks links in a given shape, `cut` blocks the listed
+links, and `mend` undoes either.
 """
 
 from __future__ import annotations
@@ -286,6 +289,7 @@ def expulsion(context: FaultContext) -> Episode:
     rest = [name for name in context.names if name not in (node, other)]
     context.random.shuffle(rest)
     half = len(context.names) // 2
+    # This order puts the two operators in different halves.
     order = [node, *rest[: half - 1], other, *rest[half - 1 :]]
     cut: ActionCall = ("sever", {"name": context.tag, "shape": "halves", "nodes": order})
     other_side: dict[str, Any] = {"node": other, "secret": f"{context.tag} there"}

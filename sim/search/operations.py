@@ -1,4 +1,9 @@
-"""Generates node settings and maintenance operations for random plans."""
+"""Generates node settings and maintenance operations for random plans.
+
+The value names and keys, such as "cardamom-0" in "settings", are those that the rest of the plan
+writes, so that the operations meet existing data. The order of the random draws determines the plan
+for a seed, and must not change.
+"""
 
 from __future__ import annotations
 
@@ -97,9 +102,11 @@ def rare_operations(
         count = random.randint(1, maximum) if random.random() < 0.5 else 0
         return [random.uniform(0.5, seconds) for _ in range(count)]
 
-    for name in names if random.random() < 0.4 else ():
-        if address := random.choice(["", "configured", "guessed", "dual", "translated"]):
-            add(0.0, "configure", node=name, address=address)
+    if random.random() < 0.4:
+        for name in names:
+            if address := random.choice(["", "configured", "guessed", "dual", "translated"]):
+                add(0.0, "configure", node=name, address=address)
+    # In order: consistency checks, range syncs, joins, candidacies and malformed messages.
     for at in draw_times(20):
         add(at, "inspect")
     for at in draw_times(3):

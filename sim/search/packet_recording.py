@@ -39,7 +39,8 @@ class PacketRecorder:
     ) -> Sequence[Arrival]:
         cut_count = self._network.fault_counts["cut"]
         arrivals = self._carry(source, destination, datagram, now)
-        if self._network.fault_counts["cut"] == cut_count:
+        was_blocked_by_cut = self._network.fault_counts["cut"] > cut_count
+        if not was_blocked_by_cut:
             intact_delays = [arrival.delay for arrival in arrivals if arrival.datagram is datagram]
             self._record((source, destination), intact_delays, now)
         return arrivals
@@ -73,5 +74,5 @@ class PacketRecorder:
 def record_packet_outcomes(plan: Plan) -> tuple[Step, ...]:
     """Run `plan` and return a `fate` step for each datagram affected by a fault."""
     recorder = PacketRecorder(nanoseconds(plan.faults.delay, "delay"))
-    run_plan(plan, before=recorder.attach)
+    run_plan(plan, before_boot=recorder.attach)
     return tuple(recorder.steps)

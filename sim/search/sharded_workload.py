@@ -24,7 +24,7 @@ MAINTENANCE_PROBABILITY = 0.3
 """Probability that such a plan backs up, restores and erases sharded entries."""
 
 ISOLATED_WRITER_PROBABILITY = 0.12
-"""Probability that the story of a plan is `isolated_writer`."""
+"""Probability that the scripted fault sequence (story) of a plan is `isolated_writer`."""
 
 MAX_OPERATIONS = 200
 
@@ -32,7 +32,7 @@ MAX_OPERATIONS = 200
 def sharded_maps(
     random: Random, names: list[str], seconds: float, *, has_faults: bool
 ) -> list[Step]:
-    """Generate the reads and writes of sharded maps, the members' sites, and perhaps an outage."""
+    """Generate the reads and writes of sharded maps, zone and host tags, and maybe an outage."""
     if random.random() >= SHARDED_MAP_PROBABILITY:
         return []
     zones, hosts = random.choice([1, 1, 2, 3]), random.choice([0, 2, 3])

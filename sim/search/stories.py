@@ -3,6 +3,12 @@
 Garbage collection bugs need several events in a specific order: a write that only one member has,
 that member's absence, a change to the same key elsewhere, and the member's return. Independent
 faults almost never line up this way. A story randomizes each phase but keeps the order.
+
+A step that cannot take effect is skipped, so a story may restart a node that never stopped. `sever`
+and `cut` block links until `mend`, and `link` without faults restores a link.
+
+The *rights* of a bounded counter are the amount that a process may still subtract; they pass to an
+*heir* when the process exits.
 """
 
 from __future__ import annotations
@@ -145,6 +151,7 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
     story.burst([absent])
     story.seed_data(absent)
     story.wait(0.3, 1.5)
+    # The member makes writes that may not reach the others, and usually stops.
     is_cut_off = story.maybe(0.65)
     # On a narrow link the leave message gets through, but the data does not.
     is_narrow = not is_cut_off and story.maybe(0.7)
@@ -165,6 +172,7 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
         story.wait(0.1, 4.0)
         if story.maybe(0.7):
             story.heal()
+    # The others change the same data.
     for _ in range(random.randint(1, 3)):
         story.burst(others)
         story.wait(1.0, 4.0)
@@ -175,6 +183,7 @@ def absence(random: Random, names: Sequence[str]) -> list[Step]:
             _restart(story, random.choice(others), graceful=0.5)
         elif story.maybe(0.3):
             _restart(story, random.choice(others), lose_disk=story.maybe(0.4))
+    # The member returns.
     for other in others if is_narrow else ():
         story.add("link", a=absent, b=other)
     for node in story.shuffled():
@@ -273,7 +282,9 @@ def full_shutdown(random: Random, names: Sequence[str]) -> list[Step]:
 def rollback(random: Random, names: Sequence[str]) -> list[Step]:
     """Generate a full shutdown, after which the last member runs twice from the same state.
 
-    The member keeps the parked counter lanes, so both of its processes try to claim them.
+    A *lane* is the exclusive right to write one part of every counter. The last member to stop
+    keeps all lanes on its disk, so both of its processes try to claim them. The other members, as
+    *acceptors*, must grant each lane only once.
     """
     story = Story(random, names, ["counter"])
     order = story.shuffled()

@@ -7,7 +7,8 @@ then picks a log-uniform intensity. Every plan includes writes, because a fault 
 data is in flight.
 
 Every purpose has its own random stream (`random_streams`), so adding or removing a class, or a draw
-within a class, does not affect the rest. The classes are defined in `fault_classes`.
+within a class, does not affect the rest. The classes are defined in `fault_classes`. The names of
+the streams, such as "speech", only seed them, and renaming one would change the plans.
 
 Reference: Groce et al.: Swarm Testing (2012).
 """
@@ -76,6 +77,9 @@ WRITE_RATE_RANGE = (0.5, 8.0)
 DETECTOR_OVERRIDE_PROBABILITY = 0.15
 """Probability that each constant of failure detection is changed, in plans that change any."""
 
+NO_FAULTS_BELOW, ONE_CLASS_BELOW, ALL_CLASSES_BELOW = 0.1, 0.25, 0.4
+"""The upper bounds of the strata, for a draw from 0 to 1. Higher draws select a random sample."""
+
 RARE_CLASS_PROBABILITY = 0.05
 
 SOLE_CLASS_WEIGHTS = {"crash": 15.0, "leave": 4.0, "pause": 2.0, "liar": 2.0}
@@ -116,6 +120,8 @@ def generate_plan(seed: int) -> Plan:
     nodes = weighted_choice(size, SIZE_WEIGHTS)
     seconds = round(min(60.0, max(12.0, log_uniform(size, *NODE_SECONDS_RANGE) / nodes)), 1)
     enabled = choose_fault_classes(seed)
+
+    # A story, which is a scripted sequence of faults, determines the size and the duration.
     story: list[Step] = []
     story_random = stream_for("story")
     if enabled and story_random.random() < STORY_PROBABILITY:
@@ -129,6 +135,8 @@ def generate_plan(seed: int) -> Plan:
         kept = 0 if nodes < 3 else story_random.choice([0, 0, 1, 2, 4])
         enabled = {*story_random.sample(sorted(enabled), min(kept, len(enabled)))} - {"expulsion"}
     names = [f"n{index}" for index in range(nodes)]
+
+    # The faults and the workload.
     background: dict[str, float] = {}
     for name, generate in BACKGROUND_FAULTS.items():
         if name in enabled:
@@ -137,13 +145,7 @@ def generate_plan(seed: int) -> Plan:
     for name in EPISODES:
         if name in enabled:
             steps += episodes(seed, name, names, seconds)
-    steps += messaging_steps(stream_for("speech"), names, seconds)
-    steps += large_broadcasts(stream_for("large speech"), names, seconds)
-    steps += batches(stream_for("batches"), names, seconds)
-    steps += coordination(stream_for("coordination"), names, seconds)
-    steps += rate_limit_hits(stream_for("limits"), names, seconds)
-    steps += services(stream_for("registry"), names, seconds)
-    steps += sessions(stream_for("sessions"), names, seconds)
+    steps += application_steps(seed, names, seconds)
     sharded_steps = sharded_maps(
         stream_for("sharded maps"), names, seconds, has_faults=bool(enabled)
     )
@@ -152,6 +154,8 @@ def generate_plan(seed: int) -> Plan:
     steps += operations(stream_for("operations"), names, seconds)
     if enabled or story:
         steps += node_settings(stream_for("settings"), names, seconds, enabled)
+
+    # Lower thresholds and unusual operations, which reach rarely used code.
     lowered = thresholds(stream_for("thresholds"), REPLICATION_THRESHOLDS)
     rare = stream_for("rare operations")
     if (enabled or story) and rare.random() < RARE_OPERATIONS_PROBABILITY:
@@ -163,6 +167,7 @@ def generate_plan(seed: int) -> Plan:
     large_values = stream_for("upgrade")
     if large_values.random() < CHUNKED_WRITES_PROBABILITY:
         steps += chunked_writes(large_values, names, seconds)
+
     timing_overrides = timing(stream_for("timing"), conservative=not enabled)
     timing_overrides |= horizon(stream_for("horizon"))
     if has_shards:
@@ -182,10 +187,9 @@ def generate_plan(seed: int) -> Plan:
 def choose_fault_classes(seed: int) -> set[str]:
     """Choose the fault classes for `seed`."""
     random = stream(seed, "plan", "stratum")
-    # Below 0.1: no faults. Below 0.25: a single class. Below 0.4: nearly all. Otherwise a sample.
     stratum = random.random()
     common = [name for name in (*BACKGROUND_FAULTS, *EPISODES) if name not in RARE_CLASSES]
-    if stratum < 0.1:
+    if stratum < NO_FAULTS_BELOW:
         return set()
     rare = {
         name
@@ -193,10 +197,10 @@ def choose_fault_classes(seed: int) -> set[str]:
         if stream(seed, "plan", "on", name).random() < RARE_CLASS_PROBABILITY
     }
     if rare:
-        is_rare_only = stratum < 0.25
+        is_rare_only = stratum < ONE_CLASS_BELOW
         others = set() if is_rare_only else _choose_combination(seed, stratum, random, common)
         return (others - KEY_CHANGING_CLASSES if "expulsion" in rare else others) | rare
-    if stratum < 0.25:
+    if stratum < ONE_CLASS_BELOW:
         return {weighted_choice(random, dict.fromkeys(common, 1.0) | SOLE_CLASS_WEIGHTS)}
     return _choose_combination(seed, stratum, random, common)
 
@@ -204,7 +208,7 @@ def choose_fault_classes(seed: int) -> set[str]:
 def _choose_combination(seed: int, stratum: float, random: Random, common: list[str]) -> set[str]:
     """Choose a combination of fault classes."""
     # Checkers accept lost data after a disk fault, so frequent disk faults would hide other bugs.
-    probability = 1.0 if stratum < 0.4 else random.choice([0.1, 0.25, 0.5])
+    probability = 1.0 if stratum < ALL_CLASSES_BELOW else random.choice([0.1, 0.25, 0.5])
     return {
         name
         for name in common
@@ -245,6 +249,7 @@ def timing(random: Random, *, conservative: bool) -> dict[str, float]:
         "pull_timeout": lambda: round(log_uniform(random, 0.1, 1.0), 2),
         "leave_timeout": lambda: round(log_uniform(random, 0.5, 5.0), 1),
     }
+    # Draw a value for every setting, and then choose the settings to override.
     keeps_defaults = random.random() < 0.5
     values = {name: generate() for name, generate in generators.items()}
     values |= {"probe_interval": interval, "probe_timeout": round(interval / 2, 3)}
@@ -256,11 +261,9 @@ def timing(random: Random, *, conservative: bool) -> dict[str, float]:
         for name in values
         if name not in is_overridden
     }
-    overrides = (
-        {}
-        if keeps_defaults
-        else {name: generate for name, generate in values.items() if is_overridden[name]}
-    )
+    if keeps_defaults:
+        return {}
+    overrides = {name: value for name, value in values.items() if is_overridden[name]}
     # Derive this value instead of drawing it, so that existing seeds keep their plans.
     if "reap_after" in overrides:
         overrides["hide_services_after"] = round(overrides["reap_after"] / 2, 1)
@@ -268,7 +271,7 @@ def timing(random: Random, *, conservative: bool) -> dict[str, float]:
 
 
 def horizon(random: Random) -> dict[str, float]:
-    """Generate a horizon that faults can outlast, in a fifth of the plans."""
+    """Shorten the wait for absent members so that faults can outlast it, in a fifth of plans."""
     roll = random.random()
     if roll < 0.12:
         return {"horizon": round(log_uniform(random, 1.0, 15.0), 1)}
@@ -309,6 +312,19 @@ def detector_settings(random: Random, *, conservative: bool) -> dict[str, float]
 
 
 # Workload.
+
+
+def application_steps(seed: int, names: list[str], seconds: float) -> list[Step]:
+    """Generate the application's calls, other than single writes and sharded maps."""
+    stream_for = partial(stream, seed, "plan")
+    steps = messaging_steps(stream_for("speech"), names, seconds)
+    steps += large_broadcasts(stream_for("large speech"), names, seconds)
+    steps += batches(stream_for("batches"), names, seconds)
+    steps += coordination(stream_for("coordination"), names, seconds)
+    steps += rate_limit_hits(stream_for("limits"), names, seconds)
+    steps += services(stream_for("registry"), names, seconds)
+    steps += sessions(stream_for("sessions"), names, seconds)
+    return steps
 
 
 def write_steps(random: Random, names: list[str], seconds: float) -> list[Step]:

@@ -46,13 +46,18 @@ class UnreachableError(SimError):
 
 
 def run_seed(seed: int) -> Row:
-    """Run the plan for `seed` and return the result. An exception counts as a failure."""
+    """Run the plan for `seed` and return the result. An exception counts as a failure.
+
+    The keys are a released format. `verdict` is "held", "broken" after a violation, or "crashed"
+    after an exception. `words` describes the violated invariant, and `marks` counts the situations
+    that the run has covered.
+    """
     plan = generate_plan(seed)
     collector = MarkCollector(plan)
     started_at = perf_counter()
     result: Row = {"version": VERSION, "seed": seed, "verdict": "held"}
     try:
-        outcome = run_plan(plan, begin=collector.begin)
+        outcome = run_plan(plan, after_boot=collector.begin)
         marks = collector.collect(outcome)
     except Exception as error:  # noqa: BLE001  # The row must identify the seed for any error.
         result |= {"verdict": "crashed", "invariant": NO_CRASH.name, "words": NO_CRASH.words}

@@ -121,6 +121,6 @@ def test_output_names_the_converged_core(
         table = run_cli(capsys, *arguments)[1]
         assert content["converged"] == (len(core) == 3)
         assert "converged     yes: " in table
-        assert (f"{', '.join(core)} do, and the others were cut off" in table) == (len(core) == 2)
+        assert (f"{', '.join(core)} agree; the other members remain" in table) == (len(core) == 2)
         seen.add(len(core))
     assert seen == {2, 3}
