@@ -30,9 +30,8 @@ def main(product: str, *argv: str) -> None:
 def log(event: str, text: str) -> None:
     now = time.time()
     seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now))
-    print(
-        f"{seconds}.{now % 1 * 1000:03.0f}+00:00 INFO {event}: {text}", file=sys.stderr, flush=True
-    )
+    milliseconds = int(now % 1 * 1000)
+    print(f"{seconds}.{milliseconds:03}+00:00 INFO {event}: {text}", file=sys.stderr, flush=True)
 
 
 def log_ready(name: str, address: object) -> None:
