@@ -16,6 +16,11 @@ clocks of a majority of the expected members have reached. If most clocks are co
 includes a correct clock.
 
 The driver supplies both the wall clock and the uptime.
+
+Steps are remembered so that TTLs can be corrected. Suppose that a member whose clock is an hour
+behind writes an entry with a TTL of a minute, and then learns the right time. The entry would
+expire at once, so `correction` moves its expiry time by the same hour. If the hour has really
+passed because the host was suspended, the expiry time must stay.
 """
 
 from __future__ import annotations
@@ -234,12 +239,16 @@ class ClusterClock:
         The result is 0 until the clocks of a majority are known. After that, the bound advances
         with the uptime, even during a partition.
         """
-        certain = self.conservative_time()
+        conservative = self.conservative_time()
         self._update_confirmed()
         if self._confirmed_offset is None:
             return 0
-        is_same = self._confirmed_offset >= self._offset - MIN_CLOCK_STEP_NS
-        return certain if is_same else min(certain, self._last_read_at + self._confirmed_offset)
+        is_reached = self._confirmed_offset >= self._offset - MIN_CLOCK_STEP_NS
+        return (
+            conservative
+            if is_reached
+            else min(conservative, self._last_read_at + self._confirmed_offset)
+        )
 
     @property
     def is_confirmed(self) -> bool:
@@ -278,6 +287,7 @@ class ClusterClock:
         if offset < 0 and any(step.slept for step in steps):
             # The uptime itself may have jumped during the suspend.
             return 0
+        # Until another clock contradicts it, a suspected suspend counts as time that has passed.
         is_suspend = self._is_suspend_suspected and self._followed_offset is None and offset > 0
         return 0 if is_suspend or abs(offset) <= MIN_CLOCK_STEP_NS else offset
 
@@ -301,6 +311,7 @@ class ClusterClock:
         if is_redundant or self._last_read_at < self._next_request_at.get(name, 0):
             return None
         self.refresh()
+        # The ID is the time of sending, plus 1 because 0 means that there is no request.
         return self._reading(request_id=self._last_read_at - self._started_at + 1)
 
     def _knows_majority(self) -> bool:
@@ -333,8 +344,8 @@ class ClusterClock:
             self._select_clock()
             self._update_confirmed()
             if known is not None and stable_since < known.stable_since - MIN_CLOCK_STEP_NS:
-                # The host was paused, and both local clocks with it. Earlier writes therefore have
-                # the correct expiry time and need no correction.
+                # More time has passed for the member than here, so this host was paused with both
+                # of its clocks. Earlier writes have the right expiry time and need no correction.
                 self.steps = tuple(
                     step._replace(previous_offset=self._offset) for step in self.steps
                 )
@@ -351,27 +362,34 @@ class ClusterClock:
 
     def _select_clock(self) -> None:
         """Follow the median of the trusted clocks, or of all clocks if none is trusted."""
-        previous_offset = self._offset
         others = sorted(clock.offset for clock in self._others.values())
         differing = [offset for offset in others if not _is_close(offset, self._own_offset)]
         self._is_agreed = len(others) >= SUFFICIENT_CLOCKS and not differing
-        opposing = [offset for offset in differing if _is_close(offset, others[len(others) // 2])]
         # The clocks of a minority may all be wrong, even if no other clock is reachable.
         voters = max(len(others) + 1, self._count_expected() or 0)
+        self._update_outvoted(others, differing, voters)
+        if self._followed_offset is not None or differing:
+            previous_offset, median = self._offset, self._median_clock(voters)
+            is_own = _is_close(median.offset, self._own_offset)
+            self._followed_offset = None if is_own else median.offset
+            self._record_step(previous_offset)
+
+    def _update_outvoted(self, others: list[int], differing: list[int], voters: int) -> None:
+        """Distrust the local clock once a majority contradicts it, until all clocks match it."""
+        opposing = [offset for offset in differing if _is_close(offset, others[len(others) // 2])]
         if 2 * len(opposing) > voters:
             self._is_outvoted = True
         elif self._is_outvoted and others and not differing:
             self._is_outvoted = False
             self._stable_since = self._last_read_at
-        if self._followed_offset is not None or differing:
-            clocks = _without_outliers([self._own_clock, *self._others.values()], voters)
-            clocks = sorted([*filter(self._has_been_stable, clocks)] or clocks)
-            # Of two middle clocks, prefer the clock that has been stable for clearly longer.
-            low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
-            median = high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
-            is_own = _is_close(median.offset, self._own_offset)
-            self._followed_offset = None if is_own else median.offset
-            self._record_step(previous_offset)
+
+    def _median_clock(self, voters: int) -> Clock:
+        clocks = _without_outliers([self._own_clock, *self._others.values()], voters)
+        trusted = [*filter(self._has_been_stable, clocks)]
+        clocks = sorted(trusted or clocks)
+        # Of two middle clocks, prefer the clock that has been stable for clearly longer.
+        low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
+        return high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
 
 
 def _is_close(offset: int, other: int) -> bool:

@@ -29,6 +29,7 @@ class TimerScope:
         """Schedule `action` for time `at` (ns), replacing any timer with the same `key`."""
         timers, key = self._timers, (self._owner, key)
         timers.sequence += 1
+        timers.has_new = True
         is_moved = key in timers._live
         timers._live[key] = timer = (at, timers.sequence, key, action)
         heappush(timers._heap, timer)
@@ -65,6 +66,8 @@ class Timers(TimerScope):
         """The sequence number of the latest timer."""
         self.sequence_before_step = 0
         """`sequence` at the end of the peer's previous step. Later timers are new."""
+        self.has_new = False
+        """Whether any timer has been set since the previous step."""
         self.next: int | None = None
         """The deadline of the earliest timer."""
 

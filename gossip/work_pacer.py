@@ -1,13 +1,17 @@
 """Makes background work keep pace with the updates that cause it.
 
 Background jobs, such as truncation and expiry, work in slices to keep pauses short. One slice per
-wakeup is not enough: if a task writes 5,000 entries between two checkpoints, and each wakeup
+wakeup is not enough: if a task writes 5,000 entries before it yields, and each wakeup
 expires 200 of them, the rest piles up without limit. A larger slice only moves the threshold.
 
 In each wakeup, a job with a backlog may therefore run one more slice for every `UPDATES_PER_SLICE`
 updates since the previous wakeup. The application cannot write meanwhile, so it slows down to the
 rate that its node sustains, as with the assists of Go's garbage collector. The rule counts updates
 instead of measuring time, and never waits for a disk or another member.
+
+A single bulk write is no reason for a long pause, because idle time may follow it. The extra slices
+are therefore limited by the earlier updates of the same *busy period*. With 5,000 updates before
+each wakeup, the first wakeup gets no extra slice, and each later wakeup gets 50.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ shrinks while the updates continue.
 """
 
 IDLE_AFTER_NS = SECOND
-"""A busy period ends after this long without a wakeup that has earned a slice."""
+"""A busy period ends after this long in which no wakeup has found `UPDATES_PER_SLICE` updates."""
 
 
 class WorkPacer:
@@ -33,18 +37,24 @@ class WorkPacer:
         self.slices = 1
         """The number of slices that each job may run now. It is 1 outside a wakeup."""
         self.max_slices = 2**62
-        """A driver may lower this to read its socket more often. It must then repeat the wakeup for
-        as long as `credit` remains and a timer is due, and clear `credit` afterwards.
+        """A driver may lower this to read its socket more often. It must then repeat the wakeup
+        while `credit` is positive and a timer is due, and then set it to 0.
         """
         self.credit = 0
-        """The earned slices that `max_slices` has held back."""
+        """The number of extra slices that are postponed because of `max_slices`."""
         self.busy_slices = 0
-        """The number of slices that the current busy period has earned, or 0 outside of one."""
+        """The updates of the current busy period, counted in slices. 0 while the member is idle."""
         self.counted_version = store.version
-        """The store's version at the latest `end_wakeup`. An idle wakeup need not be counted."""
-        self._counted_writes = self._counted_merges = self._extra_updates = 0
+        """The store's version at the latest `end_wakeup`. While it is current and the member is
+        idle, the caller may skip `begin_wakeup` and `end_wakeup`.
+        """
+        self._counted_writes = self._counted_merges = 0
+        """The store's totals of local writes and merged updates at the latest `end_wakeup`."""
+        self._extra_updates = 0
         self._unindexed_updates = 0
+        """The number of updates since the store's indexes last got a slice."""
         self._idle_at: int | None = None
+        """When the busy period ends, or None if the latest wakeup has extended it."""
 
     def add_updates(self, count: int) -> None:
         """Account for a change that causes as much work as `count` further updates."""
@@ -66,17 +76,16 @@ class WorkPacer:
         updates = store.last_counter - self._counted_writes + self._extra_updates
         updates += store.update_log.merged_updates - self._counted_merges
         self._unindexed_updates += updates
-        if (earned := updates // UPDATES_PER_SLICE) > 0:
-            # A single large update is no reason for a long pause, because idle time may follow it.
-            self.credit += min(earned, self.busy_slices)
-            self.busy_slices += earned
+        if (new_slices := updates // UPDATES_PER_SLICE) > 0:
+            self.credit += min(new_slices, self.busy_slices)
+            self.busy_slices += new_slices
             self._idle_at = None
         elif self._idle_at is None:
             self._idle_at = now + IDLE_AFTER_NS
         elif now >= self._idle_at:
             self.busy_slices = 0
         if self._unindexed_updates >= UPDATES_PER_SLICE:
-            # The indexes have no timer, because they normally wait for idle time.
+            # The store's indexes are updated in idle time, which a busy member does not have.
             self._unindexed_updates = 0
             store.trim_indexes(1 + self.credit)
         if self.credit:
@@ -84,7 +93,11 @@ class WorkPacer:
             self.credit -= min(self.credit, self.slices)
 
     def end_wakeup(self) -> None:
-        """Skip the jobs' own updates, or each slice of a large removal would enlarge the next."""
+        """Start counting the updates for the next wakeup.
+
+        The jobs' own updates are left out. Otherwise, a job that removes many entries would be
+        granted more slices in each wakeup than in the one before.
+        """
         store = self._store
         self._counted_writes, self._counted_merges = (
             store.last_counter,

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.codec import encode as encode_fragment
+from coterie.crdt.core.context import Span
 from coterie.crdt.core.fragment import Fragment
 from coterie.crdt.store.formats import STORE
 from coterie.gossip.member import ALIVE, Claim, has_disk
@@ -65,6 +66,7 @@ class AckClient:
         self._open: dict[str, dict[int, Request]] = {}
         """The requests to each member by ID, oldest first."""
         self._lists_dots_until = 0
+        """Until this time, requests carry no hash, because a hash has recently failed to match."""
 
     def forget(self, name: str) -> None:
         """Discard the requests to a member that is gone or has restarted."""
@@ -82,7 +84,7 @@ class AckClient:
         ]
 
     def pending_disks(self, updates: CausalContext) -> list[str]:
-        """Return the members of which one has yet to commit `updates`.
+        """Return the members with a disk, unless one of them has already committed `updates`.
 
         The list is empty if this member has a disk of its own, or if no running member has a disk.
         """
@@ -135,7 +137,7 @@ class AckClient:
         frames: dict[object, bytes] = {}
         for member in members:
             progress = self._progress.of(member)
-            # Without a report, a list of dots could be as long as the baseline.
+            # Until the member has sent its context, a list would have to name every past writer.
             needs_report = progress.reported is None and request.sent_at < self._lists_dots_until
             if needs_report or member.newest < WRITE_ACK_PROTOCOL:
                 self._pushes.request_context(member)
@@ -155,21 +157,26 @@ class AckClient:
         missing = request.updates.beyond(progress.seen)
         spans = [*islice(missing, MAX_LISTED_SPANS + 1)]
         uses_hash = len(spans) > MAX_LISTED_SPANS and request.sent_at >= self._lists_dots_until
-        key = None if uses_hash else (*spans, *missing)
-        if key not in frames:
-            replica, first, last = self._store.replica, 1, 0
-            digest, others = b"", []
-            if key is None:
-                last, digest = request.updates.seen(replica), context_hash(request.updates)
-            for span in key or ():
-                if span[0] == replica and not last:
-                    _, first, last = span
-                else:
-                    others.append(span)
-            dots = encode_fragment(STORE, Fragment({}, CausalContext(others))) if others else b""
-            commit = int(request.durability is Durability.COMMITTED)
-            frames[key] = encode(WriteAckRequest(self._last_id, first, last, dots, digest, commit))
-        return frames[key]
+        listed = None if uses_hash else (*spans, *missing)
+        if listed not in frames:
+            frames[listed] = encode(self._message_for(request, listed))
+        return frames[listed]
+
+    def _message_for(self, request: Request, listed: tuple[Span, ...] | None) -> WriteAckRequest:
+        """Return a message that names the `listed` updates, or that has a hash if they are None."""
+        # One span of this member's own updates has compact fields. It starts out empty.
+        own_replica, first, last = self._store.replica, 1, 0
+        digest, others = b"", []
+        if listed is None:
+            last, digest = request.updates.seen(own_replica), context_hash(request.updates)
+        for replica, low, high in listed or ():
+            if replica == own_replica and not last:
+                first, last = low, high
+            else:
+                others.append((replica, low, high))
+        dots = encode_fragment(STORE, Fragment({}, CausalContext(others))) if others else b""
+        needs_commit = int(request.durability is Durability.COMMITTED)
+        return WriteAckRequest(self._last_id, first, last, dots, digest, needs_commit)
 
     def on_ack(self, ack: WriteAck, sender: Claim, now: int) -> None:
         """Record what `sender` has, or repeat a request whose hash did not match."""

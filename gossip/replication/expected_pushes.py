@@ -50,7 +50,8 @@ class ExpectedPushes:
     def on_push(self, push: Push, sender: str, replica: str, now: int) -> None:
         """Record `push` after the attempt to merge it, and pull any earlier missing update."""
         latest = self._streams.get(replica)
-        # A push of internal keys bypasses the stream, and has a `sent_through` of 0.
+        # Ignore a reordered push. A `sent_through` of 0 instead marks an urgent push, which the
+        # writer has sent ahead of its stream.
         if latest is not None and 0 < push.sent_through < latest.sent_through:
             # The message that overtook this push may have cancelled the rest of the stream.
             return

@@ -19,8 +19,8 @@ class ArrivalWait:
         self._frame_count = 0
         self._current_frame = None
 
-    def should_wait(self, name: str, now: int) -> bool:
-        """Return whether the data that is arriving from the member `name` is worth waiting for."""
+    def try_extend(self, name: str, now: int) -> bool:
+        """Count the frame that is arriving from `name`, and return whether to keep waiting."""
         if not self._transport.is_arriving(name, now):
             return False
         frame = self._transport.arriving_frame(name)

@@ -1,5 +1,8 @@
 """The sending side of the transport to one member: numbering, loss detection and retransmission.
 
+A datagram carries either unreliable frames, which are sent once, or a *segment* of the reliable
+stream. A segment has a fixed *position* in the stream, and is kept until it is acknowledged.
+
 Every datagram gets a new number, even if it repeats earlier contents, so each ack yields an
 unambiguous round-trip time (RTT). A datagram is presumed lost when a later datagram has been
 acknowledged and a little more than an RTT has passed. If no ack arrives at all, the first timeout
@@ -135,28 +138,35 @@ class Sender:
         self._rtt = rtt
         self._transmit = transmit
         self._counts = counts
+
+        # The reliable stream.
         self._position = first
         """The latest position in the reliable stream."""
-        self._in_flight: OrderedDict[int, SentDatagram] = OrderedDict()
-        self._lost: OrderedDict[int, SentDatagram] = OrderedDict()
         self._segments: OrderedDict[int, StreamSegment] = OrderedDict()
         """The unacknowledged segments of the reliable stream, by position."""
         self._to_retransmit: list[int] = []
         """A heap of the stream positions whose latest transmission was lost."""
+
+        # Loss detection. A datagram that is presumed lost moves from `_in_flight` to `_lost`.
+        self._in_flight: OrderedDict[int, SentDatagram] = OrderedDict()
+        self._lost: OrderedDict[int, SentDatagram] = OrderedDict()
         self._highest_acked = first
-        self._limited_through = first
-        """The latest datagram after which the window or the pacer held data back."""
         self._latest_rtt = self._reorder_window = 0
         self._timer_base = 0
         """The time from which the retransmission timeout runs."""
-        self._is_stream_turn = False
-        self._initial_window = INITIAL_WINDOW_BYTES
+
+        # Delayed acks. A flow is a series of datagrams without a pause of `MAX_ACK_DELAY_NS`.
         self._flow_ends_at = 0
-        """Data that is sent from this time on starts a new flow."""
         self._steady_from = 0
         """Acks are immediate before this time, because the flow is new or has lost a datagram."""
         self._ack_expected_at = 0
         """When the receiver stops delaying its ack. No timeout runs before this time."""
+
+        # Transmission.
+        self._initial_window = INITIAL_WINDOW_BYTES
+        self._limited_through = first
+        """The latest datagram after which the window or the pacer held data back."""
+        self._is_stream_turn = False
         self._to_transmit: list[OutgoingDatagram] = []
         """The datagrams for the next call of `_transmit`. Empty after each flush."""
 
@@ -258,6 +268,7 @@ class Sender:
         rtt = self._rtt.smoothed(self.name) or 0
         # A path that is slow or congested has a small window, and so gets small datagrams.
         max_span = 1 if self.timeouts else min(self.path.span, congestion.window // self._capacity)
+        # A limit of 0 ends the loop after one segment, so that other data gets its turn.
         limit = 0
         if transfer.span > max_span and not self.queue.is_contended:
             limit = congestion.send_limit(self.bytes_in_flight, rtt, now)
@@ -299,7 +310,11 @@ class Sender:
     def _send(
         self, frames: Frames, now: int, position: int = 0, lag: int = 0, span: int = 1
     ) -> int:
-        """Add a datagram to `_to_transmit`, and return its size."""
+        """Add a datagram to `_to_transmit`, and return its size.
+
+        The frames occupy `span` stream positions from `position`, which is 0 for unreliable frames.
+        `lag` is the distance back to the oldest position that may still be retransmitted.
+        """
         self.number += 1
         has_more = position > 0 and (
             position + span <= self._position or self.queue.transfer_bytes > 0
@@ -323,7 +338,8 @@ class Sender:
     def on_ack(self, ack: SegmentAck, now: int, *, excused: range = range(0)) -> None:
         """Update the RTT and the window, and detect the losses that `ack` reveals.
 
-        A datagram whose time of sending is in `excused` yields no RTT.
+        A datagram that was sent during `excused` yields no RTT, because its ack may
+        have waited in the local socket.
         """
         if ack.highest > self.number:
             return
@@ -337,10 +353,7 @@ class Sender:
         self._timer_base = self.acked_at = now
         newest = acked.get(ack.highest) or late.get(ack.highest)
         if newest is not None and not newest.may_delay_ack and newest.sent_at not in excused:
-            self._latest_rtt = now - newest.sent_at
-            self.congestion.seed_base_rtt(self._rtt.distance(self.name))
-            self._rtt.record_exchange(self.name, self._latest_rtt)
-            self.congestion.on_rtt_sample(self._latest_rtt, newest.sent_at, now)
+            self._sample_rtt(newest.sent_at, now)
         for number, sent in acked.items():
             self.bytes_in_flight -= sent.size
             was_limited = number <= self._limited_through
@@ -348,7 +361,20 @@ class Sender:
         if late:
             self._on_spurious_loss(min(late))
             self.path.on_delivered(max(sent.span for sent in late.values()))
-        for sent in (*acked.values(), *late.values()):
+        self._release_segments((*acked.values(), *late.values()))
+        self._highest_acked = max(self._highest_acked, ack.highest)
+        if self._in_flight:
+            self._detect_losses(now)
+
+    def _sample_rtt(self, sent_at: int, now: int) -> None:
+        self._latest_rtt = now - sent_at
+        self.congestion.seed_base_rtt(self._rtt.distance(self.name))
+        self._rtt.record_exchange(self.name, self._latest_rtt)
+        self.congestion.on_rtt_sample(self._latest_rtt, sent_at, now)
+
+    def _release_segments(self, delivered: tuple[SentDatagram, ...]) -> None:
+        """Drop the stream data of the `delivered` datagrams, which needs no retransmission."""
+        for sent in delivered:
             # A large segment may have been split since it was sent.
             position = sent.position
             while position < sent.position + sent.span:
@@ -356,9 +382,6 @@ class Sender:
                 if segment is not None:
                     segment.transfer.unacked -= segment.span
                 position += 1 if segment is None else segment.span
-        self._highest_acked = max(self._highest_acked, ack.highest)
-        if self._in_flight:
-            self._detect_losses(now)
 
     def _on_spurious_loss(self, number: int) -> None:
         """Tolerate more reordering, because the datagram `number` arrived after all."""
