@@ -16,19 +16,22 @@ def has_process_groups() -> bool:
     return hasattr(os, "killpg")
 
 
-def signal_group(group: int, signum: int = 0) -> bool:
+def signal_group(group: int, signum: int) -> bool:
     """Send `signum` to a process group, and return whether the group has any processes."""
-    if not signum:
-        # As PID 1 in a container, this process inherits orphans. Reap them, or their zombies keep
-        # the group alive.
-        with suppress(ChildProcessError):
-            os.waitpid(-group, os.WNOHANG)
     try:
         os.killpg(group, signum)
     except (ProcessLookupError, PermissionError):
         # Processes of another user cannot be signaled, so do not wait for them.
         return False
     return True
+
+
+def poll_group(group: int) -> bool:
+    """Reap an exited process of `group`, if any, and return whether processes remain."""
+    # As PID 1 in a container, this process inherits orphans, whose zombies keep the group alive.
+    with suppress(ChildProcessError):
+        os.waitpid(-group, os.WNOHANG)
+    return signal_group(group, 0)
 
 
 def terminate_group(process: subprocess.Popen[bytes], kill_after: float) -> None:
@@ -41,9 +44,9 @@ def terminate_group(process: subprocess.Popen[bytes], kill_after: float) -> None
         process.wait()
         return
     for signum in (signal.SIGTERM, signal.SIGKILL):
-        if process.poll() is not None and not signal_group(process.pid):
+        if process.poll() is not None and not poll_group(process.pid):
             return
         signal_group(process.pid, signum)
         deadline = time.monotonic() + kill_after
-        while (process.poll() is None or signal_group(process.pid)) and time.monotonic() < deadline:
+        while (process.poll() is None or poll_group(process.pid)) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL_SECONDS)

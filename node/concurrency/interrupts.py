@@ -1,7 +1,10 @@
 """Replacements for standard library helpers that Ctrl-C can leave holding a lock.
 
 A signal handler can raise on entry to any Python function, including an `__exit__` method, and
-after any call to a C function.
+after any call to a C function. Suppose that Ctrl-C arrives as a `with` block ends, and that the
+block's `__exit__` is written in Python. `KeyboardInterrupt` is then raised before the first line of
+`__exit__`, where no `try` can catch it, and the lock is never released. The replacements therefore
+rely on functions that are written in C, whose entry is not interrupted.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ T = TypeVar("T")
 
 
 class _FutureLock(InterruptSafeRLock):  # type: ignore[misc]  # Final only in the stubs.
-    """Stands in for the `threading.Condition` of a future on which no thread waits."""
+    """Replaces a future's `threading.Condition`. Waiters use a queue, and need no notification."""
 
     def notify_all(self) -> None:
         pass
@@ -47,6 +50,7 @@ class InterruptSafeFuture(Future[T]):
         return super().exception()
 
     def _wait(self, timeout: float | None) -> None:
+        """Block until the future is done. `SimpleQueue` is written in C, unlike `Condition`."""
         if not self.done():
             wakeups = SimpleQueue[object]()
             self.add_done_callback(wakeups.put)
@@ -57,27 +61,35 @@ class InterruptSafeFuture(Future[T]):
 
 
 class _ExitMethod:
-    """Provides an `__exit__` method that closes the generator even if the method never runs.
+    """A descriptor for an `__exit__` method that closes the generator even if it never runs.
 
-    Only the `with` statement refers to the object that `__get__` returns, and Python frees that
-    object as an exception leaves the statement. The weak reference's callback is made of C
-    functions, so no signal handler can run before the generator resumes.
+    A `with` statement looks up `__exit__` before it enters the block, and drops the result when it
+    ends, even if an interrupt has prevented the call. Each lookup therefore returns a new object,
+    and a weak reference to that object closes the generator. After a normal exit, the generator
+    has already finished, and closing it does nothing.
     """
 
     def __get__(self, block: _Block[Any] | None, owner: type[_Block[Any]]) -> Callable[..., Any]:
+        # `ExitStack` looks up the method on the class.
         if block is None:
             return owner.exit
         method = partial(block.exit)
-        close_generator = partial(next, iter(block.generator.close, None))
-        block.exit_references.append(weakref.ref(method, close_generator))
+        # The callback means `lambda reference: generator.close()`, but a lambda could itself be
+        # interrupted on entry. Advancing `close_calls` calls `close` from C, and `next` accepts the
+        # weak reference as its default value.
+        close_calls = iter(block.generator.close, None)
+        block.exit_references.append(weakref.ref(method, partial(next, close_calls)))
         return method
 
 
 class _Block(AbstractContextManager[T]):
+    """Runs `generator` around a `with` block."""
+
     def __init__(self, generator: Any) -> None:
         self.generator = generator
         self.manager: AbstractContextManager[T] = contextmanager(lambda: generator)()
         self.exit_references: list[object] = []
+        """Keeps the weak references alive, because a freed reference never calls its callback."""
 
     def __enter__(self) -> T:
         return self.manager.__enter__()

@@ -99,17 +99,23 @@ register_at_fork(after_in_child=_switch_interval.reset_after_fork)
 class StarvationGuard:
     """Measures how long a thread with work waits, and shortens the interval if it falls behind.
 
+    The thread reports when it works and sleeps. In each measurement, or *window*, its waiting time
+    is the time during which it had work, minus the CPU time that it used.
+
     Only that thread may call the methods, except for `on_starved`. A closed guard has no effect.
     """
 
     def __init__(self) -> None:
         self.is_open = False
         self.due_at = math.inf
-        """The start of the work that has not been measured yet, or the end of the current sleep."""
+        """The time from which the thread should run. It is in the future during a sleep."""
         self._starved_at: float | None = None
         """When the thread last needed the short interval. None while it has not requested it."""
-        self._work_seconds = self._process_cpu = self._thread_cpu = 0.0
         self._window_start = math.inf
+        self._work_seconds = 0.0
+        """How long the thread has had work in this window, up to `due_at`."""
+        self._process_cpu = self._thread_cpu = 0.0
+        """The CPU clocks at the start of the window."""
 
     def open(self) -> None:
         """Start measuring the calling thread, which has work."""
@@ -160,7 +166,8 @@ class StarvationGuard:
         self._start_window(now)
         starved_at = self._starved_at
         is_behind = wait_share > MAX_WAIT_SHARE and others_share > MIN_COMPETING_CPU_SHARE
-        if is_behind or (starved_at is not None and others_share > MIN_BUSY_CPU_SHARE):
+        would_fall_behind_again = starved_at is not None and others_share > MIN_BUSY_CPU_SHARE
+        if is_behind or would_fall_behind_again:
             self.on_starved()
         elif starved_at is None or now - starved_at > HOLD_SECONDS:
             self._release()
@@ -197,7 +204,8 @@ class Watchdog:
         if is_busy and now - guard.due_at >= WINDOW_SECONDS:
             guard.on_starved()
         elif is_busy and guard.due_at > now:
-            # A thread that a datagram has woken appears to sleep until it gets the GIL.
+            # A thread that a datagram has woken appears to sleep until it gets the GIL. Make it due
+            # now, so that the next check shows whether it can run.
             guard.due_at = now
             self._wake()
 

@@ -86,9 +86,9 @@ class Candidate:
         self._on_changed = changed
         self._updated = trio.Event()
         self._term: Term | None = None
-        stand = runtime.active_peer().elections.campaign
+        campaign = runtime.active_peer().elections.campaign
         self._candidacy: Candidacy = runtime.apply(
-            stand, name, clock(), majority=majority, notify=self._on_update
+            campaign, name, clock(), majority=majority, notify=self._on_update
         )
 
     async def elected(self) -> Term:

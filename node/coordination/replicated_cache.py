@@ -1,7 +1,16 @@
 """A cache that is fully replicated to all members. The cache adapters are built on it.
 
 `crdt/store/cache_entries.py` defines the entries, and how concurrent writes combine. This module
-adds the node's lock, eviction, and the wait for the member that orders adds and increments.
+adds the node's lock, eviction, and the requests to a key's *arbiter*.
+
+If two members both missed a key and added it locally, both callers would be told that they had won.
+Two concurrent increments would likewise return the same number. Each key therefore has an arbiter:
+a member, chosen by hashing, that puts these calls in order. If the arbiter does not respond in
+time, the caller decides alone.
+
+An integer is stored as a base and a random token. Each writer keeps the *total* of its increments
+under that token in a second map. The value is the base plus all totals, so increments never
+conflict, and a `put` discards them by choosing a new token.
 """
 
 from __future__ import annotations
@@ -34,13 +43,16 @@ MAX_EVICTIONS = 50
 """Maximum number of entries that one insertion evicts. This takes a few milliseconds."""
 
 SCAN_THRESHOLD = 0.75
-"""The fraction of its size from which a cache prepares for eviction."""
+"""The fraction of its size from which a cache scans for its oldest entries, to evict them."""
 
 ARBITER_TIMEOUT_SECONDS = 3.0
-"""How long a call waits for the deciding member, before the caller decides alone."""
+"""How long a call waits for the arbiter, before the caller decides alone."""
 
 POLL_SECONDS = 0.1
 """How often a waiting call checks its condition when no datagram arrives."""
+
+NO_STAMP = 0
+"""The timestamp of an `AddRequest` that is unsent or was refused. It matches no write."""
 
 _write_orders: WeakKeyDictionary[Store, dict[str, WriteOrder]] = WeakKeyDictionary()
 """The write order of each cache. It outlives the cache objects, which may serve one request."""
@@ -182,6 +194,7 @@ class ReplicatedCache:
     @reads
     def needs_arbiter(self, key: str, ttl: float | None) -> bool:
         """Return whether another member decides an `add` of `key`, if the key is missing."""
+        # This raises if the key is invalid.
         self._entries.leaf_key(key)
         return not _has_passed(ttl) and self._arbiter_of(key) is not None
 
@@ -205,14 +218,18 @@ class ReplicatedCache:
                 decision = await self._ask(arbiter, request)
                 if decision is None:
                     continue
+                # The caller's next read must find the winner's value.
                 await self._wait_for_writes(key, decision.context)
                 if decision.is_added:
                     break
-                # If the key is still missing here, the arbiter has outdated writes.
-                request, decision = request._replace(stamp=0, obsolete=decision.dots), None
+                # The arbiter has a value. If the key is still missing here, this member knows that
+                # the value is deleted or expired, and the next request says so.
+                request = request._replace(stamp=NO_STAMP, obsolete=decision.dots)
+                decision = None
         if decision is not None:
             self.delegated_writes.merge(decision.context)
             return decision.is_added
+        # The time is up, or this member has become the arbiter.
         return self._is_applied(request) or self.add(key, value, ttl)
 
     def _is_applied(self, request: AddRequest) -> bool:
@@ -225,11 +242,12 @@ class ReplicatedCache:
         """Apply this member's limits to an `add`, because the arbiter does not know them."""
         stored = normalise(_encode(value))
         if ttl is not None:
+            # This raises if the TTL is invalid.
             ttl_nanoseconds(ttl)
         self._evict_if_full()
         if self._store.limits is not None:
             self._store.limits.check({}, [(self._entries.leaf_key(key), stored, 0)])
-        return AddRequest(self._name, key, stored, ttl, stamp=0)
+        return AddRequest(self._name, key, stored, ttl, stamp=NO_STAMP)
 
     # Incrementing.
 
@@ -241,24 +259,28 @@ class ReplicatedCache:
     async def increase_in_cluster(self, key: str, by: int) -> int | None:
         """Increment like `increase`, but return a sum that no overlapping call returns.
 
-        Call this in the node's thread.
+        The arbiter stores this writer's new total first, and responds with the sum that it sees.
+        Storing a total twice is harmless, so this member stores it even without a response. Call
+        this in the node's thread.
         """
         replica, entries = self._store.replica, self._entries
         lock = _increment_locks.setdefault((replica, entries.leaf_key(key)), trio.Lock())
         with trio.move_on_after(ARBITER_TIMEOUT_SECONDS) as timeout:
             async with lock:
-                # `increase` does not take the lock, so it needs a total of its own.
+                # `increase` does not take the lock, so this method counts as a separate writer.
                 total = entries.next_total(key, by, writer=f"{replica}+")
                 arbiter = self._arbiter_of(key)
                 # A full node must reject the increment before the arbiter applies it.
                 is_full = self._store.limits is not None and self._store.limits.full()
                 if total is not None and arbiter is not None and not is_full:
                     value: int = entries.get(key) or 0
-                    ordered: int | None = None
+                    arbiter_sum: int | None = None
+                    # A timeout must not skip `put_total`, or `increase` could count `by` again.
                     with trio.CancelScope(deadline=timeout.deadline, shield=True):
-                        ordered = await self._ask(arbiter, IncrementRequest(self._name, key, total))
+                        request = IncrementRequest(self._name, key, total)
+                        arbiter_sum = await self._ask(arbiter, request)
                     self._lock.change(CacheEntries.put_total, entries, (key, total))
-                    return value + by if ordered is None else ordered
+                    return value + by if arbiter_sum is None else arbiter_sum
         return self.increase(key, by)
 
     # Requests to the arbiter.
