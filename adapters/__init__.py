@@ -1,4 +1,4 @@
-"""Serverless backends for third-party packages. Each public module supports one package.
+"""Serverless backends for third-party packages. Each backend has its own module.
 
     use(HostAgent(Config.local("shop", data_dir="var/shop")))
 

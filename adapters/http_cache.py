@@ -41,7 +41,11 @@ class HttpCache:
         return client
 
     def call(self, method: str, *arguments: Any) -> Any:
-        """Call one of the methods that `agent/http/caches.py` lists, and return the result."""
+        """Call `method` of the agent's cache, such as "get" or "put", and return the result.
+
+        "find" is like "get", but raises `InitialDataMissing` if a starting agent may still receive
+        the missing key.
+        """
         if method == "find":
             return retry_while_starting(lambda: self._find(*arguments))
         return self._request(method, *arguments)

@@ -29,7 +29,9 @@ STORAGE = "coterie://"
 EXACT = "coterie+exact://"
 
 ASSUMED_RATE = 100
-"""The rate by which a key is ranked if the key does not contain its limit."""
+"""The rate of a key that does not contain its limit. It is not enforced: the node only uses it to
+choose which counts to share if it cannot share them all.
+"""
 
 MAX_CACHED_KEYS = 4096
 """Maximum number of keys whose window length a process caches."""
@@ -253,6 +255,7 @@ class _KnownLimits:
 @lru_cache(MAX_CACHED_KEYS)
 def limit_of(key: str) -> _Limit | None:
     """Parse a `limits` key, `…/RATE/MULTIPLES/GRANULARITY`. Return None for any other key."""
+    # The padding gives every key at least four parts.
     _, *numbers, granularity = f"///{key}".rsplit("/", 3)
     if granularity not in GRANULARITIES or not all(map(str.isdecimal, numbers)):
         return None

@@ -99,7 +99,9 @@ class _Transport:
     def _enqueue(self, fields: list[Any] | None) -> None:
         match fields:
             case ["message", bytes(data)]:
-                self._is_overflowing &= not self.inbox.empty()
+                # Warn again only after the reader has caught up.
+                if self.inbox.empty():
+                    self._is_overflowing = False
                 try:
                     self.inbox.put_nowait(data)
                 except Full:
@@ -208,6 +210,7 @@ class CoterieManager(_CoterieMixin, PubSubManager):
         transport, encoded = self._transport, self._encode(data)
 
         def send() -> None:
+            # The result of a callback arrives as a message, so this process must be listening.
             if data.get("callback"):
                 self.initialize()
             transport.send(encoded)

@@ -1,7 +1,12 @@
 """A worker's connections to its agent.
 
-The client takes no lock and starts no thread. Each call has a connection to itself, so threads,
-greenlets, asyncio tasks and signal handlers can all make calls.
+The client takes no mutex and starts no thread. Each call has a connection to itself, so threads,
+greenlets, asyncio tasks and signal handlers can all make calls. A connection closes when it is
+garbage-collected.
+
+A process *registers* as a worker by holding a shared file lock, which keeps the agent running. Each
+connection begins with the worker's `Launch` record, which describes how to start an agent with the
+worker's settings. The agent uses it to replace itself when the settings change.
 """
 
 from __future__ import annotations
@@ -115,7 +120,7 @@ class AgentClient:
                 self._on_failure(channel, error, may_retry=may_retry)
             else:
                 self._release(channel)
-                return _result_of(response)
+                return _unwrap(response)
         raise self._exited_error()
 
     async def call_async(self, operation: str, arguments: Sequence[Any], *, may_retry: bool) -> Any:
@@ -129,7 +134,7 @@ class AgentClient:
                 self._on_failure(channel, error, may_retry=may_retry)
             else:
                 self._release(channel)
-                return _result_of(response)
+                return _unwrap(response)
         raise self._exited_error()
 
     def _on_failure(self, channel: Channel, error: BaseException, *, may_retry: bool) -> None:
@@ -180,6 +185,7 @@ class AgentClient:
     def _connect(self) -> Channel:
         """Return a new connection to an agent that has started. Start the agent if necessary."""
         self._register()
+        # A start may take long, but an agent that holds its lock without listening is frozen.
         began_at = progressed_at = monotonic()
         while monotonic() < began_at + START_TIMEOUT_SECONDS:
             if (channel := connect_to_agent(self._application)) is not None:
@@ -188,7 +194,7 @@ class AgentClient:
                 except BaseException as error:  # noqa: BLE001
                     self._on_failure(channel, error, may_retry=True)
                 else:
-                    _result_of(response)
+                    _unwrap(response)
                     self._has_connected = True
                     return channel
             if channel is not None or self._launch_unless_running():
@@ -213,7 +219,7 @@ class AgentClient:
             except BaseException as error:  # noqa: BLE001
                 self._on_failure(channel, error, may_retry=True)
             else:
-                _result_of(response)
+                _unwrap(response)
                 self._has_connected = True
                 return channel
         return await asyncio.to_thread(self._connect)
@@ -258,7 +264,7 @@ def _exchange(channel: Channel, request: bytes) -> list[Any]:
     except ConnectionError:
         _log_last_warnings(channel)
         raise NotAppliedError from None
-    while not _is_final(response := channel.receive()):
+    while not _handle_response(response := channel.receive()):
         pass
     return response
 
@@ -278,7 +284,7 @@ async def _exchange_async(channel: Channel, request: bytes) -> list[Any]:
         while (response := channel.take_message()) is None:
             async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
                 channel.feed(await loop.sock_recv(sock, RECEIVE_BYTES))
-        if _is_final(response):
+        if _handle_response(response):
             sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
             return response
 
@@ -286,12 +292,16 @@ async def _exchange_async(channel: Channel, request: bytes) -> list[Any]:
 def _log_last_warnings(channel: Channel) -> None:
     """Log the warnings that the agent has sent before its exit, which may give the reason."""
     with suppress(OSError):
-        while not _is_final(channel.receive()):
+        while not _handle_response(channel.receive()):
             pass
 
 
-def _is_final(response: list[Any]) -> bool:
-    """Log the warnings in `response`, and return whether it ends the call."""
+def _handle_response(response: list[Any]) -> bool:
+    """Log the warnings in `response`, and return whether it ends the call.
+
+    Raises:
+        NotAppliedError: The agent is exiting.
+    """
     status, _value, warnings = response
     for level, text, event, fields in warnings:
         log.log(level, "coterie host agent: %s", text, extra=log_event(event, **fields))
@@ -300,7 +310,8 @@ def _is_final(response: list[Any]) -> bool:
     return bool(status != Status.WORKING)
 
 
-def _result_of(response: list[Any]) -> Any:
+def _unwrap(response: list[Any]) -> Any:
+    """Return the result in a final `response`, or raise its error."""
     status, value, _warnings = response
     if status == Status.ERROR:
         raise decode_error(*value)

@@ -5,8 +5,9 @@
     agent-N.start        locked by the process that is starting an agent
     agent-N.workers-F    has a shared lock from each worker with the fingerprint F
 
-N identifies the network namespace. Like the other files of a local group, these files are mirrored
-in all of the group's runtime directories, which only the current user can access.
+N identifies the network namespace, and F is a hash of a worker's settings and version of coterie.
+The files are mirrored in all of the application's runtime directories, because a process may see
+only some of them. Only the current user can access those directories.
 
 Counting connections would not tell the agent whether it has workers. After the reload of an idle
 site, no worker has connected yet, so the agent would exit and take the sessions with it. A worker
@@ -142,6 +143,7 @@ class WorkerLocks:
                     if name.startswith(prefix.name):
                         self._open(prefix.with_name(name))
         for identity, file in list(self._files.items()):
+            # An exclusive lock is granted only if no worker holds its shared lock.
             if file.flock(fcntl.LOCK_EX):
                 if file.is_current:
                     file.path.unlink(missing_ok=True)

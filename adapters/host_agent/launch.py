@@ -42,6 +42,7 @@ class Launch(NamedTuple):
     """
 
     fingerprint: str
+    """A hash of the settings and the version of coterie, which shows if an agent is outdated."""
     data_dir: str | None
     command: list[str]
     directory: str
@@ -85,6 +86,7 @@ class Launch(NamedTuple):
             NodeError: The agent has failed to start. The error is that of the agent's node.
         """
         descriptors = [] if snapshot is None else [snapshot.fileno()]
+        # `BOOTSTRAP` assigns the first item to `sys.path`, and passes the others to `main`.
         arguments = [self.module_path, tuple(self), is_successor, *descriptors]
         timeout = SUCCESSOR_TIMEOUT_SECONDS if is_successor else START_TIMEOUT_SECONDS
         try:

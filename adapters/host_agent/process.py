@@ -3,7 +3,10 @@
 The agent's life follows that of its workers, not its signals. systemd sends SIGTERM to all
 processes of a service at once, and the workers still need the agent to finish their requests.
 
-An agent is replaced once all of its workers have another version or other settings. The two agents
+A *fingerprint* is a hash of a process's settings and version of coterie. Each worker sends the
+agent a `Launch` record, which describes how to start an agent with the worker's fingerprint.
+
+An agent is replaced once none of its workers has the agent's own fingerprint. The two agents
 cannot overlap and replicate, because they may have different secrets, or need the same port. The
 old agent therefore holds the requests, stops its node and starts its successor. If the two do not
 share a data directory, the successor also gets a snapshot. If the successor fails to start, the old
@@ -66,6 +69,7 @@ DELETED_FILES_SECONDS = 5.0
 
 def main(fields: Sequence[Any], is_successor: bool, snapshot_descriptor: int | None = None) -> None:
     """Run an agent with the `Launch` record `fields`, and report its start on standard output."""
+    # The parent exits, so that the worker need not reap the agent.
     if os.fork():
         os._exit(0)
     try:
@@ -123,6 +127,7 @@ class Agent:
         self._exclusion = ExitStack()
         """Releases the locks that keep other agents from starting."""
         self._terminated_at: float | None = None
+        """When a signal asked the agent to exit, or None."""
         self._retry_at: dict[str, float] = {}
         """When to try again with each fingerprint whose agent has failed to start."""
         self._warnings = WarningQueue()
@@ -138,7 +143,7 @@ class Agent:
         """Start the server and the node, and merge `snapshot`. Return False if an agent runs."""
         lock = files.MirroredLock(self._application, files.AGENT_LOCK)
         self._exclusion.callback(lock.release)
-        if self._is_hidden_agent_running() or not lock.acquire():
+        if not self._claim_abstract_name() or not lock.acquire():
             self._exclusion.close()
             return False
         self._node = BlockingNode(self._config)
@@ -152,11 +157,12 @@ class Agent:
         self._server.resume()
         return True
 
-    def _is_hidden_agent_running(self) -> bool:
-        """Return whether another agent runs, although its files may have just been deleted.
+    def _claim_abstract_name(self) -> bool:
+        """Try to bind a name in Linux's abstract namespace. Return False if another agent runs.
 
-        A name in Linux's abstract namespace cannot be deleted. Any user can take the name, though,
-        so a name that is in use only makes this process wait for the other agent's socket.
+        The lock file alone would miss an agent whose files have just been deleted, whereas this
+        name cannot be deleted. Any user can take it, though, so a name that is in use only makes
+        this process wait for the other agent to recreate its socket.
         """
         name = f"\0coterie-{os.geteuid()}-{directory_name(self._application)}"
         marker = self._exclusion.enter_context(socket.socket(socket.AF_UNIX))
@@ -164,17 +170,18 @@ class Agent:
         while monotonic() < deadline:
             try:
                 marker.bind(name)
-                return False
+                return True
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
-                    return False
+                    return True
             if connect_to_agent(self._application) is not None:
-                return True
+                return False
             time.sleep(0.1)
-        return False
+        return True
 
     def _start_node(self, snapshot: BinaryIO | None) -> None:
         config, node = self._config, self._node
+        # The agent runs no application code, so `node.owner` must never assign work to it.
         internal_api.own_no_keys(node)
         _start_after_root(node)
         use(node)
@@ -197,14 +204,16 @@ class Agent:
         while self._node.phase == "running":
             now = monotonic()
             # A worker locks its file before it sends its record, so the records are read first.
-            known = {*self._server.launches}
+            announced = {*self._server.launches}
             workers = self._worker_locks.fingerprints() | self._server.fingerprints()
-            for fingerprint in known - workers:
+            for fingerprint in announced - workers:
                 del self._server.launches[fingerprint]
             if workers:
                 needed_at = now
             elif self._terminated_at is not None or now > needed_at + linger:
                 break
+            # If the agent's files were deleted, another agent may have started. Give the two nodes
+            # time to find each other, and then leave.
             if not self._server.is_displaced:
                 in_charge_at = now
             elif now > in_charge_at + DELETED_FILES_SECONDS:
@@ -212,15 +221,18 @@ class Agent:
             successor = self._choose_successor(workers, now)
             if successor is not None and self._hand_over(successor):
                 return
-            self._server.admit(known & workers)
+            # This agent stays for now, so it also serves the workers with other fingerprints.
+            self._server.admit(announced & workers)
             time.sleep(CHECK_INTERVAL_SECONDS)
         self._server.pause()
         self._stop()
 
     def _choose_successor(self, workers: set[str], now: float) -> Launch | None:
+        """Return the agent to start for the fingerprints `workers`, or None to keep this agent."""
         if self._terminated_at is not None:
             if now < self._terminated_at + TERMINATION_GRACE_SECONDS:
                 return None
+            # The signal was meant for this process alone, so an identical agent takes over.
             self._terminated_at = None
             return self._launch
         if self._launch.fingerprint in workers:
@@ -255,7 +267,8 @@ class Agent:
                 successor.run(snapshot, is_successor=True)
             except Exception as error:  # noqa: BLE001  # the successor may report any error
                 self._postpone(successor, error, paused_at)
-                return not self.start(snapshot if self._launch.data_dir is None else None)
+                has_resumed = self.start(snapshot if self._launch.data_dir is None else None)
+                return not has_resumed
             return True
 
     def _postpone(self, successor: Launch, error: Exception, paused_at: float) -> None:

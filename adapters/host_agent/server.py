@@ -1,6 +1,12 @@
 """Serves the workers' operations in the agent, with one thread for each connection.
 
 The operations are the same blocking functions that a worker with an embedded node calls.
+
+A connection begins with the worker's `Launch` record, which describes how to start an agent for it.
+The record's *fingerprint* is a hash of the worker's settings and version. If that differs from the
+agent's, the server *holds* the request: it neither applies nor rejects it until the agent's main
+loop has either admitted the fingerprint, or closed the server in favor of a new agent. All requests
+are held while the node starts or stops.
 """
 
 from __future__ import annotations
@@ -142,7 +148,8 @@ class Server:
     def admit(self, fingerprints: set[str]) -> None:
         """Serve the workers with `fingerprints`, because the agent cannot be replaced for them yet.
 
-        Other workers wait for that decision, so that a short command uses its own data directory.
+        Serving every worker at once would be wrong: a short command with another `data_dir` could
+        write to this agent's directory, and exit before the agent was replaced.
         """
         if fingerprints - self._admitted:
             log.warning(
@@ -241,6 +248,7 @@ class Server:
                 connection.notify(encode((Status.WORKING, None, [])))
 
     def _restore_files(self) -> None:
+        """Recreate the lock and the sockets if they were deleted, as by a cleaner of `/tmp`."""
         intact = [
             files.identity_of(path) == each.identity for path, each in self._listeners.items()
         ]
@@ -255,9 +263,12 @@ class Server:
         self._connections.add(connection)
         try:
             with suppress(OSError):
-                fields = connection.receive()
-                is_announcement = len(fields) == 1
-                launch = Launch(*(fields[0] if is_announcement else fields)[: len(Launch._fields)])
+                # A worker that has no call to make yet wraps its record in a list, and disconnects.
+                message = connection.receive()
+                is_announcement = len(message) == 1
+                fields = message[0] if is_announcement else message
+                # A newer release may have appended fields.
+                launch = Launch(*fields[: len(Launch._fields)])
                 self.launches[launch.fingerprint] = launch
                 if is_announcement:
                     return
@@ -277,6 +288,7 @@ class Server:
             # A held request must not take the lock, or `close` would consider it to be running.
             if self._may_serve(connection):
                 with connection.executing:
+                    # `pause` may have passed this connection just before the lock was taken.
                     if not self._is_paused:
                         connection.respond(self._execute(request))
                         return

@@ -1,4 +1,13 @@
-"""Applies the calls of the Django and cachelib backends to a replicated or a sharded cache."""
+"""Applies the calls of the Django and cachelib backends to a replicated or a sharded cache.
+
+In a replicated cache, each key has an *arbiter*: a member that orders concurrent calls, so that
+only one "add" wins and no two increments return the same number. Asking it takes a round trip, so
+increments do so only if the caller waits for the other members anyway. A thread that must not
+block, such as that of an event loop, always decides alone.
+
+"find" is like "get", but raises if a starting node may still receive the missing key. "begin"
+creates a counter and increments it, or returns False if the key exists.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +49,8 @@ def _apply_in_order(cache: ReplicatedCache, method: str, *arguments: Any) -> Any
     if method == "begin":
         key, _by, ttl = arguments
         if cache.needs_arbiter(key, ttl):
-            # Once the counter exists, `begin` makes the caller repeat its increment.
+            # Create the counter through the arbiter. "begin" then returns False, and the caller
+            # falls back to "increase".
             _apply(cache, "add", key, 0, ttl)
     elif method == "increase":
         key, by = arguments

@@ -87,9 +87,14 @@ def hit_exact(key: str, rate: int, seconds: int, hits: int) -> tuple[int, float]
     """
     node = _blocking(shared_node())
     limiter = node.exact_limiter("limits", rate=_clamp_rate(rate), per=_clamp_window(seconds))
-    if hits and not (rate and limiter.hit(_shorten(key), hits)):
-        return rate + 1, limiter.reset_at()
-    return rate - limiter.remaining(_shorten(key)) if rate else 0, limiter.reset_at()
+    # A limiter's rate is at least 1, so a rate of 0 is enforced here.
+    if not rate:
+        used = 1 if hits else 0
+    elif hits and not limiter.hit(_shorten(key), hits):
+        used = rate + 1
+    else:
+        used = rate - limiter.remaining(_shorten(key))
+    return used, limiter.reset_at()
 
 
 def _clamp_rate(rate: int) -> int:

@@ -61,7 +61,8 @@ def save(name: str, key: str, data: str | bytes, ttl: float, must_exist: bool | 
 
     def write() -> bool:
         current = _look_up(node, name, key)
-        if current is False or must_exist not in (None, current is not None):
+        is_deleted, exists = current is False, current is not None
+        if is_deleted or (must_exist is not None and exists != must_exist):
             return False
         node.map(name).put(key, data, ttl=clamp_ttl(ttl))
         return True
