@@ -69,16 +69,16 @@ class Dispatcher:
         is_audited = required.scope != "read" and self._audit is not None
 
         async def serve(message: bytes) -> bytes | ResponseStream:
-            request = _deserialize(kind, message)
-            names = () if name_field == "*" else _values(request, name_field)
+            decoded = _deserialize(kind, message)
+            names = () if name_field == "*" else _values(decoded, name_field)
             if token is not None and (why := token.denial_reason(required.scope, lambda: names)):
                 raise GrpcError(Status.PERMISSION_DENIED, why)
             if is_audited:
                 response = await self._call_audited(
-                    scope, name.lower(), _values(request, name_field), handler(request)
+                    scope, name.lower(), _values(decoded, name_field), handler(decoded)
                 )
             else:
-                response = await handler(request)
+                response = await handler(decoded)
             if method.server_streaming and not bidirectional:
                 return _serialize_stream(response)
             serialized: bytes = response.SerializeToString()
