@@ -152,7 +152,10 @@ def is_importing() -> bool:
 
 
 def record_member(application: str, *, is_own: bool = True) -> Callable[[], None]:
-    """Tell pool workers that `application` has a member here. Return a function that undoes it."""
+    """Tell pool workers that `application` has a member here. Return a function that undoes it.
+
+    `is_own` is False if the member runs in a host agent instead of this process.
+    """
     settings = _current_process()._config
     key = "coterie", application, os.urandom(8)
     settings[key] = os.getpid() if is_own else 0

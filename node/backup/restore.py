@@ -1,4 +1,9 @@
-"""Restores a backup file into a running node, in the steps that `coterie.gossip.restore` lists."""
+"""Restores a backup file into a running node.
+
+The restore verifies and decodes the whole file, and previews its effects, so a refusal changes
+nothing. It then merges the replicated values, rewrites the entries that `undelete` or `overwrite`
+select, and does the same for the shards. `coterie.gossip.restore` makes the decisions.
+"""
 
 from __future__ import annotations
 

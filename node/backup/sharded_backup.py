@@ -75,7 +75,9 @@ class SnapshotReader:
             for shard_id, sources in (await self._find_replicas(sorted(missing))).items():
                 missing.remove(shard_id)
                 self._sources[shard_id] = sources
-                if self._is_finished(shard_id) and shard_id not in self._started:
+                self._drop_covered_sources(shard_id)
+                if not self._sources[shard_id] and shard_id not in self._started:
+                    # The shard has never had data.
                     del self._sources[shard_id]
             if not missing or self._is_partial or self._has_no_storage():
                 return
@@ -96,6 +98,8 @@ class SnapshotReader:
         """Return the complete replicas that respond, by shard. A local replica comes first."""
         peer = self._calls.active_peer()
         placement = self._calls.placement()
+        # A replica responds with its causal context if it differs from the summary in the request.
+        # `UNSEEN_SUMMARY` matches no replica.
         summaries: dict[str, dict[int, bytes]] = {peer.name: {}}
         if self._is_partial:
             summaries[peer.name] = dict.fromkeys(peer.rebalancer.replicas.by_shard, UNSEEN_SUMMARY)
@@ -114,8 +118,8 @@ class SnapshotReader:
                     replicas.setdefault(shard_id, []).append(Source(name, state.seen))
         return replicas
 
-    def _is_finished(self, shard_id: int) -> bool:
-        """Drop the sources that the snapshot of a shard covers, and return whether none is left."""
+    def _drop_covered_sources(self, shard_id: int) -> None:
+        """Drop the sources that have nothing to add to the snapshot of a shard."""
         sources = self._sources[shard_id]
         snapshot = self._started.get(shard_id)
         seen = CausalContext() if snapshot is None else snapshot.seen
@@ -123,7 +127,6 @@ class SnapshotReader:
         self._sources[shard_id] = remaining
         if len(remaining) < len(sources):
             self._has_base.add(shard_id)
-        return not remaining
 
     def _check_progress(self, shard_ids: Collection[int], *, is_lost: bool = False) -> None:
         if is_lost or trio.current_time() > self._progressed_at + MAX_STALL_SECONDS:
@@ -157,7 +160,8 @@ class SnapshotReader:
         while self._sources:
             # Finish the started snapshots first, so that only a few are in memory.
             shard_id = next(iter(self._started or self._sources))
-            if not self._is_finished(shard_id):
+            self._drop_covered_sources(shard_id)
+            if self._sources[shard_id]:
                 await self._fetch(shard_id)
             elif shard_id not in self._has_base and not self._is_partial:
                 # The members that had the shard have failed or handed it off.
@@ -188,7 +192,8 @@ class SnapshotReader:
         for number in advanced or ():
             self._started[number] = snapshots[number]
             self._progressed_at = trio.current_time()
-        # Give up on an unresponsive member, or on a replica that it no longer has.
-        for number in self._sources if advanced is None else {first}.difference(advanced):
+        # Give up on an unresponsive member for all shards, or on a replica that it no longer has.
+        is_unresponsive = advanced is None
+        for number in self._sources if is_unresponsive else {first}.difference(advanced):
             sources = self._sources[number]
             self._sources[number] = [source for source in sources if source.name != name]

@@ -1,4 +1,12 @@
-"""Merges the snapshots of a backup into the replicas of their shards, a few at a time."""
+"""Merges the snapshots of a backup into the replicas of their shards, a few at a time.
+
+For each shard, the saved snapshot is compared with the live data. The resulting *plan* has the
+state to merge, and the entries that `undelete` or `overwrite` must write again. The state is sent
+to the shard's replicas until enough of them have saved it, and the writes follow.
+
+The *holders* of a shard are the members that are assigned to store it. A replica is *complete* once
+it has received the shard's existing data, and only then does it serve reads.
+"""
 
 from __future__ import annotations
 
@@ -38,11 +46,18 @@ member to be declared failed and replaced.
 """
 
 MAX_COMPLETION_SECONDS = 5.0
+"""How long a finished restore waits for new replicas to become complete."""
 
 MAX_CONCURRENT_WRITES = 64
 
 Snapshots = dict[int, Shard]
 """Snapshots by shard number."""
+
+Confirmed = dict[int, dict[str, bool]]
+"""For each shard, the members that have saved its snapshot, and whether each one is complete."""
+
+ReplicaStates = dict[str, dict[int, ReplicaState]]
+"""How each replica relates to its snapshot, by member and shard."""
 
 
 class ShardRestore:
@@ -70,6 +85,7 @@ class ShardRestore:
         self._names = {map_prefix(name): name for name in options.only or known_names}
         """The names of the selected maps, by prefix."""
         self._is_needed = options.only is None or not known_names.isdisjoint(options.only)
+        """Whether the restore selects any sharded map. `scan` may find one without a known name."""
         self._is_trusted = is_trusted
         self._positions: dict[int, range] = {}
         """The shards to restore, each with the position of its snapshot in the file."""
@@ -232,7 +248,7 @@ class ShardRestore:
                 await trio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def _replicate(self, snapshots: Snapshots) -> None:
-        confirmed: dict[int, dict[str, bool]] = {shard_id: {} for shard_id in snapshots}
+        confirmed: Confirmed = {shard_id: {} for shard_id in snapshots}
         deadline = trio.current_time() + MAX_STALL_SECONDS
         while unfinished := [n for n in snapshots if not self._is_replicated(n, confirmed[n])]:
             by_name: dict[str, Snapshots] = {}
@@ -269,12 +285,9 @@ class ShardRestore:
             and confirmed.keys() >= {*self._recipients(shard_id)}
         )
 
-    async def _deliver(
-        self, by_name: dict[str, Snapshots], confirmed: dict[int, dict[str, bool]]
-    ) -> bool:
+    async def _deliver(self, by_name: dict[str, Snapshots], confirmed: Confirmed) -> bool:
         """Send each member the next part of its snapshots. Return whether that made progress."""
         requests = self._calls.active_peer().shard_snapshots
-        gather = self._calls.gather
         before = await self._compare(by_name)
         # A replica reports what it has seen only if it lacks a part of the snapshot.
         missing = {
@@ -290,26 +303,38 @@ class ShardRestore:
             for shard_id, snapshot, seen in missing[name]:
                 if before[name][shard_id].is_complete:
                     self._register_names(snapshot, seen)
-        await gather([partial(requests.push, name, missing[name]) for name in lagging])
+        await self._calls.gather([partial(requests.push, name, missing[name]) for name in lagging])
         after = before | await self._compare({name: by_name[name] for name in lagging})
+        # A large snapshot takes several pushes, so any newly received part counts as progress.
         has_progressed = any(
             (now_seen := after[name][shard_id].seen) is not None
             and not seen.covers(now_seen.common(snapshot.seen))
             for name in lagging
             for shard_id, snapshot, seen in missing[name]
         )
+        has_confirmed = await self._confirm_saved(after, confirmed)
+        return has_progressed or has_confirmed
+
+    async def _confirm_saved(self, replicas: ReplicaStates, confirmed: Confirmed) -> bool:
+        """Add the replicas that have their whole snapshot to `confirmed`, once it is on disk.
+
+        Return whether `confirmed` has changed.
+        """
+        flush = self._calls.active_peer().shard_snapshots.flush
         stored = {
             name: shard_ids
-            for name, states in after.items()
+            for name, states in replicas.items()
             if (shard_ids := [shard_id for shard_id, state in states.items() if state.seen is None])
         }
-        saved = await gather([partial(requests.flush, name, stored[name][0]) for name in stored])
+        # A flush covers all shards of a member, whichever one the request names.
+        saved = await self._calls.gather([partial(flush, name, stored[name][0]) for name in stored])
+        has_changed = False
         for name, is_saved in zip(stored, saved, strict=True):
             for shard_id in stored[name] if is_saved else ():
-                is_complete = after[name][shard_id].is_complete
-                has_progressed |= confirmed[shard_id].get(name) != is_complete
+                is_complete = replicas[name][shard_id].is_complete
+                has_changed |= confirmed[shard_id].get(name) != is_complete
                 confirmed[shard_id][name] = is_complete
-        return has_progressed
+        return has_changed
 
     def _register_names(self, snapshot: Shard, seen: CausalContext) -> None:
         """Register the maps in which `snapshot` has writes outside `seen`.
@@ -317,7 +342,9 @@ class ShardRestore:
         Merging the store is not enough, because a name that has been erased stays erased.
         """
         registered = self._calls.active_peer().shard_names.by_prefix
-        for key in () if self._names.keys() <= registered.keys() else snapshot.all_keys():
+        if self._names.keys() <= registered.keys():
+            return
+        for key in snapshot.all_keys():
             if snapshot.last_dot(key) not in seen:
                 self._register_name_of(key)
 
@@ -327,7 +354,7 @@ class ShardRestore:
         if prefix in self._names and prefix not in names.by_prefix:
             self._calls.run(lambda _: names.add(self._names[prefix]))
 
-    async def _compare(self, by_name: dict[str, Snapshots]) -> dict[str, dict[int, ReplicaState]]:
+    async def _compare(self, by_name: dict[str, Snapshots]) -> ReplicaStates:
         """Compare each member's replicas with its snapshots. Unresponsive members are omitted."""
         compare = self._calls.active_peer().shard_snapshots.compare
         responses = await self._calls.gather(

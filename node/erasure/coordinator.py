@@ -3,9 +3,11 @@
 `participant.py` has each member's part, and `sharded.py` covers sharded maps.
 
 The member first catches up with all others, because it can remove only the writes that it has seen.
-An erasure then usually takes one round of confirmations. It takes further rounds if members start
-or stop in the meantime, if a data directory returns with unsent writes, or if members had to keep
-tombstones that no absent member needs any longer.
+It then removes the data, and asks every member to wipe its files and to confirm that. A member
+keeps the erased keys as tombstones while an absent member has yet to learn of the removal.
+
+One such round is usually enough. More are needed if members start or stop in the meantime, if a
+data directory returns with unsent writes, or if tombstones were kept that are no longer needed.
 """
 
 from __future__ import annotations
@@ -15,7 +17,6 @@ import trio
 from coterie.crdt import CausalContext
 from coterie.crdt.maintenance.erasure import delete_map_key, write_barrier
 from coterie.crdt.store.store import DROP_SLICE_LEAVES
-from coterie.gossip import Peer
 from coterie.gossip.lifecycle.seed_wait import SEED_WAIT_NS
 from coterie.gossip.roster import Process
 from coterie.node.configuration.durations import NS
@@ -29,7 +30,8 @@ from coterie.node.erasure.protocol import (
     Erasure,
     ErasureRequest,
 )
-from coterie.node.erasure.sharded import ErasureTarget, ShardedErasure, collect_responses
+from coterie.node.erasure.sharded import ShardedErasure, collect_responses
+from coterie.node.erasure.target import ErasureTarget
 from coterie.node.observers import require_service
 from coterie.node.startup.data_wait import wait_for_initial_data
 
@@ -46,50 +48,87 @@ async def erase_everywhere(node: NodeContext, target: ErasureTarget, timeout: fl
     # No member can confirm while a possible seed waits for its cluster.
     await wait_for_initial_data(node, SEED_WAIT_NS / NS)
     require_service(node.active_peer(), "erase data")
-    deadline = trio.current_time() + timeout
-    sharded = ShardedErasure(node.shard_calls, node.messaging, target)
-    roster = node.active_peer().roster
-    confirmations: Confirmations = {}
-    delay = FIRST_RETRY_DELAY_SECONDS
-    caught_up: set[Process] = set()
-    collected: set[str] = set()
-    while True:
-        if not caught_up.issuperset(roster.processes().values()):
-            with trio.move_on_at((trio.current_time() + deadline) / 2):
-                await _catch_up(node, caught_up)
-            if await _remove_from_store(node, target):
-                confirmations.clear()
-        processes = roster.processes()
-        if sharded.is_needed():
-            for process, confirmation in confirmations.items():
-                if sharded.has_kept_names:
-                    # The names are still in every directory that was wiped.
-                    confirmations[process] = Confirmation(has_tombstones=True)
-                elif process in processes.values():
-                    # The passes may find more entries, so the confirmation is not final.
-                    confirmations[process] = confirmation._replace(has_tombstones=True)
-            # Leave a third of the time for the members to wipe their files.
-            await sharded.run((deadline - trio.current_time()) * 2 / 3)
-        confirmations |= await _request_confirmations(node, target, deadline)
-        if recovered := recovered_keys(node.active_peer(), target):
-            await _remove_keys(node, recovered)
-            confirmations.clear()
+    return await _Rounds(node, target, trio.current_time() + timeout).run()
 
-        missing = _missing_members(node, confirmations, sharded)
-        ahead = {name for name, process in roster.processes().items() if process not in caught_up}
-        collected.update(
-            each.name for each, sent in confirmations.items() if not sent.has_tombstones
-        )
-        waiting = (
-            missing or ahead or _blocking_collection(node.active_peer(), confirmations, collected)
-        )
-        # The confirmations may have revealed that another member has just begun to use shards.
-        has_new_work = bool(recovered) or roster.processes() != processes or sharded.is_needed()
-        may_progress = has_new_work or not missing
-        if not waiting or not may_progress or trio.current_time() + delay >= deadline:
-            return Erasure(complete=not waiting, waiting=tuple(sorted(waiting)))
-        await trio.sleep(delay)
-        delay *= 2
+
+class _Rounds:
+    """The rounds of one erasure, and what they have achieved so far."""
+
+    def __init__(self, node: NodeContext, target: ErasureTarget, deadline: float) -> None:
+        self._node = node
+        self._target = target
+        self._deadline = deadline
+        self._roster = node.active_peer().roster
+        self._sharded = ShardedErasure(node.shard_calls, node.messaging, target)
+        self._caught_up: set[Process] = set()
+        """The processes whose writes from before the erasure this member has received."""
+        self._confirmations: Confirmations = {}
+        """The latest confirmation of each process. Removing more data invalidates all of them."""
+        self._collected: set[str] = set()
+        """The members that had no tombstones left in some round."""
+
+    async def run(self) -> Erasure:
+        """Run rounds until the erasure is complete, cannot progress, or has run out of time."""
+        node, sharded = self._node, self._sharded
+        delay = FIRST_RETRY_DELAY_SECONDS
+        while True:
+            await self._remove_replicated_values()
+            processes = self._roster.processes()
+            if sharded.is_needed():
+                await self._remove_sharded_entries()
+            self._confirmations |= await _request_confirmations(node, self._target, self._deadline)
+            # A data directory that has returned meanwhile may have brought more writes.
+            if recovered := recovered_keys(node.active_peer(), self._target):
+                await _remove_keys(node, recovered)
+                self._confirmations.clear()
+            for process, confirmation in self._confirmations.items():
+                if not confirmation.has_tombstones:
+                    self._collected.add(process.name)
+
+            missing = _missing_members(node, self._confirmations, sharded)
+            waiting = missing or self._members_ahead() or self._members_blocking_collection()
+            has_membership_changed = self._roster.processes() != processes
+            # The confirmations may have revealed that another member has just begun to use shards.
+            has_new_work = bool(recovered) or has_membership_changed or sharded.is_needed()
+            is_stuck = bool(missing) and not has_new_work
+            if not waiting or is_stuck or trio.current_time() + delay >= self._deadline:
+                return Erasure(complete=not waiting, waiting=tuple(sorted(waiting)))
+            await trio.sleep(delay)
+            delay *= 2
+
+    async def _remove_replicated_values(self) -> None:
+        """Catch up with any new processes, for up to half of the time left, and remove the data."""
+        if self._members_ahead():
+            with trio.move_on_at((trio.current_time() + self._deadline) / 2):
+                await _catch_up(self._node, self._caught_up)
+            if await _remove_from_store(self._node, self._target):
+                self._confirmations.clear()
+
+    async def _remove_sharded_entries(self) -> None:
+        running = self._roster.processes().values()
+        for process, confirmation in self._confirmations.items():
+            if self._sharded.has_kept_names:
+                # The names of the maps are still in every directory that was wiped.
+                self._confirmations[process] = Confirmation(has_tombstones=True)
+            elif process in running:
+                # The process may find more entries, so its confirmation is not final.
+                self._confirmations[process] = confirmation._replace(has_tombstones=True)
+        # Leave a third of the time for the members to wipe their files.
+        await self._sharded.run((self._deadline - trio.current_time()) * 2 / 3)
+
+    def _members_ahead(self) -> set[str]:
+        """Return the running members that may have writes which this member has not received."""
+        running = self._roster.processes()
+        return {name for name, process in running.items() if process not in self._caught_up}
+
+    def _members_blocking_collection(self) -> set[str]:
+        """Return the absent members for which tombstones remain, or else those that have any."""
+        processes = self._roster.processes()
+        running = {name: self._confirmations[process] for name, process in processes.items()}
+        awaited = {name for confirmation in running.values() for name in confirmation.awaited}
+        holders = {name for name in running if running[name].has_tombstones}
+        # If a member had none earlier, the last round may just have been too short for it.
+        return awaited or holders - self._collected or holders
 
 
 async def _catch_up(node: NodeContext, caught_up: set[Process]) -> None:
@@ -149,6 +188,7 @@ async def _request_confirmations(
 
     await ask(ERASURE_TOPIC, None)
     for process, confirmation in [*confirmations.items()]:
+        # The list may have been cut to fit in a datagram. A direct query has no such limit.
         if len(confirmation.directories) == MAX_REPORTED_DIRECTORIES:
             await ask(DIRECT_ERASURE_TOPIC, [process.name])
     return confirmations
@@ -175,18 +215,6 @@ def _missing_members(
     names.update(directory.name for directory in directories if directory.id not in wiped)
     names.update(name for name, process in running.items() if process not in confirmations)
     names.update(sharded.unnamed, sharded.stopped_uncleared())
-    # A member cannot finish a pass while its requests to a missing member are in flight. It has
-    # executed an order before it confirmed, so it is named only if no other member is to blame.
+    # A running member cannot confirm its shards while its requests to a missing member are in
+    # flight. That is the missing member's fault, so name the running one only if none is missing.
     return names or uncleared.intersection(running)
-
-
-def _blocking_collection(peer: Peer, confirmations: Confirmations, collected: set[str]) -> set[str]:
-    """Return the members for which tombstones remain, or else the members that have tombstones.
-
-    The members in `collected` had none in some round. The last round may just have been too short
-    for them, so they are named only if no other member is to blame.
-    """
-    running = {name: confirmations[process] for name, process in peer.roster.processes().items()}
-    awaited = {name for confirmation in running.values() for name in confirmation.awaited}
-    holders = {name for name in running if running[name].has_tombstones}
-    return awaited or holders - collected or holders

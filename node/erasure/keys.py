@@ -6,7 +6,7 @@ from coterie.crdt.maintenance.erasure import keys_to_erase, leaf_filter
 from coterie.gossip import Peer
 from coterie.gossip.expiry.deadlines import cutoffs_key, deadline_key
 from coterie.gossip.sharding.names import SHARDING_STATE_PREFIX
-from coterie.node.erasure.sharded import ErasureTarget
+from coterie.node.erasure.target import ErasureTarget
 
 
 def is_sharded(peer: Peer, name: str) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -15,14 +16,18 @@ from coterie.crdt.core.fragment import dots
 from coterie.crdt.maintenance.erasure import leaf_filter
 from coterie.crdt.maintenance.saved_erasure import erase_saved_leaves
 from coterie.gossip.expiry.deadlines import is_deadline_or_marker
+from coterie.gossip.lifecycle.saved_state import summarize
 from coterie.gossip.member import REPLICA_BYTES
-from coterie.gossip.persistence import DATA_PREFIX, Persistence
+from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, Persistence
 from coterie.gossip.sharding.erasure import Selection
 from coterie.gossip.sharding.names import NAMES_SECTION, SHARDING_STATE_PREFIX, registered_name
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
-from coterie.node.erasure.sharded import ErasureTarget
+from coterie.node.erasure.target import ErasureTarget
+from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, TOP_LEVEL, SharedDataDir
 from coterie.node.storage.disk import Disk
+from coterie.node.storage.encryption import DiskKey
+from coterie.node.storage.snapshot import read_snapshot
 
 
 class WipedOrphan(NamedTuple):
@@ -37,6 +42,7 @@ async def wipe_orphan(
 ) -> WipedOrphan:
     """Erase `target` from the directory `path`. The store `live` must have seen the erasure."""
     is_selected = _leaf_filter(target)
+    # The selected writes that the running member has kept, such as newer ones, stay here too.
     tables = live.entries, live.removals
     leaves = (table[key] for table in tables for key in filter(is_selected, table))
     survivors = dots(tuple(chain.from_iterable(leaves)))
@@ -83,3 +89,23 @@ def _erase_records(
     changes = erase_saved_leaves(store, records, DATA_PREFIX, _leaf_filter(target), survivors)
     orphan = WipedOrphan(persistence.former_directory_id(), store.context)
     return orphan, changes | dict(persistence.pending)
+
+
+async def has_unknown_directory(shared_dir: SharedDataDir, known_ids: Iterable[str]) -> bool:
+    """Return whether a process that has not joined yet may hold a copy of the data.
+
+    An erasure must wait for that process. `known_ids` has the IDs of the directories that belong
+    to members or were wiped.
+    """
+    paths = [shared_dir.path(number) for number in shared_dir.claim_scan() if number != TOP_LEVEL]
+
+    def read_ids() -> Counter[str]:
+        disk_keys = [*map(DiskKey, shared_dir.secrets)]
+        # Several directories may have the empty ID, because a copy precedes the identity.
+        ids: Counter[str] = Counter()
+        for path in paths:
+            with suppress(*RECOVERY_ERRORS):
+                ids[summarize(read_snapshot(path, disk_keys, [IDENTITY_KEY])).directory_id] += 1
+        return ids
+
+    return bool(paths and await run_in_thread_or_inline(read_ids) - Counter(known_ids))

@@ -23,12 +23,11 @@ from coterie.crdt.store.formats import clear_decoder_caches
 from coterie.gossip import Peer
 from coterie.node.driver import clock
 from coterie.node.erasure.keys import recovered_keys
-from coterie.node.erasure.orphans import wipe_orphan
+from coterie.node.erasure.orphans import has_unknown_directory, wipe_orphan
 from coterie.node.erasure.protocol import Confirmation
-from coterie.node.erasure.sharded import ErasureTarget
+from coterie.node.erasure.target import ErasureTarget
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.logs.events import log_event
-from coterie.node.startup.initial_copy import has_unknown_directory
 from coterie.node.storage.disk import READER_BUSY_REASON, Disk
 from coterie.node.storage.wal_space import NO_SPACE_REASON
 
@@ -61,13 +60,31 @@ class LocalErasure:
         """
         self._apply(self._peer.stability.on_erasure, clock())
         await self._receive_removals(requester, removed)
+        has_tombstones = not await self._collect_tombstones(removed)
+        self._wipe_memory(has_tombstones=has_tombstones)
+
+        is_wiped = self._disk is None or await _wipe_files(self._disk)
+        directories = [] if self._shared_dir is None else await self._wipe_orphans(self._shared_dir)
+        if not is_wiped or directories is None:
+            return None
+        awaited = self._peer.stability.awaited(clock()) if has_tombstones else []
+        may_have_keys = has_tombstones or await self._may_have_other_copies(directories)
+        return Confirmation(may_have_keys, awaited, directories)
+
+    async def _collect_tombstones(self, removed: CausalContext) -> bool:
+        """Remove the erased keys once no member needs them, and return whether they are gone."""
         store, (name, key, is_prefix) = self._peer.store, self._target
-        has_tombstones = True
         # A member that makes no progress must not keep this member from responding.
         with trio.move_on_after(_half_of_remaining_time()):
             if await self._until_stable(removed) and await self._until_stable(_logged_dots(store)):
                 self._apply(remove_invisible_leaves, store, name, key, prefix=is_prefix)
-                has_tombstones = not await self._until_stable(_logged_dots(store))
+                # That removal has put the keys in the log again.
+                return await self._until_stable(_logged_dots(store))
+        return False
+
+    def _wipe_memory(self, *, has_tombstones: bool) -> None:
+        """Clear the caches and indexes that may still refer to the erased data."""
+        store, (name, key, is_prefix) = self._peer.store, self._target
         if has_tombstones:
             self._apply(remove_hidden_values, store, name, key, prefix=is_prefix)
         store.update_log.history.clear()
@@ -76,19 +93,19 @@ class LocalErasure:
         store.expiries.compact()
         self._apply(self._peer.wake, clock())
 
-        is_wiped = self._disk is None or await _wipe_files(self._disk)
-        directories = [] if self._shared_dir is None else await self._wipe_orphans(self._shared_dir)
-        if not is_wiped or directories is None:
-            return None
-        awaited = self._peer.stability.awaited(clock()) if has_tombstones else []
-        # The requester may not have received the recovered writes yet.
-        has_keys = has_tombstones or bool(recovered_keys(self._peer, self._target))
-        if self._shared_dir is not None and not has_keys:
-            roster = self._peer.roster
-            running = [process.directory_id for process in roster.processes().values()]
-            absent = [directory.id for directory in roster.absent_directories()]
-            has_keys = await has_unknown_directory(self._shared_dir, running + absent + directories)
-        return Confirmation(has_keys, awaited, directories)
+    async def _may_have_other_copies(self, wiped_directories: list[str]) -> bool:
+        """Return whether this host may have selected data that the requester has not seen.
+
+        A returning directory may have brought writes, or a starting process may have copied some.
+        """
+        if recovered_keys(self._peer, self._target):
+            return True
+        if self._shared_dir is None:
+            return False
+        roster = self._peer.roster
+        running = [process.directory_id for process in roster.processes().values()]
+        absent = [directory.id for directory in roster.absent_directories()]
+        return await has_unknown_directory(self._shared_dir, running + absent + wiped_directories)
 
     async def _receive_removals(self, requester: str, removed: CausalContext) -> None:
         """Wait until this member has everything that `requester` had when it wrote `removed`."""
@@ -117,7 +134,7 @@ class LocalErasure:
         """Wipe the unused subdirectories. Return their IDs, or None after any failure."""
         peer = self._peer
         wiped, has_failed = [], False
-        for number in shared_dir.numbers_in_care():
+        for number in shared_dir.claim_scan():
             path = shared_dir.path(number)
             try:
                 # A subdirectory that is in use has a member, which confirms for itself.

@@ -8,7 +8,8 @@ from typing import Any
 from coterie.node.context import NodeContext
 from coterie.node.erasure.participant import LocalErasure
 from coterie.node.erasure.protocol import DIRECT_ERASURE_TOPIC, ERASURE_TOPIC, ErasureRequest
-from coterie.node.erasure.sharded import SHARDED_ERASURE_TOPIC, ErasureTarget, erase_local_entries
+from coterie.node.erasure.sharded_pass import SHARDED_ERASURE_TOPIC, erase_local_entries
+from coterie.node.erasure.target import ErasureTarget
 from coterie.node.messaging import Question
 from coterie.node.startup.resources import Resources
 

@@ -1,41 +1,45 @@
-"""Coordinates the erasure of sharded entries; `gossip/sharding/erasure.py` has each member's part.
+"""Coordinates the erasure of sharded entries; `sharded_pass.py` has each member's part.
 
-The erasing member sends a query, and every member removes the entries from its replicas. A transfer
-or a write in flight can bring an entry to a member that has already responded, so the query is
-repeated until no member finds anything. These later passes ignore newer writes, so they end even
-while the application keeps writing. `node/erasure/participant.py` then wipes the files.
+In a *pass*, the erasing member sends a query, and every member removes the entries from its
+replicas. One pass is not enough. If A is transferring a shard to B, B may respond before the entry
+arrives, and A after it was sent. Passes are therefore repeated until no member finds anything, and
+the members that responded to that pass are *cleared*. Later passes ignore newer writes, so they end
+even while the application keeps writing.
+
+A member that is not cleared is left an *order*: a replicated record that makes it erase the entries
+when it returns. Shards store only a hash of each map's name, so a prefix selects only the maps
+whose names are registered. Any other map is *unnamed*, and keeps such an erasure incomplete.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable
-from functools import partial
-from hashlib import blake2b
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Collection, Iterable
+from typing import Any
 
 import trio
 
 from coterie.crdt.core.clock import MAX_TIMESTAMP
-from coterie.crdt.core.keys import encode_key
 from coterie.gossip import Peer
 from coterie.gossip.roster import Process
-from coterie.gossip.sharding.erasure import EVERYTHING, Selection, selector_for
-from coterie.gossip.sharding.fields import PARSE_ERRORS, parse_array, parse_as, parse_int
+from coterie.node.erasure.sharded_pass import (
+    POLL_INTERVAL_SECONDS,
+    SHARDED_ERASURE_TOPIC,
+    PassReport,
+    has_unnamed_maps,
+    hash_selectors,
+    map_names,
+    parse_or_count,
+    parse_report,
+)
+from coterie.node.erasure.target import ErasureTarget
 from coterie.node.errors import unwrap_single_exception
 from coterie.node.logs.events import log_event
 from coterie.node.messaging import Answers, Messaging
-from coterie.node.storage.disk import Disk
 from coterie.node.storage.shard_calls import ShardCalls
-
-T = TypeVar("T")
 
 log = logging.getLogger("coterie")
 
-SHARDED_ERASURE_TOPIC = "coterie.erase-sharded"
-"""The topic of the query that makes members erase sharded entries."""
-
-POLL_INTERVAL_SECONDS = 0.02
 
 MEMBER_POLL_SECONDS = 0.2
 
@@ -46,47 +50,6 @@ UNNAMED_REASON = (
     "{} may store entries with this prefix, in sharded maps whose names are unknown; try: read an"
     " entry of each map that release 0.3.0 wrote, or erase each map by its full name"
 )
-
-
-class ErasureTarget(NamedTuple):
-    """The arguments of `Node.erase` that select the data."""
-
-    name: str
-    key: Any
-    is_prefix: bool
-
-    @property
-    def may_be_sharded(self) -> bool:
-        """Whether a sharded map can have the key."""
-        return self.key is None or isinstance(self.key, str | bytes)
-
-    def names(self, known: Iterable[str]) -> list[str]:
-        """Return the names of the selected maps. A prefix selects among the names `known`."""
-        if self.is_prefix:
-            return sorted(name for name in known if name.startswith(self.name))
-        return [self.name]
-
-    def selectors(self, known: Iterable[str]) -> list[bytes]:
-        """Return the selectors for the selected entries of the maps that `names` returns."""
-        if self.is_prefix and not self.name:
-            return [EVERYTHING]
-        return [selector_for(name, self.key) for name in self.names(known)]
-
-
-class PassReport(NamedTuple):
-    """A member's response to one pass. The field order is part of the wire format."""
-
-    erased_keys: int
-    latest: int
-    """The latest timestamp among the erased writes."""
-    selectors_hash: bytes
-    """Differs between members while the name of a selected map has not reached all of them."""
-    has_unnamed: bool
-    """Whether the member stores a map that may match the prefix, but whose name is unknown."""
-
-
-def _map_names(peer: Peer) -> Iterable[str]:
-    return peer.shard_names.by_prefix.values()
 
 
 async def collect_responses(
@@ -118,91 +81,6 @@ async def collect_responses(
     return responses
 
 
-async def _has_unnamed_maps(peer: Peer, target: ErasureTarget) -> bool:
-    """Return whether `peer` stores a map that may match `target`, but whose name is unknown."""
-    if target.is_prefix and target.name:
-        for shard_id in [*peer.rebalancer.replicas.by_shard]:
-            if prefixes := peer.shard_eraser.prefixes_in(shard_id):
-                if not prefixes <= peer.shard_names.by_prefix.keys():
-                    return True
-                await trio.lowlevel.checkpoint()
-    return False
-
-
-def _hash(selectors: list[bytes]) -> bytes:
-    return blake2b(b"".join(selectors), digest_size=8).digest()
-
-
-def _parse_request(payload: object) -> tuple[ErasureTarget, int]:
-    """Parse the payload of a query into the target and the latest timestamp to erase."""
-    name, key, is_prefix, until, *_ = parse_array(payload)
-    if key is not None:
-        encode_key(key if type(key) is bytes else parse_as(str, key))
-    if is_prefix not in (None, False, True):
-        raise ValueError(f"expected a bool, got {type(is_prefix).__name__}")
-    return ErasureTarget(parse_as(str, name), key, bool(is_prefix)), parse_int(until)
-
-
-def _parse_report(payload: object) -> PassReport:
-    erased_keys, latest, selectors_hash, has_unnamed = parse_array(payload)
-    return PassReport(
-        parse_int(erased_keys),
-        parse_int(latest),
-        parse_as(bytes, selectors_hash),
-        parse_as(bool, has_unnamed),
-    )
-
-
-def _parse_or_count(calls: ShardCalls, parse: Callable[[object], T], payload: object) -> T | None:
-    """Return the parsed `payload`, or count it as malformed and return None."""
-    try:
-        return parse(payload)
-    except PARSE_ERRORS:
-        calls.run(lambda _: calls.active_peer().shard_eraser.requests.count_malformed())
-        return None
-
-
-async def erase_local_entries(
-    calls: ShardCalls, disk: Disk | None, payload: object
-) -> list[Any] | None:
-    """Handle a `SHARDED_ERASURE_TOPIC` query.
-
-    Returns:
-        The fields of a `PassReport`, or None if `payload` is malformed.
-    """
-    request = _parse_or_count(calls, _parse_request, payload)
-    if request is None:
-        return None
-    target, until = request
-    peer = calls.active_peer()
-    eraser = peer.shard_eraser
-    selectors = target.selectors(_map_names(peer))
-    selection = Selection(selectors)
-    erased_keys = latest = 0
-
-    def erase_shard(shard_id: int, _: int) -> None:
-        nonlocal erased_keys, latest
-        erased = eraser.erase(shard_id, selection, until)
-        erased_keys += erased.keys
-        latest = max(latest, erased.latest)
-
-    # The requests in flight may carry entries to other members, and their responses may bring some
-    # here. So wait for them between two scans.
-    for _ in range(2):
-        for shard_id, replica in [*peer.rebalancer.replicas.by_shard.items()]:
-            if replica.shard.seen:
-                calls.run(partial(erase_shard, shard_id))
-                await trio.lowlevel.checkpoint()
-        calls.run(partial(eraser.discard_buffers, selection, until))
-        in_flight = eraser.requests.pending_numbers()
-        while in_flight := in_flight & eraser.requests.pending_numbers():  # noqa: ASYNC110
-            await trio.sleep(POLL_INTERVAL_SECONDS)
-    if disk is not None:
-        await disk.flush()
-    has_unnamed = await _has_unnamed_maps(peer, target)
-    return [*PassReport(erased_keys, latest, _hash(selectors), has_unnamed)]
-
-
 class ShardedErasure:
     """The part of one `Node.erase` call that concerns sharded maps."""
 
@@ -221,9 +99,9 @@ class ShardedErasure:
         self._stopped_before_pass = calls.active_peer().roster.stopped()
         """The members that had stopped before the last pass that found nothing."""
         self._missed: set[str] = set()
-        """The uncleared full members that ran between that pass and the end of its `run`."""
+        """The members that were running at some point of the last `run`, but are not cleared."""
         self._absent: set[str] = set()
-        """The uncleared members that were absent then, and may have shards or unsent writes."""
+        """The uncleared members that were absent after the last `run`, and may have entries."""
         self.has_kept_names = False
         """Whether the last `run` had to leave the name of a selected map registered."""
 
@@ -244,12 +122,12 @@ class ShardedErasure:
 
         Such a member may have handed its entries off, so wiping its directory is not enough.
         """
-        returned = self._absent & self._stopped_since_pass()
-        return (self._missed | returned) - self._active_peer().roster.processes().keys()
+        returned_and_stopped = self._absent & self._stopped_since_pass()
+        return (self._missed | returned_and_stopped) - self._active_peer().roster.processes().keys()
 
     def _stopped_since_pass(self) -> set[str]:
         stopped = self._active_peer().roster.stopped() - self._stopped_before_pass
-        return {name for name, _, _ in stopped}
+        return {name for name, _epoch, _incarnation in stopped}
 
     async def run(self, timeout: float) -> None:
         """Erase the entries on the running members, and leave orders for the other members."""
@@ -260,7 +138,7 @@ class ShardedErasure:
         await self._run_passes(timeout)
         peer = self._active_peer()
         # If the passes have timed out, more time would not help against an unnamed map.
-        if peer.name not in self._cleared and await _has_unnamed_maps(peer, self._target):
+        if peer.name not in self._cleared and await has_unnamed_maps(peer, self._target):
             self.unnamed = sorted({*self.unnamed, peer.name})
         self._calls.run(self._finish)
         if self.unnamed:
@@ -274,7 +152,9 @@ class ShardedErasure:
         deadline = trio.current_time() + timeout
         names_due_at = trio.current_time() + min(NAME_REPLICATION_SECONDS, timeout / 2)
         name, key, is_prefix = self._target
+        # The latest timestamp to erase. The first pass erases all writes, and determines it.
         until: int | None = None
+        # The members whose responses are awaited, or None for all.
         recipients: list[str] | None = None
         while (remaining := deadline - trio.current_time()) > 0:
             request = [name, key, bool(is_prefix), MAX_TIMESTAMP if until is None else until]
@@ -284,12 +164,7 @@ class ShardedErasure:
             answers = await self._messaging.query(
                 SHARDED_ERASURE_TOPIC, request, pass_timeout, where=None, relays=0
             )
-            responses = await collect_responses(self._active_peer(), answers, recipients)
-            reports = {
-                process.name: report
-                for process, payload in responses.items()
-                if (report := _parse_or_count(self._calls, _parse_report, payload))
-            }
+            reports = await self._collect_reports(answers, recipients)
             if answers.silent:
                 # These members may only be slow, so the next run asks them again.
                 self._attempted = {p for p in self._attempted if p.name not in answers.silent}
@@ -299,11 +174,7 @@ class ShardedErasure:
             if until is None:
                 until = max(self._started_at, *(report.latest for report in reports.values()))
                 continue
-            expected = _hash(self._target.selectors(_map_names(self._active_peer())))
-            has_erased = any(report.erased_keys for report in reports.values())
-            if not has_erased and all(
-                report.selectors_hash == expected for report in reports.values()
-            ):
+            if self._has_found_nothing(reports.values()):
                 self._cleared.update(reports)
                 self._stopped_before_pass = stopped
                 self.unnamed = sorted(member for member in reports if reports[member].has_unnamed)
@@ -311,11 +182,27 @@ class ShardedErasure:
                     return
             await trio.sleep(POLL_INTERVAL_SECONDS)
 
-    def _finish(self, _: int) -> None:
+    async def _collect_reports(
+        self, answers: Answers, recipients: list[str] | None
+    ) -> dict[str, PassReport]:
+        responses = await collect_responses(self._active_peer(), answers, recipients)
+        return {
+            process.name: report
+            for process, payload in responses.items()
+            if (report := parse_or_count(self._calls, parse_report, payload))
+        }
+
+    def _has_found_nothing(self, reports: Iterable[PassReport]) -> bool:
+        """Return whether every member searched the same maps as this one, and found no entry."""
+        expected = hash_selectors(self._target.selectors(map_names(self._active_peer())))
+        return all(not each.erased_keys and each.selectors_hash == expected for each in reports)
+
+    def _finish(self, _now: int) -> None:
+        """Leave orders for the uncleared members, and unregister the maps that are gone."""
         peer = self._active_peer()
         target = self._target
         uncleared = self._uncleared()
-        selectors = target.selectors(_map_names(peer))
+        selectors = target.selectors(map_names(peer))
         absent = peer.rebalancer.placement.absent().keys() - self._cleared
         if selectors:
             peer.shard_eraser.write_orders(
@@ -328,11 +215,11 @@ class ShardedErasure:
             return
         # A name stays while a running member may have entries of the map, because a prefix selects
         # only the registered maps.
-        names = target.names(_map_names(peer))
+        names = target.names(map_names(peer))
         if not self._missed:
             for name in names:
                 peer.shard_names.remove(name)
-        self.has_kept_names = not {*names}.isdisjoint(_map_names(peer))
+        self.has_kept_names = not {*names}.isdisjoint(map_names(peer))
 
     def _uncleared(self) -> list[str]:
         """Return the members that have not left and may still have a selected entry."""

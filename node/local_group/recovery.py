@@ -8,7 +8,8 @@ import trio
 
 from coterie.gossip import Peer
 from coterie.node.configuration.config import Config, HostName
-from coterie.node.local_group.shared_data_dir import Orphan, SharedDataDir
+from coterie.node.local_group.orphan_scan import Orphan, OrphanScan
+from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.network.addresses import format_addresses
 
 POLL_SECONDS = 0.05
@@ -54,4 +55,4 @@ async def recover_orphans(
     # A temporary member becomes ready on its own, and would end the node's wait for other members.
     while peer.lacks_initial_data:  # noqa: ASYNC110
         await trio.sleep(POLL_SECONDS)
-    await shared_dir.recover_orphans(peer.context, run, on_announced)
+    await OrphanScan(shared_dir, peer.context, run, on_announced).run()

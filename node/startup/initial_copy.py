@@ -7,8 +7,7 @@ the moment of the snapshot. It has its own identity, because only the store's re
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from shutil import disk_usage
@@ -18,8 +17,9 @@ from coterie.gossip.lifecycle.saved_state import summarize, summary_keys
 from coterie.gossip.persistence import DATA_PREFIX, IDENTITY_KEY, SAVE_TIME_KEY
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
-from coterie.node.storage.disk import DATABASE_FILE, Disk
+from coterie.node.storage.disk import Disk
 from coterie.node.storage.encryption import DiskKey
+from coterie.node.storage.files import DATABASE_FILE
 from coterie.node.storage.snapshot import read_snapshot
 from coterie.node.system import gc_paused
 
@@ -47,26 +47,6 @@ async def copy_initial_data(disk: Disk, shared_dir: SharedDataDir) -> None:
         disk.recovered.update(records)
     # The WAL has grown to the size of the data.
     await disk.scrub()
-
-
-async def has_unknown_directory(shared_dir: SharedDataDir, known_ids: Iterable[str]) -> bool:
-    """Return whether a process that has not joined yet may hold a copy of the data.
-
-    An erasure must wait for that process. `known_ids` has the IDs of the directories that belong
-    to members or were wiped.
-    """
-    paths = [shared_dir.path(number) for number in shared_dir.numbers_in_care() if number]
-
-    def read_ids() -> Counter[str]:
-        disk_keys = [*map(DiskKey, shared_dir.secrets)]
-        # Several directories may have the empty ID, because a copy precedes the identity.
-        ids: Counter[str] = Counter()
-        for path in paths:
-            with suppress(*RECOVERY_ERRORS):
-                ids[summarize(read_snapshot(path, disk_keys, [IDENTITY_KEY])).directory_id] += 1
-        return ids
-
-    return bool(paths and await run_in_thread_or_inline(read_ids) - Counter(known_ids))
 
 
 def _database_size(directory: Path) -> int:

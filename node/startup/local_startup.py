@@ -1,5 +1,9 @@
 """Gives a starting node the data of the other processes and subdirectories on its host.
 
+The processes of an application share a data directory, with a subdirectory each. Suppose that
+worker 2 commits a write and is killed before sending it, and that only worker 1 is restarted.
+Neither its own subdirectory nor any member has the write, so it must read the other subdirectories.
+
 Replicated data is merged from read-only snapshots, so any number of processes can start together:
 
 1. Before the protocol starts, the node merges each unused subdirectory that has something new.
@@ -7,8 +11,9 @@ Replicated data is merged from read-only snapshots, so any number of processes c
 3. The node checks all subdirectories once more. That finds the data of processes that have left,
    were killed or are paused. Only then does the node have its initial data.
 
-Shards move only between members, so sharded calls wait for the temporary members of
-`local_group/recovery.py`.
+Shards cannot be merged in this way, because they move only between members. A temporary member runs
+on each unused subdirectory with shards (`local_group/recovery.py`), and sharded calls wait for it.
+Until then, the subdirectory is one of the peer's `expected_directories`.
 """
 
 from __future__ import annotations
@@ -29,11 +34,8 @@ from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
 from coterie.node.driver import clock
 from coterie.node.local_group.group import LocalGroup
-from coterie.node.local_group.shared_data_dir import (
-    FIRST_SCAN_DELAY_SECONDS,
-    RECOVERY_ERRORS,
-    SharedDataDir,
-)
+from coterie.node.local_group.orphan_scan import FIRST_SCAN_DELAY_SECONDS
+from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.logs.events import log_event
 from coterie.node.storage.encryption import DiskKey
 from coterie.node.storage.snapshot import read_snapshot
@@ -69,18 +71,18 @@ class LocalStartup:
         self._disk_keys: list[DiskKey] = []
         self._unreadable: set[Path] = set()
         """The subdirectories about which a warning has been logged."""
-        self._is_overdue = False
-        """Whether the start has stopped waiting for members, and waits for one more check."""
+        self._is_check_forced = False
+        """Whether `read_directories_now` is waiting for a check, which then waits for no member."""
 
     async def prepare(self, *, will_wait: bool) -> None:
         """Merge the stored data before the peer starts, and tell the peer what else to expect.
 
-        Unless the node `will_wait` for its data, this also reads the subdirectories in use.
+        If the start `will_wait` for the running processes, their subdirectories are skipped.
         """
         processes: list[Address] = [] if self._group is None else self._group.full_members
         in_use = [] if self._shared_dir is None else self._shared_dir.in_use
         # No other thread can reach the peer yet, so its changes need no lock.
-        await self._merge_directories(operator.call, in_use if will_wait else ())
+        await self._merge_directories(operator.call, skipped=in_use if will_wait else ())
         self._peer.local_sources.expect(processes, clock(), shares_directory=bool(in_use))
 
     @property
@@ -91,30 +93,36 @@ class LocalStartup:
 
     async def run(self, apply: Apply) -> None:
         """Follow the local processes and directories until the peer no longer waits for them."""
-        peer, sources = self._peer, self._peer.local_sources
-        check_at = trio.current_time() + RECHECK_SECONDS
-        while sources.wait_reason() and peer.phase == "running":
-            if self._group is not None and sources.unresponsive:
-                apply(sources.discard, self._group.find_exited(sources.unresponsive))
-            is_last = not peer.awaits_member_data
-            is_due = trio.current_time() >= check_at and not peer.is_range_syncing
-            if sources.has_unread_directories and (is_last or is_due or self._is_overdue):
-                await self._merge_directories(apply)
-                sources.has_unread_directories = not is_last
-                self._is_overdue = False
-                check_at = trio.current_time() + RECHECK_SECONDS
-            apply(peer.flush, clock())
-            await trio.sleep(POLL_SECONDS)
+        peer = self._peer
+        await self._wait_for_replicated_data(apply)
         if self._shared_dir is not None and peer.placement.expected_directories:
             with trio.move_on_after(MAX_SHARD_WAIT_SECONDS):
                 await self._wait_for_shards(self._shared_dir, apply)
             apply(peer.placement.expect_directories, ())
 
+    async def _wait_for_replicated_data(self, apply: Apply) -> None:
+        """Wait for the running processes, and check the subdirectories meanwhile and afterwards."""
+        peer, sources = self._peer, self._peer.local_sources
+        check_at = trio.current_time() + RECHECK_SECONDS
+        while sources.wait_reason() and peer.phase == "running":
+            if self._group is not None and sources.unresponsive:
+                apply(sources.discard, self._group.find_exited(sources.unresponsive))
+            # A check is final only if it begins after the members have sent all their data.
+            is_final = not peer.awaits_member_data
+            is_due = trio.current_time() >= check_at and not peer.is_range_syncing
+            if sources.has_unread_directories and (is_final or is_due or self._is_check_forced):
+                await self._merge_directories(apply)
+                sources.has_unread_directories = not is_final
+                self._is_check_forced = False
+                check_at = trio.current_time() + RECHECK_SECONDS
+            apply(peer.flush, clock())
+            await trio.sleep(POLL_SECONDS)
+
     async def read_directories_now(self) -> None:
         """Have `run` merge the subdirectories without waiting for members, and wait for that."""
         peer = self._peer
-        self._is_overdue = peer.local_sources.has_unread_directories
-        while self._is_overdue and peer.phase == "running":  # noqa: ASYNC110
+        self._is_check_forced = peer.local_sources.has_unread_directories
+        while self._is_check_forced and peer.phase == "running":  # noqa: ASYNC110
             await trio.sleep(POLL_SECONDS)
 
     async def _wait_for_shards(self, shared_dir: SharedDataDir, apply: Apply) -> None:
@@ -122,10 +130,11 @@ class LocalStartup:
         placement = self._peer.placement
         # Unless a call is waiting, leave the subdirectories to processes that are about to start.
         check_at = trio.current_time()
-        patient_until = check_at + FIRST_SCAN_DELAY_SECONDS
+        delay_ends_at = check_at + FIRST_SCAN_DELAY_SECONDS
         while placement.expected_directories and self._peer.phase == "running":
             now = trio.current_time()
-            if now >= check_at and (placement.is_needed or now >= patient_until):
+            has_waiting_call = placement.is_needed
+            if now >= check_at and (has_waiting_call or now >= delay_ends_at):
                 shared_dir.request_scan(is_urgent=True)
                 remaining = self._ids_with_shards(await self._summarize())
                 apply(placement.expect_directories, placement.expected_directories & remaining)
@@ -148,7 +157,7 @@ class LocalStartup:
         while paths := [*filter(count_missing, paths)]:
             is_early = trio.current_time() < grace_ends_at
             may_arrive = peer.is_range_syncing or (is_early and peer.roster.running_full_members())
-            if may_arrive and not self._is_overdue:
+            if may_arrive and not self._is_check_forced:
                 await trio.sleep(POLL_SECONDS)
                 continue
             # The newest subdirectory usually covers all others.
@@ -160,6 +169,8 @@ class LocalStartup:
             apply(peer.placement.expect_directories, ids)
 
     async def _merge(self, path: Path, apply: Apply) -> None:
+        """Merge the store of the subdirectory `path` in slices, like a backup."""
+
         def load() -> Store:
             with gc_paused():
                 return saved_state.load_store(read_snapshot(path, self._disk_keys))
@@ -174,13 +185,14 @@ class LocalStartup:
         ranges = saved_state.key_ranges(source, self._peer.store)
         restore = self._peer.begin_restore()
         while not apply(restore.begin):
-            # The loaded data is complete, and a download that began meanwhile may never finish.
+            # A download from a member (a range sync) blocks the merge, and may never finish.
+            # Abandon it, because the loaded data is complete.
             await trio.sleep(POLL_SECONDS)
             apply(self._peer.abandon_range_sync)
         try:
             while apply(restore.merge_next_range, ranges):
                 await trio.lowlevel.checkpoint()
-            # Keys with an extra context would slow down the next merge.
+            # Drop the per-key causal contexts that the merge left, which would slow the next one.
             apply(self._peer.store.prune)
         finally:
             apply(restore.end, clock())
@@ -212,12 +224,14 @@ class LocalStartup:
     def _ids_with_shards(self, summaries: dict[Path, saved_state.Summary]) -> set[str]:
         """Return the IDs of the subdirectories whose shards a temporary member can recover."""
         assert self._shared_dir is not None
-        found = map(summaries.get, map(self._shared_dir.path, self._shared_dir.numbers()))
-        # Retained replicas add nothing to a member that has every shard.
+        paths = map(self._shared_dir.path, self._shared_dir.numbers())
+        found = [summaries[path] for path in paths if path in summaries]
+        # Retained replicas are copies that their member kept after handing them off. They add
+        # nothing to a member that has every shard.
         has_every_shard = self._peer.rebalancer.replicas.once_complete == all_shards()
         return {
             summary.directory_id
-            for summary in filter(None, found)
+            for summary in found
             if summary.has_shards and not (has_every_shard and summary.has_only_retained_shards)
         }
 

@@ -19,7 +19,8 @@ from coterie.node.logs.events import log_event
 from coterie.node.network.udp import PORT_TAKEN, is_loopback
 from coterie.node.startup.initial_copy import copy_initial_data
 from coterie.node.startup.options import StartOptions
-from coterie.node.storage.disk import Disk, is_encrypted_with
+from coterie.node.storage.disk import Disk
+from coterie.node.storage.files import is_encrypted_with
 from coterie.node.system import Socket, System, gc_paused
 
 log = logging.getLogger("coterie")

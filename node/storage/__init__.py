@@ -1,1 +1,1 @@
-"""Persistent storage of a node: the database, encryption at rest, backups, limits and erasure."""
+"""Persistent storage of a node: the database, encryption at rest and size limits."""

@@ -16,7 +16,7 @@ from coterie.crdt.store.store import DROP_SLICE_LEAVES
 from coterie.node import ConfigError
 from coterie.node.data.subscriptions import EntryPut, Snapshot
 from coterie.node.storage.checksum import CHECKSUM_KEY
-from coterie.node.storage.disk import DATABASE_FILE, LEGACY_DATABASE_FILE
+from coterie.node.storage.files import DATABASE_FILE, LEGACY_DATABASE_FILE
 from coterie.sim.app import SimulatedCluster, run
 from tests.node.trio_nodes import config
 from tests.waiting import until

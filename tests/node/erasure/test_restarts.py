@@ -12,7 +12,8 @@ import trio
 from coterie import BlockingNode, Config
 from coterie.node.erasure import coordinator as erase
 from coterie.node.erasure import sharded as sharded_erasure
-from coterie.node.erasure.sharded import SHARDED_ERASURE_TOPIC, ShardedErasure
+from coterie.node.erasure.sharded import ShardedErasure
+from coterie.node.erasure.sharded_pass import SHARDED_ERASURE_TOPIC
 from tests.node.directories import files_with
 from tests.node.sharded_cluster import cluster, fill, leave_without_handoff, member, on_peer, settle
 from tests.waiting import until

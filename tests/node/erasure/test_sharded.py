@@ -12,7 +12,7 @@ from coterie.gossip.sharding.names import map_prefix
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.node import internal_api
-from coterie.node.erasure.sharded import SHARDED_ERASURE_TOPIC
+from coterie.node.erasure.sharded_pass import SHARDED_ERASURE_TOPIC
 from coterie.node.threaded.blocking import apply_atomically
 from tests.node.directories import files_with
 from tests.node.sharded_cluster import (

@@ -15,7 +15,7 @@ import trio
 from coterie.gossip import Timing
 from coterie.node import BlockingNode, Config, Node, StartError
 from coterie.node.configuration.durations import NS
-from coterie.node.local_group import shared_data_dir, slots
+from coterie.node.local_group import orphan_scan, slots
 from coterie.node.local_group.runtime_dirs import directory_name, group_directories
 from coterie.node.local_group.slots import Slots
 from tests.node import trio_nodes
@@ -276,7 +276,7 @@ async def test_incomplete_secret_is_regenerated(application, content):
 async def test_node_with_private_data_dir_recovers_its_data_in_a_different_slot(
     application, monkeypatch, tmp_path
 ):
-    monkeypatch.setattr(shared_data_dir, "FIRST_SCAN_DELAY_SECONDS", 0)
+    monkeypatch.setattr(orphan_scan, "FIRST_SCAN_DELAY_SECONDS", 0)
     mine = local(application, "mine", data_dir=tmp_path / "mine")
     async with Node(mine) as node:
         node.counter("writes").increment()

@@ -6,7 +6,7 @@ import pytest
 
 from coterie import BlockingNode, Config
 from coterie.gossip.lifecycle import leave as leave_module
-from coterie.node.local_group import shared_data_dir
+from coterie.node.local_group import orphan_scan
 from coterie.node.local_group.shared_data_dir import FORK_PREFIX, SharedDataDir
 from coterie.node.threaded.forks import Siblings
 from tests.node.sharded_cluster import fill, leave_without_handoff, on_peer
@@ -33,7 +33,7 @@ def test_shards_of_forked_workers_are_recovered_however_short_a_leave_is(
             fill((node, other), "m", ENTRIES)
             leave_without_handoff(other)
         leave_without_handoff(node)
-    monkeypatch.setattr(shared_data_dir, "FIRST_SCAN_DELAY_SECONDS", 0)
+    monkeypatch.setattr(orphan_scan, "FIRST_SCAN_DELAY_SECONDS", 0)
     monkeypatch.setattr(leave_module, "MIN_SHARD_HANDOFF_NS", 0)
     with BlockingNode(replace(settings, handover=0)) as node:
         node.wait_ready(timeout=30)

@@ -14,7 +14,7 @@ from coterie.gossip.lifecycle import local_sources, saved_state
 from coterie.gossip.replication.range_sync_client import RangeSyncClient
 from coterie.node import CopiesUnreachable
 from coterie.node.configuration.key_derivation import new_secret
-from coterie.node.local_group import shared_data_dir
+from coterie.node.local_group import orphan_scan
 from coterie.node.local_group.shared_data_dir import SharedDataDir
 from coterie.node.startup import local_startup
 from tests.node.directories import subdirectories
@@ -162,7 +162,7 @@ def test_process_that_has_left_is_not_awaited(application):
 
 @pytest.mark.parametrize("disk_key", [None, new_secret()], ids=["plain", "encrypted"])
 def test_sharded_call_recovers_newer_shards_before_it_reads(settings, monkeypatch, disk_key):
-    for module in (shared_data_dir, local_startup):
+    for module in (orphan_scan, local_startup):
         monkeypatch.setattr(module, "FIRST_SCAN_DELAY_SECONDS", 3600)
     settings = replace(settings, disk_key=disk_key)
     with BlockingNode(settings) as old, BlockingNode(settings) as new:

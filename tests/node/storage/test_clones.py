@@ -17,7 +17,8 @@ import trio
 
 from coterie.node import Config, Node, StartError
 from coterie.node.storage.checksum import CHECKSUM_KEY, EPOCH_KEY, TornCopyError, sum_records
-from coterie.node.storage.disk import DATABASE_FILE, WAL_FILE, Disk, read_records
+from coterie.node.storage.disk import Disk, read_records
+from coterie.node.storage.files import DATABASE_FILE, WAL_FILE
 from tests.node.storage.disks import recovered, running
 from tests.node.trio_nodes import config
 from tests.waiting import eventually

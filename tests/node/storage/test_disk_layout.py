@@ -12,7 +12,8 @@ from contextlib import closing
 import pytest
 
 from coterie.node import StartError
-from coterie.node.storage.disk import DATABASE_FILE, WAL_FILE, Disk
+from coterie.node.storage.disk import Disk
+from coterie.node.storage.files import DATABASE_FILE, WAL_FILE
 from coterie.node.storage.records import CREATE_TABLE, has_row_ids
 from tests.node.storage.disks import recovered
 

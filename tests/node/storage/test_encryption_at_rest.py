@@ -14,8 +14,9 @@ from coterie.node import BlockingNode, Config, Node, StartError
 from coterie.node.configuration.key_derivation import as_key, new_secret
 from coterie.node.errors import ConfigError, TransientConfigError
 from coterie.node.storage.checksum import CHECKSUM_KEY
-from coterie.node.storage.disk import LEGACY_DATABASE_FILE, Disk, read_records
+from coterie.node.storage.disk import Disk, read_records
 from coterie.node.storage.encryption import BUFFER_BYTES
+from coterie.node.storage.files import LEGACY_DATABASE_FILE
 from coterie.node.storage.records import DELETE
 from tests.node.storage.disks import running
 from tests.node.trio_nodes import config

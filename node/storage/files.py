@@ -1,0 +1,142 @@
+"""Names, locks and inspects the files of a data directory, without opening the database."""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from coterie.node.storage.checksum import TornCopyError
+from coterie.node.storage.encryption import DiskKey, MissingKeyError, find_key
+from coterie.node.storage.file_owners import open_private
+from coterie.node.storage.remedies import (
+    start_error,
+)
+from coterie.node.unix import fcntl
+
+DATABASE_FILE = "state.db"
+WAL_FILE = "state.db-wal"
+JOURNAL_FILE = "state.db-journal"
+LOCK_FILE = "state.lock"
+SHM_FILE = "state.db-shm"
+
+SQLITE_HEADER = struct.Struct(">16s 44x i 4x i")
+"""The start of an SQLite file: `SQLITE_MAGIC`, `user_version` and `application_id`."""
+
+SQLITE_MAGIC = b"SQLite format 3\0"
+
+LEGACY_DATABASE_FILE = "state-0.1.0.db"
+"""A copy of the database as release 0.1.0 left it, kept to allow a downgrade."""
+
+open_databases: set[Path] = set()
+"""The databases that this process has open. They must not be opened directly: closing any other
+descriptor of such a file would drop SQLite's POSIX locks.
+"""
+
+
+def lock_file(path: Path) -> IO[bytes]:
+    """Open and lock `path` until the file is closed. Raises `BlockingIOError` if it is locked."""
+    file = open(path, "ab", opener=open_private)  # noqa: SIM115
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        raise
+    except OSError:
+        # The file system does not support flock. Rely on SQLite's own lock.
+        pass
+    return file
+
+
+def is_locked(file: IO[bytes]) -> bool:
+    """Return whether `lock_file` really locked `file`. It cannot on file systems without flock."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
+
+
+def find_unencrypted(directories: Iterable[Path], secrets: Sequence[bytes]) -> list[Path]:
+    """Return the `directories` whose database is not yet fully encrypted with the first secret.
+
+    Raises `StartError` if any database needs a key that is not in `secrets`, even if `secrets` is
+    empty.
+    """
+    keys = [*map(DiskKey, secrets)]
+    unencrypted = []
+    for directory in directories:
+        has_remnants, key_id = read_header(directory)
+        try:
+            find_key(key_id, keys)
+        except MissingKeyError as error:
+            raise start_error(directory, error) from None
+        if keys and (key_id != keys[0].id or has_remnants) and (directory / DATABASE_FILE).exists():
+            unencrypted.append(directory)
+    return unencrypted
+
+
+def is_encrypted_with(directory: Path, secrets: Sequence[bytes]) -> bool:
+    """Return whether the database in `directory` is encrypted with one of `secrets`."""
+    return any(DiskKey(secret).id == read_header(directory).key_id for secret in secrets)
+
+
+class Header(NamedTuple):
+    """The fields of the database header that describe its encryption. Both are 0 if unknown."""
+
+    has_remnants: int = 0
+    """1 if free pages or the WAL may still have records from before a change of the key."""
+    key_id: int = 0
+    """The ID of the disk key, or 0 for plaintext."""
+
+
+def read_header(directory: Path) -> Header:
+    """Read the header of the database without using SQLite."""
+    with suppress(OSError, struct.error):
+        path = (directory / DATABASE_FILE).absolute()
+        if path not in open_databases:
+            with open(path, "rb") as file:
+                magic, has_remnants, key_id = SQLITE_HEADER.unpack(file.read(SQLITE_HEADER.size))
+            if magic == SQLITE_MAGIC:
+                return Header(has_remnants, key_id)
+    return Header()
+
+
+def check_wal(directory: Path) -> bool:
+    """Return whether the WAL exists.
+
+    Raises `TornCopyError` for a WAL without a database, which SQLite would delete.
+    """
+    database, wal = directory / DATABASE_FILE, directory / WAL_FILE
+    has_wal = wal.exists()
+    if has_wal and wal.stat().st_size and not (database.exists() and database.stat().st_size):
+        raise TornCopyError(f"{WAL_FILE} exists, but {DATABASE_FILE} is missing")
+    return has_wal
+
+
+def is_directory_in_use(directory: Path) -> bool:
+    """Return whether another process has the database in `directory` open."""
+    try:
+        lock_file(directory / LOCK_FILE).close()
+    except BlockingIOError:
+        return True
+    except OSError:
+        # The directory does not exist yet, or has a problem that `Disk` will report.
+        pass
+    return False
+
+
+def make_private(directory: Path) -> None:
+    """Restrict the database files, which hold the member's signing key, to the current user.
+
+    SQLite would create the database world-readable, and it gives the WAL the same mode.
+    """
+    os.close(open_private(str(directory / DATABASE_FILE), os.O_RDWR | os.O_CREAT))
+    for name in (DATABASE_FILE, WAL_FILE, JOURNAL_FILE, SHM_FILE, LOCK_FILE, LEGACY_DATABASE_FILE):
+        # Files that belong to another user cannot be changed.
+        with suppress(FileNotFoundError, PermissionError):
+            path = directory / name
+            path.chmod(path.stat().st_mode & 0o700)

@@ -1,0 +1,58 @@
+"""Turns the errors of SQLite and the file system into advice for the operator."""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+from pathlib import Path
+
+from coterie.node.errors import StartError
+from coterie.node.storage.checksum import TornCopyError
+from coterie.node.storage.encryption import MissingKeyError
+
+REMEDY_NEW_DIRECTORY = "use a new data_dir: the other members still have the data"
+REMEDY_DISK_SPACE = "check the free space and health of the disk, then restart"
+REMEDY_PERMISSIONS = "use a directory that this user can write to"
+REMEDY_RESTORE = "restore a copy made while the node was stopped, or one from `coterie backup`"
+REMEDY_TORN_COPY = f"{REMEDY_RESTORE}, or use an empty data_dir"
+
+REMEDIES = {
+    sqlite3.SQLITE_CORRUPT: f"{REMEDY_NEW_DIRECTORY}; or {REMEDY_RESTORE}",
+    sqlite3.SQLITE_NOTADB: REMEDY_NEW_DIRECTORY,
+    # SQLITE_ERROR means that the database has a different schema.
+    sqlite3.SQLITE_ERROR: REMEDY_NEW_DIRECTORY,
+    sqlite3.SQLITE_FULL: REMEDY_DISK_SPACE,
+    sqlite3.SQLITE_IOERR: REMEDY_DISK_SPACE,
+}
+"""The hint for each SQLite error code. Other codes get `REMEDY_PERMISSIONS`."""
+
+
+def _result_code(error: Exception) -> int:
+    """Return the primary SQLite result code of `error`.
+
+    Errors without a code are raised by Python code about the contents, so they count as corruption.
+    """
+    return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
+
+
+def start_error(directory: Path, error: OSError | sqlite3.Error) -> StartError:
+    """Return a `StartError` that explains why `directory` cannot be used."""
+    why, remedy = str(error), remedy_for(error)
+    if isinstance(error, BlockingIOError) or _result_code(error) == sqlite3.SQLITE_BUSY:
+        why, remedy = "another process is using it", "use a different --data-dir"
+    elif isinstance(error, FileExistsError | NotADirectoryError):
+        why, remedy = "it is not a directory", "use a different --data-dir"
+    problem = f"the data directory {str(directory)!r} cannot be used"
+    return StartError(problem, why=why, remedy=remedy)
+
+
+def remedy_for(error: OSError | sqlite3.Error) -> str:
+    """Return the `try:` hint for `error`."""
+    if isinstance(error, MissingKeyError):
+        return error.remedy
+    if isinstance(error, OSError):
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO)
+        return REMEDY_DISK_SPACE if is_full else REMEDY_PERMISSIONS
+    if isinstance(error, TornCopyError):
+        return REMEDY_TORN_COPY
+    return REMEDIES.get(_result_code(error), REMEDY_PERMISSIONS)
