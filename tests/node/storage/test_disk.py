@@ -328,6 +328,26 @@ async def test_sync_does_not_count_the_local_member_before_its_commit(tmp_path, 
         slow.set()
 
 
+@pytest.mark.parametrize("writer", ["disk", "a"])
+async def test_sync_timeout_reports_a_missing_commit(tmp_path, monkeypatch, writer):
+    async with Node(config("disk", data_dir=tmp_path)) as disk:
+        join = [str(disk.address)]
+        async with Node(config("a", join=join)) as a, Node(config("b", join=join)):
+            node = disk if writer == "disk" else a
+            peer, slow = node._runtime.peer, trio.Event()
+            await eventually(lambda: len(node.members()) == 3 and node.converged())
+            monkeypatch.setattr(Disk, "write", lambda *_: slow.wait())
+            try:
+                node.map("m")["k"] = "v"
+                await eventually(lambda: len(peer.held_by(peer.context())) == 2)
+                with pytest.raises(SyncTimeout, match="not been committed to a disk") as caught:
+                    await node.sync(acks=2, timeout=0.05)
+            finally:
+                slow.set()
+    error = caught.value
+    assert (error.reached, error.wanted, error.missing) == (2, 2, ("disk",))
+
+
 async def test_node_becomes_ready_once_its_data_is_durable_and_stays_ready(tmp_path, monkeypatch):
     write, may_write = Disk.write, trio.Event()
 
