@@ -34,7 +34,7 @@ def no_threads(monkeypatch):
         return function(*arguments)
 
     for module in ("backup", "restore"):
-        monkeypatch.setattr(f"coterie.node.storage.{module}.run_in_thread_or_inline", run_inline)
+        monkeypatch.setattr(f"coterie.node.backup.{module}.run_in_thread_or_inline", run_inline)
 
 
 @pytest.fixture

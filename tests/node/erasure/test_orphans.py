@@ -38,20 +38,21 @@ def config(tmp_path):
     return Config.local(f"test-{uuid4().hex}", data_dir=tmp_path, copies=1)
 
 
-def run_commands(config):
+def leave_two_orphans(config):
     with BlockingNode(config) as first, BlockingNode(config) as second:
         first.wait_ready(timeout=30)
         second.wait_ready(timeout=30)
 
 
 def test_directories_of_exited_commands_are_wiped_and_stay_usable(config, tmp_path, monkeypatch):
-    for module in ("erase", "storage.erasure"):
-        monkeypatch.setattr(f"coterie.node.{module}.MAX_REPORTED_DIRECTORIES", 1)
+    # Two orphans then exceed one response, so the erasure needs its direct query.
+    for module in ("coordinator", "protocol"):
+        monkeypatch.setattr(f"coterie.node.erasure.{module}.MAX_REPORTED_DIRECTORIES", 1)
     with BlockingNode(config) as worker:
         worker.map("people").update({"ann@x": "Main Street", "bob@x": "High Street"})
         worker.set("online").add("ann@x")
         worker.ormap("visits").counter("ann@x").increment()
-        run_commands(config)
+        leave_two_orphans(config)
         for name in ("people", "online", "visits"):
             assert worker.erase(name, "ann@x").complete
         assert files_with(tmp_path, "ann@x") == files_with(tmp_path, "Main Street") == []
@@ -98,7 +99,7 @@ def test_unsent_write_that_is_recovered_during_the_erasure_is_erased(config, tmp
 def test_directory_that_cannot_be_wiped_is_reported(config, tmp_path, caplog):
     with BlockingNode(config) as worker:
         worker.map("people")["ann@x"] = "Main Street"
-        run_commands(config)
+        leave_two_orphans(config)
         with closing(sqlite3.connect(tmp_path / "2/state.db", isolation_level=None)) as reader:
             reader.execute("BEGIN")
             reader.execute("SELECT count(*) FROM records").fetchone()

@@ -43,11 +43,18 @@ def test_observer_takes_neither_the_name_nor_the_directory_of_a_worker(
     assert "starts alone" not in caplog.text
 
 
-def test_lone_observer_cannot_erase_back_up_or_restore_unnoticed(application, tmp_path):
+@pytest.fixture
+def saved(application, tmp_path):
+    """Return the settings of a stopped service, and the path of its backup."""
     config, path = Config.local(application, data_dir=tmp_path / "data"), tmp_path / "backup"
     with BlockingNode(config) as worker:
         worker.map("users")["key"] = 1
         worker.backup(path)
+    return config, path
+
+
+def test_lone_observer_cannot_erase_back_up_or_restore_unnoticed(saved):
+    config, path = saved
     with BlockingNode(replace(config, observer=True)) as shell:
         with pytest.raises(NodeError, match="has not reached a full member"):
             shell.erase("users")
@@ -55,6 +62,10 @@ def test_lone_observer_cannot_erase_back_up_or_restore_unnoticed(application, tm
             shell.backup(path)
         with pytest.raises(NodeError, match="has not reached a full member"):
             shell.restore(path)
+
+
+def test_observer_hands_off_a_restore_or_reports_its_loss(application, saved):
+    config, path = saved
     with BlockingNode(Config.local(application)) as worker:
         with BlockingNode(replace(config, observer=True)) as shell:
             shell.restore(path)
@@ -79,6 +90,11 @@ def test_closing_a_lone_observer_raises_in_every_node_class(application):
         asyncio.run(write(AsyncioNode))
     with pytest.raises(NodeError, match="no full member"), BlockingNode(config) as node:
         node.counter("c").increment()
+
+
+def test_lone_observer_without_writes_closes_without_waiting(application):
+    config = Config.local(application, observer=True)
+    # If the observer waited for a member to take its data, the test would time out.
     with BlockingNode(replace(config, handover=600)) as node:
         assert node.counter("c").value == 0
 
