@@ -107,4 +107,4 @@ def test_erasure_is_incomplete_until_the_copy_has_joined(config, first, tmp_path
         assert not second.map("sessions")
         assert not files_with(tmp_path, "x" * 100)
     finally:
-        second.leave()
+        second.close()
