@@ -29,7 +29,7 @@ from coterie.crdt import LWWMap
 from coterie.crdt.core.paths import section
 from coterie.crdt.store.formats import LEAF_RECORD
 from coterie.gossip.persistence import DATA_PREFIX
-from coterie.node.storage.disk import DATABASE_FILE
+from coterie.node.storage.files import DATABASE_FILE
 
 COMMAND = (sys.executable, "-m", "coterie.bench.overload_member")
 

@@ -34,6 +34,7 @@ START_AND_SAVE = [
     *("Joins.find_addresses", "Joins.start_peer", "Joins.wait_for_siblings"),
     *("Disk.__init__", "Disk.load", "Disk.save", "Disk.run", "Disk._collect_and_commit"),
     *("Disk.commit", "Disk._commit_pending", "Disk._commit", "Disk._check_files"),
+    "Disk._sum_replaced",
 ]
 
 

@@ -12,7 +12,7 @@ from coterie.node import BlockingNode, Config
 from coterie.node.configuration.config import misreading_warnings, resolve_data_dir
 from coterie.node.configuration.settings import PATH_SETTINGS
 from coterie.node.network.join_files import read_seed_file
-from coterie.node.storage.disk import is_encrypted_with
+from coterie.node.storage.files import is_encrypted_with
 from tests.waiting import until
 
 KEY = b64encode(bytes(range(32))).decode()
