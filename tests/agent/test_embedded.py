@@ -23,7 +23,7 @@ from coterie.node import ConfigError, NodeClosed, NodeError, StartError
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.local_group.runtime_dirs import api_sockets, group_directories
 from tests.agent.clusters import UNUSED_ADDRESS
-from tests.agent.other_processes import hide_agents_of_other_tests  # noqa: F401
+from tests.agent.diagnosis.other_processes import hide_agents_of_other_tests  # noqa: F401
 from tests.node.workers import clean_up
 from tests.ports import reserve_port
 from tests.waiting import until

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from coterie.agent.access import tokens
-from tests.agent.certificates import make_ca, make_cert
+from tests.agent.access.certificates import make_ca, make_cert
 from tests.agent.discovery.listeners import count_blocked_queries, discovery_agent
 from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
 from tests.namespaces import networks

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from coterie.agent.access.tokens import generate_token
-from tests.agent.certificates import make_ca, make_cert
+from tests.agent.access.certificates import make_ca, make_cert
 from tests.agent.dashboard.browser import needs_browser
 from tests.agent.http.served import served
 

@@ -11,8 +11,8 @@ from coterie.agent.client import Client
 from coterie.node import Config
 from coterie.node.node import Node
 from tests.agent.dashboard.browser import needs_browser
+from tests.agent.diagnosis.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.agent.http.served import served
-from tests.agent.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.waiting import until
 
 pytestmark = needs_browser

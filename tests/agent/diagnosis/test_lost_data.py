@@ -4,8 +4,8 @@ import json
 import shlex
 from urllib.request import urlopen
 
+from tests.agent.diagnosis.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.agent.http.scraping import families, sample
-from tests.agent.lossy_cluster import kill_with_shards, lossy_cluster, start
 from tests.cli.running import run, run_failing, run_ok
 from tests.waiting import until
 

@@ -20,7 +20,7 @@ from coterie.agent.http.requests import streams
 from coterie.agent.process.listeners import open_listeners
 from coterie.agent.server import application as server
 from coterie.node import Config
-from tests.agent.certificates import make_ca, make_cert
+from tests.agent.access.certificates import make_ca, make_cert
 from tests.agent.grpc.calling import SECONDS, Agent, fails, with_agent
 from tests.agent.http.served import served
 from tests.waiting import eventually

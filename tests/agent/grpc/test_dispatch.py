@@ -20,7 +20,7 @@ from coterie.agent.grpc.service import REQUIRED_SCOPES
 from coterie.agent.grpc.stubs import Stub
 from coterie.agent.grpc.values import to_message, v1
 from coterie.agent.http.requests.bodies import DISCONNECT_CALLBACK_KEY
-from tests.agent.certificates import make_ca, make_cert
+from tests.agent.access.certificates import make_ca, make_cert
 from tests.agent.grpc.calling import SECONDS, Agent, fails, with_agent
 from tests.agent.http.served import served
 

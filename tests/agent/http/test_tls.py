@@ -22,10 +22,10 @@ from coterie.agent.http.requests import bodies
 from coterie.cli.diagnosis import offline_checks
 from coterie.cli.diagnosis.offline_checks import Ports
 from coterie.node import ConfigError
-from tests.agent.certificates import make_ca, make_cert, openssl
+from tests.agent.access.certificates import make_ca, make_cert, openssl
+from tests.agent.diagnosis.other_processes import hide_agents_of_other_tests  # noqa: F401
 from tests.agent.http.elsewhere import ADDRESSES, run_outside_agent_network
 from tests.agent.http.served import served
-from tests.agent.other_processes import hide_agents_of_other_tests  # noqa: F401
 from tests.cli.running import run
 from tests.namespaces import networks
 

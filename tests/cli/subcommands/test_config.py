@@ -13,7 +13,7 @@ from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.configuration.loading import ENVIRONMENT
 from coterie.node.configuration.settings import OPTIONS, Syntax
 from coterie.node.storage.disk import Disk
-from tests.agent.certificates import make_ca, make_cert
+from tests.agent.access.certificates import make_ca, make_cert
 
 
 @pytest.fixture(autouse=True)

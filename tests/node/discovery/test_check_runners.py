@@ -14,7 +14,7 @@ import trio.testing
 from coterie.node.configuration.service_definitions import check
 from coterie.node.discovery import host_names
 from coterie.node.discovery.check_runners import MAX_RESPONSE_BYTES, run_check
-from tests.agent.certificates import make_ca, make_cert
+from tests.agent.access.certificates import make_ca, make_cert
 from tests.ports import reserve_port
 
 
