@@ -19,7 +19,7 @@ class RestoreOptions:
     take_rights: bool = False
     dry_run: bool = False
     rate_counts: bool = False
-    """Restore the counts of rate limiters even from a foreign backup. This option is internal."""
+    """Restore the counts of rate limiters even from another cluster's backup. Internal."""
 
     def __post_init__(self) -> None:
         for field in fields(self):

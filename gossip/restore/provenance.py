@@ -1,59 +1,52 @@
 """Determines where a backup comes from, and which entries it may remove without permission.
 
-Clusters have no ID, and several may share a name and a secret. A backup is this cluster's *own* if
-its manifest names a member that the restoring member knows. Any other backup is *foreign*.
+Suppose that a backup of the production member P is restored on the test member T, where someone
+repairs `prices` and deletes `orders`. T's backup is then restored on P, to bring the repair back.
+The obvious design merges it like the state of any peer. But T has seen P's orders and no longer has
+them, which is how a CRDT represents a delete, so production loses its orders. Ignoring all deletes
+of other clusters fails too: a standby that restores P's backup every night would never shrink.
 
-A cluster records the replicas that it imports from foreign backups in an internal map, which its
-own backups then contain. All other replicas in its causal context are *native*. A foreign backup is
-*derived* from this cluster if it has imported a native replica, like the backup of a scratch
-cluster, or if it was taken on a copy of a member's data directory. The backups that a standby
-cluster receives are not derived from the standby.
+The difference is who wrote the entry. P's backup may delete P's writes anywhere, whereas T's backup
+needs permission (`allow_removals`) to delete them on P. Each write names its *replica*, the process
+that made it, and each cluster records the replicas that it has *imported* from other clusters. A
+cluster that replaces a lost one also *takes over* its replicas, by restoring with `take_rights`.
 
-A cluster that replaces a lost cluster *takes over* the replicas that it imports, and protects their
-entries like its own. The same map records the takeovers. The lost cluster is the *predecessor*,
-and the takeover extends to the replicas in its later backups.
+Does removing an entry need permission?
 
-Releases up to 0.4.0 write neither a manifest nor import records. If the remaining evidence is
-inconclusive, a backup counts as foreign and derived, so that it cannot remove data by surprise.
+    The entry's      The backup comes from (`Source`)
+    replica is       THIS_CLUSTER   COPY                             OTHER_CLUSTER
+    --------------   ------------   ------------------------------   ------------------------------
+    Local            No             Yes                              If the backup lacks the write
+    Taken over       No             Unless it is taken over again    Unless it is taken over again
+    Only imported    No             If the copy only imported it     No
+
+Clusters have no ID, and several may share a name and a secret, so the source is inferred from the
+members and replicas that the backup mentions.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 
-from coterie.crdt import CausalContext, LWWMap, Store
+from coterie.crdt import CausalContext, Store
 from coterie.crdt.core.context import original_replica
-from coterie.crdt.core.fragment import PAYLOAD, Entry
-from coterie.crdt.core.keys import encode_key
-from coterie.crdt.core.paths import section
-from coterie.crdt.maintenance.erasure import IMPORTS_MAP
-from coterie.crdt.store.store import INTERNAL
+from coterie.crdt.core.fragment import Entry
 from coterie.gossip.identity import directory_id
 from coterie.gossip.member import LEFT, Claim, replica_name
 from coterie.gossip.peer import Peer
 
-IMPORTS_SECTION = section(b"", INTERNAL + IMPORTS_MAP, LWWMap)
-
-TAKEOVERS_PREFIX = IMPORTS_SECTION + encode_key("takeover ")
-IMPORTS_PREFIX = IMPORTS_SECTION + encode_key("")
-
-MAX_RECORD_REPLICAS = 64
+from .imports import Imports
 
 
-class Imports:
-    """The replicas that a cluster has imported, and the subset that it has taken over."""
+class Source(Enum):
+    """The cluster in which a backup was taken."""
 
-    def __init__(self) -> None:
-        self.replicas: set[str] = set()
-        self.taken_over: set[str] = set()
-
-    def read(self, key: bytes, record: Entry) -> None:
-        """Add the replicas of the import record at `key`."""
-        for write in record:
-            if isinstance(value := write[PAYLOAD], str):
-                self.replicas.update(value.split())
-                if key.startswith(TAKEOVERS_PREFIX):
-                    self.taken_over.update(value.split())
+    THIS_CLUSTER = auto()
+    COPY = auto()
+    """A cluster that has this cluster's data from a backup or a copied disk, as T has P's."""
+    OTHER_CLUSTER = auto()
+    """Any other cluster, such as the primary from the viewpoint of its standby."""
 
 
 def known_members(peer: Peer) -> list[Claim]:
@@ -62,18 +55,15 @@ def known_members(peer: Peer) -> list[Claim]:
     return [membership.me, *membership.claims(), *membership.restored_claims.values()]
 
 
-def _replicas_in(spans: Iterable[tuple[str, int, int]]) -> set[str]:
-    return {original_replica(replica) for replica, _, _ in spans}
-
-
 class Provenance:
     """The relation between a backup and this cluster.
 
     Args:
         claims: The result of `known_members`.
-        known: The causal context of the backup.
-        authors: The members in the backup's manifest, with their epochs.
-        saved_imports: The imports of the backup's cluster.
+        backup_context: The causal context of the backup.
+        manifest: The epoch of each member that was running when the backup was taken, by the ID of
+            its data directory. An epoch grows with each restart. Old backups have no manifest.
+        backup_imports: What the backup's cluster had imported.
         is_takeover: Whether the restore declares that this cluster replaces the backup's cluster.
     """
 
@@ -81,87 +71,148 @@ class Provenance:
         self,
         store: Store,
         claims: Sequence[Claim],
-        known: CausalContext,
-        authors: Mapping[str, int],
-        saved_imports: Imports,
+        backup_context: CausalContext,
+        manifest: Mapping[str, int],
+        backup_imports: Imports,
         *,
         is_takeover: bool,
     ) -> None:
         self._store = store
-        self._saved_imports = saved_imports
-        self._live_imports = live_imports = Imports()
-        for key in store.keys(IMPORTS_SECTION):
-            live_imports.read(key, store.entries[key])
-        imports = saved_imports.replicas
-        members = {replica_name(claim.extensions) for claim in claims}
-        native = members | _replicas_in(store.context.spans()) - live_imports.replicas
-        writers = _replicas_in(known.spans()) | imports
-        ahead = {replica for replica, _, _ in known.beyond(store.context)}
-        if authors:
-            epochs = [
-                (saved, claim.epoch)
-                for claim in claims
-                if (saved := authors.get(directory_id(claim.key)))
-            ]
-            # A copy of a data directory has the same ID. Its run either has a later epoch than this
-            # cluster knows, or has written under a replica ID that this cluster never had.
-            has_only_known_writers = writers <= native | imports
-            self.is_own = any(
-                saved == live or (saved < live and has_only_known_writers) for saved, live in epochs
-            )
-            owned = native | live_imports.taken_over
-            self.is_derived = bool(epochs or members & writers or owned & imports)
-        else:
-            self.is_own = bool(ahead) and ahead <= members
-            if not members & writers and native & ahead:
-                # The replica has kept writing elsewhere, so an earlier release imported it.
-                native -= writers
-            self.is_derived = bool(native & writers)
-        self._new_imports = set() if self.is_own else writers - native - live_imports.replicas
-        live_imports.replicas |= self._new_imports
-        saved_native = writers - imports
-        is_predecessor = bool(saved_native & live_imports.taken_over) and not native & writers
-        self._new_takeovers: set[str] = set()
-        if is_takeover or is_predecessor:
-            self._new_takeovers = (writers & live_imports.replicas) - live_imports.taken_over
-        self._retaken: set[str] = set()
-        """The replicas whose entries a repeated takeover may remove without permission."""
-        if is_takeover:
-            self._retaken = saved_native | (saved_imports.taken_over if is_predecessor else set())
-        self.is_member_behind = any(
-            replica_name(claim.extensions) in ahead for claim in claims if claim.state is not LEFT
+        self._imports = Imports.load(store)
+        """What this cluster had imported before this restore."""
+        self._backup_imports = backup_imports
+        self._is_takeover = is_takeover
+
+        # The evidence, as sets of replica IDs.
+        self._members = {replica_name(claim.extensions) for claim in claims}
+        self._local = self._members | (_replicas_in(store.context) - self._imports.replicas)
+        """The replicas of this cluster's present and former processes."""
+        self._in_backup = _replicas_in(backup_context) | backup_imports.replicas
+        self._local_to_backup = self._in_backup - backup_imports.replicas
+        self._newer_in_backup = {replica for replica, _, _ in backup_context.beyond(store.context)}
+        """The replicas of which the backup has writes that this member lacks."""
+        if not manifest and self._has_unrecorded_imports():
+            self._local -= self._in_backup
+
+        # The conclusions.
+        self.source = (
+            self._source_by_manifest(claims, manifest) if manifest else self._source_by_replicas()
         )
+        self._is_from_replaced_cluster = self._has_replaced_backup_cluster()
+        self._new_imports = self._find_new_imports()
+        remaining = {replica_name(claim.extensions) for claim in claims if claim.state is not LEFT}
+        self.is_member_behind = _overlap(remaining, self._newer_in_backup)
         """Whether the backup has seen writes of this cluster that this member has not."""
 
-    def is_protected(self, live: Entry, known: CausalContext) -> bool:
-        """Return whether a backup with the context `known` needs permission to remove `live`."""
-        for _, writer, counter, _ in () if self.is_own else live:
-            # The ID of a shard's writer starts with the ID of a replica.
-            replica = writer[: len(self._store.replica)]
-            if replica in self._live_imports.replicas:
-                if self._is_import_protected(replica):
-                    return True
-            elif self.is_derived or (original_replica(writer), counter) not in known:
-                return True
-        return False
+    @property
+    def is_own(self) -> bool:
+        return self.source is Source.THIS_CLUSTER
 
-    def _is_import_protected(self, replica: str) -> bool:
-        if replica in self._live_imports.taken_over:
-            return replica not in self._retaken
-        is_copy = self.is_derived and replica in self._saved_imports.replicas
-        # This cluster may have been rebuilt without a takeover. However, if the backup's cluster
-        # has taken the replica over, this cluster is its standby.
-        return is_copy and replica not in self._saved_imports.taken_over
+    # Which removals need permission: the table in the module docstring.
+
+    def is_protected(self, live: Entry, backup_context: CausalContext) -> bool:
+        """Return whether removing the writes `live` needs permission.
+
+        `backup_context` is the saved context of the store or the shard that holds the writes.
+        """
+        return not self.is_own and any(
+            self._is_write_protected(writer, counter, backup_context)
+            for _, writer, counter, _ in live
+        )
+
+    def _is_write_protected(self, writer: str, counter: int, backup_context: CausalContext) -> bool:
+        # The ID of a shard's writer starts with the ID of a replica.
+        replica = writer[: len(self._store.replica)]
+        is_from_copy = self.source is Source.COPY
+        is_imported = replica in self._imports.replicas or replica in self._new_imports.replicas
+        if not is_imported:
+            # A backup can remove a write that it lacks, for example with the deadline of a name.
+            return is_from_copy or (original_replica(writer), counter) not in backup_context
+        if replica in self._imports.taken_over:
+            return not self._is_taken_over_again(replica)
+        # This cluster may have been rebuilt from a backup without a takeover, and so needs
+        # protection from its copies. But a copy that has taken over is the new primary.
+        theirs = self._backup_imports
+        return is_from_copy and replica in theirs.replicas and replica not in theirs.taken_over
+
+    def _is_taken_over_again(self, replica: str) -> bool:
+        """Return whether this restore is a takeover of the cluster that `replica` belonged to."""
+        was_inherited = (
+            self._is_from_replaced_cluster and replica in self._backup_imports.taken_over
+        )
+        return self._is_takeover and (replica in self._local_to_backup or was_inherited)
+
+    # Where the backup comes from. In each list of rules, the first match decides.
+
+    def _source_by_manifest(self, claims: Sequence[Claim], manifest: Mapping[str, int]) -> Source:
+        epochs = [
+            (saved, claim.epoch)
+            for claim in claims
+            if (saved := manifest.get(directory_id(claim.key)))
+        ]
+        names_current_run = any(saved == current for saved, current in epochs)
+        names_earlier_run = any(saved < current for saved, current in epochs)
+        has_only_local_writers = self._local_to_backup <= self._local
+        owned = self._local | self._imports.taken_over
+        return _first_match(
+            (names_current_run, Source.THIS_CLUSTER),
+            (names_earlier_run and has_only_local_writers, Source.THIS_CLUSTER),
+            # A known directory with an unknown run or unknown writers is a copied directory.
+            (bool(epochs), Source.COPY),
+            # An unknown cluster has the writes of a member, or has imported this cluster's data.
+            (_overlap(self._members, self._in_backup), Source.COPY),
+            (_overlap(owned, self._backup_imports.replicas), Source.COPY),
+        )
+
+    def _source_by_replicas(self) -> Source:
+        """Classify a backup of release 0.4.0 or earlier, which has no manifest."""
+        newer = self._newer_in_backup
+        return _first_match(
+            # Everything that the backup would add was written by this cluster's members.
+            (bool(newer) and newer <= self._members, Source.THIS_CLUSTER),
+            # This may also be this cluster's own backup, but `COPY` is the safe guess.
+            (_overlap(self._local, self._in_backup), Source.COPY),
+        )
+
+    def _has_unrecorded_imports(self) -> bool:
+        """Return whether a release that recorded no imports has restored the same cluster before.
+
+        The sign is that a seemingly local replica has kept writing where no member's writes arrive.
+        """
+        has_member_writes = _overlap(self._members, self._in_backup)
+        return _overlap(self._local, self._newer_in_backup) and not has_member_writes
+
+    def _has_replaced_backup_cluster(self) -> bool:
+        """Return whether the backup is from a lost cluster that this cluster took over earlier."""
+        has_local_writes = _overlap(self._local, self._in_backup)
+        return _overlap(self._local_to_backup, self._imports.taken_over) and not has_local_writes
+
+    # What to record for later restores.
+
+    def _find_new_imports(self) -> Imports:
+        old, new = self._imports, Imports()
+        if not self.is_own:
+            new.replicas = self._in_backup - self._local - old.replicas
+        # A takeover extends to the processes that appear only in the lost cluster's later backups.
+        if self._is_takeover or self._is_from_replaced_cluster:
+            imported = old.replicas | new.replicas
+            new.taken_over = (self._in_backup & imported) - old.taken_over
+        return new
 
     def record_imports(self) -> None:
         """Record the replicas that the backup brings into this cluster, and any takeover."""
-        self._record(IMPORTS_PREFIX, sorted(self._new_imports))
-        self._record(TAKEOVERS_PREFIX, sorted(self._new_takeovers))
+        self._new_imports.add_to(self._store)
 
-    def _record(self, prefix: bytes, replicas: list[str]) -> None:
-        store = self._store
-        for start in range(0, len(replicas), MAX_RECORD_REPLICAS):
-            key = prefix + replicas[start].encode()
-            record = " ".join(replicas[start : start + MAX_RECORD_REPLICAS])
-            with store.unlimited():
-                store.write_many([(key, record, store.clock.tick(0))], ())
+
+def _first_match(*rules: tuple[bool, Source]) -> Source:
+    """Return the source of the first rule that applies, or else `OTHER_CLUSTER`."""
+    return next((source for applies, source in rules if applies), Source.OTHER_CLUSTER)
+
+
+def _overlap(left: set[str], right: set[str]) -> bool:
+    return not left.isdisjoint(right)
+
+
+def _replicas_in(context: CausalContext) -> set[str]:
+    """Return the replicas in `context`, without the suffixes that a selective restore adds."""
+    return {original_replica(replica) for replica, _, _ in context.spans()}

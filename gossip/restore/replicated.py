@@ -1,4 +1,13 @@
-"""Previews, merges and rewrites the replicated values of a backup."""
+"""Previews, merges and rewrites the replicated values of a backup.
+
+The *preview* counts what would change, so that the caller can refuse the restore. The *merge* joins
+the backup like the state of a peer, so later writes and deletes stay in effect. The *rewrite* then
+undoes those with new writes, if the caller asked for `undelete` or `overwrite`.
+
+A *leaf* is a store key with its concurrent writes. An entry, as the application sees it, is one
+leaf, except that a counter has a leaf for each writer's part. Throughout this module, `live` refers
+to the store, `saved` to the backup, and `merged` to their join.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +50,10 @@ from coterie.gossip.member import Claim
 from coterie.gossip.sharding.names import NAMES_SECTION, registered_name
 from coterie.gossip.timing import MILLISECOND
 
+from .imports import IMPORTS_SECTION, Imports
 from .manifest import manifest_members
 from .options import RestoreOptions
-from .provenance import IMPORTS_SECTION, Imports, Provenance
+from .provenance import Provenance, Source
 from .report import EXPIRED, Tally
 
 RESTORE_SLICE_ENTRIES = 100
@@ -56,8 +66,8 @@ PER_NAME_SECTIONS = (CUTOFFS_SECTION, DEADLINES_SECTION, NAMES_SECTION)
 """The internal maps whose entries belong to the name in their key."""
 
 PORTABLE_SECTIONS = (*PER_NAME_SECTIONS, section(b"", INTERNAL + "requests", LWWMap))
-"""The internal maps that are restored from a foreign backup, because they describe the data and
-not a cluster. The last map has the idempotency records of HTTP writes.
+"""The internal maps that are restored from another cluster's backup, because they describe the
+data and not a cluster. The last map has the idempotency records of HTTP writes.
 """
 
 RATE_COUNTS_SECTION = section(b"", INTERNAL + "counts", LWWMap)
@@ -66,7 +76,7 @@ RESET_SECTIONS = tuple(
     section(b"", INTERNAL + name, LWWMap) for name in (ARCHIVED_PARTS, ERASED_PARTS)
 )
 """The internal maps that stand in for the tombstones of counters. They are portable too, except
-from a derived backup, where they could reset this cluster's counters without permission.
+from a copy of this cluster, whose backup could otherwise reset counters here without permission.
 """
 
 
@@ -118,7 +128,7 @@ class StoreRestore:
         # The results of `scan`.
         self.known = CausalContext()
         """The causal context of the backup."""
-        self._authors: dict[str, int] = {}
+        self._manifest: dict[str, int] = {}
         self.imports = Imports()
         self.sharded_names: list[str] = []
         self._saved_deadlines: dict[str, int | None] = {}
@@ -154,7 +164,7 @@ class StoreRestore:
             yield
 
     def _read_manifest(self, chunk: bytes) -> bytes:
-        self._authors |= manifest_members(chunk)
+        self._manifest |= manifest_members(chunk)
         return chunk
 
     # Joining.
@@ -164,7 +174,9 @@ class StoreRestore:
         only = self._options.only
         if not key.startswith(INTERNAL_KEY_PREFIX) or key.startswith(PER_NAME_SECTIONS):
             return (only is None or name_of(key) in only) and not self._is_untrusted(key, saved)
-        portable = PORTABLE_SECTIONS + (() if self.provenance.is_derived else RESET_SECTIONS)
+        portable: tuple[bytes, ...] = PORTABLE_SECTIONS
+        if self.provenance.source is not Source.COPY:
+            portable += RESET_SECTIONS
         if self._options.rate_counts:
             portable += (RATE_COUNTS_SECTION,)
         return only is None and (self.provenance.is_own or key.startswith(portable))
@@ -208,7 +220,7 @@ class StoreRestore:
             store,
             claims,
             self.known,
-            self._authors,
+            self._manifest,
             self.imports,
             is_takeover=self._options.take_rights,
         )
@@ -233,6 +245,7 @@ class StoreRestore:
                 yield
 
     def _preview_entry(self, key: bytes, leaves: list[LeafVersions], tally: Tally) -> None:
+        """Count one entry, from what a reader sees of it before and after the restore."""
         name, clock, options = name_of(key), self._store.clock, self._options
         live = {leaf.key: leaf.live for leaf in leaves if leaf.live}
         saved = self._expiries.unexpired(
@@ -247,17 +260,9 @@ class StoreRestore:
             tally.found.add(name)
         before = content_of(key, live, clock) if live else None
         after = before if merged == live else content_of(key, merged, clock)
-        target = after if saved == merged else content_of(key, saved, clock)
-        if before is not None:
-            # A tombstone that this cluster wrote does not make the entry its own.
-            lost = tuple(
-                write
-                for entry in self._lost_leaves(key, live, merged, after)
-                for write in entry
-                if write[PAYLOAD] is not REMOVED and leaf_type(key).is_visible((write,))
-            )
-            if self.provenance.is_protected(lost, self.known):
-                tally.protected[name] += 1
+        in_backup = after if saved == merged else content_of(key, saved, clock)
+        if before is not None and self._needs_permission(key, live, merged, after):
+            tally.protected[name] += 1
         if saved and (options.undelete or options.overwrite):
             rewrite = self._plan_rewrite(key, merged, saved)
             after = rewrite.content
@@ -265,14 +270,26 @@ class StoreRestore:
                 tally.add_problem(name, rewrite.problem)
             if writes := [(leaf, payloads[0], 0) for leaf, payloads in rewrite.writes.items()]:
                 self._store.check_writes(writes)
+        # A change of the name's deadline counts as a change of each of its entries.
         if name in self._merged_deadlines:
             saved_deadline = self._saved_deadlines.get(name)
             before = self._with_deadline(before, self._live_deadline(name))
-            target = self._with_deadline(target, saved_deadline)
-            is_rewritten = target is not None and self._rewrites_deadline(name)
+            in_backup = self._with_deadline(in_backup, saved_deadline)
+            is_rewritten = in_backup is not None and self._rewrites_deadline(name)
             deadline = saved_deadline if is_rewritten else self._merged_deadlines[name]
             after = self._with_deadline(after, deadline)
-        tally.count(before, after, target)
+        tally.count(before, after, in_backup)
+
+    def _needs_permission(self, key: bytes, live: Leaves, merged: Leaves, after: Content) -> bool:
+        """Return whether the merge removes writes that only `allow_removals` lets it remove."""
+        # A tombstone that this cluster wrote does not make the entry its own.
+        lost = tuple(
+            write
+            for entry in self._lost_leaves(key, live, merged, after)
+            for write in entry
+            if write[PAYLOAD] is not REMOVED and leaf_type(key).is_visible((write,))
+        )
+        return self.provenance.is_protected(lost, self.known)
 
     def _lost_leaves(self, key: bytes, live: Leaves, merged: Leaves, after: Content) -> list[Entry]:
         """Return the leaves of an existing entry that the merge deletes, resets or lets expire."""
@@ -298,6 +315,7 @@ class StoreRestore:
         known = self._join.context(store.replica)
         for span, fragment, leaves in self._joined_ranges():
             entries = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
+            # A selective restore renames the saved dots, so it cannot reuse their key contexts.
             key_contexts = {
                 key: fragment.key_contexts[key]
                 if self._options.only is None
@@ -323,7 +341,7 @@ class StoreRestore:
             for _, fragment in ranges(self._chunks())
             for leaf in sorted(fragment.entries.items())
         )
-        finished_name = None
+        previous_name = None
         for index, (key, group) in enumerate(groupby(leaves, lambda leaf: entry_key(leaf[0]))):
             saved = {leaf: entry for leaf, entry in group if self.is_included(leaf, entry)}
             saved = self._expiries.unexpired(key, saved)
@@ -334,9 +352,9 @@ class StoreRestore:
                 rewrite = self._plan_rewrite(key, live, saved)
                 if rewrite.writes or rewrite.amount:
                     store.before_write(name_of(key))
-                if rewrite.content is not None and name_of(key) != finished_name:
-                    finished_name = name_of(key)
-                    self._rewrite_deadline(finished_name)
+                if rewrite.content is not None and name_of(key) != previous_name:
+                    previous_name = name_of(key)
+                    self._rewrite_deadline(previous_name)
                 rewrite.apply(store, key)
                 self.undeleted += rewrite.undeleted
             if index % RESTORE_SLICE_ENTRIES == 0:
@@ -344,9 +362,10 @@ class StoreRestore:
 
     def _plan_rewrite(self, key: bytes, live: Leaves, saved: Leaves) -> Rewrite:
         store, undelete, overwrite = self._store, self._options.undelete, self._options.overwrite
-        if self._has_passed(self._saved_deadlines.get(name_of(key))) or (
+        has_expired = self._has_passed(self._saved_deadlines.get(name_of(key))) or (
             key in saved and all(is_expired(write[PAYLOAD], store.clock) for write in saved[key])
-        ):
+        )
+        if has_expired:
             current = content_of(key, live, store.clock)
             is_wanted = undelete if current is None else overwrite
             return Rewrite(current, problem=EXPIRED if is_wanted else "")
@@ -376,7 +395,7 @@ class StoreRestore:
         return live is None or merged < live
 
     def _rewrites_deadline(self, name: str) -> bool:
-        """Return whether `name` gets its saved deadline, which a name in use keeps by default."""
+        """Return whether `name` gets its saved deadline. A name with data needs `overwrite`."""
         return self._options.overwrite or (
             self._options.undelete and not self._store.has_name(name)
         )

@@ -17,6 +17,10 @@ class RestoreReport:
     """The effect of a restore, compared with the data that the member saw when it began.
 
     An entry is a map entry, a set element, a register, an enabled flag or a whole counter.
+
+    `added`, `changed`, `kept` and `removed` say what the restore did, and count an entry at most
+    once. `different` and `missing` compare the result with the backup, and overlap with those four:
+    an entry with a newer value than the backup's is both `kept` and `different`.
     """
 
     entries: int = 0
@@ -38,17 +42,22 @@ class RestoreReport:
 
 
 class Tally:
-    """Collects the results of a preview."""
+    """Collects the results of the preview, which compares a backup with the live data."""
 
     def __init__(self) -> None:
         self.report = RestoreReport()
         self.protected: Counter[str] = Counter()
-        """The number of removals that need permission, by name."""
+        """The number of removals that need `allow_removals`, by name."""
         self.found: set[str] = set()
-        """The selected names of which the backup has a trace, or that were selected before."""
+        """The names in `only` that are not typing errors: the backup has entries or deletes for
+        them, lists them as sharded maps, or an earlier restore with `only` has imported them.
+        """
 
     def count(self, before: Content, after: Content, saved: Content) -> None:
-        """Count an entry, given its content before and after the restore, and in the backup."""
+        """Count an entry, given its content before and after the restore, and in the backup.
+
+        None means that the entry is absent.
+        """
         report = self.report
         report.entries += saved is not None
         if after is None:

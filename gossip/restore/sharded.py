@@ -1,4 +1,8 @@
-"""Compares the snapshot of a shard in a backup with the live shard."""
+"""Compares the snapshot of a shard in a backup with the live shard.
+
+A restore first merges the snapshot, so later writes and deletes stay in effect. With `undelete` or
+`overwrite`, it then undoes those with new writes. The first of a key's concurrent writes wins.
+"""
 
 from __future__ import annotations
 
@@ -86,18 +90,19 @@ class ShardPlanner:
                 is_affected = True
                 tally.found.add(name)
             before, after = _content_of(current, now), _content_of(merged, now)
-            target = after if old == merged else _content_of(old, now)
+            in_backup = after if old == merged else _content_of(old, now)
             if before and not after and self._provenance.is_protected(current[:1], saved.known):
                 tally.protected[name] += 1
-            if options.undelete if after is None else options.overwrite:
-                if target is not None and not is_same(after, target):
+            may_rewrite = options.undelete if after is None else options.overwrite
+            if may_rewrite:
+                if in_backup is not None and not is_same(after, in_backup):
                     # Undeleting must not replace an entry that is created in the meantime.
                     operation = Operation.ADD if after is None else Operation.PUT
                     writes.append(ShardWrite(key, old[0][PAYLOAD], operation))
-                    after = target
-                elif target is None and old and expiry_of(old[0][PAYLOAD]):
+                    after = in_backup
+                elif in_backup is None and old and expiry_of(old[0][PAYLOAD]):
                     tally.add_problem(name, EXPIRED)
-            tally.count(before, after, target)
+            tally.count(before, after, in_backup)
         context = join.context(self._store.replica)
         return ShardPlan(Fragment(entries, context) if is_affected and context else None, writes)
 

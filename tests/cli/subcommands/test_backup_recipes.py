@@ -68,4 +68,18 @@ def test_each_recipe_recovers_from_its_accident(capsys, monkeypatch, tmp_path):
         assert (coterie("map get prices milk"), coterie("sharded get carts ann")) == ("2", "1")
         until(lambda: run("bounded", "decrement", "stock", "90") == 0)
         assert json.loads(coterie("bounded get stock -o json"))["value"] == 0
+
+        coterie("map put orders ann 1")
+        run_reporting(capsys, "backup", "production.backup")
+        with ready_agents(["test-1"]) as (test,):
+            run_reporting(capsys, "--agent", test.http, "restore", "production.backup")
+            coterie(f"--agent {test.http} map put prices milk 5")
+            coterie(f"--agent {test.http} drop orders")
+            run_reporting(capsys, "--agent", test.http, "backup", "other.backup")
+        assert run("restore", "other.backup") != 0
+        assert "the restore would remove 1 of" in capsys.readouterr().err
+        output = follow("The restore was refused")
+        assert "1 in 'orders'" in output
+        assert "1 added" in output
+        assert (coterie("map get prices milk"), coterie("map get orders ann")) == ("5", "1")
     assert not remaining
