@@ -1,11 +1,15 @@
 """Frees the tombstones of counter parts whose lane has no owner, as after a crash.
 
+A counter has one *part* for each *lane*, which only one process at a time owns and increments. A
+reset leaves a tombstone with the part's totals, so that only later increments count.
+
 Only the owner of a lane knows that a reset part has no later version. Such a version can be in any
 copy of a data directory, or in a backup, and would count in full if the tombstone were simply gone.
 No exact rule can therefore forget the totals that were reset, but they need only a few bits:
 
 1. Any member may remove a tombstone, if it adds the totals to the archive
-   (`coterie.crdt.maintenance.part_archive`) in the same batch.
+   (`coterie.crdt.maintenance.part_archive`) in the same batch. The archive is an internal map of
+   *blocks*, in which the name of a part determines its block and offset.
 2. Archived totals only grow, and are never removed.
 3. A member that has a later version of an archived part writes the tombstone again.
 

@@ -1,5 +1,8 @@
 """Keeps counters exact after `erase` has removed the tombstones of their parts.
 
+A counter has one *part* for each *lane*, which only one process at a time owns and increments. A
+reset leaves a tombstone with the part's totals, so that only later increments count.
+
 A tombstone contains the name of its counter, so `erase` removes it even in a lane whose owner is
 unknown. That owner may still return with an unsent change, and its part would then count in full.
 `erase` therefore leaves an anonymous record in an internal map: the name of the part, which is

@@ -1,6 +1,15 @@
 """Hands counter lanes from one process to the next, so that counters do not grow with restarts.
 
-A lane is the exclusive right to write one part in every counter (`coterie.crdt.core.lanes`).
+A counter is the sum of its *parts*. Each part has one writer, and a merge keeps its highest total.
+With a part per process, every restart would add a part to every counter. The obvious remedy is to
+let a new process continue the part of a stopped one. But suppose that A counts to 10 and becomes
+unreachable, when B has only seen 7. B continues the part and adds 2, which gives 9. When A's 10
+arrives, the merge keeps 10 instead of 12. No timeout can tell B that it has seen A's last total.
+
+B therefore continues A's parts only if A hands them over, and once B has everything that A had.
+What A hands over is a *lane*: the exclusive right to write one part in every counter. If A crashes,
+B starts a new lane, which costs space but loses no increment.
+
 Counters are exact as long as no lane has two owners, and each owner has seen all increments in its
 lane. The following rules ensure this without a timeout, a failure detector or an operator:
 
@@ -61,6 +70,8 @@ REQUEST_TIMEOUT_NS = 5 * SECOND
 RETRY_INTERVAL_NS = 10 * MILLISECOND
 """Initial backoff between requests to an acceptor. It doubles up to `Timing.reconnect_interval`."""
 
+MAX_CLAIM_BYTES = 256
+
 MAX_TOMBSTONES_PER_SLICE = 500
 """Maximum number of tombstones to remove in one slice."""
 
@@ -85,6 +96,12 @@ class PendingClaim:
     dot: Dot
     unconfirmed: set[str]
     """The acceptors that have not confirmed the claim yet."""
+
+
+class LaneRequest(NamedTuple):
+    caller: Claim
+    deadline: int
+    respond: Responder
 
 
 class Lanes:
@@ -131,14 +148,15 @@ class Lanes:
         self._unchecked: dict[str, None] = {}
         """Lanes whose records have changed, or name this process while it is still catching up."""
         self._claims: dict[str, PendingClaim] = {}
-        self._requests: deque[tuple[Claim, int, Responder]] = deque()
-        """The caller, deadline and responder of each lane request that is waiting."""
+        self._requests: deque[LaneRequest] = deque()
         self._is_caught_up = False
         """Whether this process has the cluster's data, which it needs before claiming lanes."""
         self._wants_lane = True
+        """False once this process has received a lane that it asked for, or is leaving."""
         self._asked: set[str] = set()
         """The replicas of the keepers that were asked for a lane. None is asked twice."""
         self._is_requesting = False
+        """Whether a request to a keeper is in flight."""
         self.is_acquiring = False
         """Whether readiness is waiting for a lane."""
 
@@ -198,6 +216,7 @@ class Lanes:
                 continue
             del self._unchecked[lane]
         writer = self.writer
+        # Switch to an inherited lane, unless this process has already written in its own.
         if self._owned and writer.lane == self._created and writer.last_used_lane != self._created:
             writer.lane = next(iter(self._owned))
 
@@ -225,6 +244,7 @@ class Lanes:
 
     def _hand_off(self, lane: str, record: LaneRecord) -> None:
         """Write the record that transfers or parks a lane, and stop using the lane."""
+        # Later increments need a new default lane.
         if lane == self._created:
             self._created_count += 1
             self._created = f"{self._store.replica}{self._created_count}"
@@ -249,7 +269,7 @@ class Lanes:
             self._erased_parts.run_pending((self._created, *self._owned), now)
             self.archive.run_pending(now)
         for lane in self._owned:
-            # After a crash, the counters of the ID would stay in the record forever.
+            # Remove a writer ID that has been taken, or a crash would leave it there forever.
             if self._records[lane].writer_id:
                 self._write(lane, self._records[lane]._replace(writer_id=None))
 
@@ -261,6 +281,7 @@ class Lanes:
         def has_owner(lane: str) -> bool:
             if lane in self._records:
                 return self._records[lane].owner in running
+            # A lane without a record belongs to its creator, after which it is named.
             return lane.startswith(running) and not self._map.versions(lane)
 
         return [lane for lane in self.writer.tombstones if lane and not has_owner(lane)]
@@ -361,7 +382,7 @@ class Lanes:
         if self._maps.is_leaving:
             respond(NO, now)
         else:
-            self._requests.append((caller, deadline, respond))
+            self._requests.append(LaneRequest(caller, deadline, respond))
             self._work.add("lanes")
 
     def _serve_requests(self, now: int) -> None:
@@ -399,6 +420,7 @@ class Lanes:
         while len(self._claims) < len(self._requests) + needed_here:
             if not self._claim_parked_lane(now):
                 break
+        # An unchecked lane may be one that this process is about to own.
         return len(self._claims.keys() | self._unchecked.keys()) > needed_here
 
     def hand_off_all(self, successor: Claim | None, recent: Iterable[str]) -> None:
@@ -462,7 +484,11 @@ class Lanes:
         """Confirm a claim once it is persisted locally as the only version of its record."""
         me = self._membership.me
         lane = body.partition(b"\0")[0].decode(errors="replace")
-        versions = self._map.versions(lane) if len(body) < 256 and has_disk(me.extensions) else []
+        versions = (
+            self._map.versions(lane)
+            if len(body) < MAX_CLAIM_BYTES and has_disk(me.extensions)
+            else []
+        )
         if [_encode_claim(lane, dot, directory_id(me.key)) for dot, _ in versions] == [body]:
             self._when_saved(partial(respond, YES), now)
         else:

@@ -41,6 +41,9 @@ SCAN_INTERVAL_NS = 10 * MILLISECOND
 MAX_BLOCKING_SCAN_VALUES = 4096
 """Maximum number of values to scan when the result is needed immediately."""
 
+THIS_DIRECTORY = b""
+"""Replaces the member key of an adopted replica that ran in this member's data directory."""
+
 
 class CounterRights:
     """Hands off this member's rights, and takes the rights of the replicas it is heir to."""
@@ -57,8 +60,8 @@ class CounterRights:
         self._unread: dict[str, None] = {}
         """Map entries that have changed, or whose writers are ahead of this member."""
         self._adopted: dict[str, bytes] = {}
-        """The replicas whose heir is this process without a record. The replica of a member that
-        was forced to leave maps to that member's key, and an earlier local replica maps to b"".
+        """The replicas whose heir is this process without a record. Each maps to the key of the
+        member that was forced to leave, or to `THIS_DIRECTORY`.
         """
         self._inherited: set[str] = set()
         """The other replicas whose chain of heirs ends at this process."""
@@ -116,8 +119,12 @@ class CounterRights:
             return False
         ttl = min(self._horizon / SECOND, MAX_TTL_SECONDS)
         # The earlier replicas of this directory get a record too, in case it is not used again.
-        adopted = dict.fromkeys(previous_replicas, b"") | self._adopted
-        earlier = [name for name, key in adopted.items() if not key and name not in self._heirs]
+        adopted = dict.fromkeys(previous_replicas, THIS_DIRECTORY) | self._adopted
+        earlier = [
+            name
+            for name, key in adopted.items()
+            if key == THIS_DIRECTORY and name not in self._heirs
+        ]
         for replica in (self._store.replica, *earlier):
             self._map.put_essential(replica, replica_name(successor.extensions), ttl)
         return True
@@ -148,7 +155,7 @@ class CounterRights:
 
     def adopt(self, replicas: Iterable[str]) -> None:
         """Become the heir of earlier replicas of this data directory."""
-        self._adopted |= dict.fromkeys(replicas, b"")
+        self._adopted |= dict.fromkeys(replicas, THIS_DIRECTORY)
         self._update_inherited()
 
     def inherit_from(self, removed: Claim) -> None:
@@ -233,6 +240,7 @@ class CounterRights:
         if not store.in_batch and not store.key_index.advance():
             counters = [*islice(self._scan or (), MAX_SCANNED_VALUES_PER_SLICE)]
             is_scanned = len(counters) < MAX_SCANNED_VALUES_PER_SLICE
+            # Add the counters whose rights have changed since the scan began.
             while store.queues.changed_rights and len(counters) < 2 * MAX_SCANNED_VALUES_PER_SLICE:
                 prefix, _ = store.queues.changed_rights.popitem()
                 kind = BoundedCounter.KIND, len(prefix)

@@ -1,7 +1,7 @@
 """Finds the member that inherits the counter lanes and the rights of a leaving member.
 
 The leaving member sends an offer before it hands anything off. A member that is itself leaving
-rejects the offer, so two members never bequeath everything to each other. A member that accepts
+rejects the offer, so two members never hand everything to each other. A member that accepts
 does not leave until the inheritance has arrived. Succession only saves space and keeps rights
 usable; counter values are correct without it.
 """
@@ -56,6 +56,7 @@ class Succession:
         self._pending: dict[str, int] = {}
         """The RPC number of each offer in flight, by member."""
         self._deadline: int | None = None
+        """When the search ends, or None before it has begun."""
         self._on_progress: Callable[[int], None] | None = None
 
     def find(self, now: int, on_progress: Callable[[int], None]) -> bool:

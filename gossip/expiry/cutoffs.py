@@ -2,6 +2,8 @@
 
 The cutoffs of a name are one entry of an internal map. Readers merge its concurrent values, and a
 writer stores the result of that merge, so no member's contribution is lost.
+
+A set of writes is represented as `Bounds`, which holds the last included counter of each replica.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class Cutoff(NamedTuple):
         return not (self.held or self.is_final)
 
     def retract(self) -> Cutoff:
-        """Return an empty cutoff. `resumed` stays, to override a concurrent copy of `held`."""
+        """Withdraw a mistaken cutoff. `resumed` stays, to override a concurrent copy of `held`."""
         return Cutoff(self.deadline, {}, self.resumed)
 
 

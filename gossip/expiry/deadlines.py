@@ -2,6 +2,9 @@
 
 A deadline is an entry in a last-writer-wins map, and a cancellation deletes the entry. An expiry
 instead removes only the writes that it has observed, so that a concurrent deadline stays in force.
+
+A *cutoff* records which writes to a name preceded its deadline. Release 0.5 instead leaves a
+*marker* when it drops a name: a tombstone with the timestamp of the deadline that expired.
 """
 
 from __future__ import annotations
@@ -97,6 +100,11 @@ class Deadlines:
         corrected = max(0, due_at(deadline) + offset) // MILLISECOND
         with self._store.unlimited():
             self._store.write(deadline_key(name), corrected, deadline[STAMP])
+
+    def marker(self, name: str) -> int:
+        """Return the timestamp of the marker of `name`, or 0 if there is no marker."""
+        writes = self._store.entries.get(MARKERS_SECTION + encode_key(name))
+        return writes[0][STAMP] if writes else 0
 
     def cutoffs(self, name: str) -> Cutoffs:
         return decode_cutoffs(self._store.entries.get(cutoffs_key(name), ()))

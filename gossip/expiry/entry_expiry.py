@@ -7,6 +7,13 @@ the member for only a few milliseconds at a time.
 Clocks can be wrong, so an expired entry is hidden immediately but dropped only once its expiry is
 confirmed. If this member wrote entries while its clock was wrong, it rewrites them with corrected
 expiry times.
+
+A time is *confirmed* if the clocks of most members agree with it. A hidden key moves through up to
+three queues, and leaves them as soon as its writes can be dropped:
+
+1. `newly_expired`: the writes are dropped if the time is confirmed and all members have them.
+2. `_retained`: the writes stay for a while, for the members that lack them.
+3. `_unconfirmed`: only the confirmation is missing, and is checked periodically.
 """
 
 from __future__ import annotations
@@ -95,13 +102,14 @@ class EntryExpiry:
         self._store = store
         self._clock = clock
         self._handled_steps = clock.steps
+        """The clock steps that `_on_clock_step` has seen. Each step replaces `clock.steps`."""
         self._next_clock_check = 0
         self._scheduled_expiry: int | None = None
         """The expiry time for which the timer is set."""
         self._retained: deque[RetainedKey] = deque()
         """The keys whose writes could not be dropped when they expired, oldest first."""
         self._unconfirmed: deque[tuple[int, bytes]] = deque()
-        """The keys that have outlasted their retention, each after its next check time."""
+        """The keys that have outlasted their retention, as (time of the next check, key)."""
         self._untrusted_writes = store.context.copy()
         """The writes made before the last start or host sleep. The clock may have been set since,
         so they are not dropped until the clock is trusted.
@@ -111,16 +119,18 @@ class EntryExpiry:
         self._slept_after = 0
         """The counter of the last local update before the host may have slept."""
         self._grace_until = 0
+        """Until this time, newly expired keys are retained; see `OVERDUE_GRACE_NS`."""
         self._needs_confirmation = False
         """Whether some expiry has to be moved earlier once a majority confirms the time."""
         self._announced_steps = clock.steps
+        """The clock steps for which `on_clock_change` has been called."""
         self.on_clock_change: Callable[[int], None] = lambda _: None
         self.repairs_caches = True
-        """False for an observer, which would have to hand off the writes of a repair."""
+        """Whether to call `CacheEntries.repair`. An observer would have to hand off its writes."""
 
     def reschedule(self, now: int) -> None:
         """Reschedule the expiry timer if the next expiry has changed or the clock was stepped."""
-        ends = self._store.expiries
+        expiries = self._store.expiries
         if now >= self._next_clock_check:
             self._next_clock_check = now + CLOCK_CHECK_INTERVAL_NS
             self._clock.refresh()
@@ -129,14 +139,14 @@ class EntryExpiry:
             if self._clock.steps is not self._announced_steps:
                 self._announced_steps = self._clock.steps
                 self.on_clock_change(now)
-        if ends.deadlines or ends.hidden:
+        if expiries.deadlines or expiries.hidden:
             if self._clock.steps is not self._handled_steps:
                 self._on_clock_step(now)
-            elif ends.deadlines and ends.next_expiry_ns != self._scheduled_expiry:
+            elif expiries.deadlines and expiries.next_expiry_ns != self._scheduled_expiry:
                 overdue_before = self._clock() - OVERDUE_THRESHOLD_NS
-                if (ends.next_expiry_ns or 0) < min(
-                    overdue_before, self._scheduled_expiry or MAX_TIMESTAMP
-                ):
+                next_expiry = expiries.next_expiry_ns or 0
+                is_new = next_expiry < (self._scheduled_expiry or MAX_TIMESTAMP)
+                if is_new and next_expiry < overdue_before:
                     self._grace_until = now + OVERDUE_GRACE_NS
                 self._set_timer(now)
 
@@ -153,8 +163,8 @@ class EntryExpiry:
         self._timers.set("correct", now + CORRECTION_DELAY_NS, self.correct_writes)
 
     def _set_timer(self, now: int) -> None:
-        ends = self._store.expiries
-        expires_at = self._scheduled_expiry = ends.next_expiry_ns
+        expiries = self._store.expiries
+        expires_at = self._scheduled_expiry = expiries.next_expiry_ns
         delays = [0] if self._store.queues.newly_expired else []
         if expires_at is not None:
             delays.append(expires_at - self._clock())
@@ -182,7 +192,7 @@ class EntryExpiry:
         new_bounds = NOTHING_EXPIRED if now < self._grace_until else bounds
         for _ in range(min(max_keys, len(store.queues.newly_expired))):
             key, _ = store.queues.newly_expired.popitem()
-            if not self._drop(key, new_bounds, at_once=False):
+            if not self._drop(key, new_bounds, include_unstable=False):
                 self._retained.append(
                     RetainedKey(key, now + EXPIRED_RETENTION_NS, self._grace_until)
                 )
@@ -193,7 +203,7 @@ class EntryExpiry:
                 _, key = self._unconfirmed.popleft()
             else:
                 break
-            if not self._drop(key, bounds, at_once=True):
+            if not self._drop(key, bounds, include_unstable=True):
                 self._unconfirmed.append((now + EXPIRED_RETENTION_NS, key))
         self._set_timer(now)
 
@@ -227,7 +237,7 @@ class EntryExpiry:
             self._untrusted_writes = CausalContext()
         return ExpiryBounds(self._clock.conservative_time(), self._clock.confirmed_time())
 
-    def _drop(self, key: bytes, bounds: ExpiryBounds, *, at_once: bool) -> bool:
+    def _drop(self, key: bytes, bounds: ExpiryBounds, *, include_unstable: bool) -> bool:
         """Drop the expired writes of `key` if possible, and return whether none remain."""
         store = self._store
         if self.repairs_caches:
@@ -236,7 +246,10 @@ class EntryExpiry:
         is_own = all(self._is_own((replica, counter)) for _, replica, counter, _ in writes)
         certain = bounds.own if is_own else bounds.foreign
         return store.drop_expired(
-            key, include_unstable=at_once, confirmed_ns=certain, exempt=self._untrusted_writes
+            key,
+            include_unstable=include_unstable,
+            confirmed_ns=certain,
+            exempt=self._untrusted_writes,
         )
 
     # Correcting local writes made under a wrong clock.

@@ -1,18 +1,30 @@
 """The rules that decide which writes of a name have expired, and when they may be removed.
 
-1. When a deadline passes on a member's clock, the member hides the writes that it holds, and
-   records them in a cutoff (`cutoffs.py`). No other writes expire.
-2. If the deadline turns out to be extended or cancelled, or the clock to be wrong, the cutoff does
-   not apply, and the writes are visible again.
-3. Before its first write after the deadline, a process records where its expired writes end. This
-   makes the cutoff *final*.
-4. Otherwise, the cutoff becomes final once it is confirmed and stable: every member has stopped
-   extending the deadline, and all earlier extensions have arrived.
-5. The writes of a cutoff that is final and confirmed are removed. The cutoff itself is removed
-   once their removal is stable, or in the same batch if nothing else is left of the name.
+Suppose that members A and B hold a cart whose deadline is noon, and that A extends the deadline at
+11:59 while B is cut off. The obvious design deletes the cart when a member's clock reaches noon. B
+does so, and when the link returns, its delete destroys the cart that A has rightly kept. If B
+waited for A instead, it would serve an expired cart, and a late delete would take new items too.
 
-`docs/explanation/replication.md` gives the reasons, and `test_expiry_model.py` checks the rules.
-They need no timer; `name_expiry.py` decides which member applies them, and when.
+B therefore only *hides* the cart at noon, which can be undone. It records the writes that it holds
+at that moment in a replicated *cutoff*, so later items are not affected. When A's extension
+arrives, B shows the cart again. Writes are removed only once no extension can bring them back:
+
+1. When a deadline passes on a member's clock, the member hides the writes that it holds, and adds
+   them to the cutoff (`Cutoff.held`). No other writes expire.
+2. If the deadline turns out to be extended or cancelled, or the clock to be wrong, the cutoff does
+   not apply. It is *retracted*, and the writes are visible again.
+3. Before its first write after the deadline, a process records where its expired writes end
+   (`Cutoff.resumed`). The application has begun a new cart, so this makes the cutoff *final*: it
+   replaces the deadline.
+4. A cutoff is *confirmed* once its time has certainly passed, and a member that sees this cannot
+   extend the deadline. When the confirmation is *stable*, that is, every member has it, all earlier
+   extensions have arrived. This also makes the cutoff final.
+5. A cutoff that is final and confirmed is *irrevocable*, and its writes are removed. The cutoff is
+   removed once their removal is stable, or in the same batch if nothing else is left of the name.
+
+A deadline is a `Write` whose payload is a time in milliseconds, which also identifies its cutoff.
+Sets of writes are `Bounds`: the last counter of each replica. `test_expiry_model.py` checks the
+rules. They need no timer; `name_expiry.py` decides which member applies them, and when.
 """
 
 from __future__ import annotations
@@ -33,7 +45,6 @@ from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .cutoffs import Cutoff, Cutoffs, decode_cutoffs, expired_writes, merge_cutoffs
 from .deadlines import Deadlines, cutoffs_key, data_prefix, deadline_key, due_at, is_deadline
-from .legacy_expiry import marked_cutoffs
 
 NOT_EXPIRED = -1
 
@@ -70,8 +81,9 @@ class Wait(Enum):
 class ExpiredName:
     """The local state of a name that has cutoffs."""
 
-    leaves: tuple[Entry, Entry] = ((), ())
-    """The deadlines and the stored cutoffs from which the other fields are derived."""
+    deadlines_leaf: Entry = ()
+    cutoffs_leaf: Entry = ()
+    """The two leaves of the store from which the other fields were derived."""
     unpublished: list[Cutoff] = field(default_factory=list)
     """What this member has yet to add to the stored cutoffs."""
     cutoffs: Cutoffs = field(default_factory=dict)
@@ -84,6 +96,23 @@ class ExpiredName:
     """Whether all writes of other replicas are hidden; see `REPORT_PERIOD_NS`."""
     barrier: CausalContext | None = None
     """The updates that must be stable before the next step. None after `cutoffs` has changed."""
+
+    def consume_deadlines(self, passed: set[int], stored: Cutoffs) -> None:
+        """Advance `expired_at` over the leading deadlines in `remaining` that have `passed`."""
+        while self.remaining and is_deadline(first := self.remaining[0]):
+            time = first[PAYLOAD]
+            if time not in passed:
+                break
+            # A member that learns of a deadline too late knows only what its writer did before.
+            if all(cutoff.time != time for cutoff in (*stored.values(), *self.unpublished)):
+                self.unpublished.append(Cutoff(first, bounds_of([first])))
+            self.expired_at = max(self.expired_at, time)
+            # A concurrent deadline that no member held in time comes into force.
+            if others := self.remaining[1:]:
+                cutoffs = merge_cutoffs([*stored.values(), *self.unpublished])
+                bounds = expired_writes(cutoffs, self.expired_at)
+                others = tuple(write for write in others if not is_covered(write, bounds))
+            self.remaining = others
 
 
 class ExpiredNames:
@@ -113,14 +142,7 @@ class ExpiredNames:
         """
         deadline = self._deadlines.current(name)
         cutoffs = self._deadlines.cutoffs(name)
-        cutoff = cutoffs.get(deadline[PAYLOAD]) if deadline else None
-        # A write after the deadline is always saved together with a cutoff. However, a cutoff can
-        # also arrive before the deadline, from a member that is leaving or has a faster clock.
-        if deadline is not None and (
-            cutoff is None
-            or cutoff.is_retracted
-            or (saved_at is not None and saved_at < due_at(deadline) and not cutoff.is_confirmed)
-        ):
+        if deadline is not None and _was_saved_before(deadline, cutoffs, saved_at):
             self.upcoming[name] = (deadline,)
             self._store.timed_names[data_prefix(name)] = name
         if cutoffs:
@@ -134,15 +156,16 @@ class ExpiredNames:
         state = self.expired.get(name)
         if state is None:
             return False
-        if state.hides_arrivals and not self._awaits_reports(state):
+        if state.hides_arrivals and not self._should_hide_arrivals(state):
             return True
         latest = state.cutoffs.get(state.expired_at)
         is_rewound = latest is not None and not self._has_passed(latest.deadline, latest, state)
-        return is_rewound or state.leaves != self._deadlines.leaves(name)
+        leaves = state.deadlines_leaf, state.cutoffs_leaf
+        return is_rewound or leaves != self._deadlines.leaves(name)
 
     def refresh(self, name: str) -> None:
         """Decide which writes of `name` are hidden. `HiddenWrites.advance` applies the result."""
-        writes, stored = leaves = self._deadlines.leaves(name)
+        writes, stored = self._deadlines.leaves(name)
         prefix = data_prefix(name)
         upcoming = writes[:1] if writes and is_deadline(writes[0]) else ()
         dropped = self._dropped_by_old_member(name, writes)
@@ -150,9 +173,9 @@ class ExpiredNames:
             self._hidden.set_bounds(prefix, {})
             self.expired.pop(name, None)
         elif stored or name in self.expired or (upcoming and self._clock.time_left(writes[0]) <= 0):
-            state, upcoming = self._derive(name, leaves, dropped)
+            state, upcoming = self._derive(name, writes, stored, dropped)
             bounds, replica = expired_writes(state.cutoffs, state.expired_at), self._store.replica
-            state.hides_arrivals = self._awaits_reports(state)
+            state.hides_arrivals = self._should_hide_arrivals(state)
             if state.hides_arrivals:
                 bounds = {OTHER_REPLICAS: MAX_COUNTER, replica: bounds.get(replica, 0)}
             self._hidden.set_bounds(prefix, bounds)
@@ -164,26 +187,38 @@ class ExpiredNames:
             self.upcoming[name] = upcoming
         else:
             self.upcoming.pop(name, None)
+        # The store reports accesses and merges only for the names that are registered with it.
         if upcoming or name in self.expired or prefix in self._hidden.names:
             self._store.timed_names[prefix] = name
         else:
             self._store.timed_names.pop(prefix, None)
 
-    def _dropped_by_old_member(self, name: str, writes: Entry) -> list[Cutoff]:
+    def _dropped_by_old_member(self, name: str, deadlines: Entry) -> list[Cutoff]:
+        """Return the passed cutoffs whose name release 0.5 has dropped, and mark them irrevocable.
+
+        That release removes the deadline, and leaves a marker with its timestamp. A member that
+        missed the drop and returns after the upgrade must not mistake this for a cancellation.
+        """
         state = self.expired.get(name)
         if state is None:
             return []
         passed = (cutoff for time, cutoff in state.cutoffs.items() if time <= state.expired_at)
-        revocable = [cutoff for cutoff in passed if not cutoff.is_irrevocable]
-        return marked_cutoffs(self._store, name, revocable + state.unpublished, writes)
+        cutoffs = [cutoff for cutoff in passed if not cutoff.is_irrevocable] + state.unpublished
+        marker = self._deadlines.marker(name) if cutoffs else 0
+        return [
+            cutoff._replace(is_confirmed=True, is_final=True)
+            for cutoff in cutoffs
+            if marker >= cutoff.deadline[STAMP] and cutoff.deadline not in deadlines
+        ]
 
     def _derive(
-        self, name: str, leaves: tuple[Entry, Entry], dropped: list[Cutoff]
+        self, name: str, writes: Entry, cutoffs_leaf: Entry, dropped: list[Cutoff]
     ) -> tuple[ExpiredName, Entry]:
-        """Return the new state of `name`, and its upcoming deadlines."""
-        writes, stored = leaves[0], decode_cutoffs(leaves[1])
+        """Return the new state of `name` and its upcoming deadlines, given its two leaves."""
+        stored = decode_cutoffs(cutoffs_leaf)
         previous = self.expired.get(name) or ExpiredName()
-        own, awaited = [*previous.unpublished], self.upcoming.get(name, ())
+        state = ExpiredName(writes, cutoffs_leaf, [*previous.unpublished], remaining=writes)
+        awaited = self.upcoming.get(name, ())
         # The clock keeps running, so decide only once for each deadline.
         deadlines = (*filter(is_deadline, writes), *awaited, *(c.deadline for c in stored.values()))
         passed = {
@@ -191,24 +226,15 @@ class ExpiredNames:
             for deadline in {*deadlines}
             if self._has_passed(deadline, stored.get(deadline[PAYLOAD]), previous)
         }
+
+        # Rule 1: a deadline that this member knew in time ends all the writes that it holds.
         for deadline in awaited:
             if deadline[PAYLOAD] in passed:
-                own.append(self._held_cutoff(name, deadline))
+                state.unpublished.append(self._held_cutoff(name, deadline))
                 self.on_passed(name)
 
-        state = ExpiredName(leaves, remaining=writes)
-        while state.remaining and is_deadline(first := state.remaining[0]):
-            if first[PAYLOAD] not in passed:
-                break
-            # A member that learns of a deadline too late knows only what its writer did before.
-            if all(cutoff.time != first[PAYLOAD] for cutoff in (*stored.values(), *own)):
-                own.append(Cutoff(first, bounds_of([first])))
-            state.expired_at = max(state.expired_at, first[PAYLOAD])
-            # A concurrent deadline that no member held in time comes into force.
-            if others := state.remaining[1:]:
-                bounds = expired_writes(merge_cutoffs([*stored.values(), *own]), state.expired_at)
-                others = tuple(write for write in others if not is_covered(write, bounds))
-            state.remaining = others
+        # Find the latest expiry among the deadlines, and the final cutoffs that have replaced one.
+        state.consume_deadlines(passed, stored)
         upcoming = [*filter(is_deadline, state.remaining[:1])]
         for time, cutoff in stored.items():
             if cutoff.is_final and not _is_superseded(cutoff, writes):
@@ -216,25 +242,33 @@ class ExpiredNames:
                     state.expired_at = max(state.expired_at, time)
                 else:
                     upcoming.append(cutoff.deadline)
-
         if dropped:
             state.expired_at = max(state.expired_at, *(cutoff.time for cutoff in dropped))
-            own = [*merge_cutoffs(own + dropped).values()]
-        own = [cutoff for cutoff in own if cutoff.time <= state.expired_at]
+            state.unpublished = [*merge_cutoffs(state.unpublished + dropped).values()]
+
+        # Rule 2: keep this member's own cutoffs only if they still apply.
+        own = [cutoff for cutoff in state.unpublished if cutoff.time <= state.expired_at]
         state.cutoffs = merge_cutoffs([*stored.values(), *own]) if own else stored
         state.unpublished = own if state.cutoffs != stored else []
-        state.hides_arrivals = previous.hides_arrivals and state.expired_at == previous.expired_at
-        if (state.cutoffs, state.expired_at) == (previous.cutoffs, previous.expired_at):
-            state.barrier = previous.barrier
+
+        if state.expired_at == previous.expired_at:
+            state.hides_arrivals = previous.hides_arrivals
+            if state.cutoffs == previous.cutoffs:
+                state.barrier = previous.barrier
         return state, tuple(upcoming)
 
-    def _awaits_reports(self, state: ExpiredName) -> bool:
+    def _should_hide_arrivals(self, state: ExpiredName) -> bool:
+        """Return whether a write that arrives now was probably made before the deadline."""
         latest = state.cutoffs.get(state.expired_at)
-        if latest is None or latest.resumed.keys() - {self._store.replica}:
+        if latest is None:
             return False
-        # A local write must not reveal anything.
-        is_continued = state.hides_arrivals and self._store.replica in latest.resumed
-        if (latest.is_final or state.remaining) and not is_continued:
+        if latest.resumed.keys() - {self._store.replica}:
+            # Another process has written after the deadline, and its writes must be visible.
+            return False
+        is_deadline_replaced = latest.is_final or bool(state.remaining)
+        # A local write also makes the cutoff final, but must not reveal what was hidden until now.
+        has_resumed_while_hiding = state.hides_arrivals and self._store.replica in latest.resumed
+        if is_deadline_replaced and not has_resumed_while_hiding:
             return False
         return self._store.clock.current_time() < due_at(latest.deadline) + REPORT_PERIOD_NS
 
@@ -248,7 +282,9 @@ class ExpiredNames:
 
     def _held_cutoff(self, name: str, deadline: Write) -> Cutoff:
         """Return a cutoff that covers everything that the store holds under `name`."""
-        losers = [write for write in self._deadlines.writes(name) if write[:3] < deadline[:3]]
+        # The concurrent deadlines that have lost against `deadline` expire with it.
+        writes = self._deadlines.writes(name)
+        losers = [write for write in writes if write[:PAYLOAD] < deadline[:PAYLOAD]]
         held = chain(self._hidden.writes(data_prefix(name)), losers, [deadline])
         return Cutoff(deadline, bounds_of(held))
 
@@ -262,7 +298,8 @@ class ExpiredNames:
         if latest is None or (latest.is_final and replica in latest.resumed):
             return
         # In a batch, `state` does not follow the store, because the batch may be rolled back.
-        if state.leaves[1] == self._deadlines.leaves(name)[1]:
+        _, cutoffs_leaf = self._deadlines.leaves(name)
+        if state.cutoffs_leaf == cutoffs_leaf:
             resumed = {replica: expired_writes(state.cutoffs, latest.time).get(replica, 0)}
             self._add(name, latest._replace(resumed=resumed, is_final=True))
 
@@ -304,7 +341,7 @@ class ExpiredNames:
             for cutoff in state.cutoffs.values()
             if cutoff.time > state.expired_at and not (cutoff.is_confirmed or cutoff.is_retracted)
             if self._clock.is_certainly_ahead(cutoff.deadline)
-            or _is_superseded(cutoff, state.leaves[0])
+            or _is_superseded(cutoff, state.deadlines_leaf)
         ]
         if mistaken:
             self._retract(name, mistaken)
@@ -342,10 +379,12 @@ class ExpiredNames:
         state = self.expired[name]
         latest = state.cutoffs.get(state.expired_at)
         if is_stable and latest is not None and not latest.is_final:
+            # Rule 4: every member has the confirmation, and no extension has arrived.
             if self._remove_whole_name(name, max_keys):
                 return Wait.NOTHING
             self._add(name, latest._replace(is_final=True))
         elif is_stable:
+            # Rule 5: remove any writes that are left, or else the cutoffs themselves.
             state.barrier = None
             if not self._remove(name, expired_writes(state.cutoffs, state.expired_at), max_keys):
                 self._write(name, {}, state.remaining)
@@ -355,9 +394,10 @@ class ExpiredNames:
         elif may_confirm and (confirmed := [*self._newly_confirmed(state)]):
             self._add(name, *confirmed)
         self.publish(name)
-        if name not in self.expired:
-            return Wait.NOTHING
+        return self._remove_or_wait(name, max_keys) if name in self.expired else Wait.NOTHING
 
+    def _remove_or_wait(self, name: str, max_keys: int) -> Wait:
+        """Remove the writes of an irrevocable cutoff, and return what the next step needs."""
         state = self.expired[name]
         if removed := self._remove(name, self._removable_writes(state), max_keys):
             state.barrier = None
@@ -401,11 +441,13 @@ class ExpiredNames:
         first = next(iter(state.cutoffs.values()), None)
         if first is None or not first.is_irrevocable:
             return {}
-        # A gap before a write may be the update in which its writer has excluded the write.
+        # Stop at the first missing update of each replica. That update may have set `resumed`,
+        # which would exempt the writes after it.
         seen = self._store.context.seen
         return {replica: min(last, seen(replica)) for replica, last in first.held.items()}
 
     def _remove(self, name: str, bounds: Bounds, max_keys: int) -> int:
+        """Remove hidden writes within `bounds`, and return the number of keys that changed."""
         removal = self._hidden.take_removal(data_prefix(name), bounds, max_keys)
         if removal.kept:
             self._store.remove_hidden(removal)
@@ -414,15 +456,18 @@ class ExpiredNames:
     # Writing the cutoffs.
 
     def _add(self, name: str, *cutoffs: Cutoff) -> None:
+        """Store the known cutoffs together with `cutoffs`. A final cutoff removes its deadline."""
         state = self.expired[name]
         merged = merge_cutoffs([*state.cutoffs.values(), *cutoffs])
         latest = merged.get(state.expired_at)
-        deadlines = state.remaining if latest is not None and latest.is_final else state.leaves[0]
+        deadlines = (
+            state.remaining if latest is not None and latest.is_final else state.deadlines_leaf
+        )
         self._write(name, merged, deadlines)
         if not self._store.in_batch:
             # The same writes have expired, so a full refresh is not needed.
             state.cutoffs, state.unpublished, state.barrier = merged, [], None
-            state.leaves = self._deadlines.leaves(name)
+            state.deadlines_leaf, state.cutoffs_leaf = self._deadlines.leaves(name)
             if state.remaining:
                 self.refresh(name)
 
@@ -456,8 +501,19 @@ class ExpiredNames:
             self._store.write_many(writes, removals, as_batch=True)
 
 
+def _was_saved_before(deadline: Write, cutoffs: Cutoffs, saved_at: int | None) -> bool:
+    """Return whether all writes to a name that were loaded from the disk precede `deadline`."""
+    cutoff = cutoffs.get(deadline[PAYLOAD])
+    # A write after the deadline is always saved together with a cutoff.
+    if cutoff is None or cutoff.is_retracted:
+        return True
+    # A cutoff can also arrive early, from a member that is leaving or has a faster clock.
+    return saved_at is not None and saved_at < due_at(deadline) and not cutoff.is_confirmed
+
+
 def _is_superseded(cutoff: Cutoff, deadlines: Entry) -> bool:
     """Return whether the deadline of an unconfirmed `cutoff` was extended or cancelled in time."""
+    # An equal timestamp means that the writer has corrected the deadline after a clock step.
     return not cutoff.is_confirmed and any(
         cutoff.deadline[STAMP] <= write[STAMP] < due_at(cutoff.deadline)
         or write[STAMP] == cutoff.deadline[STAMP]

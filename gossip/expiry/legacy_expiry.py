@@ -1,38 +1,35 @@
 """Expires names as release 0.5 does, while a member of that release is expected.
 
-Such a member ignores cutoffs, so no member hides a name. The live member with the lowest name drops
-it once the time is confirmed, and the other members step in a few seconds later. The drop leaves a
-*marker*: a tombstone in an internal map, with the timestamp of the deadline that expired.
+Such a member cannot hide an expired name, so no member does. The live member with the lowest name
+drops it once most clocks confirm the time, and the other members step in a few seconds later. The
+drop leaves a *marker*: a tombstone in an internal map, with the timestamp of the deadline that
+expired. A member that receives the marker removes the *late writes*, which the drop has missed.
 
-A member that holds a deadline and receives its marker removes the *late writes*, which it stored
-under the name just before. A write that was made after its writer saw the marker must stay, but can
-overtake the marker. Such a write travels with its sender's full context, so its key has an extra
-context until the marker arrives. A write is therefore late only if this member had it while its key
-had no extra context.
+A drop cannot be undone, so it waits whenever an extension of the deadline may still be on its way.
 
-This module and `ShortContexts.is_barrier` can go when protocol 5 is no longer supported, except for
-`marked_cutoffs`, which serves stored markers.
+This module, `legacy_late_writes.py` and `ShortContexts.is_barrier` can go when protocol 5 is no
+longer supported.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import NamedTuple
 
 from sortedcontainers import SortedList
 
-from coterie.crdt import CausalContext, Store
+from coterie.crdt import Store
 from coterie.crdt.core.clock import MAX_TIMESTAMP
-from coterie.crdt.core.fragment import EMPTY_CONTEXT, STAMP, Entry, NewWrite, Write, dot_of
-from coterie.crdt.core.keys import after_prefix, encode_key, split
+from coterie.crdt.core.fragment import STAMP, NewWrite, Write, dot_of
+from coterie.crdt.core.keys import encode_key, split
 from coterie.crdt.core.values import DELETED
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
-from .cutoffs import Cutoff
+from .check_timer import MAX_CHECK_INTERVAL_NS, TAKEOVER_DELAY_NS, CheckTimer
 from .deadlines import MARKERS_SECTION, Deadlines, data_prefix, deadline_key, due_at
 from .entry_expiry import (
     MAX_EXPIRED_KEYS_PER_SLICE,
@@ -41,12 +38,10 @@ from .entry_expiry import (
     EntryExpiry,
     Proof,
 )
+from .legacy_late_writes import LateWrites
 
 CUTOFF_PROTOCOL = 6
 """The first protocol version whose members read cutoffs."""
-
-TAKEOVER_DELAY_NS = 5 * SECOND
-"""How long the other members wait for the member with the lowest name to act."""
 
 RETRY_INTERVAL_NS = SECOND
 """Interval between checks of a deadline that has passed, but on which this member cannot act."""
@@ -59,103 +54,15 @@ MARKER_WAIT_NS = 3 * SECOND
 this member then knows that it is behind, and keeps waiting.
 """
 
-MAX_CHECK_INTERVAL_NS = 10 * SECOND
-"""Maximum interval between checks, because the wall clock may be set at any time."""
 
-KnownDeadline = tuple[Write, int]
-"""A deadline, with the name's marker at the time of its arrival."""
-
-MAX_KEYS_AHEAD = 256
-"""While more keys have an extra context, the previous checkpoint stays in use, which is safe."""
-
-
-class Checkpoint(NamedTuple):
-    """The writes that a member had, together with all markers that their writers had seen."""
-
-    context: CausalContext
-    keys_ahead: dict[bytes, CausalContext]
-    """For each key with an extra context, the earlier context that applies instead."""
-
-
-class Sweep(NamedTuple):
-    """A pass over the keys of an expired name."""
-
-    cursor: bytes
-    end: bytes | None
-    checkpoint: Checkpoint
-    """The last checkpoint before the marker arrived."""
-    last_own: int
-    """The counter of the last local update before the marker arrived."""
-
-
-class LateWrites:
-    """Finds and removes late writes."""
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._checkpoint = Checkpoint(EMPTY_CONTEXT, {})
-        self._join_count = -1
-        self.sweeps: deque[Sweep] = deque()
-        """The sweeps that `advance` has yet to finish."""
-
-    def take_checkpoint(self) -> None:
-        """Record the current state. Every marker in the store must have been handled."""
-        store, (previous, keys_ahead) = self._store, self._checkpoint
-        if store.join_count != self._join_count and len(store.extra_contexts) <= MAX_KEYS_AHEAD:
-            self._join_count = store.join_count
-            # The context needs no copy, because only local updates modify it in place.
-            self._checkpoint = Checkpoint(
-                store.context,
-                {
-                    key: keys_ahead.get(key, previous)
-                    for key, extra in store.extra_contexts.items()
-                    if not store.context.covers(extra)
-                },
-            )
-
-    def on_marker(self, name: str) -> None:
-        """Start removing the late writes of `name`, whose marker has just arrived."""
-        store, prefix = self._store, data_prefix(name)
-        last_own = store.context.last(store.replica)
-        # The first slice cannot wait, or the next increment would continue a late counter part.
-        self._remove_slice(Sweep(prefix, after_prefix(prefix), self._checkpoint, last_own))
-
-    def advance(self) -> None:
-        """Process the next slice of an unfinished sweep."""
-        self._remove_slice(self.sweeps.popleft())
-
-    def _remove_slice(self, sweep: Sweep) -> None:
-        store = self._store
-        if store.in_batch:
-            self.sweeps.append(sweep)
-            return
-        keys = [*islice(store.key_index.range(sweep.cursor, sweep.end), MAX_EXPIRED_KEYS_PER_SLICE)]
-        if late := [key for key in keys if self._is_late(key, sweep)]:
-            with store.unlimited():
-                store.remove(late)
-        if len(keys) == MAX_EXPIRED_KEYS_PER_SLICE:
-            self.sweeps.append(sweep._replace(cursor=keys[-1] + b"\0"))
-
-    def _is_late(self, key: bytes, sweep: Sweep) -> bool:
-        """Return whether all writes of `key` are late, apart from tombstones."""
-        store, kind = self._store, self._store.schema.leaf_type(key)
-        before = sweep.checkpoint.keys_ahead.get(key, sweep.checkpoint.context)
-        for write in store.entries[key]:
-            _, replica, counter, _ = write
-            is_own = replica == store.replica
-            is_late = counter <= sweep.last_own if is_own else (replica, counter) in before
-            if not is_late and kind.is_visible((write,)):
-                return False
-        return True
+class KnownDeadline(NamedTuple):
+    deadline: Write
+    marker: int
+    """The timestamp of the name's marker when the deadline arrived."""
 
 
 class MarkedDeadlines(Deadlines):
     """Reads and writes the markers of expired deadlines."""
-
-    def marker(self, name: str) -> int:
-        """Return the timestamp of the marker of `name`, or 0 if there is no marker."""
-        writes = self._store.entries.get(MARKERS_SECTION + encode_key(name))
-        return writes[0][STAMP] if writes else 0
 
     def new_marker(self, name: str, deadline: Write) -> NewWrite:
         """Return the write that marks `deadline` as expired."""
@@ -166,20 +73,6 @@ class MarkedDeadlines(Deadlines):
         """Return whether the store key `key` belongs to a name that has a marker."""
         encoded_name, _ = split(key)
         return MARKERS_SECTION + encoded_name in self._store.entries
-
-
-def marked_cutoffs(store: Store, name: str, cutoffs: list[Cutoff], writes: Entry) -> list[Cutoff]:
-    """Return those of the passed `cutoffs` whose deadlines a marker has ended, as irrevocable.
-
-    A member can miss a drop, and return after the upgrade. It then hides its late writes, and must
-    not mistake the removal of the deadline from `writes` for a cancellation.
-    """
-    marker = MarkedDeadlines(store).marker(name) if cutoffs else 0
-    return [
-        cutoff._replace(is_confirmed=True, is_final=True)
-        for cutoff in cutoffs
-        if marker >= cutoff.deadline[STAMP] and cutoff.deadline not in writes
-    ]
 
 
 class LegacyExpiry:
@@ -200,7 +93,7 @@ class LegacyExpiry:
     ) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(LegacyExpiry)
+        self._timer = CheckTimer(shared.timers.scope(LegacyExpiry), self._check)
         self._store = store
         self._maps = maps
         self._expiry = expiry
@@ -211,6 +104,7 @@ class LegacyExpiry:
         self.is_active = False
         """Whether a member of release 0.5 is running or expected."""
         self._table_version = -1, 0
+        """Identifies the state of the member table from which `_old_members` was computed."""
         self._old_members: tuple[tuple[str, bool], ...] = ()
         """The name of each known member of release 0.5, and whether the member is running."""
         self._changed: dict[str, bool] = {}
@@ -227,12 +121,11 @@ class LegacyExpiry:
         """
         self._postponed: set[str] = set()
         """The names whose drop has waited for a marker. They wait in `_overdue`, and only once."""
-        self._check_at = 0
         self._paused_until = dict.fromkeys(Proof, 0)
         """When each queue resumes after a suspension, or after a wait for other members' clocks.
         The pause lets an extension arrive that this member has missed in the meantime.
         """
-        self._progress = 0, 0
+        self._last_remote_drop = 0, 0
         """When another member last dropped a name, and the deadline of that name."""
 
     def follow_members(self, is_expected: Callable[[str], bool], names: Iterable[str]) -> bool:
@@ -294,8 +187,8 @@ class LegacyExpiry:
         return is_same or has_passed or not writes
 
     def _on_expired_elsewhere(self, name: str, now: int) -> None:
-        deadline, _ = self._known[name]
-        self._progress = now, due_at(deadline)
+        deadline = self._known[name].deadline
+        self._last_remote_drop = now, due_at(deadline)
         self._on_expired(name)
         with self._shared.housekeeping():
             self._late_writes.on_marker(name)
@@ -308,7 +201,7 @@ class LegacyExpiry:
         self._forget(name)
         if deadline is None:
             return
-        self._known[name] = deadline, self._deadlines.marker(name)
+        self._known[name] = KnownDeadline(deadline, self._deadlines.marker(name))
         writer, _ = dot_of(deadline)
         is_overdue = due_at(deadline) < store.clock.current_time() - OVERDUE_THRESHOLD_NS
         if is_overdue and writer != store.replica:
@@ -317,11 +210,11 @@ class LegacyExpiry:
             self._enqueue(name)
 
     def _enqueue(self, name: str) -> None:
-        deadline, _ = self._known[name]
+        deadline = self._known[name].deadline
         self._queues[self._expiry.required_proof(dot_of(deadline))].add((due_at(deadline), name))
 
     def _dequeue(self, name: str) -> None:
-        deadline, _ = self._known[name]
+        deadline = self._known[name].deadline
         item = due_at(deadline), name
         for queue in self._queues.values():
             queue.discard(item)
@@ -336,7 +229,7 @@ class LegacyExpiry:
     # The timer.
 
     def _heads(self) -> list[tuple[int, str, Proof]]:
-        """Return the first deadline of each queue, earliest first."""
+        """Return the time, name and queue of the first deadline in each queue, earliest first."""
         return sorted([(*queue[0], proof) for proof, queue in self._queues.items() if queue])
 
     def _time_to_next_deadline(self) -> int:
@@ -352,18 +245,14 @@ class LegacyExpiry:
             return
         elif self._overdue:
             delay = min(delay, next(iter(self._overdue.values())) - now)
-        # Wait at least a millisecond, so that other work gets a turn.
-        at = now + max(MILLISECOND, min(delay, MAX_CHECK_INTERVAL_NS))
-        if "check" not in self._timers or at < self._check_at:
-            self._check_at = at
-            self._timers.set("check", at, self._check)
+        self._timer.run_within(delay, now)
 
     def _check(self, now: int) -> None:
         """Do one slice of work."""
         store, delay = self._store, 0
         if store.frozen:
             return
-        if now > self._check_at + OVERDUE_THRESHOLD_NS and self._membership.others():
+        if now > self._timer.due_at + OVERDUE_THRESHOLD_NS and self._membership.others():
             # The process has been suspended.
             self._paused_until = dict.fromkeys(Proof, now + TAKEOVER_DELAY_NS)
         # The queues must reflect the merges and writes that precede the timer in this step.
@@ -404,7 +293,7 @@ class LegacyExpiry:
             name = self._next_expired(takeover_delay, now)
             if name is None:
                 break
-            deadline, _ = self._known[name]
+            deadline = self._known[name].deadline
             data = [*islice(store.keys(data_prefix(name)), MAX_EXPIRED_KEYS_PER_SLICE + 1)]
             if name not in self._postponed and self._may_lack_marker(deadline, data):
                 self._postpone(name, now)
@@ -438,7 +327,7 @@ class LegacyExpiry:
 
     def _is_another_member_dropping(self, now: int) -> bool:
         """Return whether another member is still working through earlier deadlines."""
-        dropped_at, reached = self._progress
+        dropped_at, reached = self._last_remote_drop
         is_earlier = all(reached <= at for at, _, _ in self._heads())
         return reached > 0 and is_earlier and now < dropped_at + RETRY_INTERVAL_NS
 
@@ -446,16 +335,18 @@ class LegacyExpiry:
         """Return the name with the earliest deadline that has certainly passed."""
         expiry = self._expiry
         for at, name, proof in self._heads():
-            deadline, _ = self._known[name]
+            deadline = self._known[name].deadline
             write = dot_of(deadline)
             # `has_expired` reads the clock, which may reveal a step, so it must come first.
             has_expired = expiry.has_expired(at + takeover_delay, write)
+            # This process set the deadline with a wrong clock, and is about to move it.
             if expiry.correction(write):
                 continue
             if has_expired:
                 if now >= self._paused_until[proof]:
                     return name
             elif at + takeover_delay + OVERDUE_THRESHOLD_NS < self._store.clock.current_time():
+                # The time is long past but unconfirmed, so this member may be cut off.
                 self._paused_until[proof] = now + TAKEOVER_DELAY_NS
         return None
 

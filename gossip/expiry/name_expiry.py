@@ -4,6 +4,15 @@ Every member hides a name at its deadline: from a timer, or earlier if the appli
 first. The live member with the lowest name then removes the hidden writes, and the other members
 step in if it does not. These delays only avoid duplicate work. If many names have expired, each
 member removes the names whose deadlines it has set, so that it cannot outrun their removal.
+
+The writes that expire are recorded in a replicated *cutoff*. Before they are removed, the cutoff
+must be *confirmed*, because its time has certainly passed, and usually *stable*, because all
+members have it. `ExpiredNames` takes these steps, and this module moves names through four queues:
+
+    _changed     An update or an access has affected the name. `run_pending` schedules it again.
+    _to_hide     The name waits for its deadline, or has *pending* keys to hide or reveal.
+    _to_remove   The name has expired, and waits for its next step toward removal.
+    _unstable    The next step waits until a causal context, the name's *barrier*, is stable.
 """
 
 from __future__ import annotations
@@ -11,12 +20,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from itertools import chain
+from typing import NamedTuple
 
 from sortedcontainers import SortedList
 
 from coterie.crdt import CrdtError, Store
 from coterie.crdt.core.fragment import PAYLOAD, Write, dot_of
 from coterie.crdt.core.keys import decode_key
+from coterie.crdt.store.hidden_writes import HiddenName
 from coterie.crdt.store.store import INTERNAL
 from coterie.gossip.internal_maps import InternalMaps
 from coterie.gossip.member import replica_name
@@ -25,6 +36,7 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.persistence import Persistence
 from coterie.gossip.timing import MILLISECOND, SECOND
 
+from .check_timer import MAX_CHECK_INTERVAL_NS, TAKEOVER_DELAY_NS, CheckTimer
 from .deadlines import (
     CUTOFFS_MAP,
     CUTOFFS_SECTION,
@@ -41,12 +53,9 @@ from .entry_expiry import (
     OVERDUE_THRESHOLD_NS,
     EntryExpiry,
 )
-from .expired_names import REPORT_PERIOD_NS, ExpiredNames, Wait
+from .expired_names import REPORT_PERIOD_NS, ExpiredName, ExpiredNames, Wait
 from .expiry_races import ExpiryRaces
 from .legacy_expiry import LegacyExpiry
-
-TAKEOVER_DELAY_NS = 5 * SECOND
-"""How long the other members wait for the member with the lowest name to act."""
 
 TAKEOVER_DELAY_PER_ITEM_NS = 2 * MILLISECOND
 """Added to the delay for each expired name, and for each key of the name."""
@@ -60,14 +69,18 @@ MIN_RETRY_INTERVAL_NS = SECOND
 MAX_RETRY_INTERVAL_NS = 60 * SECOND
 """The interval between attempts to confirm a deadline grows with the age of the deadline."""
 
-MAX_CHECK_INTERVAL_NS = 10 * SECOND
-"""Maximum interval between checks, because the wall clock may be set at any time."""
-
 KEYS_PER_NAME = 8
 """One step for a name takes about as long as the removal of this many keys."""
 
 UPDATES_PER_NAME = 2 * KEYS_PER_NAME
 """What a new deadline counts for in the pacer, because removing a name takes several steps."""
+
+
+class GracePeriod(NamedTuple):
+    """The time before which this member does not confirm the latest cutoff of a name."""
+
+    cutoff_time: int
+    ends_at: int
 
 
 class NameQueue:
@@ -138,7 +151,7 @@ class NameExpiry:
     ) -> None:
         self._shared = shared
         self._membership = shared.membership
-        self._timers = shared.timers.scope(NameExpiry)
+        self._timer = CheckTimer(shared.timers.scope(NameExpiry), self._check)
         self._store = store
         self._hidden = store.hidden
         self._maps = maps
@@ -153,19 +166,19 @@ class NameExpiry:
         self.is_used = False
         """Whether any name has had a deadline. From then on, each step must call `run_pending`."""
         self._changed: dict[str, bool] = {}
-        """The names to schedule again, each with whether an update has changed it."""
+        """The names to schedule again, each with whether an update has changed it. False means
+        that the name needs no refresh, because only time has passed or it was just loaded.
+        """
         self._known_after: dict[str, int] = {}
-        """The local counter at the arrival of each upcoming deadline."""
+        """The local counter at the arrival of each upcoming deadline, for `ExpiryRaces`."""
         self._to_hide = NameQueue()
         """The names with upcoming deadlines or with pending keys, by cluster time."""
         self._to_remove = NameQueue()
         """The expired names, by the time of their next step."""
         self._unstable: OrderedDict[str, None] = OrderedDict()
         """The expired names that wait for their barriers, oldest barrier first."""
-        self._grace_periods: dict[str, tuple[int, int]] = {}
-        """The latest cutoff of each expired name, and when this member may confirm it."""
+        self._grace_periods: dict[str, GracePeriod] = {}
         self._names_to_correct: list[str] = []
-        self._check_at = 0
         for name in (DEADLINES_MAP, CUTOFFS_MAP, MARKERS_MAP):
             maps.open(name.removeprefix(INTERNAL), self._on_changed)
         expiry.on_clock_change = self._on_clock_change
@@ -180,7 +193,8 @@ class NameExpiry:
             for key in [key for key in keys if key.startswith(section)]:
                 del keys[key]
                 if isinstance(name := decode_key(key[len(section) :]), str):
-                    self.is_used, self._changed[name] = True, False
+                    self.is_used = True
+                    self._changed[name] = False
         self._follow_members()
         for name in self._changed:
             self._names.recover(name, persistence.save_time())
@@ -204,6 +218,7 @@ class NameExpiry:
         if ttl is None and self._current(name) is not None:
             self._write(name, None)
         elif not self._store.has_name(name):
+            # The name may have expired between the application's write and this call.
             if not self._races.is_race(name):
                 raise KeyError(name)
         elif ttl is not None:
@@ -300,7 +315,8 @@ class NameExpiry:
                 if is_updated and (name not in names.expired or names.is_stale(name)):
                     names.refresh(name)
                 state = names.expired.get(name)
-                if state is not None and (is_updated or state.leaves[1]):
+                # Until the stored name changes, `recover` can derive an unpublished cutoff again.
+                if state is not None and (is_updated or state.cutoffs_leaf):
                     self._publish(name)
                 self._schedule(name, now)
             self._schedule_check(now)
@@ -329,13 +345,16 @@ class NameExpiry:
                 self._shared.pacer.add_updates(UPDATES_PER_NAME)
                 self._known_after[name] = store.context.last(store.replica)
             hide_at = min([due_at(write) + self._clock.correction(write) for write in upcoming])
+            # `LegacyExpiry` drops the name instead.
             if self._legacy.is_active and hide_at <= store.clock.current_time():
                 hide_at = None
         else:
             self._known_after.pop(name, None)
+        # Writes that arrive just after a deadline are hidden too, until `REPORT_PERIOD_NS` ends.
         if state is not None and state.hides_arrivals:
             ends_at = state.expired_at * MILLISECOND + REPORT_PERIOD_NS
             hide_at = min(ends_at, hide_at or ends_at)
+        # Empty bounds mean that the name is being revealed.
         is_pending = hidden is not None and (hidden.pending or not hidden.bounds)
         self._to_hide.set(name, 0 if is_pending else hide_at)
 
@@ -343,26 +362,32 @@ class NameExpiry:
             self._to_remove.set(name, None)
             self._unstable.pop(name, None)
             self._grace_periods.pop(name, None)
-            return
-        cutoff, ends_at = self._grace_periods.get(name, (None, now))
-        if cutoff != state.expired_at:
+        else:
+            self._schedule_removal(name, state, hidden, now)
+
+    def _schedule_removal(
+        self, name: str, state: ExpiredName, hidden: HiddenName | None, now: int
+    ) -> None:
+        cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
+        if cutoff_time != state.expired_at:
             # The writer of an overdue deadline may have a slow clock, and needs time to correct it.
             if self._age(name) > OVERDUE_THRESHOLD_NS and state.expired_at in state.cutoffs:
                 ends_at = now + OVERDUE_GRACE_NS
-            self._grace_periods[name] = state.expired_at, ends_at
+            self._grace_periods[name] = GracePeriod(state.expired_at, ends_at)
         if state.barrier is None:
             self._unstable.pop(name, None)
         latest = state.cutoffs.get(state.expired_at)
         if hidden and hidden.replaced_parts and latest and latest.is_irrevocable:
-            # No other member may know the totals to reset.
+            # A merge has replaced expired parts of a counter. Only this member may know their
+            # totals, so it must reset them itself.
             self._to_remove.set(name, now)
         elif name not in self._unstable:
-            at = now + self._takeover_delay(
-                name, len(hidden.keys) + len(hidden.pending) if hidden else 0
-            )
+            key_count = len(hidden.keys) + len(hidden.pending) if hidden else 0
+            at = now + self._takeover_delay(name, key_count)
             self._to_remove.set(name, min(at, self._to_remove.times.get(name, at)))
 
     def _age(self, name: str) -> int:
+        """Return the nanoseconds since `name` expired."""
         return self._store.clock.current_time() - self._names.expired[name].expired_at * MILLISECOND
 
     def _is_responsible(self, name: str) -> bool:
@@ -397,11 +422,7 @@ class NameExpiry:
         )
         if self._names_to_correct or self._first_stable() is not None:
             delay = 0
-        # Wait at least a millisecond, so that other work gets a turn.
-        at = now + max(MILLISECOND, delay)
-        if "check" not in self._timers or at < self._check_at:
-            self._check_at = at
-            self._timers.set("check", at, self._check)
+        self._timer.run_within(delay, now)
 
     def _check(self, now: int) -> None:
         """Do the slices of work that the pacer allows."""
@@ -430,7 +451,7 @@ class NameExpiry:
             if name not in self._names.expired:
                 # The name may just have been revealed, and then needs no more tracking.
                 self._names.refresh(name)
-            elif self._names.expired[name].leaves[1]:
+            elif self._names.expired[name].cutoffs_leaf:
                 self._publish(name)
             self._schedule(name, now)
 
@@ -460,7 +481,7 @@ class NameExpiry:
             and not store.log
             and not store.collector.declared_stable.covers(store.context)
         ):
-            # Stability is computed only while the log has an update.
+            # Stability is computed only while the log has an update, so repeat a write.
             name = next(iter(self._unstable))
             store.write(*self._deadlines.cutoffs_write(name, self._deadlines.cutoffs(name)))
 
@@ -475,8 +496,10 @@ class NameExpiry:
             if name not in names.expired or (hidden and hidden.pending):
                 self._changed.setdefault(name, False)
                 continue
-            cutoff, grace_ends_at = self._grace_periods[name]
-            may_confirm = cutoff == names.expired[name].expired_at and now >= grace_ends_at
+            grace = self._grace_periods[name]
+            may_confirm = (
+                grace.cutoff_time == names.expired[name].expired_at and now >= grace.ends_at
+            )
             counter = store.context.last(store.replica)
             wait = names.advance(
                 name,
@@ -494,7 +517,7 @@ class NameExpiry:
                 )
             elif wait is Wait.CONFIRMATION:
                 delay = min(max(MIN_RETRY_INTERVAL_NS, self._age(name) // 4), MAX_RETRY_INTERVAL_NS)
-                self._to_remove.set(name, grace_ends_at if now < grace_ends_at else now + delay)
+                self._to_remove.set(name, grace.ends_at if now < grace.ends_at else now + delay)
 
     # Leaving the cluster.
 

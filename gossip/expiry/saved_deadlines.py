@@ -1,5 +1,6 @@
 """Applies the deadlines in a backup, or in the data directory of another member.
 
+When a deadline passes, the members record the writes that expire with it in a *cutoff*.
 A member that learns of a deadline after it has passed cannot tell which writes preceded it. A saved
 state can: if it has a deadline without a cutoff, all of its writes to that name are earlier.
 """
@@ -53,6 +54,7 @@ class SavedDeadlines:
         for prefix, writes in overdue.items():
             name, saved = str(decode_key(split(prefix)[0])), self._deadlines[prefix]
             time = saved[0][PAYLOAD]
+            # The target may have extended or cancelled the saved deadline, and then keeps the data.
             is_known = time in (*live.cutoffs(name), *(w[PAYLOAD] for w in live.writes(name)))
             if is_known and time not in self._cutoffs.get(prefix, ()):
                 live.add_cutoff(name, Cutoff(saved[0], bounds_of([*writes, *saved])))

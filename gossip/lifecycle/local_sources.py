@@ -74,7 +74,7 @@ class StartupPlacement(Placement):
     def __init__(self, shared: PeerContext, announcements: Announcements) -> None:
         super().__init__(shared, announcements)
         self.expected_directories: set[str] = set()
-        """The IDs of the directories with shards, until all have a participant at once."""
+        """The IDs of the local directories with shards. It is cleared once all have a member."""
         self.is_needed = False
         """Whether the application has made a sharded call."""
 
@@ -90,7 +90,8 @@ class StartupPlacement(Placement):
         super().refresh()
         if self.expected_directories and self.version != version:
             present = {directory_id(claim.key): name for name, claim in self.running.items()}
-            # A member with complete replicas must stay, because catch-up has not begun yet.
+            # A directory with complete replicas remains expected, because its member could stop
+            # again before catch-up begins.
             inventory_of = self.announcements.inventory_of
             self.expected_directories -= {
                 directory for directory, name in present.items() if not inventory_of(name).shards

@@ -106,7 +106,8 @@ class MissingMembers:
         return sorted((*membership.failed(), *membership.absent(), *left), key=lambda c: c.name)
 
     def _is_expected(self, claim: Claim) -> bool:
-        # An observer that has outlived its service has no majority that could confirm the exits.
+        # After all full members have exited, no majority can confirm that. An observer therefore
+        # takes a closed port as proof.
         has_exited = claim.refused and self._membership.me.is_observer
         return self._quorum.expects(claim.name) and not has_exited
 

@@ -57,6 +57,7 @@ def summarize(records: Mapping[bytes, bytes]) -> Summary:
     context = store.decode(records.get(DATA_PREFIX + CONTEXT_RECORD) or store.summary()).known
     persistence = Persistence(records)
     shards = persistence.take_shards()
+    # Each key starts with the two bytes of its shard number.
     is_retained = all(key[:2] + RETAINED_MARKER_KEY in shards for key in shards if key)
     is_retained &= not any(key[2:] == COMPLETE_MARKER_KEY for key in shards)
     return Summary(persistence.former_directory_id(), context, bool(shards), is_retained)

@@ -55,7 +55,7 @@ class SeedWait:
     """The wait of one member. The caller must call `finish` once `reason` returns "".
 
     Args:
-        on_timer: Called when a cluster has had enough time to find its seed.
+        on_timer: Called when the timer fires, because a cluster has had time to find its seed.
     """
 
     def __init__(self, timers: Timers, probe_interval: int, on_timer: Action) -> None:
