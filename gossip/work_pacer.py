@@ -38,9 +38,9 @@ class WorkPacer:
         """The number of slices that each job may run now. It is 1 outside a wakeup."""
         self.max_slices = 2**62
         """A driver may lower this to read its socket more often. It must then repeat the wakeup
-        while `credit` is positive and a timer is due, and then set it to 0.
+        while `postponed_slices` is positive and a timer is due, and then set it to 0.
         """
-        self.credit = 0
+        self.postponed_slices = 0
         """The number of extra slices that are postponed because of `max_slices`."""
         self.busy_slices = 0
         """The updates of the current busy period, counted in slices. 0 while the member is idle."""
@@ -77,7 +77,7 @@ class WorkPacer:
         updates += store.update_log.merged_updates - self._counted_merges
         self._unindexed_updates += updates
         if (new_slices := updates // UPDATES_PER_SLICE) > 0:
-            self.credit += min(new_slices, self.busy_slices)
+            self.postponed_slices += min(new_slices, self.busy_slices)
             self.busy_slices += new_slices
             self._idle_at = None
         elif self._idle_at is None:
@@ -87,10 +87,10 @@ class WorkPacer:
         if self._unindexed_updates >= UPDATES_PER_SLICE:
             # The store's indexes are updated in idle time, which a busy member does not have.
             self._unindexed_updates = 0
-            store.trim_indexes(1 + self.credit)
-        if self.credit:
-            self.slices = min(1 + self.credit, self.max_slices)
-            self.credit -= min(self.credit, self.slices)
+            store.trim_indexes(1 + self.postponed_slices)
+        if self.postponed_slices:
+            self.slices = min(1 + self.postponed_slices, self.max_slices)
+            self.postponed_slices -= min(self.postponed_slices, self.slices)
 
     def end_wakeup(self) -> None:
         """Start counting the updates for the next wakeup.

@@ -23,7 +23,7 @@ TURN_PER_STEP = 2
 TURN_PER_WRITE_NS = 250_000
 """The limits of an extended turn: a multiple of the application's step, and of its writes."""
 
-MAX_EXCUSED_RTT_NS = 500_000_000
+MAX_BLOCKED_RTT_NS = 500_000_000
 """An ack that was this late before a long step began still counts as a sign of congestion."""
 
 
@@ -45,7 +45,7 @@ class LongSteps:
 
     def turn_extension_ns(self, now: int) -> int:
         """Return by how much this wakeup may be extended: 0 unless it follows a long step."""
-        pacer = self._peer._pacer
+        pacer = self._peer.pacer
         if not pacer.has_many_writes:
             return 0
         min_step_ns = MIN_LONG_CALL_NS if self._lock.shared else MIN_LONG_STEP_NS
@@ -57,8 +57,8 @@ class LongSteps:
         """Keep the time that datagrams have waited for this process out of the round-trip times."""
         previous, self._cpu_ns_at_drain = self._cpu_ns_at_drain, process_time_ns()
         if self._cpu_ns_at_drain - previous >= MIN_LONG_STEP_NS:
-            self._peer._components.transport.excused = range(
-                self.drained_at - MAX_EXCUSED_RTT_NS, now
+            self._peer._components.transport.blocked_period = range(
+                self.drained_at - MAX_BLOCKED_RTT_NS, now
             )
             self._peer._components.membership.rtt.is_reading_late = True
             if self._peer.commits.is_disk_busy:

@@ -335,10 +335,10 @@ class Sender:
 
     # Acknowledgements.
 
-    def on_ack(self, ack: SegmentAck, now: int, *, excused: range = range(0)) -> None:
+    def on_ack(self, ack: SegmentAck, now: int, *, blocked_period: range = range(0)) -> None:
         """Update the RTT and the window, and detect the losses that `ack` reveals.
 
-        A datagram that was sent during `excused` yields no RTT, because its ack may
+        A datagram that was sent during `blocked_period` yields no RTT, because its ack may
         have waited in the local socket.
         """
         if ack.highest > self.number:
@@ -352,7 +352,7 @@ class Sender:
         self.timeouts = 0
         self._timer_base = self.acked_at = now
         newest = acked.get(ack.highest) or late.get(ack.highest)
-        if newest is not None and not newest.may_delay_ack and newest.sent_at not in excused:
+        if newest is not None and not newest.may_delay_ack and newest.sent_at not in blocked_period:
             self._sample_rtt(newest.sent_at, now)
         for number, sent in acked.items():
             self.bytes_in_flight -= sent.size

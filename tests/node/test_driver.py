@@ -49,7 +49,7 @@ class Spy:
         return self.calls.index("wake")
 
 
-RUNNING = SimpleNamespace(phase="running", _pacer=SimpleNamespace(has_many_writes=False))
+RUNNING = SimpleNamespace(phase="running", pacer=SimpleNamespace(has_many_writes=False))
 """A stub with the only attribute of a peer that `drain_socket` reads."""
 
 
