@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from coterie.gossip import Timing
+from coterie.gossip.sharding.executor import MAX_LAG_WAIT_NS
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.plans.plan import Plan, Step
@@ -69,7 +70,8 @@ def reader_bridges_partition(sim: Simulation) -> None:
     left, right = ("n0", "n1"), ("n2", "n3")
     sim.cut([link for a in left for b in right for link in ((a, b), (b, a))])
     access_all_keys(sim, "put", "n4")
-    sim.run(0.5)
+    # A put returns only when it has stopped waiting for its replica in the other half.
+    sim.run(MAX_LAG_WAIT_NS / SECOND + 0.5)
     sim.cut([("n4", "n0"), ("n4", "n2")])
     access_all_keys(sim, "get", "n4")
     sim.run(2.0)
