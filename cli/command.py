@@ -189,7 +189,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     root = build_parser(words[0] if words else "")
     # Reject unknown options now, or argparse would mistake their values for the subcommand.
     for option in options:
-        if option[:2] == "--" != option and option.partition("=")[0] not in options_by_flag(root):
+        is_long_option = option.startswith("--") and option != "--"
+        if is_long_option and option.partition("=")[0] not in options_by_flag(root):
             root.reject_unknown([option])
     args = root.parse_args(arguments)
     # For `agent` and `config`, `--application` is a setting.

@@ -142,12 +142,14 @@ def run_restore(args: argparse.Namespace) -> int:
     lines = []
     if args.undelete and not args.dry_run:
         lines.append(f"{content['undeleted']} deleted entries were restored")
+    # Older agents send no counts.
     if "entries" in content:
         for line in _describe_restore(args, content):
             print(printable(line), file=sys.stderr)
         if args.report:
             lines += [f"{name} {count}" for name, count in content.items() if type(count) is int]
     if not (args.dry_run or args.report):
+        # The counts were requested only for the summary, so keep them out of the JSON output.
         fields = ("undeleted", "left_out", "remedy")
         content = {name: content[name] for name in fields if name in content}
     # Older agents never skip values, and do not send this field.

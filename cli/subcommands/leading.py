@@ -165,7 +165,8 @@ class Candidacy:
                         if self._campaign(agent):
                             return
                     finally:
-                        if agent.streams:
+                        was_stream_opened = bool(agent.streams)
+                        if was_stream_opened:
                             retrier.record_success()
                     raise AgentUnreachableError(f"the agent at {agent.agent} has left")
         except Exception as error:  # noqa: BLE001

@@ -129,7 +129,8 @@ def reconnecting_stream(
                 yield from open_stream(agent)
                 closed_cleanly = True
             finally:
-                if agent.streams:
+                was_stream_opened = bool(agent.streams)
+                if was_stream_opened:
                     retrier.record_success()
                     has_left = closed_cleanly
                     deadline = time.monotonic() + reconnect_timeout

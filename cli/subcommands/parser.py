@@ -198,6 +198,7 @@ def did_you_mean(word: str, known: Sequence[str], cutoff: float = 0.6) -> str:
     from difflib import get_close_matches
 
     matches = [name for name, foreign in FOREIGN_NAMES.items() if word in foreign.split()]
+    # The suggestion for `reload` is a shell command, which is valid wherever the word appears.
     matches = [name for name in matches if name.split()[0] in (*known, "kill")]
     matches += get_close_matches(word, known, 1, cutoff)
     return f" (did you mean {matches[0]}?)" if matches else ""

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from coterie.sim.app import Outcome, SimulatedCluster
 
 FIXTURE = "simulated_cluster"
-USED: pytest.StashKey[int] = pytest.StashKey()
+SEED_OF_TEST: pytest.StashKey[int] = pytest.StashKey()
 
 
 class SimulatedClusters:
@@ -68,9 +68,9 @@ class SimulatedClusters:
         from coterie.sim.app.runner import DEFAULT_RUN_LIMIT_SECONDS
 
         async def main() -> Any:
-            async with SimulatedCluster(nodes, **cluster) as there:
-                await there.converged(timeout=60.0)
-                return await scenario(there)
+            async with SimulatedCluster(nodes, **cluster) as running:
+                await running.converged(timeout=60.0)
+                return await scenario(running)
 
         limit = DEFAULT_RUN_LIMIT_SECONDS if limit is None else limit
         return run(main, seed=self.seed, limit=limit, keep=keep, backend=backend)
@@ -83,7 +83,7 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedClusters:
     if mark is not None and (len(mark.args), mark.kwargs) != (1, {}):
         raise pytest.UsageError("the mark sim_seed takes one number: @pytest.mark.sim_seed(7)")
     seed = getattr(request, "param", mark.args[0] if mark else 0)
-    request.node.stash[USED] = seed
+    request.node.stash[SEED_OF_TEST] = seed
     return SimulatedClusters(seed)
 
 
@@ -114,7 +114,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     """Add the seed, and the command that reproduces the failure, to the report of a failed test."""
     report = (yield).get_result()
-    seed = item.stash.get(USED, None)
+    seed = item.stash.get(SEED_OF_TEST, None)
     if seed is not None and report.failed:
         # The test id contains the seed only if the option was given.
         option = f"--sim-seed {seed} " if item.config.getoption("sim_seed") is not None else ""

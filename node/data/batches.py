@@ -73,6 +73,8 @@ def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iter
     with lock.held():
         store = get_store()
         loop = _running_loop()
+        # An interrupt can leave a batch open after its block has exited. Such a batch encloses
+        # nothing, and must be aborted.
         is_nested = store.in_batch and not store.has_batch_exited
         abort_handle = None if loop is None or is_nested else loop.call_soon(abort)
         try:
@@ -83,6 +85,7 @@ def threaded_batch(lock: SharedNodeLock, get_store: Callable[[], Store]) -> Iter
             # Unlike a call, an assignment cannot be interrupted.
             block.has_exited = True
             if is_aborted:
+                # `abort` has released the mutex, which `lock.held` is about to release.
                 lock.mutex.acquire()
             elif abort_handle is not None:
                 abort_handle.cancel()

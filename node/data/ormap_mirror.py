@@ -4,6 +4,10 @@ An event carries the whole value of the map. Building that value under the node'
 every writer in proportion to the size of the map. A mirror instead keeps a copy of the map's parts
 and an append-only log of the changes since, so a state is just a position in that log. The
 subscriber assembles the value outside the lock, and only if it reads the value.
+
+The store keeps a nested map as flat *leaves*, such as one element of a set. The key of a leaf
+encodes the path of names and types that leads to it, so all keys of a map share a prefix, which is
+called the map's *section*.
 """
 
 from __future__ import annotations
@@ -73,6 +77,7 @@ class ORMapMirror:
         return partial(_build_value, self._base, self._log, len(self._log))
 
     def _read_parts(self, keys: Iterable[bytes]) -> Iterator[Update]:
+        """Yield the current state of each part that contains one of the leaves `keys`."""
         store = self.store
         seen = set()
         for key in keys:
@@ -84,7 +89,9 @@ class ORMapMirror:
                 continue
             seen.add(path)
             first_leaf = store.key_index.first(path, path)
-            if first_leaf is None or (is_element and first_leaf != key):
+            # The key of an element can be a prefix of the key of another element.
+            is_removed = first_leaf is None or (is_element and first_leaf != key)
+            if is_removed:
                 yield path, None
                 continue
             if is_element:
@@ -122,6 +129,7 @@ def _build_value(base: dict[bytes, Part], log: list[Update], length: int) -> dic
                 map_ids.add(id(parent.setdefault(name, {})))
             parent = parent[name]
             if id(parent) not in map_ids:
+                # A value of another type hides the map that contains this part.
                 break
         else:
             if key in parent:

@@ -3,13 +3,21 @@
 Fields are normally stored by name, but pydantic prefers aliases, and can disable them only for a
 whole type. If pydantic would read any field from the wrong key, the data is therefore rewritten so
 that each field has its value under its name, and is then validated without aliases.
+
+For example, take a model with the fields `id = Field(alias="key")` and `key = Field(alias="k")`. It
+is stored as `{"id": 1, "key": 2}`, from which pydantic would read `id=2`. Always ignoring aliases
+would not work either, because another writer may store `{"key": 1, "k": 2}` for the same value.
+
+The traversal follows pydantic's core schema, a tree of dictionaries. A *record* is a model, a
+dataclass or a `TypedDict`. A *path* is a list of keys at which pydantic looks for a field's value:
+first the field's aliases, and then its name.
 """
 
 from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic_core import SchemaError, SchemaValidator, ValidationError
 
@@ -31,6 +39,15 @@ class Findings:
     has_conflict: bool = False
     """Whether pydantic would read a field from the wrong key."""
     field_count: int = 0
+    """How many fields had a value. The reading that finds more fields is the more plausible."""
+
+
+class Trial(NamedTuple):
+    """The result of reading a value as one of the choices of a union."""
+
+    is_valid: bool
+    findings: Findings
+    renamed: Any
 
 
 class AliasResolver:
@@ -48,7 +65,11 @@ class AliasResolver:
         return (renamed, False) if findings.has_conflict else (data, None)
 
     def _rename(self, schema: Schema, data: Any, findings: Findings, by_alias: bool) -> Any:
-        """Return a copy of `data` with fields by name. `by_alias` describes the outer record."""
+        """Return a copy of `data` with fields by name.
+
+        `by_alias` is whether the enclosing record was stored by alias. A record whose own keys are
+        ambiguous is assumed to be stored likewise.
+        """
         if not isinstance(data, dict | list):
             return data
         schema = self._unwrap(schema)
@@ -79,25 +100,30 @@ class AliasResolver:
     def _rename_union(self, union: Schema, data: Any, findings: Findings, by_alias: bool) -> Any:
         """Rename `data` for the choice that has its tag, or that reads most of its fields."""
         choices = union["choices"]
+        # A tagged union maps each tag to a schema. Any other union has a list of schemas, each of
+        # which may be paired with a label.
         if isinstance(choices, dict):
             paths = [] if callable(union["discriminator"]) else alias_paths(union["discriminator"])
             tags = [_look_up(data, path) for path in paths]
             choices = [choices[tag] for tag in choices if tag in tags] or choices.values()
         trials = []
         for choice in choices:
-            schema, found = choice[0] if isinstance(choice, tuple) else choice, Findings()
+            schema = choice[0] if isinstance(choice, tuple) else choice
+            found = Findings()
             renamed = self._rename(schema, data, found, by_alias)
             is_valid = len(choices) == 1 or not self._find_errors(schema, renamed)
-            trials.append(((is_valid, found.field_count), found, renamed))
-        _, found, renamed = max(trials, key=lambda trial: trial[0])
-        findings.has_conflict |= found.has_conflict
-        findings.field_count += found.field_count
-        return renamed
+            trials.append(Trial(is_valid, found, renamed))
+        best = max(trials, key=lambda trial: (trial.is_valid, trial.findings.field_count))
+        findings.has_conflict |= best.findings.has_conflict
+        findings.field_count += best.findings.field_count
+        return best.renamed
 
     def _rename_record(
         self, record: Record, data: dict[str, Any], findings: Findings, by_alias: bool
     ) -> dict[str, Any]:
+        """Choose a path for each field of `record`, and put the value there under its name."""
         by_alias = _is_stored_by_alias(record, data, default=by_alias or record.dumps_by_alias)
+        # A record's own setting applies only to that record, unlike a writer's `by_alias=True`.
         inner_by_alias = by_alias and not record.dumps_by_alias
         present = {
             name: paths
@@ -108,8 +134,10 @@ class AliasResolver:
         values, used = {}, set()
         for name, paths in present.items():
             field, path = record.fields[name], paths[0]
+            # pydantic would read `path`, whereas a dump of this record writes to `own_path`.
             own_path = [field.dumped_alias if by_alias else name]
-            if len(paths) > 1 and name not in aliased and own_path in paths:
+            is_ambiguous = len(paths) > 1 and name not in aliased and own_path in paths
+            if is_ambiguous:
                 path = self._choose(field.schema, data, own_path, paths)
                 findings.has_conflict |= path != paths[0]
             values[name] = self._rename(
@@ -132,7 +160,8 @@ class AliasResolver:
         found = Findings()
         errors = self._find_errors(schema, self._rename(schema, own, found, by_alias=False))
         if alias[0] == own_path[0]:
-            # A record whose fields all have defaults would accept the wrapper, and read nothing.
+            # The alias leads into the field's own key, as `["user", "data"]` does for `user`. A
+            # record whose fields all have defaults would accept `{"data": …}`, and read nothing.
             inner = Findings()
             self._rename(schema, other, inner, by_alias=False)
             return alias if errors or inner.field_count > found.field_count else own_path

@@ -1,7 +1,14 @@
 """Converts typed values to their stored form and back. Importing this module imports pydantic.
 
 The stored form is pydantic's default dump in JSON mode, on which untyped readers rely. Each write
-is read back and compared with the original. Only if that fails does the codec try other forms.
+is read back and compared with the original. Only if that fails does the codec try other forms:
+
+1. Another kind of dump: by alias, for a round trip, or with binary data left as `bytes`.
+2. A dump that tolerates default values of the wrong type.
+3. *Substitution*: an object of an undeclared class, such as a `UserRow` where the type says `User`,
+   is converted to the declared class first. The write is refused if that would lose a field.
+
+A value that contains iterators gets no second attempt, because the first dump has consumed them.
 """
 
 from __future__ import annotations
@@ -89,21 +96,25 @@ class Codec:
         except Exception:
             if self._facts.has_iterators:
                 raise
-            if encoded := self._encode_otherwise(value) or self._encode_with_raw_defaults(value):
+            if encoded := self._encode_alternative(value) or self._encode_with_raw_defaults(value):
                 return encoded
             raise
         if not differences:
             return data, ()
         losses = self._losses(differences)
-        other = None if self._facts.has_iterators else self._encode_otherwise(value)
-        return other if other and set(other[1]) < set(losses) else (data, losses)
+        if not self._facts.has_iterators and (alternative := self._encode_alternative(value)):
+            _, alternative_losses = alternative
+            if set(alternative_losses) < set(losses):
+                return alternative
+        return data, losses
 
     def _losses(self, differences: Differences, *, is_substituted: bool = False) -> list[str]:
         """Return the paths of the changed values.
 
         Raises:
-            ValueError: A value has another class, and was not substituted without a loss. Its own
-                dump could lack a field, whose default factory would then run on every read.
+            ValueError: An object of an undeclared class loses a field, or has yet to be
+                substituted. Its own dump could lack a field of the declared class, whose default
+                factory would then run on every read.
         """
         paths: dict[str, None] = {}
         for path, written, read in differences:
@@ -112,7 +123,8 @@ class Codec:
                 continue
             lost = next(self._comparison.find_lost_fields(written, read), None)
             # A value with iterators cannot be dumped again after a substitution.
-            if lost is not None or not (is_substituted or self._facts.has_iterators):
+            needs_substitution = not (is_substituted or self._facts.has_iterators)
+            if lost is not None or needs_substitution:
                 place = f" at {path.removeprefix('.')}" if path else ""
                 loss = f", whose field {lost[1:]} would be lost or changed" if lost else ""
                 raise ValueError(
@@ -120,7 +132,7 @@ class Codec:
                 )
         return [*paths]
 
-    def _encode_otherwise(self, value: Any) -> Encoded | None:
+    def _encode_alternative(self, value: Any) -> Encoded | None:
         """Return the readable alternative to the default form that loses least, if there is any."""
         # `round_trip` keeps `Json` fields as text, and omits computed fields.
         forms: list[dict[str, Any]] = [{"mode": "json", "round_trip": True}]

@@ -2,6 +2,10 @@
 
 `==` is not enough. It does not say which field differs, NaN is not equal to itself, and a class may
 compare by identity, by only some of its fields, or by private attributes.
+
+Throughout, `written` is the application's value, and `read` is the result of storing and loading
+it, which always has the declared types. A *record* is an object with named fields, such as a model
+or a dataclass, and a *leaf* is a value that is compared as a whole.
 """
 
 from __future__ import annotations
@@ -68,12 +72,20 @@ class Comparison:
             return compare(written, read)
         if cls in SCALARS:
             return _compare_leaves(written, read)
+        return self._compare_across_classes(written, read)
+
+    def _compare_across_classes(self, written: Any, read: Any) -> Differences:
+        """Compare two values whose classes differ, which need not mean that data is lost."""
+        cls = type(read)
+        compare = self._comparers[cls]
+        # `Box` and `Box[int]` are the same generic model.
         if origin_of(type(written)) is origin_of(cls):
             return compare(written, read)
         if isinstance(written, Mapping) and isinstance(read, Mapping):
             return compare(written, read)
         if self.has_wrong_class(written, read):
             return [Difference("", written, read)]
+        # An instance of a subclass is read back without the fields that the subclass adds.
         if isinstance(written, cls) and (dropped := fields_of(type(written)) - fields_of(cls)):
             lost = [Difference(f".{name}", written, ABSENT) for name in sorted(dropped)]
             return [*lost, *compare(written, read)]
@@ -97,10 +109,10 @@ class Comparison:
         if type(written) in (*SCALARS, dict, list, tuple):
             return False
         unions = [union for union in self._facts.unions if cls in union]
-        # A union may also have choices that are no records, such as a date.
-        return not unions or (
-            is_record(written, self._facts) and not isinstance(written, tuple(unions))
-        )
+        if not unions:
+            return True
+        # `written` may be another choice of the union: one of its classes, or a value like a date.
+        return is_record(written, self._facts) and not isinstance(written, tuple(unions))
 
     def has_any_wrong_class(self, differences: Differences) -> bool:
         """Return whether `has_wrong_class` holds for any of `differences`."""
@@ -118,7 +130,8 @@ class Comparison:
             return
         ours = field_values(written, fields_of(type(read)))
         theirs = field_values(read, ours)
-        if not (ours or isinstance(written, BaseModel) or dataclasses.is_dataclass(written)):
+        has_fields = ours or isinstance(written, BaseModel) or dataclasses.is_dataclass(written)
+        if not has_fields:
             yield ""
         ignored = self._facts.excluded.get(type(read), set())
         if isinstance(written, BaseModel):
@@ -208,7 +221,8 @@ class Comparison:
     def _compare_sets(self, written: set[Any], read: set[Any]) -> Differences:
         if written == read and self._leaves.issuperset(map(type, written)):
             return ()
-        # Pair equal elements. Sorting pairs the rest, unless they have changed.
+        # To name the field that differs, each written element needs a partner among those read.
+        # Equal elements are partners. The rest are paired in the order of their common fields.
         partners = {element: element for element in read}
         kept = [element for element in written if element in partners]
         names = [fields_of(cls) for cls in {*map(type, written ^ read)}]

@@ -1,4 +1,8 @@
-"""Extracts from a pydantic core schema the facts that decide how typed values are converted."""
+"""Extracts from a pydantic core schema the facts that decide how typed values are converted.
+
+A core schema is a tree of dictionaries, each of which names its kind under the key "type". pydantic
+validates and dumps either in JSON mode or in Python mode, which keeps objects such as dates.
+"""
 
 from __future__ import annotations
 
@@ -137,9 +141,13 @@ class SchemaFacts:
             ignores_extras=config.get("extra_fields_behavior", "ignore") == "ignore",
             has_serializer="serialization" in record,
         )
+        if excluded := {name for name in fields if fields[name].get("serialization_exclude")}:
+            self.excluded.setdefault(cls, set()).update(excluded)
+        self._add_fields(described, fields, config)
+
+    def _add_fields(self, described: Record, fields: dict[str, Schema], config: Schema) -> None:
+        """Fill in the fields of `described`, and note their aliases."""
         for name, field in fields.items():
-            if field.get("serialization_exclude"):
-                self.excluded.setdefault(cls, set()).add(name)
             aliases = alias_paths(field.get("validation_alias", name))
             paths: list[Path] = []
             for path in [*aliases, [name]] if config.get("validate_by_alias", True) else [[name]]:

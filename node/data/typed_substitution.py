@@ -1,4 +1,9 @@
-"""Replaces the instances of other classes in a typed value with instances of the declared ones."""
+"""Replaces the instances of other classes in a typed value with instances of the declared ones.
+
+For example, an application writes an `Order` whose field `user: User` holds a `UserRow`. The caller
+validates `to_input(order)`, and `substitute` takes only the `User` from the result. `SchemaFacts`
+lists the declared classes, and `Comparison` finds the places that hold another class.
+"""
 
 from __future__ import annotations
 

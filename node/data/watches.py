@@ -3,6 +3,15 @@
 A `Watcher` starts with a snapshot. It then records which keys have changed since the last read, but
 not how often, so a slow subscriber gets the latest value of each key. If more than `MAX_PENDING`
 keys have changed, the subscriber gets `Lagged` and a new `Snapshot` instead.
+
+The store keeps a value as *leaves*, such as the entries of a map. The key of each leaf starts with
+the value's *section*, a prefix that encodes its name and type. For a large `ormap`, a *mirror*
+tracks the leaves, so that an event does not have to copy them under the node's lock.
+
+A name can have a deadline (`Node.expire`). When the deadline passes, the store first *hides* the
+name's keys, and removes them only later. If another member extended the deadline in time, the keys
+reappear when that news arrives, although nobody has written to them. A position therefore records
+whether names were hidden, so that a resumed watch can look for such keys.
 """
 
 from __future__ import annotations
@@ -53,6 +62,9 @@ The agent has to encode the whole map for its client. Changes during the pause a
 encoding takes a bounded share of the agent's time instead of slowing down each write.
 """
 
+MIN_PRUNE_THRESHOLD = 64
+"""The index of watchers is not pruned until it has more names and prefixes than this."""
+
 HIDDEN_NAMES_MARK = "."
 """Starts a position at which expired names were hidden. Base64 decoding skips this character."""
 
@@ -66,12 +78,12 @@ class Watchers:
 
     def __init__(self) -> None:
         self.unfiltered: set[Any] = set()
-        """Observers that are notified of every key, including the keys of internal names."""
+        """Objects whose `notice` is called for every key, including the keys of internal names."""
         self._by_name: dict[str, WeakSet[Watcher]] = {}
         self._by_prefix: dict[str, WeakSet[Watcher]] = {}
         self._prefix_lengths: list[int] = []
         """The distinct lengths of the keys of `_by_prefix`, in ascending order."""
-        self._prune_threshold = 64
+        self._prune_threshold = MIN_PRUNE_THRESHOLD
         self._mirrors: WeakValueDictionary[bytes, ORMapMirror] = WeakValueDictionary()
         """The mirrors by section. A mirror lives as long as a watcher uses it."""
         self._store: crdt.Store | None = None
@@ -98,7 +110,9 @@ class Watchers:
         self._by_name = {name: group for name, group in self._by_name.items() if group}
         self._by_prefix = {prefix: group for prefix, group in self._by_prefix.items() if group}
         self._prefix_lengths = sorted(set(map(len, self._by_prefix)))
-        self._prune_threshold = 2 * (len(self._by_name) + len(self._by_prefix)) + 64
+        self._prune_threshold = (
+            2 * (len(self._by_name) + len(self._by_prefix)) + MIN_PRUNE_THRESHOLD
+        )
 
     def mirror_of(self, store: crdt.Store, section: bytes) -> ORMapMirror:
         """Return the mirror of an `ormap`, which all of its watchers share."""
@@ -111,7 +125,7 @@ class Watchers:
         """Notify the matching watchers that the store's `key` has changed."""
         for observer in self.unfiltered:
             observer.notice(key)
-        store, leaf = self._store, key
+        store = self._store
         if store is None:
             return
         is_hidden = store.hidden.names and key not in store.entries and key in store.hidden
@@ -122,11 +136,12 @@ class Watchers:
             if not store.is_visible(key):
                 return
         name, kind, section = parse_key(key)
+        watched_key = key
         if kind is crdt.ORMap:
             if (mirror := self._mirrors.get(section)) is not None:
                 mirror.notice(key)
             # An event carries the whole map, so the changes to its leaves are coalesced.
-            key = section
+            watched_key = section
         matches = [*self._by_name[name]] if name in self._by_name else []
         name_length = len(name)
         for length in self._prefix_lengths:
@@ -136,9 +151,9 @@ class Watchers:
                 matches += self._by_prefix[name[:length]]
         if matches and is_user_name(name):
             for watcher in matches:
-                watcher.notice(key)
+                watcher.notice(watched_key)
             if is_hidden:
-                self._expired_keys.add(leaf)
+                self._expired_keys.add(key)
 
 
 class Watcher(Reader[Change]):
@@ -202,9 +217,9 @@ class Watcher(Reader[Change]):
                     self.notice(section if kind is crdt.ORMap else key)
 
     def _possibly_revealed_keys(self, changed: list[bytes]) -> list[bytes]:
-        """Return the keys of the watched names whose deadlines or cutoffs are in `changed`.
+        """Return the keys of the watched names whose expiry records are in `changed`.
 
-        A late extension reveals the keys of a hidden name without updating them.
+        These records are a name's deadline, and its cutoffs, which say which writes have expired.
         """
         names = dict.fromkeys(
             str(decode_key(key.removeprefix(section)))
