@@ -8,6 +8,7 @@ from coterie.crdt import HybridClock, PNCounter, Store
 from coterie.gossip import Address, Peer, Persist
 from coterie.node.configuration.config import RelativePath
 from coterie.old_names import RENAMED_MEMBERS, RENAMED_PARAMETERS
+from deploy.supported_api import TOPICS, supported_names
 from tests import public_api
 from tests.gossip.virtual_network import SECRET, VirtualNetwork
 
@@ -24,6 +25,23 @@ def listed():
 
 def test_every_listed_name_and_parameter_still_works(api, listed):
     assert public_api.incompatibilities(listed, api) == []
+
+
+def test_every_supported_name_exists(api):
+    assert not supported_names().keys() - api.keys()
+
+
+def test_every_export_is_supported():
+    values = public_api.public_values()
+    supported = {id(values[name]) for names in TOPICS.values() for name in names}
+    assert not [name for name, value in values.items() if id(value) not in supported]
+
+
+def test_new_attribute_is_not_promised(monkeypatch, api, listed):
+    monkeypatch.setattr(Store, "new_attribute", 1, raising=False)
+    extended = public_api.current_api()
+    assert extended != api
+    assert public_api.promised_api(extended, listed) == public_api.promised_api(api, listed)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,75 @@
+"""The built site shows the whole supported API, and the reference pages are complete."""
+
+import inspect
+import re
+from html import unescape
+from pkgutil import resolve_name
+
+import pytest
+from mkdocs.commands.build import build
+from mkdocs.config import load_config
+
+from deploy import cli_reference
+from deploy.redirects import REDIRECTS
+from deploy.supported_api import TOPICS, supported_names
+from tests.deploy.container import ROOT
+from tests.public_api import public_values
+
+
+def check_api_reference(site):
+    entries = {}
+    for page in site.glob("api/*/index.html"):
+        html = page.read_text("utf-8").partition("</article>")[0]
+        assert not re.findall(r"See\s+<code>[A-Z]\w+\.\w+", html), f"{page} lacks links"
+        _, *parts = re.split(r'<h\d id="(coterie[\w.]+)"', html)
+        entries.update(zip(parts[::2], parts[1::2], strict=True))
+    assert entries.keys() == supported_names().keys()
+    for names in TOPICS.values():
+        for name, members in names.items():
+            for member in members:
+                method = getattr(resolve_name(name), member, None)
+                if inspect.isfunction(method) or inspect.ismethod(method):
+                    check_method(method, entries[f"{name}.{member}"])
+
+
+def check_method(method, html):
+    """Check that `html` has the parameters of `method`, and the first line of its docstring."""
+    words = re.findall(r"\w+", unescape(re.sub("<.*?>", "", html)))
+    parameters = inspect.signature(inspect.unwrap(method)).parameters.keys() - {"self"}
+    summary = re.findall(r"\w+", method.__doc__.splitlines()[0])
+    assert {*parameters, *summary} <= set(words), method
+
+
+def check_redirects(site):
+    for name, targets in REDIRECTS.items():
+        redirect = (site / "docs" / name / "index.html").read_text("utf-8")
+        for target in targets.values():
+            page, _, anchor = target.replace(".md", "/").partition("#")
+            assert f'"../{page}' in redirect
+            html = (site / "docs" / page / "index.html").read_text("utf-8")
+            assert not anchor or f'id="{anchor}"' in html
+
+
+@pytest.mark.timeout(600)
+def test_site_shows_every_supported_member_and_redirects_former_pages(tmp_path):
+    config = load_config(str(ROOT / "mkdocs.yml"), site_dir=str(tmp_path), strict=False)
+    # To save time, omit most of the manual, and start no formatter to wrap long signatures.
+    targets = {target for targets in REDIRECTS.values() for target in targets.values()}
+    config.hooks["deploy/pages.py"].FILES = {f"docs/{page.partition('#')[0]}" for page in targets}
+    config.plugins["mkdocstrings"].config.handlers["python"]["options"]["line_length"] = 10_000
+    build(config)
+    check_api_reference(tmp_path)
+    check_redirects(tmp_path)
+
+
+def test_cli_reference_is_up_to_date():
+    current = cli_reference.PAGE.read_text("utf-8")
+    assert current == cli_reference.updated_page(), "try: run `python deploy/cli_reference.py`"
+
+
+def test_every_public_exception_has_a_remedy():
+    page = (ROOT / "docs/reference/errors.md").read_text("utf-8")
+    listed = set(re.findall(r"^\| `(\w+)` \|.+\| \w[^|]+ \|$", page, re.MULTILINE))
+    classes = filter(inspect.isclass, public_values().values())
+    exceptions = {cls.__name__ for cls in classes if issubclass(cls, Exception)}
+    assert listed - {"KeyError"} == exceptions
