@@ -57,10 +57,10 @@ class LongSteps:
         """Keep the time that datagrams have waited for this process out of the round-trip times."""
         previous, self._cpu_ns_at_drain = self._cpu_ns_at_drain, process_time_ns()
         if self._cpu_ns_at_drain - previous >= MIN_LONG_STEP_NS:
-            self._peer._components.transport.blocked_period = range(
+            self._peer.components.transport.blocked_period = range(
                 self.drained_at - MAX_BLOCKED_RTT_NS, now
             )
-            self._peer._components.membership.rtt.is_reading_late = True
+            self._peer.components.membership.rtt.is_reading_late = True
             if self._peer.commits.is_disk_busy:
                 # The disk's thread would wait for the GIL after each statement of its commit.
                 self._lock.starvation_guard.on_starved()

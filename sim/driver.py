@@ -410,7 +410,7 @@ class Driver:
         """Confirm a commit at once if the process waits for it, or else when the disk syncs."""
         now, peer = self.queue.now, host.peer
         host.unconfirmed_commits.append(now)
-        if peer is not None and peer._components.persistence.is_commit_awaited:
+        if peer is not None and peer.components.persistence.is_commit_awaited:
             self.queue.put(now, self._on_saved, host, peer)
         else:
             self.queue.put(

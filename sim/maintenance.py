@@ -112,7 +112,7 @@ def notice_exit(node: Handle, other: str) -> bool:
     if process is None or process.exited_at is None:
         return False
     node._record_fault(Kind.SAY, f"learns that {other} has exited")
-    checkers.suspicions.on_exit_reported(node._host, process.peer._components.membership.me)
+    checkers.suspicions.on_exit_reported(node._host, process.peer.components.membership.me)
     peer.report_process_exit(process.peer.store.replica, node._clock)
     node._perform_effects(peer)
     return True
@@ -121,7 +121,7 @@ def notice_exit(node: Handle, other: str) -> bool:
 def lose_services(node: Handle) -> bool:
     """Remove the service records of the other running members. Return False if there are none."""
     peer = node._unpaused_peer()
-    services, others = peer.services, peer._components.membership.others()
+    services, others = peer.services, peer.components.membership.others()
     keys = [
         key for other in others for key in services._records_by_provider.get(provider_of(other), ())
     ]

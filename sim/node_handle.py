@@ -458,7 +458,7 @@ class Handle(NamedValues):
         """
         peer, driver = self._unpaused_peer(), self._driver
         about, accuser = driver.member_of(about), driver.member_of(accuser)
-        victim, liar = peer._components.membership.get(about), peer._components.membership.identity
+        victim, liar = peer.components.membership.get(about), peer.components.membership.identity
         # After a disk is cloned, the liar and the victim may have the same key.
         if victim is None or victim.key == liar.key:
             return False
@@ -469,13 +469,13 @@ class Handle(NamedValues):
         driver.checkers.keys.lied_about.add((victim.key, victim.epoch))
         claim = LIES[what](record, liar, accuser)
         # The accuser may be a clone of the liar, in which case the signature is valid.
-        accuser_claim = peer._components.membership.get(accuser)
+        accuser_claim = peer.components.membership.get(accuser)
         if accuser_claim is not None and accuser_claim.key == liar.key:
             driver.checkers.suspicions.on_false_accusation(accuser, claim)
         for other in driver.hosts:
             if other is not self._host:
                 recipient = Recipient(other.address, other.member)
-                peer._components.outbox.send(recipient, encode_claims([encode_claim(claim)]))
+                peer.components.outbox.send(recipient, encode_claims([encode_claim(claim)]))
         self._perform_effects(peer)
         return True
 

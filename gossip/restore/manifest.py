@@ -21,7 +21,7 @@ MAX_MANIFEST_MEMBERS = 32
 
 def encode_manifest(peer: Peer, entries: int) -> bytes:
     """Return the manifest of a backup with `entries` entries that `peer` has taken."""
-    membership = peer._components.shared.membership
+    membership = peer.components.shared.membership
     running = [membership.me, *membership.others()][:MAX_MANIFEST_MEMBERS]
     members = [(MEMBER_PREFIX + directory_id(claim.key), 1, claim.epoch) for claim in running]
     fields = CausalContext([(f"{ENTRIES_PREFIX}{entries};", 1, 1), *members])

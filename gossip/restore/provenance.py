@@ -51,7 +51,7 @@ class Source(Enum):
 
 def known_members(peer: Peer) -> list[Claim]:
     """Return the claims of all members that `peer` knows, whether or not they are running."""
-    membership = peer._components.shared.membership
+    membership = peer.components.shared.membership
     return [membership.me, *membership.claims(), *membership.restored_claims.values()]
 
 

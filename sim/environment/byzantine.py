@@ -64,7 +64,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
     This simulates a member with a faulty encoder. Only variants that fail validation are sent,
     because a valid variant would be a lie, and lies are covered by different guarantees.
     """
-    outbox = peer._components.outbox
+    outbox = peer.components.outbox
     send = partial(type(outbox).send, outbox)
     remaining = frames
 
@@ -84,7 +84,7 @@ def garble(peer: Peer, random: Random, frames: int) -> None:
 
 def stop_garbling(peer: Peer) -> None:
     """Undo `garble`."""
-    vars(peer._components.outbox).pop("send", None)
+    vars(peer.components.outbox).pop("send", None)
 
 
 def _mutated(frame: bytes, random: Random) -> bytes:

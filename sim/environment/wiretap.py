@@ -30,7 +30,7 @@ class Wiretap:
         """Copy the session key that `peer` used to encrypt `datagram`, if the key is new."""
         hint = nonce_of(datagram)[:HINT_BYTES]
         if datagram[:1] in (SESSION_FORM, INTRODUCTION_FORM) and hint not in self._keys:
-            for session in peer._components.channel.sessions._sessions.values():
+            for session in peer.components.channel.sessions._sessions.values():
                 if session.hint == hint:
                     self._keys[hint] = session.key
 
@@ -50,8 +50,8 @@ class Wiretap:
 
 def build_datagram(peer: Peer, name: str, message: Message) -> bytes:
     """Return `message` encrypted by `peer` for the known member `name`, without sending it."""
-    recipient = peer._components.membership.get(name)
+    recipient = peer.components.membership.get(name)
     assert recipient is not None
-    datagram = peer._components.outbox.send(recipient, encode(message))
-    peer._components.outbox.effects.pop()
+    datagram = peer.components.outbox.send(recipient, encode(message))
+    peer.components.outbox.effects.pop()
     return datagram

@@ -103,13 +103,13 @@ class BroadcastsChecker:
         `only` names the targets, and is empty to target all members. If a query `is_filtered` by
         tags, no particular member is required to deliver it.
         """
-        claims = peer._components.membership.claims()
+        claims = peer.components.membership.claims()
         listed = {(claim.name, claim.epoch) for claim in claims if claim.state.running}
         receivers = tuple(
             process_id(other)
             for other in self._hosts
             if other.running and (not only or other.member in only)
-            if (other.member, other.process._components.membership.me.epoch) in listed
+            if (other.member, other.process.components.membership.me.epoch) in listed
         )
         if is_filtered or _is_direct_query(number):
             receivers = ()
@@ -300,7 +300,7 @@ class QueriesChecker:
             report(f"{label} completed twice")
         query.is_complete = True
         for name in effect.silent:
-            claim = peer._components.membership.get(name)
+            claim = peer.components.membership.get(name)
             if name in query.responders:
                 report(f"{label} lists responder {name} as silent")
             if remaining > 0 and claim is not None and claim.state.running:

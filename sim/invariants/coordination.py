@@ -86,7 +86,7 @@ class CoordinationChecker:
                 self._report(Rule.UNIQUE_TERMS, host.name, now, detail)
         self._terms_by_election.setdefault(name, []).append(IssuedTerm(term, candidacy.claim_dot))
         # Every process that the leader lists must have seen the term before the leader acts.
-        listed = {replica_name(claim.extensions) for claim in peer._components.membership.others()}
+        listed = {replica_name(claim.extensions) for claim in peer.components.membership.others()}
         for other in self._hosts:
             store = other.process.store if other.running else None
             if store and store.replica in listed and not store.context.covers(candidacy.claim_dot):
@@ -95,7 +95,7 @@ class CoordinationChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Report key owners and presence entries whose members are not listed as running."""
-        owner = peer._components.membership.get(peer.ownership.owner(SAMPLE_KEYS[0]) or host.member)
+        owner = peer.components.membership.get(peer.ownership.owner(SAMPLE_KEYS[0]) or host.member)
         self._report.checked(Rule.OWNER_IS_RUNNING)
         if owner is None or (peer.phase == "running" and not owner.state.running):
             detail = f"{owner} is the owner of {SAMPLE_KEYS[0]!r}"
@@ -103,7 +103,7 @@ class CoordinationChecker:
         for topic in list(peer.presences._topics):
             for key, member, entry, _ in peer.presences.occurrences(topic):
                 self._report.checked(Rule.NO_STALE_PRESENCE)
-                claim = peer._components.membership.get(member)
+                claim = peer.components.membership.get(member)
                 # The key of an entry starts with the replica that added the entry.
                 author = self._process_by_replica.get(key.partition("/")[0])
                 if (
@@ -146,7 +146,7 @@ class CoordinationChecker:
             expected: Collection[str] = host.expected or ()
             if not expected and 2 * len(hosts) <= len(self._hosts):
                 # After expulsions, the core may be a minority of the members that it knows.
-                expected = host.process._components.quorum.known_names()
+                expected = host.process.components.quorum.known_names()
             has_majority = not expected or 2 * len(members.intersection(expected)) > len(expected)
             for name, candidacy in self.candidacies.get(process_id(host), {}).items():
                 if candidacy.needs_majority and not has_majority:

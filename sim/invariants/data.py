@@ -481,12 +481,12 @@ class DataChecker:
 
     def check_acks(self, host: Host, peer: Peer, hosts: Sequence[Host], now: int) -> None:
         """Check that each process has the updates that `peer` counts as acknowledged by it."""
-        acknowledged = peer._components.replication.progress.by_name
+        acknowledged = peer.components.replication.progress.by_name
         for other in hosts if acknowledged else ():
-            claim = peer._components.membership.get(other.member)
+            claim = peer.components.membership.get(other.member)
             if other.member not in acknowledged or claim is None or other.peer is None:
                 continue
-            current = other.peer._components.membership.me
+            current = other.peer.components.membership.me
             # An acknowledgement says nothing about a later process of the same member.
             if (claim.epoch, claim.key) == (current.epoch, current.key):
                 self._report.checked(Rule.NO_FALSE_ACK)

@@ -123,7 +123,7 @@ class SuspicionsChecker:
 
     def on_step(self, host: Host, peer: Peer, clock: int) -> None:
         """Record the time of a step, and any change in the size of the member table."""
-        process, membership = process_id(host), peer._components.membership
+        process, membership = process_id(host), peer.components.membership
         history = self._histories.get(process)
         if history is None:
             history = self._histories[process] = StepHistory(clock, clock)
@@ -138,7 +138,7 @@ class SuspicionsChecker:
     def on_member_event(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
         """Check the justification for a reported suspicion, failure or forced leave."""
         name = event.member.name
-        claim = peer._components.membership.get(name)
+        claim = peer.components.membership.get(name)
         if claim is None or isinstance(event, gossip.MemberUpdated):
             return
         history = self._histories[process_id(host)]
@@ -171,7 +171,7 @@ class SuspicionsChecker:
 
     def _check_suspicion(self, host: Host, peer: Peer, claim: Claim, now: int) -> None:
         """Report a suspicion raised before a probe could time out, or right after a local pause."""
-        timing, history = peer._components.timing, self._histories[process_id(host)]
+        timing, history = peer.components.timing, self._histories[process_id(host)]
         if claim.refused:
             # An ICMP port unreachable error justifies a suspicion immediately (MEMBER-2).
             return
@@ -186,7 +186,7 @@ class SuspicionsChecker:
             detail = f"{claim.name} is suspected {known_for / SECOND:.3f} s after it joined"
             self._report(Rule.NO_EARLY_SUSPICION, host.name, now, detail)
         paused_for = history.latest_step - history.previous_step
-        longest = 2 * timing.probe_interval * peer._components.membership.health.factor
+        longest = 2 * timing.probe_interval * peer.components.membership.health.factor
         if self.is_timer_step and timing.late and paused_for > longest:
             detail = f"{claim.name} is suspected after a local pause of {paused_for / SECOND:.1f} s"
             self._report(Rule.NO_BLAME_AFTER_PAUSE, host.name, now, detail)
@@ -197,7 +197,7 @@ class SuspicionsChecker:
         Also report a failure declared so late that the process must have been paused.
         """
         # A `Case` is the record of one suspicion. The latest comes first.
-        timing, cases = peer._components.timing, peer.suspicions(claim.name)
+        timing, cases = peer.components.timing, peer.suspicions(claim.name)
         if timing.verdicts < 2 or not cases or cases[0].outcome != "failed":
             # If a single failure declaration suffices, any accuser is believed immediately.
             return
@@ -334,7 +334,7 @@ class DeparturesChecker:
         """Set the deadline for a process that has been asked to leave at its local time `clock`."""
         # The leaving member may have been due to probe the crashed member.
         self._crash = None
-        wait = peer._components.timing.leave_timeout
+        wait = peer.components.timing.leave_timeout
         # Without faults, the other members quickly receive all data and acknowledge the leave.
         limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
         limit_with_faults = wait + MAX_LEAVE_OVERRUN_NS
@@ -345,7 +345,7 @@ class DeparturesChecker:
         if not fault_free or not all(other.has_caught_up for other in others):
             limit = limit_with_faults
         if not peer.roster.running():
-            limit += 2 * peer._components.timing.pull_delay
+            limit += 2 * peer.components.timing.pull_delay
         deadline = clock + limit + (MIN_SHARD_HANDOFF_NS if peer.rebalancer.is_used else 0)
         grace = max(0, limit_with_faults - limit)
         self._leaving[host.index] = PendingLeave(process_id(host), deadline, clock, grace)
@@ -361,7 +361,7 @@ class DeparturesChecker:
         if peer is None or not all(_is_stable(other.process, running) for other in running):
             return
         witnesses = [process_id(other) for other in running if other is not host]
-        timing, me = peer._components.timing, peer._components.membership.me
+        timing, me = peer.components.timing, peer.components.membership.me
         if not timing.coordinated or not timing.witnesses or len(witnesses) < 2:
             return
         spread = MAX_DETECTION_HOPS * delay + MAX_GOSSIP_DELAY_NS
@@ -387,7 +387,7 @@ class DeparturesChecker:
                 leave.deadline += pause
             leave.last_step = clock
             excess = leave.deadline - clock - MAX_LEAVE_ANNOUNCEMENT_NS
-            if leave.grace and excess > 0 and peer._components.membership.me.state is State.LEFT:
+            if leave.grace and excess > 0 and peer.components.membership.me.state is State.LEFT:
                 # Without faults, the announcement may not use the time that the handoff has saved.
                 leave.deadline -= excess
                 leave.grace += excess
@@ -404,7 +404,7 @@ class DeparturesChecker:
             if process_id(host) not in crash.witnesses or host.peer is None:
                 continue
             self._report.checked(Rule.FAST_DETECTION)
-            claim = host.peer._components.membership.get(crash.name)
+            claim = host.peer.components.membership.get(crash.name)
             if claim is not None and claim.epoch == crash.epoch and claim.state.running:
                 after = (now - crash.at) / SECOND
                 state = claim.state.name.lower()
@@ -414,9 +414,9 @@ class DeparturesChecker:
 
 def _is_stable(peer: Peer, running: Sequence[Host]) -> bool:
     """Return whether `peer` is healthy and lists exactly the `running` members, all as alive."""
-    if peer.phase != "running" or peer._components.membership.health.score:
+    if peer.phase != "running" or peer.components.membership.health.score:
         return False
-    claims = [claim for claim in peer._components.membership.claims() if claim.state.running]
+    claims = [claim for claim in peer.components.membership.claims() if claim.state.running]
     are_alive = all(claim.state is State.ALIVE for claim in claims)
     return are_alive and {claim.name for claim in claims} == {host.member for host in running}
 

@@ -39,7 +39,7 @@ class KeysChecker:
             self._check_secrets_revoked(ring, expelled, now)
 
     def _check_not_listed(self, host: Host, peer: Peer, expelled: set[bytes], now: int) -> None:
-        for claim in peer._components.membership.claims():
+        for claim in peer.components.membership.claims():
             is_other_running = claim.state.running and claim.name != host.member
             if not is_other_running or member_id(claim.key) not in expelled:
                 continue
@@ -63,7 +63,7 @@ class KeysChecker:
     def _check_secrets_revoked(self, ring: Keyring, expelled: set[bytes], now: int) -> None:
         for host in self._hosts:
             peer = host.peer
-            if peer is None or member_id(peer._components.membership.me.key) not in expelled:
+            if peer is None or member_id(peer.components.membership.me.key) not in expelled:
                 continue
             held_secrets = {*peer.keys.ring.secrets, peer.keys.secret}
             if not held_secrets.isdisjoint(ring.secrets):

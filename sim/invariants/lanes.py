@@ -93,7 +93,7 @@ class LanesChecker:
 
     def on_step(self, host: Host, peer: Peer, now: int) -> None:
         """Check that a process has seen all increments in the lanes that it owns."""
-        for lane in peer._components.lanes._owned:
+        for lane in peer.components.lanes._owned:
             detail = self._describe_unseen_increment(lane, peer.store)
             if detail and not self._exemptions.lanes_were_shared(now):
                 self._report(Rule.ONE_LANE_OWNER, host.name, now, detail)
@@ -119,5 +119,5 @@ def _is_reused(previous: Totals, totals: Totals, reset: Totals) -> bool:
 
 
 def _is_archived(peer: Peer, key: bytes) -> bool:
-    location, archive = locate(counter_part(key)), peer._components.lanes.archive
+    location, archive = locate(counter_part(key)), peer.components.lanes.archive
     return location is not None and location.offset in archive.totals_of(location.block)

@@ -84,7 +84,7 @@ class MemberEventsChecker:
         reported.clock = clock
         if reported.own_name != peer.name:
             reported.own_name = peer.name
-            self._names_by_id[member_id(peer._components.membership.me.key).hex()].add(peer.name)
+            self._names_by_id[member_id(peer.components.membership.me.key).hex()].add(peer.name)
             last = reported.last_events.get(peer.name)
             if last is not None and last.member.state in STOPPED_STATES:
                 # The name of a failed or departed member is free, and this process has taken it.
@@ -93,7 +93,7 @@ class MemberEventsChecker:
     def on_member_event(self, host: Host, peer: Peer, event: MemberEvent, now: int) -> None:
         """Check that `event` is a valid transition from the previous event for its member."""
         member = event.member
-        claim = peer._components.membership.get(member.name)
+        claim = peer.components.membership.get(member.name)
         reported = self._reported[process_id(host)]
         is_freed = isinstance(event, gossip.MemberLeft) and (claim is None or claim.state.running)
         if is_freed and self._was_renamed(member):
@@ -118,11 +118,11 @@ class MemberEventsChecker:
         """Compare the member table with the reported events, unless events are still queued."""
         reported = self._reported[process_id(host)]
         has_queued_events = any(
-            isinstance(effect, MemberEvent) for effect in peer._components.outbox.effects
+            isinstance(effect, MemberEvent) for effect in peer.components.outbox.effects
         )
-        if has_queued_events or reported.table_version == peer._components.membership.version:
+        if has_queued_events or reported.table_version == peer.components.membership.version:
             return
-        reported.table_version = peer._components.membership.version
+        reported.table_version = peer.components.membership.version
         members = {member.name: member for member in peer.members() if member.name != peer.name}
         for member in members.values():
             last = reported.last_events.get(member.name)
@@ -139,7 +139,7 @@ class MemberEventsChecker:
             listed_for = reported.clock - last.at
             if (
                 last.member.state in RUNNING_STATES
-                or listed_for < peer._components.timing.reap_after
+                or listed_for < peer.components.timing.reap_after
             ):
                 seconds = listed_for / SECOND
                 detail = f"{name} ({last.member.state}) was dropped after {seconds:.1f} s"

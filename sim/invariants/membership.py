@@ -102,7 +102,7 @@ class MembersChecker:
         observer = self._observers.get(process)
         if observer is None:
             observer = self._observers[process] = Observer(started_at=clock)
-        membership, timing = peer._components.membership, peer._components.timing
+        membership, timing = peer.components.membership, peer.components.timing
         if observer.own_claim is not membership.me:
             self._check_own_claim(host, observer, membership.me, now)
         was_paused = clock - observer.last_step > timing.probe_interval + timing.probe_timeout // 2
@@ -111,7 +111,7 @@ class MembersChecker:
         observer.last_step = clock
         if observer.is_waiting:
             observer.listed_addresses.update(membership.addresses())
-            if peer.readiness.ready or not peer._components.readiness_check._seed_wait.is_waiting:
+            if peer.readiness.ready or not peer.components.readiness_check._seed_wait.is_waiting:
                 observer.is_waiting = False
                 self._check_stopped_waiting(host, peer, observer, now)
         observer.max_health_factor = max(observer.max_health_factor, membership.health.factor)
@@ -122,7 +122,7 @@ class MembersChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Check the whole member table of a process, and the sizes of its collections."""
-        observer, membership = self._observers[process_id(host)], peer._components.membership
+        observer, membership = self._observers[process_id(host)], peer.components.membership
         size = len(self._hosts)
         observer.next_full_check = now + TABLE_CHECK_INTERVAL_NS * size
         # A slow process may miss the deadline of every probe (MEMBER-4).
@@ -143,7 +143,7 @@ class MembersChecker:
     def on_member_event(self, host: Host, peer: Peer, name: str, now: int) -> None:
         """Check the claim about member `name`, for which a process has just reported an event."""
         observer = self._observers.get(process_id(host))
-        claim = peer._components.membership.get(name)
+        claim = peer.components.membership.get(name)
         if observer is not None and claim is not None:
             self._check_claim(host, peer, observer, claim, now)
 
@@ -154,7 +154,7 @@ class MembersChecker:
         reached the join timeout (DATA-9).
         """
         self._report.checked(Rule.WAITS_FOR_SEEDS)
-        membership, reconnect = peer._components.membership, peer._components.reconnect
+        membership, reconnect = peer.components.membership, peer.components.reconnect
         # Members may have been renamed since they stopped waiting.
         self._done_waiting |= {h.member for h in self._hosts if h.name in self._done_waiting}
         waited = observer.last_step - observer.started_at
@@ -225,7 +225,7 @@ class MembersChecker:
         """Report that `new` has replaced `old`, unless `new` is newer or the name was free."""
         if _precedence(new) > _precedence(old) or _was_reaped(peer, old, new):
             return
-        own_claims = (other._components.membership.me for other in current_peers(self._hosts))
+        own_claims = (other.components.membership.me for other in current_peers(self._hosts))
         if old.key != new.key and any(c.key == old.key and c.name != new.name for c in own_claims):
             return  # The previous holder of the name was renamed.
         is_revival = new.state.running and not old.state.running
@@ -239,7 +239,7 @@ class MembersChecker:
         In the worst case, the process gets no help from other members and probes each member once
         in two rounds.
         """
-        timing, members = peer._components.timing, len(self._hosts)
+        timing, members = peer.components.timing, len(self._hosts)
         longest = (2 * members + 1) * timing.probe_interval * observer.max_health_factor
         if claim.state is State.SUSPECT:
             longest = timing.suspicion_timeout(members)
@@ -253,7 +253,7 @@ def _was_reaped(peer: Peer, old: Claim, new: Claim) -> bool:
     """
     if new.key != old.key and not old.state.running:
         return True
-    tombstone = peer._components.membership._tombstones.last_claim(new._replace(key=old.key))
+    tombstone = peer.components.membership._tombstones.last_claim(new._replace(key=old.key))
     version = old.epoch, old.incarnation
     if tombstone is None or (tombstone.epoch, tombstone.incarnation) != version:
         return False
@@ -288,7 +288,7 @@ class RecordsChecker:
 
     def on_step(self, host: Host, peer: Peer) -> None:
         """Remember the member record of a process if the last step changed it."""
-        me = peer._components.membership.me
+        me = peer.components.membership.me
         if self._own_claims.get(host.index) is me:
             return
         self._own_claims[host.index] = me
@@ -300,10 +300,10 @@ class RecordsChecker:
 
     def check(self, host: Host, peer: Peer, now: int) -> None:
         """Check the member table of a process if it has changed."""
-        if self._checked_versions.get(process_id(host)) == peer._components.membership.version:
+        if self._checked_versions.get(process_id(host)) == peer.components.membership.version:
             return
-        self._checked_versions[process_id(host)] = peer._components.membership.version
-        for claim in peer._components.membership.claims():
+        self._checked_versions[process_id(host)] = peer.components.membership.version
+        for claim in peer.components.membership.claims():
             self._check_record(host, claim, now)
 
     def _check_record(self, host: Host, claim: Claim, now: int) -> None:

@@ -45,7 +45,7 @@ class ErasureChecker:
         for erasure in [e for e in pending if peer.store.context.holds(*e.updates)]:
             pending.remove(erasure)
             error = self._exemptions.slack + self._exemptions.clock_spread(erasure.at)
-            if now - erasure.at + error >= peer._components.timing.horizon:
+            if now - erasure.at + error >= peer.components.timing.horizon:
                 self._report.exempt(Exemption.BEYOND_HORIZON)
                 continue
             self._report.checked(Rule.SHARD_ERASURE)

@@ -190,7 +190,7 @@ class ShardingChecker:
         statuses = rebalancer.placement.announcements.statuses
         known = {(name, status.epoch) for name, status in statuses.items()}
         others = [other.process for other in self._hosts if other.running and other is not host]
-        recipients = sum((p.name, p._components.membership.me.epoch) in known for p in others)
+        recipients = sum((p.name, p.components.membership.me.epoch) in known for p in others)
         self._limit_copies(max(recipients, 1))
 
     def on_forced_leave(self) -> None:
@@ -304,7 +304,7 @@ class ShardingChecker:
     def _count_tombstones(self, now: int) -> None:
         for peer in current_peers(self._hosts):
             count = sum(len(r.shard.tombstones) for r in peer.rebalancer.replicas.by_shard.values())
-            if count >= peer._components.timing.horizon_events:
+            if count >= peer.components.timing.horizon_events:
                 self._too_many_tombstones_at = now
 
     def _find_dot(self, key: str, write: Write) -> Dot:
@@ -395,10 +395,10 @@ class ShardingChecker:
     def _was_displaced(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` lists a different member under the name of a holder of `write`."""
         for holder in current_peers(self._hosts):
-            listed = peer._components.membership.get(holder.name)
+            listed = peer.components.membership.get(holder.name)
             if listed is None or not listed.state.running or not _has_write(holder, key, write):
                 continue
-            if listed.key != holder._components.membership.me.key:
+            if listed.key != holder.components.membership.me.key:
                 return self._report.exempt(Exemption.HOLDER_DISPLACED)
         return False
 
@@ -408,7 +408,7 @@ class ShardingChecker:
         for host in self._hosts:
             may_have_write = host.peer is None or _has_write(host.peer, key, write)
             if may_have_write and (
-                peer._components.membership.get(host.member) or host.member in inventories
+                peer.components.membership.get(host.member) or host.member in inventories
             ):
                 return False
         return self._report.exempt(Exemption.READ_IN_SEPARATE_CLUSTER)
@@ -435,7 +435,7 @@ class ShardingChecker:
         """Return why `peer` need not wait for the shards of a process, or None if it must wait."""
         if self._exemptions.was_forced_out(name, epoch):
             return Exemption.HOLDER_FORCED_OUT
-        claim, timing = peer._components.membership.last_claim(name), peer._components.timing
+        claim, timing = peer.components.membership.last_claim(name), peer.components.timing
         for process in self._exemptions.by_replica.values():
             if name not in process.names or epoch not in process.epochs:
                 continue
@@ -640,7 +640,7 @@ class ShardingChecker:
         retention = expiry.TOMBSTONE_RETENTION_NS
         if self._too_many_tombstones_at < delete.started_at:
             _, holder = delete.holders[0]
-            retention = max(retention, holder._components.timing.horizon)
+            retention = max(retention, holder.components.timing.horizon)
         arrived_at = put.propagated_at or self._hosts[0].clocks.elapsed
         return arrived_at - delete.started_at + self._exemptions.slack >= retention
 
@@ -687,7 +687,7 @@ class ShardingChecker:
         """Return whether one of `peers` still lists the member of a stopped host as alive."""
         stopped = {host.member for host in self._hosts if not host.running}
         stopped -= {peer.name for peer in peers}
-        claims = (peer._components.membership.get(name) for peer in peers for name in stopped)
+        claims = (peer.components.membership.get(name) for peer in peers for name in stopped)
         return any(claim is not None and claim.state is ALIVE for claim in claims)
 
     def _is_only_on_disks(self, key: str) -> bool:
@@ -719,7 +719,7 @@ class ShardingChecker:
         if any(host.paused or host.service_time_ns for host in hosts):
             return False
         for host, other in product(hosts, [host for host in hosts if host.running]):
-            claim = host.process._components.membership.get(other.member)
+            claim = host.process.components.membership.get(other.member)
             if claim is None or not claim.state.running or claim.address != other.source_address:
                 return False
         return True
@@ -761,11 +761,11 @@ def _reachable_holders(
 def _is_reachable(reader: Host, other: Host, network: Network, now: int) -> bool:
     """Return whether two members list each other as alive, and exchange datagrams promptly."""
     for source, target in ((reader, other), (other, reader)):
-        claim = source.process._components.membership.get(target.member)
+        claim = source.process.components.membership.get(target.member)
         link = network._links.get((source.index, target.index))
         if (
             claim is None
-            or (claim.state, claim.epoch) != (ALIVE, target.process._components.membership.me.epoch)
+            or (claim.state, claim.epoch) != (ALIVE, target.process.components.membership.me.epoch)
             or claim.address != target.source_address
             or target.paused
             or target.service_time_ns

@@ -186,7 +186,7 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
     deadline = sim.now + seconds
     members = {sim._driver.member_of(name) for name in core}
     for name, peer in _peers(sim, core).items():
-        clock = peer._components.clock
+        clock = peer.components.clock
         others = members - {peer.name}
         is_affected = clock.step_count or sim._hosts[name].clocks.error
         while is_affected and not clock.is_confirmed and not others <= clock._others.keys():
@@ -199,7 +199,7 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
 def is_waiting_for_lost_data(sim: Simulation, core: Collection[str]) -> bool:
     """Return whether only the timeout for an unreachable holder can make `core` ready (DATA-10)."""
     peers = _peers(sim, core).values()
-    if any(peer._components.shared.readiness.ready for peer in peers):
+    if any(peer.components.shared.readiness.ready for peer in peers):
         return False
     return any(map(has_lost_data_holder, peers))
 
@@ -228,15 +228,15 @@ def check_rights(sim: Simulation, core: Sequence[Host]) -> None:
 def check_quiescence(sim: Simulation, core: Sequence[str]) -> None:
     """Check that a converged, idle core sends no more than background traffic."""
     peers = [*_peers(sim, core).values()]
-    timing = peers[0]._components.timing
+    timing = peers[0].components.timing
     period = QUIET_PROBE_INTERVALS * max(timing.probe_interval, timing.gossip_interval) / SECOND
-    keys = [peer._components.channel.sessions.public for peer in peers]
+    keys = [peer.components.channel.sessions.public for peer in peers]
     sim.run(period + max_in_flight_seconds(sim._driver.network.faults))
     sent = count_datagrams(sim, peers, period)
     # Members keep polling for shard replicas that are waiting for an unreachable member.
     is_idle = not any(peer.rebalancer.placement.under_replicated() for peer in peers)
     # A plan can shorten the lifetime of session keys, and a new key is announced to all members.
-    is_idle &= keys == [peer._components.channel.sessions.public for peer in peers]
+    is_idle &= keys == [peer.components.channel.sessions.public for peer in peers]
     # A plan can also shorten the interval at which members renew their service records.
     if period * SECOND >= services.RENEW_INTERVAL_NS:
         is_idle &= not any(peer.services._local_records for peer in peers)
@@ -258,24 +258,24 @@ def max_idle_datagrams(
     sim: Simulation, core: Sequence[str], peers: Sequence[Peer], seconds: float
 ) -> float:
     """Return how many datagrams an idle member of `core` may send on average in `seconds`."""
-    timing = peers[0]._components.timing
+    timing = peers[0].components.timing
     interval = min(timing.probe_interval, timing.reconnect_interval) / SECOND
     limit = MAX_IDLE_DATAGRAMS_PER_INTERVAL * (1 + seconds / interval)
     rounds = 1 + seconds * SECOND / timing.reconnect_interval
     # In each reconnect round, an absent node may get a join request at its address and a beacon.
     limit += 2 * (len(sim.nodes) - len(peers)) * rounds
     # The join request to a failed member is answered if another member has taken its address.
-    addresses = {peer._components.membership.me.address for peer in peers}
+    addresses = {peer.components.membership.me.address for peer in peers}
     if any(
         claim.address in addresses
         for peer in peers
-        for claim in peer._components.membership.failed()
+        for claim in peer.components.membership.failed()
     ):
         limit += DATAGRAMS_PER_ANSWERED_JOIN * rounds
     # Members poll the join address of an absent node, so that they find a restarted seed at once.
     absent = {host.address for host in sim._driver.hosts if host.name not in core}
     polled = sum(
-        len(absent.intersection(peer._components.reconnect.vacant_addresses())) for peer in peers
+        len(absent.intersection(peer.components.reconnect.vacant_addresses())) for peer in peers
     )
     limit += polled / len(peers) * (1 + seconds * SECOND / POLL_INTERVAL_NS)
     if timing.probe_interval > BEACON_INTERVAL_NS:
@@ -381,7 +381,7 @@ def is_connected(sim: Simulation, core: Collection[str]) -> bool:
     neighbors: dict[str, set[str]] = {name: set() for name in peers}
     for name, peer in peers.items():
         join_targets = [
-            by_address.get(address, "") for address in peer._components.reconnect._join_addresses
+            by_address.get(address, "") for address in peer.components.reconnect._join_addresses
         ]
         listed = [nodes.get((m.name, m.id), "") for m in peer.members() if m.state != "left"]
         for other in (*join_targets, *listed):

@@ -64,7 +64,7 @@ def check_throughput(sim: Simulation, core: Sequence[str], faults: Faults) -> No
     written = source.context()
     rtt = 2 * faults.delay
     time_limit = MAX_SLOWDOWN * size / faults.bandwidth + STARTUP_ROUND_TRIPS * rtt
-    time_limit += DETECTION_PROBE_INTERVALS * source._components.timing.probe_interval / 1e9
+    time_limit += DETECTION_PROBE_INTERVALS * source.components.timing.probe_interval / 1e9
     deadline = sim.now + time_limit
     sim._driver.checkers.report.checked(Rule.THROUGHPUT)
     for name in core:

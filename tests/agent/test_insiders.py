@@ -48,7 +48,7 @@ async def wait_for_sessions(node, agents):
     await wait_until(lambda: len(peer.members()) > len(agents.running))
     await wait_until(
         lambda: all(
-            p.is_established for p in [*peer._components.channel.sessions._sessions.values()]
+            p.is_established for p in [*peer.components.channel.sessions._sessions.values()]
         )
     )
 
@@ -64,11 +64,11 @@ async def test_member_cannot_impersonate_another_member():
         async with joining_node(agents) as thief:
             await wait_for_sessions(thief, agents)
             peer = thief._runtime.driver.peer
-            record = peer._components.membership.get(other.name)
-            peer._components.outbox._cached_header = encode_sender(other.name, record.epoch)
+            record = peer.components.membership.get(other.name)
+            peer.components.outbox._cached_header = encode_sender(other.name, record.epoch)
             left_claim = Claims((record._replace(state=State.LEFT),), ())
             forged = [build_datagram(peer, victim.name, left_claim) for _ in range(10)]
-            peer._components.outbox._header_epoch = -1
+            peer.components.outbox._header_epoch = -1
             for datagram in forged:
                 thief._runtime.driver.sock.sendto(datagram, victim.address)
             with victim.client() as client:
@@ -87,7 +87,7 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
         async with joining_node(agents) as stolen:
             await wait_for_sessions(stolen, agents)
             peer, recorded = stolen._runtime.driver.peer, []
-            receive, pairs = peer.receive, peer._components.channel.sessions
+            receive, pairs = peer.receive, peer.components.channel.sessions
 
             def record(datagram, *rest, **kwargs):
                 recorded.append(datagram)
@@ -100,8 +100,8 @@ async def test_stolen_keys_cannot_decrypt_traffic_from_before_last_two_rotations
                 await wait_until(lambda enough=enough: len(recorded) >= enough)
                 key_boundaries.append(len(recorded))
                 if len(key_boundaries) < 3:
-                    peer._components.key_rotation._next_rotation_allowed_at = 0
-                    stolen._runtime.apply(peer._components.key_rotation.rotate, clock())
+                    peer.components.key_rotation._next_rotation_allowed_at = 0
+                    stolen._runtime.apply(peer.components.key_rotation.rotate, clock())
             others = {pair.remote_public for pair in pairs._sessions.values()}
             keys = [Session(*one, theirs) for one in pairs._key_pairs for theirs in others]
             keys += pairs._sessions.values()

@@ -21,7 +21,7 @@ def net():
 
 
 def committed(peer):
-    return peer._components.persistence.committed_context
+    return peer.components.persistence.committed_context
 
 
 def write_steadily(net):
@@ -54,7 +54,7 @@ def test_driver_that_never_confirms_gets_all_records_at_once(monkeypatch, reques
     for _ in write_steadily(net):
         assert not reader.store.is_unsaved
         assert committed(reader) == reader.context()
-    assert len(reader._components.persistence._unconfirmed) == 1
+    assert len(reader.components.persistence._unconfirmed) == 1
 
 
 def test_bounded_counter_does_not_wait_for_the_scheduled_push(net):

@@ -77,7 +77,7 @@ def test_forged_pull_does_not_block_the_real_member() -> None:
     net = VirtualNetwork()
     one, other = net.cluster(2)
     forger = net.puppet(other.name + "x")
-    forger.name, forger.epoch = other.name, other._components.membership.me.epoch
+    forger.name, forger.epoch = other.name, other.components.membership.me.epoch
     forger.sends(one, Pull(2**64 - 1, 1, one.store.summary()))
     net.cut([one.name], [other.name])
     one.map("m")["large"] = LARGE

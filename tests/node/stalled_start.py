@@ -13,13 +13,13 @@ def stalled_downloads(source):
     """Make `source` ignore downloads, and treat its links as congested by them."""
 
     def stall(peer):
-        handlers = peer._components.dispatcher._member_handlers
+        handlers = peer.components.dispatcher._member_handlers
         on_pull = handlers[Pull]
         handlers[Pull] = lambda pull, *rest: None if pull.session else on_pull(pull, *rest)
-        peer._components.transport.is_congested = lambda _: True
+        peer.components.transport.is_congested = lambda _: True
 
     def resume(peer):
-        components = peer._components
+        components = peer.components
         components.dispatcher._member_handlers[Pull] = components.replication.pull_handler.on_pull
         del components.transport.is_congested
 

@@ -72,7 +72,7 @@ async def test_socket_is_drained_before_timers_after_a_blocked_loop() -> None:
             # Repeat, because either of the driver's tasks may be scheduled first.
             for _ in range(5):
                 await trio.sleep(0.02)
-                spy.peer._components.timers.set("test", clock() + 10_000_000, lambda _: None)
+                spy.peer.components.timers.set("test", clock() + 10_000_000, lambda _: None)
                 node._runtime.driver.perform()
                 # Let the timer task go to sleep until the new deadline.
                 await trio.sleep(0.001)
@@ -102,7 +102,7 @@ async def test_sync_drains_the_socket_before_waking_the_peer() -> None:
 async def test_timer_task_wakes_only_for_due_timers() -> None:
     async with Node(settings()) as node:
         spy = Spy(node)
-        timers, fired = spy.peer._components.timers, trio.Event()
+        timers, fired = spy.peer.components.timers, trio.Event()
 
         def schedule(after: float) -> None:
             timers.set("test", clock() + round(after * 1e9), lambda _: fired.set())

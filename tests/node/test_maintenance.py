@@ -163,7 +163,7 @@ def test_verify_repairs_a_lost_entry(two):
     a, b = two
     a.map("m").update({f"k{number}": number for number in range(300)})
     a.sync(acks=2, timeout=10)
-    store, replication = b._runtime.peer.store, b._runtime.peer._components.replication
+    store, replication = b._runtime.peer.store, b._runtime.peer.components.replication
     # Wait until the writes are pushed, or the node would replicate the corruption as a removal.
     until(lambda: not replication.has_unpushed_writes)
     with b._lock.held():

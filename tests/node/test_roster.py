@@ -132,7 +132,7 @@ async def test_joiner_asks_another_member_if_its_source_of_missing_members_dies(
         cluster.partition(["n0", "n1", "n5"])
         await trio.sleep(30)
         joiner = await cluster.restart("n5")
-        await cluster.until(internal_api.peer(joiner)._components.missing_members.wait_reason, 5)
+        await cluster.until(internal_api.peer(joiner).components.missing_members.wait_reason, 5)
         cluster.cut([(victim, "n5")])
         cluster.crash(victim)
         await ready(cluster, "n5")

@@ -17,7 +17,7 @@ def strip(simulation: Simulation) -> None:
     """Disable encryption and the checkers, leaving the members, the codec and the trace hash."""
     simulation._driver.checkers = NullCheckers()
     for host in simulation._driver.hosts:
-        host.process._components.channel.sessions.__class__ = PlaintextSessions
+        host.process.components.channel.sessions.__class__ = PlaintextSessions
 
 
 class PlaintextSessions(SessionTable):

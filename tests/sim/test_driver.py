@@ -51,7 +51,7 @@ def test_socket_buffer_is_bounded() -> None:
     sender = sim["n0"]._peer()
     for number in range(2 * DEFAULT_INBOX_CAPACITY):
         # Data alone would not fill the buffer, because it is under congestion control.
-        sender._components.outbox.send(sender._components.membership.get("n1"))
+        sender.components.outbox.send(sender.components.membership.get("n1"))
         sim["n0"].set("s").add(number)
         sim.run(0.01)
     assert len(host.inbox) == DEFAULT_INBOX_CAPACITY

@@ -72,7 +72,7 @@ def test_wrong_hash_of_large_tags_violates_own_record() -> None:
     sim["n2"].set_tags({"zone": "a" * 2000})
     sim.run(1.0)
     sim.check()
-    table = sim._driver.hosts[0].peer._components.membership  # type: ignore[union-attr]
+    table = sim._driver.hosts[0].peer.components.membership  # type: ignore[union-attr]
     known = table.get("n2")
     assert known is not None
     assert known.tags_hash

@@ -107,7 +107,7 @@ async def test_lag_of_another_member_is_reported_and_exported():
     async with Node(config("one")) as one, Node(config("two", join=[str(one.address)])):
         await eventually(lambda: len(one.members()) == 2)
         peer = one._runtime.started_peer()
-        sender = peer._components.membership.get("two")
+        sender = peer.components.membership.get("two")
         # A time in the future keeps the report from expiring on a busy host.
         peer.lag.on_report(LagReport(29_000, 7), sender, clock() + 600 * SECOND)
         assert await findings_of(one, "data.behind") == [
@@ -220,7 +220,7 @@ async def test_number_of_reported_sources_is_limited():
         long_ago = clock() - round(doctor.RECENT_WINDOW_SECONDS * SECOND)
         for number in range(12):
             source = Address(f"127.0.1.{number}", 9)
-            one._runtime.started_peer()._components.inbox.decrypt_failures.count(
+            one._runtime.started_peer().components.inbox.decrypt_failures.count(
                 source, long_ago if number < 2 else clock()
             )
         content = await examine(one)

@@ -140,7 +140,7 @@ def test_owner_applies_the_record_to_its_own_later_increment():
     # A range sync can deliver the record before the removal of the part.
     [parts] = records(sim)[0].values()
     [(part, totals)] = parts.items()
-    sim["n2"]._peer()._components.lanes._erased_parts._map[part] = [*totals]
+    sim["n2"]._peer().components.lanes._erased_parts._map[part] = [*totals]
     sim.run(1.0)
     sim["n2"].counter("visits").increment(5)
     sim.run(1.0)

@@ -64,7 +64,7 @@ def test_directory_does_not_take_rights_again_after_the_record_of_their_heir_has
     sim.run(200.0)
     sim["n0"].restart()
     sim.run(1500.0)
-    assert not sim["n0"]._peer()._components.rights._heirs
+    assert not sim["n0"]._peer().components.rights._heirs
     assert rights(sim) == {"n0": 0}
 
 
@@ -98,7 +98,7 @@ def test_rights_survive_a_process_that_hands_off_before_it_recovers_them():
     sim = cluster_with_stock()
     sim["n0"].crash()
     sim["n0"].restart()
-    sim["n0"]._peer()._components.rights.hand_off(None, [], [])
+    sim["n0"]._peer().components.rights.hand_off(None, [], [])
     sim.run(15.0)
     sim["n0"].crash()
     sim["n0"].restart()

@@ -95,7 +95,7 @@ def test_indirect_admission_for_an_earlier_epoch_is_ignored() -> None:
     for puppet in (north, hub):
         puppet.sends(new, Join(puppet.claim, 1))
     net.run(0.01)
-    epoch = new._components.membership.me.epoch
+    epoch = new.components.membership.me.epoch
     response = IndirectAdmission("new", epoch, "north", WALL, 1, bytes(8), EMPTY_SUMMARY, 2, b"")
     hub.sends(new, response._replace(requester_epoch=epoch - 1))
     assert new.readiness.reason == "north has not answered yet"

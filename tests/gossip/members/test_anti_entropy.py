@@ -27,8 +27,8 @@ def test_table_sync_spreads_a_claim_that_was_never_gossiped() -> None:
     net.run(10)
     hidden = claim("hidden", state=State.ALIVE)
     # A second-hand claim is not gossiped.
-    peers[2]._components.membership.apply(hidden, net.now, second_hand=True)
-    assert not peers[2]._components.membership.rumors
+    peers[2].components.membership.apply(hidden, net.now, second_hand=True)
+    assert not peers[2].components.membership.rumors
     net.until(lambda: all("hidden" in view for view in net.views().values()), 10)
 
 
@@ -59,7 +59,7 @@ def test_joiner_learns_a_table_larger_than_one_response() -> None:
     for _ in range(60):
         net.run(0.5)
         known.append(len(joiner.members()))
-        joiner._components.reconnect.send_join(Recipient(peer.address))
+        joiner.components.reconnect.send_join(Recipient(peer.address))
         net.perform_effects(joiner)
     assert known[0] < 803
     assert known[-1] == 803
@@ -111,7 +111,7 @@ def test_range_sync_does_not_suppress_table_sync() -> None:
     friend = net.friend(peer)
     net.run(3)
     # The friend never responds, so the range sync stays in progress.
-    peer._components.replication.range_sync_client.begin(friend.claim, net.now)
+    peer.components.replication.range_sync_client.begin(friend.claim, net.now)
     assert not friend.take_received(Buckets)
     for _ in range(30):
         friend.sends(peer, Ack(0, hashes(peer)[0], b"another!"))

@@ -13,13 +13,13 @@ def test_conflicting_members_both_report_the_conflict_without_a_refutation_loop(
     net.run(10)
     sent, claims_before = (
         net.sent,
-        [peers[1]._components.membership.me, twin._components.membership.me],
+        [peers[1].components.membership.me, twin.components.membership.me],
     )
     net.run(60)
     assert peers[1].statistics().name_conflicts > 0 < twin.statistics().name_conflicts
     assert {conflict.rival for conflict in net.conflicts} == {peers[1].address, twin.address}
     assert 2 <= len(net.conflicts) <= 14  # Each side reports at most every ten seconds.
-    assert claims_before == [peers[1]._components.membership.me, twin._components.membership.me]
+    assert claims_before == [peers[1].components.membership.me, twin.components.membership.me]
     assert (net.sent - sent) / 60 < 60
     assert net.member_events("MemberFailed") == []
 

@@ -41,7 +41,7 @@ def answer_all(net: VirtualNetwork, value: Any = None) -> list[str]:
     done = [
         who
         for who, effect in asked
-        if effect.id in net.peers[who]._components.messaging.queries._incoming
+        if effect.id in net.peers[who].components.messaging.queries._incoming
         and net.answer(net.peers[who], effect, value or who)
     ]
     return sorted(done)

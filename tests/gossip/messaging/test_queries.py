@@ -123,7 +123,7 @@ def test_responses_arrive_exactly_once_despite_loss_and_duplication(relays: int)
         net.run(5)
         assert sorted(answers(net, "n0")) == sorted(net.peers)
         net.user_effects.clear()
-    assert all(not peer._components.messaging.queries._unacked for peer in peers)
+    assert all(not peer.components.messaging.queries._unacked for peer in peers)
     assert peers[0].statistics().users["known answers"] > 0
 
 
@@ -141,7 +141,7 @@ def test_response_is_relayed_around_a_one_way_link_failure() -> None:
     answer_all(net)
     net.run(0.2)
     assert "n3" in answers(net, "n0"), "a retransmission must always use a relay"
-    assert not peers[3]._components.messaging.queries._unacked
+    assert not peers[3].components.messaging.queries._unacked
 
 
 def test_response_retransmissions_are_bounded() -> None:
@@ -166,7 +166,7 @@ def test_response_retransmissions_are_bounded() -> None:
 
 def test_response_is_accepted_once_from_a_member_for_an_open_query() -> None:
     net, peer, friend = peer_with_friend()
-    epoch = peer._components.membership.me.epoch
+    epoch = peer.components.membership.me.epoch
     # A query that selects only by name would be sent as an RPC.
     friend.sends(peer, Claims((resigned(friend.claim, incarnation=1, tags=(("role", "db"),)),)))
     net.query(peer, "q", timeout=1, where=where(tags={"role": "db"}))
@@ -209,14 +209,14 @@ def test_open_and_incoming_queries_are_bounded() -> None:
         for _ in range(MAX_OPEN_QUERIES // 2):
             net.query(peer, "q", timeout=60)
         net.run(0.3)
-        assert len(peer._components.messaging.queries._open) == MAX_OPEN_QUERIES // 2 * (round_ + 1)
+        assert len(peer.components.messaging.queries._open) == MAX_OPEN_QUERIES // 2 * (round_ + 1)
     with pytest.raises(TooManyEvents, match="64 queries are open"):
         net.query(peer, "q")
     peer.cancel_query(1)
     net.query(peer, "q")
     for sequence in range(1, MAX_INCOMING_QUERIES + 9):
         friend.sends(peer, Query(friend.name, WALL, sequence, "q", NIL, 9, 0, Where()))
-    assert len(peer._components.messaging.queries._incoming) == MAX_INCOMING_QUERIES
+    assert len(peer.components.messaging.queries._incoming) == MAX_INCOMING_QUERIES
     peer.check()
 
 

@@ -47,7 +47,7 @@ def test_rumors_and_events_do_not_starve_each_other() -> None:
     peer = net.peer("n0")
     friend = net.friend(peer)
     net.run(60)
-    membership, outbox = peer._components.membership, peer._components.outbox
+    membership, outbox = peer.components.membership, peer.components.outbox
     for number in range(200):
         event = Broadcast("n0", WALL, number + 1, "t", b"x" * 700)
         outbox.transmit_queue.add(encode_user_message(event), 0)

@@ -158,7 +158,7 @@ def test_coordinate_state_is_discarded_when_a_member_leaves() -> None:
     net = VirtualNetwork()
     peers = net.cluster(3)
     net.run(10)
-    client = peers[0]._components.coordinates
+    client = peers[0].components.coordinates
     assert client._known.keys() == client._sent_revisions.keys() == {"n1", "n2"}
     net.leave(peers[1])
     net.run(2)
@@ -171,12 +171,12 @@ def test_malformed_coordinate_or_unknown_sender_is_ignored() -> None:
     peer = net.peer("n0")
     friend = net.friend(peer)
     friend.sends(peer, Position(REMOTE_COORDINATE))
-    assert peer._components.coordinates._known.keys() == {"friend"}
+    assert peer.components.coordinates._known.keys() == {"friend"}
     before = peer.statistics().dropped
     good = Coordinate().packed()
     for bad in (b"\x92\x1e\xc4\x16\x0a" + good[1:], b"\x92\x1e\xc4\x02ab", b"\x91\x1e"):
         net.deliver(peer, friend.datagram(peer, bad), friend.address)
     assert peer.statistics().dropped == {**before, "malformed": 3}
     net.puppet("stranger").sends(peer, Position(REMOTE_COORDINATE))
-    assert peer._components.coordinates._known.keys() == {"friend"}
+    assert peer.components.coordinates._known.keys() == {"friend"}
     peer.check()

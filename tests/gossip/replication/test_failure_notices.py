@@ -55,7 +55,7 @@ def test_force_leave_removes_the_notice():
     sim["n0"].force_leave("n2")
     sim.run(10.0)
     assert not has_tombstone(sim["n1"])
-    assert not sim["n1"]._peer()._components.failure_notices._names
+    assert not sim["n1"]._peer().components.failure_notices._names
 
 
 def test_new_member_names_the_failed_member_and_can_force_it_to_leave():
@@ -101,7 +101,7 @@ def test_new_members_stop_waiting_for_a_member_that_does_not_return(has_exited):
     assert has_tombstone(sim["n0"])
     sim.run(700.0)
     assert not has_tombstone(sim["n0"])
-    assert not sim["n0"]._peer()._components.failure_notices._names
+    assert not sim["n0"]._peer().components.failure_notices._names
 
 
 @pytest.mark.slow

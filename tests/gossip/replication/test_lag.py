@@ -20,7 +20,7 @@ def warnings(net, name):
 def test_member_behind_a_small_mtu_warns_once_and_is_visible_until_it_recovers(monkeypatch):
     net, (writer, observer, slow) = settled_cluster(3)
     transmit = net._transmit_datagram
-    address = slow._components.membership.me.address
+    address = slow.components.membership.me.address
 
     def drop_large_datagrams(effect, source):
         if effect.destination != address or len(effect.datagram) < 600:

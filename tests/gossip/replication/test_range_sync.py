@@ -88,7 +88,7 @@ def test_mostly_missing_range_is_sent_as_one_chunked_section():
     )
     assert ours.value == theirs.value
     net.run(1)
-    sender = net.peers["n1"]._components.transport._senders["n0"]
+    sender = net.peers["n1"].components.transport._senders["n0"]
     assert not sender.queue
     assert not sender._segments, "the server must eventually free the response"
 
@@ -138,7 +138,7 @@ def test_concurrent_changes_are_neither_lost_nor_reverted(count, faults, monkeyp
     for name, value in faults.items():
         setattr(net, name, value)
     net.heal()
-    client, iteration = net.peers["n0"]._components.replication.range_sync_client, 0
+    client, iteration = net.peers["n0"].components.replication.range_sync_client, 0
     while not client.is_syncing:
         net.step()
     while client.is_syncing:
@@ -206,8 +206,8 @@ def syncing_peer():
     net = VirtualNetwork()
     peer = net.peer("n0")
     friend = net.friend(peer)
-    peer._components.replication.range_sync_client.begin(
-        peer._components.membership.get("friend"), net.now
+    peer.components.replication.range_sync_client.begin(
+        peer.components.membership.get("friend"), net.now
     )
     net.perform_effects(peer)
     return net, peer, friend

@@ -20,7 +20,7 @@ def test_acknowledged_write_carries_no_context_although_all_members_write(has_re
     net, (writer, *others) = settled_cluster(10)
     write_on_all(net, others)
     if not has_reports:
-        writer._components.replication.progress.by_name.clear()
+        writer.components.replication.progress.by_name.clear()
     writer.map("m")["key"] = 1
     net.request_acks(writer)
     net.run(0.005)
@@ -78,7 +78,7 @@ def test_writer_without_a_disk_tells_seen_from_committed():
     net.run(5)
     durable.commits.is_disk_busy = True
     writer.map("m")["key"] = 1
-    context, progress = writer.context(), writer._components.replication.progress
+    context, progress = writer.context(), writer.components.replication.progress
     writer.ack_client.request(context, ["durable"], ["durable"], net.now)
     net.run(3)
     assert progress.members_with(context, Durability.SEEN) == ("durable",)

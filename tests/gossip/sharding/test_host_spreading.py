@@ -91,7 +91,7 @@ def test_all_members_ignore_hosts_while_one_expects_release_0_3_0(monkeypatch):
 @pytest.mark.parametrize(("protocol", "ignores_hosts"), [(3, True), (4, False)])
 def test_remembered_member_of_release_0_4_0_keeps_hosts_in_use(protocol, ignores_hosts):
     peer = VirtualNetwork().peer("n0")
-    membership, known = peer._components.membership, peer.rebalancer.placement.announcements
+    membership, known = peer.components.membership, peer.rebalancer.placement.announcements
     membership.restored_claims["old"] = membership.me._replace(name="old", newest=protocol)
     known._missing = lambda: ["old"]
     assert known.knows_old_release() == ignores_hosts

@@ -51,8 +51,8 @@ class Pair(ShardedCluster):
     def request(self, body):
         """Pass `body` to `first` as a request from `second`, and return the list of responses."""
         responses, now = [], self.net.now
-        caller = self.first._components.membership.get(self.second.name)
-        handler = self.first._components.rpc.handlers[RpcKind.SHARD]
+        caller = self.first.components.membership.get(self.second.name)
+        handler = self.first.components.rpc.handlers[RpcKind.SHARD]
         handler(caller, body, now + SECOND, lambda body, _: responses.append(body), now)
         return responses
 
@@ -230,7 +230,7 @@ def intercept(pair, case):
         return 0
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(peer._components.rpc, "call", call)
+        patch.setattr(peer.components.rpc, "call", call)
         start(peer, other.name, pair.net.now)
     return peer, lambda body: dict(callbacks)[request_type](body, pair.net.now)
 

@@ -15,7 +15,7 @@ def quiet_pair():
 
 def send(net, peer, name, size=500):
     """Send a message that its receiver ignores, let 20 ms pass, and return the transfer."""
-    transport, member = peer._components.transport, peer._components.membership.get(name)
+    transport, member = peer.components.transport, peer.components.membership.get(name)
     transfer = transport.transfer(member, [encode(RpcResponse(1, bytes(size)))])
     transport.flush(net.now)
     net.perform_effects(peer)

@@ -95,13 +95,13 @@ def test_new_sender_does_not_reuse_the_stream_positions_of_large_datagrams():
     pair = Pair()
     pair.replicate(20)
     # After a one-sided failure, the reader still has its position in the previous stream.
-    pair.writer._components.transport._drop_sender("b")
+    pair.writer.components.transport._drop_sender("b")
     assert sum(pair.replicate()) < 200_000
 
 
 def test_large_datagrams_continue_in_a_session_that_needs_an_introduction():
     pair = Pair()
     pair.replicate(2)
-    components = pair.writer._components
+    components = pair.writer.components
     components.outbox.introduce_again(components.membership.get("b"))
     assert len(pair.replicate()) < 12

@@ -127,7 +127,7 @@ def test_large_segment_is_not_acknowledged_after_only_its_first_part(net):
     friend = net.friend(peer)
     friend.sends(peer, Segment(2, 1), announcement("new", 2)[0])
     friend.sends(peer, Segment(1, 1, span=2), Claims((claim("new"),)))
-    assert peer._components.transport._receivers["friend"].take_ack() == (2, 1, b"")
+    assert peer.components.transport._receivers["friend"].take_ack() == (2, 1, b"")
 
 
 def test_first_part_does_not_replace_a_large_segment_that_waits_for_a_gap(net):
@@ -168,7 +168,7 @@ def test_incomplete_frames_use_bounded_memory(net, monkeypatch):
     for index in range(6):
         for sender in senders:
             sender.streams(peer, Chunk(BULK_LANE, index, MAX_CHUNKS, bytes(40)))
-            receivers = peer._components.transport._receivers.values()
+            receivers = peer.components.transport._receivers.values()
             assert 0 < sum(receiver.partial_bytes for receiver in receivers) <= 400
 
 

@@ -30,7 +30,7 @@ from tests.waiting import until
 
 def buffers_with(peer, text):
     """Return the byte strings with `text` that the sharding components of `peer` hold."""
-    rpc = peer._components.rpc
+    rpc = peer.components.rpc
     roots = [peer.rebalancer.replicas.by_shard, peer.rebalancer.expiry.garbage, rpc._responses]
     stack = [
         *roots,

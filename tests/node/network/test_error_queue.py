@@ -194,7 +194,7 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
         probes: list[tuple[int, str]] = []
         refused, on_refused = (
             peer.report_port_unreachable,
-            peer._components.prober.on_port_unreachable,
+            peer.components.prober.on_port_unreachable,
         )
 
         def record_error(quoted: bytes, now: int) -> None:
@@ -204,11 +204,11 @@ async def test_probe_to_a_closed_port_is_reported_promptly_with_the_exact_datagr
         peer.report_port_unreachable = record_error  # type: ignore[method-assign]
 
         def record_probe(sequence: int, now: int) -> None:
-            target = peer._components.prober._find_pending(sequence)
+            target = peer.components.prober._find_pending(sequence)
             probes.append((sequence, target.target.name if target else ""))
             on_refused(sequence, now)
 
-        peer._components.prober.on_port_unreachable = record_probe  # type: ignore[method-assign]
+        peer.components.prober.on_port_unreachable = record_probe  # type: ignore[method-assign]
         with trio.fail_after(10):
             # There is no event to wait on, so poll.
             while not probes:  # noqa: ASYNC110

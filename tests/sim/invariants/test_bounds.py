@@ -95,7 +95,7 @@ def test_oversized_collection_is_reported(label: str, path: str) -> None:
     host = formed_cluster()._driver.hosts[0]
     assert host.peer is not None
     assert list(bounds.oversized_collections(host, host.peer, 3)) == []
-    table: Any = host.peer._components
+    table: Any = host.peer.components
     for name in path.split("."):
         table = getattr(table, name)
     table.update((f"key {number}", number) for number in range(40_000))

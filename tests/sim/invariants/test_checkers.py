@@ -132,7 +132,7 @@ def test_regression_to_an_older_claim_is_reported() -> None:
     for state, found in ((State.SUSPECT, "precedence"), (State.FAILED, "no-return")):
         sim = formed_cluster()
         _, peer = process(sim, 0)
-        membership = peer._components.membership
+        membership = peer.components.membership
         claim = membership.others()[0]
         membership._store(claim._replace(state=state))
         sim._driver.checkers.members.on_member_event(*process(sim, 0), claim.name, 1)
@@ -189,7 +189,7 @@ def test_taking_the_name_of_a_departed_member_is_not_reported_as_early_reaping()
     sim.run(5.0)
     host, peer = process(sim, 0)
     checker, clock = sim._driver.checkers.member_events, host.clocks.monotonic()
-    peer._components.membership.rename("n2", clock)
+    peer.components.membership.rename("n2", clock)
     checker.on_step(host, peer, clock)
     checker.check(host, peer, sim._driver.queue.now)
     assert sim._driver.checkers.violations == []
@@ -200,7 +200,7 @@ def test_leave_event_counts_as_forced_only_if_the_claim_is_a_forced_leave(state,
     """After a rename, the table can hold an accusation against the next owner of the name."""
     sim = formed_cluster()
     host, peer = process(sim, 0)
-    membership, checkers = peer._components.membership, sim._driver.checkers
+    membership, checkers = peer.components.membership, sim._driver.checkers
     claim = membership.get("n2")
     event = MemberLeft(membership.to_member(claim._replace(state=State.LEFT)))
     membership._store(claim._replace(state=state, accuser="n1"))
