@@ -8,6 +8,7 @@ import pytest
 
 from coterie.gossip import MemberFailed, MemberLeft, MemberSuspected
 from coterie.sim import Faults, Simulation
+from tests.marks import few
 
 
 def converged_cluster(nodes: int = 5, seed: int = 7, faults: Faults | None = None) -> Simulation:
@@ -39,12 +40,10 @@ def test_fault_free_cluster_reports_only_joins() -> None:
     sim.check()
 
 
-def test_suspicions_end_after_a_sudden_rise_in_latency() -> None:
-    """The new round trip outlasts a whole probe, but is below `Timing.probe_timeout`.
-
-    The bound depends on the seed: with many others, suspicions recur for up to about 40 s.
-    """
-    sim = Simulation(nodes=12, seed=7)
+@pytest.mark.parametrize("seed", few([1, 2, 9, 3, 4, 5, 6, 7, 8, 10], 3))
+def test_suspicions_end_after_a_sudden_rise_in_latency(seed: int) -> None:
+    """The new round trip outlasts a whole probe, but is below `Timing.probe_timeout`."""
+    sim = Simulation(nodes=12, seed=seed)
     sim.run(30.0)
     for a, b in permutations(sim.nodes, 2):
         sim.link(a.name, b.name, delay=0.23)
