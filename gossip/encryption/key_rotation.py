@@ -33,8 +33,9 @@ class KeyRotation:
     def rotated_extensions(self, now: int) -> bytes:
         """Rotate the key, unless it was rotated recently, and return the new `Claim.extensions`.
 
-        The key is rotated periodically, and also after this member has been declared failed: it may
-        have been resumed from a VM snapshot and would then reuse sequence numbers.
+        The key is rotated periodically, and also after this member has been declared failed or
+        suspected many times: it may have been resumed from a VM snapshot, and would then reuse
+        sequence numbers.
         """
         extensions = self._membership.me.extensions
         if now < self._next_rotation_allowed_at:
