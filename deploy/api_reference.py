@@ -53,6 +53,10 @@ class GeneratedMethods(griffe.Extension):
                     method = copy(pkg["node.Node"].final_target[wrapper[2]])
                     method.labels = {"async"} if wrapper[1] == "awaitable" else set()
                     cls.set_member(member.name, method)
+        layer = pkg["adapters.channels.CoterieChannelLayer"]
+        alias = copy(layer["close"])
+        alias.name = "close_pools"
+        layer.set_member(alias.name, alias)
         for view_name, plain_name in TYPED_VIEWS.items():
             view = pkg[view_name].final_target
             for name, method in pkg[plain_name].final_target.members.items():

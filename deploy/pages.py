@@ -25,8 +25,9 @@ FILES = ["*.md", "docs/**/*", "examples/**/*", "deploy/**/*", "Dockerfile"]
 STYLE = """
 .md-grid { max-width: 72rem }
 .md-typeset img { background: white }
+.md-typeset td code { word-break: normal }
 """
-"""Fits 100 columns of code, and keeps the figures readable in the dark color scheme."""
+"""Fits 100 columns of code, keeps figures readable in dark mode, and names in tables whole."""
 
 
 class Examples(Extension, Preprocessor):
