@@ -2,9 +2,9 @@
 
 Members request each other's clock readings in `Position` messages, which are piggybacked on probes
 and acks. If the clocks differ by more than a second, every member follows the median. With two
-clocks, they follow the clock that has been *stable* for longer, that is, has run without a step. A
-clock that has been stable for ten minutes is *trusted*, and takes precedence over untrusted clocks.
-A clock a majority contradicts does not count as stable.
+clocks, they follow the clock that has been *stable* for longer, that is, has run without a *step*
+(a jump). A clock that has been stable for ten minutes is *trusted*, and takes precedence over
+untrusted clocks. A clock a majority contradicts does not count as stable.
 
 The wall clock can be set at any time but the uptime cannot, so comparing the two reveals a step.
 After a step, the member follows its own wall clock, requests new readings, and returns to cluster
@@ -21,6 +21,12 @@ Steps are remembered so that TTLs can be corrected. Suppose that a member whose 
 behind writes an entry with a TTL of a minute, and then learns the right time. The entry would
 expire at once, so `correction` moves its expiry time by the same hour. If the hour has really
 passed because the host was suspended, the expiry time must stay.
+
+An offset is a time minus the local uptime. The class keeps three offsets:
+
+* `_own_offset` gives the local wall clock.
+* `_followed_offset` gives cluster time while this member follows another member's clock.
+* `_confirmed_offset` gives the latest time that a majority of the clocks have reached.
 """
 
 from __future__ import annotations
@@ -91,7 +97,7 @@ class ClockStep(NamedTuple):
     """Whether the uptime shows that the host was suspended."""
     may_have_slept: bool
     """Like `slept`, but also true for a forward step of a confirmed clock, which looks like a
-    suspend that the uptime has missed. The expiry times from before such a step are not corrected.
+    suspend that the uptime has missed. That clock must also have been trusted.
     """
     number: int
     """Counts the steps of this process, starting at 1."""
@@ -243,10 +249,10 @@ class ClusterClock:
         self._update_confirmed()
         if self._confirmed_offset is None:
             return 0
-        is_reached = self._confirmed_offset >= self._offset - MIN_CLOCK_STEP_NS
+        is_majority_caught_up = self._confirmed_offset >= self._offset - MIN_CLOCK_STEP_NS
         return (
             conservative
-            if is_reached
+            if is_majority_caught_up
             else min(conservative, self._last_read_at + self._confirmed_offset)
         )
 
@@ -346,6 +352,7 @@ class ClusterClock:
             if known is not None and stable_since < known.stable_since - MIN_CLOCK_STEP_NS:
                 # More time has passed for the member than here, so this host was paused with both
                 # of its clocks. Earlier writes have the right expiry time and need no correction.
+                # With the current offset in every step, `net_step` returns 0.
                 self.steps = tuple(
                     step._replace(previous_offset=self._offset) for step in self.steps
                 )
@@ -376,6 +383,7 @@ class ClusterClock:
 
     def _update_outvoted(self, others: list[int], differing: list[int], voters: int) -> None:
         """Distrust the local clock once a majority contradicts it, until all clocks match it."""
+        # `others` is sorted, so this selects the differing clocks that agree with its median.
         opposing = [offset for offset in differing if _is_close(offset, others[len(others) // 2])]
         if 2 * len(opposing) > voters:
             self._is_outvoted = True

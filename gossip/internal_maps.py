@@ -60,7 +60,8 @@ class InternalMap(LWWMap):
     def is_caught_up(self, key: str) -> bool:
         """Return whether this member has everything the writers of an entry had seen.
 
-        The map must have been opened as a barrier.
+        The map must have been opened with `is_barrier`, which sends each writer's full causal
+        context along with its entries.
         """
         return self._kernel.context.covers(self._kernel.extra_context_of(self.store_key(key)))
 

@@ -3,7 +3,7 @@
 A *step* is the work that the application does between two turns of the driver. Suppose that a task
 writes for 100 ms between checkpoints. Sending its data takes many round trips, but only one fits in
 each step, and congestion control mistakes the late acks for a full queue. After such a step, the
-driver may therefore extend its turn in proportion, and the late acks are *excused*.
+driver may therefore extend its turn in proportion, and the late acks yield no round-trip times.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class LeafHashes:
         """The approximate encoded size of all keys and values, in bytes."""
 
     def combined(self) -> int:
-        """Return the XOR of the hashes of all visible leaves.
+        """Return the XOR of the hashes of the visible leaves, without the writes with a TTL.
 
         The cost is proportional to the number of changes since the previous call. After many
         changes, call `advance` first to do most of the work incrementally.

@@ -10,6 +10,10 @@ or deletes:
   all replicas yet.
 * *Range records*. Keys that arrive ahead of other updates have an *extra context*. If many keys
   have the same extra context, it is saved once, so that their records can stay compact.
+
+A *dot* is the ID of an update, and a *leaf* is a key with its live writes. The baseline is a shared
+version vector that encoded contexts omit. An extra context has the dots that count as seen for one
+key alone.
 """
 
 from __future__ import annotations
@@ -148,6 +152,7 @@ class StoreRecords:
     def delete_batch(self, replica: str, first: int) -> None:
         """Schedule the deletion of the record of `replica`'s batch that starts at `first`."""
         name = batch_record_key(replica, first)
+        # A batch that is still unsaved, or whose dots were omitted, has no record to delete.
         if self._unsaved_batches.get(name):
             del self._unsaved_batches[name]
         elif (replica, first) not in self._omitted:
@@ -220,7 +225,12 @@ class StoreRecords:
             raise
 
     def _omit_overwrites(self) -> None:
-        """Save the new dots as evicted if too many of them would need log records."""
+        """Save the new dots as evicted if too many of them would need log records.
+
+        A leaf record implies the log entry of its own write, so mainly overwritten updates need log
+        records. Their number is estimated as the new dots minus the changed keys. The log in memory
+        keeps the omitted dots, so they are missing only after a restart.
+        """
         store = self._store
         if sum(map(len, store.log.values())) <= MAX_SAVED_OVERWRITES:
             return
@@ -342,6 +352,7 @@ class StoreRecords:
             dict.fromkeys(filter(_is_internal_key, saved.entries))
         )
         plan.leaves = saved.entries
+        # These leaves may be empty or contain removals, which belong in a separate table.
         for key in dict.fromkeys(saved.irregular_keys):
             draft._set_writes(key, plan.leaves.pop(key))
         plan.extra_contexts = {key: extra for key, extra in saved.extra_contexts.items() if extra}
@@ -371,6 +382,8 @@ def has_compact_record(store: StoreState, key: bytes) -> bool:
     if len(entry) != 1 or key in store.removals:
         return False
     _, replica, counter, _ = entry[0]
+    # An extra context is allowed only if a range record restores it for this write. A
+    # `RangeContext` belongs to a key range that was copied unchanged from a peer.
     if type(extra) is SharedContext:
         return (replica, counter) in extra.write_dots
     return extra is None or (type(extra) is RangeContext and counter <= extra.seen(replica))

@@ -26,6 +26,9 @@ to be removed. Without the removal's own dot, the receiver could end up with the
 other replicas but a different state, and comparing contexts would never reveal the difference. The
 store therefore retains a removal while its dot is in the log, and merges and sends it like a write.
 
+**Baselines.** A *baseline* is a version vector that the members share. A context stores and sends
+only the dots beyond its baseline, so it does not grow with every past replica.
+
 **Garbage collection.** An update is *stable* once every replica has seen it and this replica has
 seen all concurrent updates. Its log entry, and any tombstone that it left, can then be dropped.
 
@@ -308,7 +311,7 @@ class Store(Kernel):
         self._before_merge = before_merge
 
     def enable_lanes(self) -> LaneWriter:
-        """Increment counters in *lanes*, which are parts that pass from process to process."""
+        """Make counters use *lanes*, so that a new process can continue the parts of an old one."""
         self.lanes = LaneWriter(self.replica)
         return self.lanes
 
@@ -435,6 +438,9 @@ class Store(Kernel):
 
         A delta needs the context at the time of its write. To avoid a copy for each write, all
         writes between two merges share this snapshot, and add only their own counter.
+
+        The fast path increments `last_counter` unchecked, so that counter must be current and far
+        from overflow. It also skips `newcomer_keys`, which a new member's range sync relies on.
         """
         if (
             self._pending_change is None
@@ -655,7 +661,7 @@ class Store(Kernel):
         return self.summary()
 
     def digest(self) -> str:
-        """Return a hex digest of all visible leaves and the causal context.
+        """Return a hex digest of the causal context and of the visible writes that have no TTL.
 
         Extra contexts are excluded. When a replica is lost along with its last updates, some peers
         retain an extra context for those updates forever, while other peers never get one.
@@ -710,8 +716,7 @@ class Store(Kernel):
         covered = CausalContext(span for _, spans in fragment.covered_by_key() for span in spans)
         return not covered.covers(missing)
 
-    # Baselines. A baseline is a version vector that the members share, so that a message needs only
-    # the ID of the baseline and the dots beyond it, instead of a counter for every past replica.
+    # Baselines. A message refers to its baseline by ID.
 
     def learn_baseline(self, baseline: Baseline) -> None:
         """Remember `baseline`, so that messages encoded relative to it can be decoded."""
@@ -734,7 +739,10 @@ class Store(Kernel):
 
     @property
     def stable(self) -> CausalContext:
-        """A copy of the truncated dots, which all known replicas have seen."""
+        """A copy of the truncated dots, except the compacted and the evicted ones.
+
+        All known replicas have these dots, unless the dots arrived in a recent range sync.
+        """
         return self.update_log.stable_dots()
 
     def truncate_log(self, stable: CausalContext) -> bool:
@@ -834,7 +842,11 @@ class Store(Kernel):
             self.on_change(key)
 
     def remove_hidden(self, removal: Removal) -> None:
-        """Apply `removal`. Unlike other updates, it replaces only some writes of its keys."""
+        """Remove the hidden writes in `removal`, and keep the other writes of their keys.
+
+        `removal.resets` has the tombstones for counter parts, and `removal.keys` has all other
+        keys. `removal.kept` maps every key of both lists to the writes that stay.
+        """
         self._check_writable()
         self.complete_pending_change()
         change, _ = self._reserve_dots(len(removal.kept), self._base_context)

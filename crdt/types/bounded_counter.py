@@ -9,6 +9,8 @@ increments and incoming transfers, minus its decrements and outgoing transfers, 
 replica that has seen every update reads the sum of all rights, which is never negative. If it sees
 a decrement before the increment that allowed it, it clamps to 0.
 
+The only exception to the single writer is `inherit`, which writes the part of a stopped replica.
+
 Reference: Balegas et al., "Extending eventually consistent cloud databases for enforcing numeric
 invariants" (2015).
 """

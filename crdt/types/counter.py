@@ -29,7 +29,7 @@ MAX_UNCACHED_PARTS = 8
 """Maximum number of parts that a read adds up. A counter with more parts caches its sums."""
 
 VALUE, MAGNITUDE = 0, 1
-"""The sums that every counter has: the value, and the total of increments plus decrements."""
+"""The names of two sums: the value, and the total of increments plus decrements."""
 
 Terms = Iterable[tuple[Hashable, int]]
 """One part's contributions to its counter's sums, as (name of the sum, amount) pairs."""

@@ -1,5 +1,6 @@
 """Returns the rights of bounded counters to the cluster when the process that holds them exits.
 
+A bounded counter stays at or above zero by dividing its value among the replicas as *rights*.
 Every start of a node creates a new replica, and only a replica with rights can decrement. Each
 exited replica therefore needs exactly one *heir*, which takes its rights, including any rights
 transferred to the replica later:
@@ -16,6 +17,10 @@ transferred to the replica later:
 Rights taken by two heirs could be spent twice. A member that runs from a clone of another member's
 directory therefore takes no rights (see `gossip/lifecycle/clone_detection.py`), and returns any
 rights it took before the clone was detected.
+
+A *successor* is a member that has agreed to inherit from a leaving member. In the last two cases
+above, the heir *adopts* the replica without a record in the map. A member's replica ID is in the
+`extensions` of its `Claim`, which is its entry in the member table.
 """
 
 from __future__ import annotations
@@ -137,6 +142,7 @@ class CounterRights:
         self._transfer_all(original)
 
     def _transfer_all(self, recipient: Claim) -> None:
+        """Give `recipient` this replica's rights in up to `MAX_BLOCKING_SCAN_VALUES` counters."""
         if not recipient.extensions or self._store.frozen:
             return
         self._recipient = replica_name(recipient.extensions)

@@ -1,5 +1,9 @@
 """Cutoffs: the replicated records of which writes to a name preceded a deadline.
 
+A *name* identifies a replicated value, and its *deadline* is a replicated write that says when the
+value expires. Only the writes made before that time expire. Another member may have extended the
+deadline concurrently, so those writes are merely hidden until the cutoff is *irrevocable*.
+
 The cutoffs of a name are one entry of an internal map. Readers merge its concurrent values, and a
 writer stores the result of that merge, so no member's contribution is lost.
 
@@ -31,8 +35,8 @@ class Cutoff(NamedTuple):
     is_confirmed: bool = False
     """Whether the deadline has certainly passed. All members then treat it as passed."""
     is_final: bool = False
-    """Whether the cutoff has replaced its deadline. Until then, it applies only while its deadline
-    is in force.
+    """Whether the cutoff applies on its own, so that the deadline's write can be removed. Until
+    then, the cutoff applies only while that write is the name's current deadline.
     """
 
     @property

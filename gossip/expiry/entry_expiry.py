@@ -143,6 +143,8 @@ class EntryExpiry:
             if self._clock.steps is not self._handled_steps:
                 self._on_clock_step(now)
             elif expiries.deadlines and expiries.next_expiry_ns != self._scheduled_expiry:
+                # An entry that is already long expired when it arrives may come from a slow clock.
+                # Delay the drops, so that its writer can correct the expiry time.
                 overdue_before = self._clock() - OVERDUE_THRESHOLD_NS
                 next_expiry = expiries.next_expiry_ns or 0
                 is_new = next_expiry < (self._scheduled_expiry or MAX_TIMESTAMP)

@@ -25,6 +25,10 @@ arrives, B shows the cart again. Writes are removed only once no extension can b
 A deadline is a `Write` whose payload is a time in milliseconds, which also identifies its cutoff.
 Sets of writes are `Bounds`: the last counter of each replica. `test_expiry_model.py` checks the
 rules. They need no timer; `name_expiry.py` decides which member applies them, and when.
+
+Each name has two *leaves*, which are store keys with their concurrent writes: one for its deadlines
+and one for its cutoffs. A deadline has two times. `write[STAMP]` says when it was made, in
+nanoseconds, and `write[PAYLOAD]` says when it is due.
 """
 
 from __future__ import annotations
@@ -103,11 +107,12 @@ class ExpiredName:
             time = first[PAYLOAD]
             if time not in passed:
                 break
-            # A member that learns of a deadline too late knows only what its writer did before.
+            # Without a cutoff, this member has learned of the deadline after it passed. Only the
+            # earlier writes of the deadline's own replica are then known to precede it.
             if all(cutoff.time != time for cutoff in (*stored.values(), *self.unpublished)):
                 self.unpublished.append(Cutoff(first, bounds_of([first])))
             self.expired_at = max(self.expired_at, time)
-            # A concurrent deadline that no member held in time comes into force.
+            # Concurrent deadlines that the cutoffs cover expire too. Any other one applies next.
             if others := self.remaining[1:]:
                 cutoffs = merge_cutoffs([*stored.values(), *self.unpublished])
                 bounds = expired_writes(cutoffs, self.expired_at)
@@ -169,6 +174,8 @@ class ExpiredNames:
         prefix = data_prefix(name)
         upcoming = writes[:1] if writes and is_deadline(writes[0]) else ()
         dropped = self._dropped_by_old_member(name, writes)
+        # Without a deadline or a cutoff, nothing is hidden. Otherwise the state is derived again,
+        # unless the name has no cutoff and no deadline that has passed.
         if not writes and not stored and not dropped:
             self._hidden.set_bounds(prefix, {})
             self.expired.pop(name, None)
@@ -177,6 +184,7 @@ class ExpiredNames:
             bounds, replica = expired_writes(state.cutoffs, state.expired_at), self._store.replica
             state.hides_arrivals = self._should_hide_arrivals(state)
             if state.hides_arrivals:
+                # Hide all writes of other replicas, but only the expired local writes.
                 bounds = {OTHER_REPLICAS: MAX_COUNTER, replica: bounds.get(replica, 0)}
             self._hidden.set_bounds(prefix, bounds)
             if state.cutoffs or stored:
@@ -273,6 +281,10 @@ class ExpiredNames:
         return self._store.clock.current_time() < due_at(latest.deadline) + REPORT_PERIOD_NS
 
     def _has_passed(self, deadline: Write, cutoff: Cutoff | None, state: ExpiredName) -> bool:
+        """Return whether `deadline` counts as passed, by a confirmation or by the local clock.
+
+        While `creates_cutoffs` is false, a deadline passes only if it already has a cutoff.
+        """
         if cutoff is not None and cutoff.is_confirmed:
             return True
         if deadline[PAYLOAD] == state.expired_at:
@@ -284,6 +296,7 @@ class ExpiredNames:
         """Return a cutoff that covers everything that the store holds under `name`."""
         # The concurrent deadlines that have lost against `deadline` expire with it.
         writes = self._deadlines.writes(name)
+        # The slices compare the timestamp and the dot, which decide the last writer.
         losers = [write for write in writes if write[:PAYLOAD] < deadline[:PAYLOAD]]
         held = chain(self._hidden.writes(data_prefix(name)), losers, [deadline])
         return Cutoff(deadline, bounds_of(held))
@@ -336,6 +349,8 @@ class ExpiredNames:
         """
         if (state := self.expired.get(name)) is None:
             return
+        # A cutoff that does not apply here is wrong if its time is certainly in the future, or if
+        # its deadline was extended or cancelled in time.
         mistaken = [
             cutoff
             for cutoff in state.cutoffs.values()
@@ -403,7 +418,7 @@ class ExpiredNames:
             state.barrier = None
             if removed == max_keys:
                 return Wait.NEXT_SLICE
-        # A cutoff that neither applies nor is about to apply only needs to be removed.
+        # Only the current and the upcoming cutoffs need a confirmation before they are removed.
         upcoming = {write[PAYLOAD] for write in self.upcoming.get(name, ())}
         for time, cutoff in state.cutoffs.items():
             is_relevant = time == state.expired_at or (time in upcoming and not cutoff.is_retracted)

@@ -112,8 +112,8 @@ class LegacyExpiry:
         self._known: dict[str, KnownDeadline] = {}
         """The deadlines as of the last step. Each is in one of `_queues`, or in `_overdue`."""
         self._queues: dict[Proof, SortedList[tuple[int, str]]] = {p: SortedList() for p in Proof}
-        """The deadlines as (time, name). Separate queues keep a deadline that cannot be confirmed
-        from blocking other deadlines.
+        """The deadlines as (time, name), by the clocks that must confirm them: this member's own,
+        or a majority. A deadline that cannot be confirmed thus blocks only its own queue.
         """
         self._overdue: OrderedDict[str, int] = OrderedDict()
         """The deadlines that arrived overdue, with the end of their grace period. The clock of the
@@ -146,6 +146,8 @@ class LegacyExpiry:
         if is_active == self.is_active:
             return False
         self.is_active = is_active
+        # Send the writes to a name that has a marker with the full causal context, from which a
+        # receiver can tell that they follow the marker and are not late.
         barrier = self._deadlines.is_under_marker if is_active else None
         self._store.short_contexts.set_barrier_filter(barrier)
         self._changed = dict.fromkeys(names if is_active else (), False)
@@ -173,7 +175,10 @@ class LegacyExpiry:
         self._late_writes.take_checkpoint()
 
     def _has_expired_elsewhere(self, name: str) -> bool:
-        """Return whether a marker has just ended the known deadline of `name`, or a successor."""
+        """Return whether a new marker shows that another member has dropped `name`.
+
+        The marker may refer to the deadline in `_known`, or to a deadline that was set later.
+        """
         deadline, previous_marker = self._known[name]
         marker, writes = self._deadlines.marker(name), self._deadlines.writes(name)
         if marker == previous_marker or marker < deadline[STAMP]:
@@ -239,6 +244,7 @@ class LegacyExpiry:
 
     def _schedule_check(self, now: int, delay: int) -> None:
         """Make sure that a check runs within `delay`, or earlier if other work is waiting."""
+        # A sweep is an unfinished removal of the late writes of one name.
         if self._late_writes.sweeps:
             delay = 0
         elif not self._known:
@@ -258,6 +264,7 @@ class LegacyExpiry:
         # The queues must reflect the merges and writes that precede the timer in this step.
         self._maps.run_callbacks()
         self.run_pending(now)
+        # `key_index.advance` uses up this slice if many keys still have to be sorted.
         if not store.in_batch and not store.key_index.advance():
             if self._late_writes.sweeps:
                 with self._shared.housekeeping():
@@ -314,7 +321,12 @@ class LegacyExpiry:
         return 0
 
     def _may_lack_marker(self, deadline: Write, keys: list[bytes]) -> bool:
-        """Return whether a write to `keys` may have overtaken the marker of another member."""
+        """Return whether a write to `keys` may have overtaken the marker of another member.
+
+        A key has an *extra context* if its writer had seen updates that this member lacks. If the
+        deadline passed a while ago, those updates may include a marker. The write is then newer
+        than the drop, and must stay.
+        """
         store = self._store
         extras = filter(None, map(store.extra_contexts.get, keys))
         is_ahead = not all(map(store.context.covers, extras))

@@ -13,6 +13,10 @@ members have it. `ExpiredNames` takes these steps, and this module moves names t
     _to_hide     The name waits for its deadline, or has *pending* keys to hide or reveal.
     _to_remove   The name has expired, and waits for its next step toward removal.
     _unstable    The next step waits until a causal context, the name's *barrier*, is stable.
+
+`_to_hide` is ordered by cluster time, and `_to_remove` by the monotonic time `now`. Work is done in
+short *slices*, and the *pacer* grants more slices per wakeup while many updates arrive. Release 0.5
+ignores cutoffs, so `LegacyExpiry` drops the names instead while such a member is expected.
 """
 
 from __future__ import annotations
@@ -170,7 +174,9 @@ class NameExpiry:
         that the name needs no refresh, because only time has passed or it was just loaded.
         """
         self._known_after: dict[str, int] = {}
-        """The local counter at the arrival of each upcoming deadline, for `ExpiryRaces`."""
+        """The local counter at the arrival of each upcoming deadline. `ExpiryRaces` uses it to tell
+        whether a name has expired between a local write and the following call of `expire`.
+        """
         self._to_hide = NameQueue()
         """The names with upcoming deadlines or with pending keys, by cluster time."""
         self._to_remove = NameQueue()
@@ -315,7 +321,8 @@ class NameExpiry:
                 if is_updated and (name not in names.expired or names.is_stale(name)):
                     names.refresh(name)
                 state = names.expired.get(name)
-                # Until the stored name changes, `recover` can derive an unpublished cutoff again.
+                # After a restart, `recover` treats all saved writes as expired if no cutoff is
+                # stored. The local cutoff can thus wait until an update or another cutoff arrives.
                 if state is not None and (is_updated or state.cutoffs_leaf):
                     self._publish(name)
                 self._schedule(name, now)
@@ -368,6 +375,7 @@ class NameExpiry:
     def _schedule_removal(
         self, name: str, state: ExpiredName, hidden: HiddenName | None, now: int
     ) -> None:
+        """Queue the next step toward removing `name`, and set the grace period of a new cutoff."""
         cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
         if cutoff_time != state.expired_at:
             # The writer of an overdue deadline may have a slow clock, and needs time to correct it.
@@ -391,7 +399,11 @@ class NameExpiry:
         return self._store.clock.current_time() - self._names.expired[name].expired_at * MILLISECOND
 
     def _is_responsible(self, name: str) -> bool:
-        """Return whether this member is the first to remove the expired `name`."""
+        """Return whether this member is the first to remove the expired `name`.
+
+        Normally the member with the lowest name is responsible. If many names have expired, the
+        writer of the deadline is responsible instead, provided that it is a running full member.
+        """
         expired = self._names.expired
         if len(expired) > MAX_NAMES_FOR_FIRST_MEMBER and (
             cutoff := expired[name].cutoffs.get(expired[name].expired_at)
@@ -486,6 +498,7 @@ class NameExpiry:
             store.write(*self._deadlines.cutoffs_write(name, self._deadlines.cutoffs(name)))
 
     def _remove_slice(self, now: int) -> None:
+        """Advance the removal of the names that are due, and queue each for its next step."""
         budget, store, names = MAX_EXPIRED_KEYS_PER_SLICE, self._store, self._names
         while budget > 0 and (name := self._to_remove.pop_due(now)) is not None:
             budget -= KEYS_PER_NAME
@@ -507,6 +520,7 @@ class NameExpiry:
                 may_confirm=may_confirm and not self._is_behind(now),
                 is_stable=self._is_stable(name),
             )
+            # Each key that the step has changed has used one value of the local counter.
             budget -= store.context.last(store.replica) - counter
             self._unstable.pop(name, None)
             if wait is Wait.STABILITY:
@@ -522,7 +536,10 @@ class NameExpiry:
     # Leaving the cluster.
 
     def may_be_due(self) -> bool:
-        """Return whether this member must catch up before `remove_late_writes`."""
+        """Return whether a name may be due under the rules of release 0.5.
+
+        A leaving member must then catch up before it calls `remove_late_writes`.
+        """
         return self._legacy.may_be_due()
 
     def remove_late_writes(self, now: int) -> None:

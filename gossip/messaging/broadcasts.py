@@ -25,6 +25,10 @@ are reported as lost.
 
 Retained events, buffered events, pending requests and the size of a repair response are all
 bounded.
+
+A *tick* is one round of the backoff timer that sends `HighWaterMarks`. An *epoch* is a timestamp
+that rises when a member restarts. A running process may also raise its epoch, so only its random
+*replica ID* identifies it.
 """
 
 from __future__ import annotations

@@ -196,7 +196,10 @@ class Replication:
     def resend(
         self, dots: CausalContext, names: Collection[str], *, only_congested: bool
     ) -> list[str]:
-        """Queue the updates `dots` for the members `names`, and return the recipients."""
+        """Queue the updates `dots` for the members `names`, and return the recipients.
+
+        `only_congested` skips the members that a new push would reach without queuing.
+        """
         recipients = []
         for name in names:
             member = self._membership.get(name)

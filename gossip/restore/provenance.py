@@ -20,6 +20,9 @@ Does removing an entry need permission?
     Taken over       No             Unless it is taken over again    Unless it is taken over again
     Only imported    No             If the copy only imported it     No
 
+A replica is *taken over again* if this restore also uses `take_rights`, and the backup comes from
+the cluster that the replica belonged to.
+
 Clusters have no ID, and several may share a name and a secret, so the source is inferred from the
 members and replicas that the backup mentions.
 """
@@ -177,7 +180,8 @@ class Provenance:
     def _has_unrecorded_imports(self) -> bool:
         """Return whether a release that recorded no imports has restored the same cluster before.
 
-        The sign is that a seemingly local replica has kept writing where no member's writes arrive.
+        In that case, the backup has newer writes of a replica that appears to be local, but no
+        write of any known member. That replica must therefore have run in another cluster.
         """
         has_member_writes = _overlap(self._members, self._in_backup)
         return _overlap(self._local, self._newer_in_backup) and not has_member_writes

@@ -7,6 +7,11 @@ undoes those with new writes, if the caller asked for `undelete` or `overwrite`.
 A *leaf* is a store key with its concurrent writes. An entry, as the application sees it, is one
 leaf, except that a counter has a leaf for each writer's part. Throughout this module, `live` refers
 to the store, `saved` to the backup, and `merged` to their join.
+
+A *name* identifies a value, and may have a *deadline* at which the whole value expires. Its
+*cutoffs* record which writes have expired. A *section* is the key prefix of one value, and
+*internal* maps hold the protocol's own state. A *selective* restore covers the names in
+`options.only`.
 """
 
 from __future__ import annotations
@@ -170,7 +175,12 @@ class StoreRestore:
     # Joining.
 
     def is_included(self, key: bytes, saved: Entry) -> bool:
-        """Return whether the restore may change the leaf `key`."""
+        """Return whether the restore may change the leaf `key`.
+
+        Application data, and the internal entries of a name, are restored if the name is selected
+        and the leaf is trusted. Other internal entries need a restore of all names, and must either
+        be portable or come from this cluster.
+        """
         only = self._options.only
         if not key.startswith(INTERNAL_KEY_PREFIX) or key.startswith(PER_NAME_SECTIONS):
             return (only is None or name_of(key) in only) and not self._is_untrusted(key, saved)
@@ -230,7 +240,8 @@ class StoreRestore:
             _encoded_name,
             is_selective=self._options.only is not None,
         )
-        # A name that is empty at the moment must not stop the repeated restores of a standby.
+        # A selected name counts as found if it is sharded or was restored before. Otherwise, the
+        # periodic restore of a standby cluster would fail whenever the name is empty.
         for name in self._options.only or ():
             if name in self.sharded_names or was_restored(store.context, encode_key(name)):
                 tally.found.add(name)
@@ -254,10 +265,12 @@ class StoreRestore:
         merged = self._expiries.unexpired(
             key, {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
         )
+        # Leave out the writes that this member hides because their name has expired.
         if (hidden := self._store.hidden.names.get(first_component(key))) is not None:
             live, merged = uncovered(live, hidden.bounds), uncovered(merged, hidden.bounds)
         if options.only is not None and (saved or merged != live):
             tally.found.add(name)
+        # A content of None means that the entry is absent. Equal leaves reuse the result.
         before = content_of(key, live, clock) if live else None
         after = before if merged == live else content_of(key, merged, clock)
         in_backup = after if saved == merged else content_of(key, saved, clock)
@@ -268,6 +281,7 @@ class StoreRestore:
             after = rewrite.content
             if rewrite.problem:
                 tally.add_problem(name, rewrite.problem)
+            # Raise now if the rewrite would exceed a limit, before anything has changed.
             if writes := [(leaf, payloads[0], 0) for leaf, payloads in rewrite.writes.items()]:
                 self._store.check_writes(writes)
         # A change of the name's deadline counts as a change of each of its entries.
@@ -282,7 +296,7 @@ class StoreRestore:
 
     def _needs_permission(self, key: bytes, live: Leaves, merged: Leaves, after: Content) -> bool:
         """Return whether the merge removes writes that only `allow_removals` lets it remove."""
-        # A tombstone that this cluster wrote does not make the entry its own.
+        # Only visible writes are protected, so leave out tombstones and removals.
         lost = tuple(
             write
             for entry in self._lost_leaves(key, live, merged, after)
@@ -352,6 +366,7 @@ class StoreRestore:
                 rewrite = self._plan_rewrite(key, live, saved)
                 if rewrite.writes or rewrite.amount:
                     store.before_write(name_of(key))
+                # Restore the deadline once for each name, before its first entry is written.
                 if rewrite.content is not None and name_of(key) != previous_name:
                     previous_name = name_of(key)
                     self._rewrite_deadline(previous_name)

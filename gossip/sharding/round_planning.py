@@ -11,6 +11,11 @@ has caught up with the others. A round asks:
 An idle cluster should do no work, so only the shards in `ShardReplicas.unsettled` are examined.
 Every change to a replica adds its shard to that set. The planner removes the shard once its replica
 has matched the other holders, or while it waits for a repair.
+
+A *participant* is a member that takes part in sharding. A stopped participant is *absent* if it may
+have data, and *awaited* if it is also likely to return. *Catch-up* fetches what an incomplete
+replica lacks. A *match* is a comparison that found no difference. It remains valid until the
+replica changes, or the members that `_match_key` identifies do.
 """
 
 from __future__ import annotations
@@ -189,6 +194,7 @@ class RoundPlanner:
         placement, replica = self._placement, self._replicas.by_shard[shard_id]
         holders, me = placement.holders(shard_id), self._membership.me.name
         complete = [name for name in placement.complete_replica_members(shard_id) if name != me]
+        # If all holders have caught up, their confirmations can finish the handoff.
         if holders and {*complete}.issuperset(holders):
             return holders
         if is_endangered:
@@ -206,6 +212,7 @@ class RoundPlanner:
         """Return a key that identifies the holders, and the live, leaving and awaited members."""
         leaving = [name for name, status in self._placement.statuses.items() if status.is_leaving]
         awaited = [name for name, member in absent.items() if member.is_awaited]
+        # The empty string separates the two lists of names.
         parts = [str(self._placement.ranking_version), *leaving, "", *awaited]
         return self._placement.participants_hash + "\0".join(parts).encode()
 
