@@ -190,6 +190,23 @@ class StoreRecords:
         store = self._store
         if not store.queues.unsaved and not self.has_truncated:
             return []
+        on_disk = self._saved_baseline, self._has_evicted_record
+        pending = self._to_delete, self._unsaved_batches
+        queues = store.queues.unsaved, store.range_merger.unsaved_ranges, self._log.unsaved
+        try:
+            records = self._build(prefix)
+            self.discard()
+            return records
+        except BaseException:
+            # The caller did not receive the records, so the next call must produce them again.
+            self._saved_baseline, self._has_evicted_record = on_disk
+            self._to_delete, self._unsaved_batches = pending
+            self.has_truncated = True
+            store.queues.unsaved, store.range_merger.unsaved_ranges, self._log.unsaved = queues
+            raise
+
+    def _build(self, prefix: bytes) -> list[Record]:
+        store = self._store
         if store.extra_contexts:
             # Otherwise a leaf is saved with its extra context now, and again without it later.
             store.prune([*filter(store.extra_contexts.__contains__, store.queues.unsaved)])
@@ -211,18 +228,7 @@ class StoreRecords:
         records = [(prefix + name, data) for name, data in records]
         leaf_prefix = prefix + LEAF_RECORD
         records += [(leaf_prefix + key, store._leaf_record(key)) for key in store.queues.unsaved]
-        store_state = store.queues.unsaved, store.range_merger.unsaved_ranges
-        own_state = self._to_delete, self.has_truncated, self._unsaved_batches
-        log_records = self._log.unsaved
-        try:
-            self.discard()
-            return records
-        except BaseException:
-            # The caller did not receive the records, so the next call must produce them again.
-            store.queues.unsaved, store.range_merger.unsaved_ranges = store_state
-            self._to_delete, self.has_truncated, self._unsaved_batches = own_state
-            self._log.unsaved = log_records
-            raise
+        return records
 
     def _omit_overwrites(self) -> None:
         """Save the new dots as evicted if too many of them would need log records.
@@ -239,8 +245,8 @@ class StoreRecords:
             self.has_truncated = True
             self._omitted = union(self._omitted, new_dots)
             # A batch record needs its log entries, so keep only the deletions.
-            batches = self._unsaved_batches
-            self._unsaved_batches = {name: None for name in batches if batches[name] is None}
+            for name in [name for name, data in self._unsaved_batches.items() if data is not None]:
+                del self._unsaved_batches[name]
 
     def _truncation_records(self) -> Iterator[Record]:
         """Yield the records of the dots that the saved log lacks."""

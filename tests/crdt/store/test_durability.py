@@ -403,3 +403,19 @@ def test_stale_baseline_hash_from_release_0_2_is_ignored() -> None:
     ):
         others = {name: data for name, data in records.items() if name != BASELINE_HASH_RECORD}
         assert load_store(others | mark, "b").digest() == store.digest()
+
+
+@pytest.mark.parametrize("step", ["_log_records", "discard"])
+def test_save_after_an_interrupted_save_includes_the_new_baseline(step, monkeypatch) -> None:
+    def interrupt():
+        raise KeyboardInterrupt
+
+    store, disk = new_store("a"), Disk()
+    store.open("s", ORSet).add("x")
+    assert store.use_baseline(store.context.as_baseline())
+    monkeypatch.setattr(store.records, step, interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        disk.save(store)
+    monkeypatch.undo()
+    disk.save(store)
+    assert load_store(disk.read(1), "b").digest() == store.digest()
