@@ -225,7 +225,7 @@ class Replicated(Schema, ABC):
 
     def to_bytes(self) -> bytes:
         """Serialize the full state. Equal states produce equal bytes."""
-        return encode(self.KIND, self._kernel.state(self._prefix))
+        return encode(self.KIND, self.state())
 
     @classmethod
     def from_bytes(cls, data: bytes, replica: str, *, clock: HybridClock | None = None) -> Self:

@@ -464,3 +464,10 @@ def test_rights_of_a_hidden_counter_pass_to_the_successor_of_a_leaver():
     net.heal()
     net.run(40)
     assert b.bounded("seats").rights == 5
+
+
+def test_expired_name_is_serialized_as_empty_before_any_timer_has_run():
+    net, (peer, *_) = nearly_expired()
+    counter = peer.counter("quota")
+    net.now += 2 * SECOND
+    assert type(counter).from_bytes(counter.to_bytes(), "copy").value == 0
