@@ -93,6 +93,22 @@ class HiddenWrites:
         """Return the keys of a name that have hidden writes."""
         return [*self.names[prefix].keys] if prefix in self.names else []
 
+    def estimate_keys(self, prefix: bytes) -> int:
+        """Return an upper bound of the number of hidden keys, once `advance` has finished."""
+        name = self.names.get(prefix)
+        return len(name.keys) + len(name.pending) if name else 0
+
+    def has_pending_keys(self, prefix: bytes) -> bool:
+        return prefix in self.names and bool(self.names[prefix].pending)
+
+    def has_replaced_parts(self, prefix: bytes) -> bool:
+        return prefix in self.names and bool(self.names[prefix].replaced_parts)
+
+    def needs_advance(self, prefix: bytes) -> bool:
+        """Return whether `advance` has keys to process, or a revealed name to forget."""
+        name = self.names.get(prefix)
+        return name is not None and bool(name.pending or not name.bounds)
+
     def all_keys(self) -> Iterator[bytes]:
         """Iterate over the keys of all names that have hidden writes."""
         return (key for name in self.names.values() for key in name.keys)

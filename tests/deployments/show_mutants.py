@@ -50,7 +50,7 @@ MUTANTS = {
         "crdt.store.short_context:ShortContexts.before_write", "= foreign if", "= foreign[:1] if"
     ),
     "drop-keeps-the-deadline": Bug(
-        "gossip.expiry.name_expiry:NameExpiry.drop_now", "has_deadline or hidden", "hidden"
+        "gossip.expiry.expiry_commands:ExpiryCommands.drop_now", "has_deadline or hidden", "hidden"
     ),
     "reset-part-is-used-again": Bug("crdt.core.lanes:LaneWriter.new_part", "+= 1", "= 1"),
 }

@@ -12,8 +12,10 @@ import pytest
 
 from coterie.crdt import HybridClock, ORMap, Store
 from coterie.crdt.core.lanes import LaneWriter
+from coterie.gossip.expiry.cutoff_writer import CutoffWriter
 from coterie.gossip.expiry.deadlines import cutoffs_key, data_prefix, due_at
 from coterie.gossip.expiry.expired_names import ExpiredNames
+from coterie.gossip.expiry.removal_steps import RemovalSteps
 from coterie.gossip.timing import SECOND
 
 NAME = "cart"
@@ -33,7 +35,9 @@ class Member:
         store.lanes = LaneWriter(self.replica)
         store.load({key: value for key, value in self.disk.items() if value is not None})
         self.names = ExpiredNames(store, self)
-        store.before_write = self.names.before_write
+        self.writer = CutoffWriter(store, self, self.names)
+        self.removal = RemovalSteps(store, self, self.names, self.writer)
+        store.before_write = self.writer.before_write
         self.names.recover(NAME, self.time)
         self.value = store.open(NAME, ORMap)
         self.refresh()
@@ -62,7 +66,7 @@ class Member:
         self.time = time
         self.refresh()
         if cutoffs_key(NAME) in self.store.entries:
-            self.names.publish(NAME)
+            self.writer.publish(NAME)
             self.refresh()
 
     def receive(self, sender, choose=dict):
@@ -70,7 +74,7 @@ class Member:
         for _, message in sender.store.encode_messages(keys, 2**20):
             if self.store.join(self.store.decode(message)):
                 self.refresh()
-                self.names.publish(NAME)
+                self.writer.publish(NAME)
                 self.refresh()
 
     def advance(self):
@@ -80,7 +84,7 @@ class Member:
                 context.covers(state.barrier) and self.store.context.covers(context)
                 for context in contexts
             )
-            self.names.advance(NAME, 100, may_confirm=True, is_stable=is_stable)
+            self.removal.advance(NAME, 100, may_confirm=True, is_stable=is_stable)
             self.refresh()
 
     def read(self):
@@ -103,7 +107,7 @@ class Model:
         """The sum of the writes that were made where the name had expired."""
         self.is_extended = False
         first = self.members[0]
-        first.names.set_deadline(NAME, DEADLINE)
+        first.writer.set_deadline(NAME, DEADLINE)
         self.write(first)
         for member in self.members[1:]:
             member.receive(first)
@@ -128,7 +132,7 @@ class Model:
                 self.write(member)
             case "extend" | "cancel" if NAME in member.names.upcoming and not self.is_extended:
                 self.is_extended = True
-                member.names.set_deadline(NAME, EXTENDED if action == "extend" else None)
+                member.writer.set_deadline(NAME, EXTENDED if action == "extend" else None)
             case "receive":
                 member.receive(self.members[other], choose)
             case "advance":
@@ -224,14 +228,14 @@ def test_long_histories_of_three_members_with_reordering_keep_the_promises(seeds
 
 
 def test_model_detects_a_removal_that_does_not_wait_for_stability(monkeypatch):
-    advance = ExpiredNames.advance
+    advance = RemovalSteps.advance
 
     def hurry(self, name, max_keys, **_):
         advance(self, name, max_keys, may_confirm=True, is_stable=False)
-        if name in self.expired:
+        if name in self._names.expired:
             advance(self, name, max_keys, may_confirm=True, is_stable=True)
 
-    monkeypatch.setattr(ExpiredNames, "advance", hurry)
+    monkeypatch.setattr(RemovalSteps, "advance", hurry)
     model = Model(2, are_clocks_wrong=False)
     for step in [("extend", 0), ("pass", 1), ("advance", 1)]:
         model.apply(*step)

@@ -1,0 +1,163 @@
+"""Writes the deadline and the cutoffs of a name, and keeps the two consistent.
+
+When the deadline of a name passes, each member hides the writes that it holds and lists them in a
+*cutoff*. The cutoffs up to the time `expired_at`, in milliseconds, apply. They change as follows:
+
+    publish        This member's cutoff is merged into the replicated one.
+    before_write   The application writes to the expired name. The cutoff records where the expired
+                   writes of this replica end (`resumed`), and becomes *final*: it replaces its
+                   deadline, and only the `remaining` deadlines stay.
+    _retract       The deadline was extended or a clock was wrong, so the cutoff is emptied. A
+                   cutoff whose time has certainly passed is *confirmed*, and is not retracted.
+"""
+
+from __future__ import annotations
+
+from coterie.crdt import Store
+from coterie.crdt.core.clock import MAX_TIMESTAMP
+from coterie.crdt.core.fragment import PAYLOAD, STAMP, Entry, NewWrite, Write
+from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS
+from coterie.gossip.timing import MILLISECOND
+
+from .cutoffs import Cutoff, Cutoffs, expired_writes, merge_cutoffs
+from .deadline_clock import DeadlineClock
+from .deadlines import Deadlines, cutoffs_key, data_prefix, deadline_key, due_at
+from .expired_names import ExpiredNames
+from .expiry_state import is_superseded
+
+
+class CutoffWriter:
+    """Turns the local state in `names` into updates of the store."""
+
+    def __init__(self, store: Store, clock: DeadlineClock, names: ExpiredNames) -> None:
+        self._store = store
+        self._clock = clock
+        self._names = names
+        self._deadlines = Deadlines(store)
+
+    # Updates by the application. `name` must have been refreshed.
+
+    def before_write(self, name: str) -> None:
+        """Keep the next local writes to `name` from expiring with a deadline that has passed."""
+        if (state := self._names.expired.get(name)) is None:
+            return
+        latest, replica = state.cutoffs.get(state.expired_at), self._store.replica
+        if latest is None or (latest.is_final and replica in latest.resumed):
+            return
+        # In a batch, `state` does not follow the store, because the batch may be rolled back.
+        _, cutoffs_leaf = self._deadlines.leaves(name)
+        if state.cutoffs_leaf == cutoffs_leaf:
+            resumed = {replica: expired_writes(state.cutoffs, latest.time).get(replica, 0)}
+            self.add(name, latest._replace(resumed=resumed, is_final=True))
+
+    def set_deadline(self, name: str, at: int | None) -> None:
+        """Replace the deadline of `name` with the time `at`. None cancels the deadline."""
+        if name not in self._names.expired:
+            written = self._deadlines.set(name, at)
+            if at is not None:
+                if name not in self._names.upcoming:
+                    self._store.timed_names[data_prefix(name)] = name
+                self._names.upcoming[name] = written
+                return
+        else:
+            self.before_write(name)
+            state = self._names.expired[name]
+            final = [cutoff for cutoff in state.cutoffs.values() if cutoff.is_final]
+            self._retract(name, [cutoff for cutoff in final if cutoff.time > state.expired_at])
+            # A deadline must follow the latest cutoff, which protects the writes made since.
+            earliest = (state.expired_at + 1) * MILLISECOND
+            if at is not None and 0 < earliest - at <= MIN_CLOCK_STEP_NS:
+                at = earliest
+            # With an earlier timestamp, the write would look like an extension.
+            self._deadlines.set(name, at, min(state.expired_at * MILLISECOND, MAX_TIMESTAMP))
+        if not self._store.in_batch:
+            self._names.refresh(name)
+
+    # Updates by the protocol. `name` must have been refreshed, and no batch may be open.
+
+    def publish(self, name: str) -> None:
+        """Store this member's cutoffs of `name`, and retract those that are known to be wrong.
+
+        Call this before a merge into `name` is saved, and at the deadline if cutoffs are stored
+        already. Otherwise, a restarted member cannot tell which saved writes preceded the deadline.
+        """
+        if (state := self._names.expired.get(name)) is None:
+            return
+        # A cutoff that does not apply here is wrong if its time is certainly in the future, or if
+        # its deadline was extended or cancelled in time.
+        mistaken = [
+            cutoff
+            for cutoff in state.cutoffs.values()
+            if cutoff.time > state.expired_at and not (cutoff.is_confirmed or cutoff.is_retracted)
+            if self._clock.is_certainly_ahead(cutoff.deadline)
+            or is_superseded(cutoff, state.deadlines_leaf)
+        ]
+        if mistaken:
+            self._retract(name, mistaken)
+        elif state.unpublished:
+            self.add(name)
+
+    def correct(self, name: str, deadline: Write, offset: int) -> None:
+        """Move `deadline`, which this process set with a wrong clock, by `offset` nanoseconds."""
+        self._names.refresh(name)
+        state = self._names.expired.get(name)
+        self._deadlines.move(name, deadline, offset)
+        if (
+            state is not None
+            and deadline not in state.remaining
+            and self._clock.time_left(deadline) <= 0
+        ):
+            # The corrected deadline has passed too, and ends the same writes.
+            held = expired_writes(state.cutoffs, state.expired_at)
+            state.unpublished.append(Cutoff(self._deadlines.writes(name)[0], held))
+        self._names.refresh(name)
+
+    def publish_early(self, name: str, deadline: Write) -> None:
+        """Store the cutoff of an upcoming `deadline`, because this process may not reach it."""
+        self._deadlines.add_cutoff(name, self._names.held_cutoff(name, deadline))
+
+    # Writing the cutoffs.
+
+    def add(self, name: str, *cutoffs: Cutoff) -> None:
+        """Store the known cutoffs together with `cutoffs`. A final cutoff removes its deadline."""
+        state = self._names.expired[name]
+        merged = merge_cutoffs([*state.cutoffs.values(), *cutoffs])
+        latest = merged.get(state.expired_at)
+        deadlines = (
+            state.remaining if latest is not None and latest.is_final else state.deadlines_leaf
+        )
+        self.replace(name, merged, deadlines)
+        if not self._store.in_batch:
+            # The same writes have expired, so a full refresh is not needed.
+            state.on_published(merged, self._deadlines.leaves(name))
+            if state.remaining:
+                self._names.refresh(name)
+
+    def _retract(self, name: str, mistaken: list[Cutoff]) -> None:
+        """Retract the `mistaken` cutoffs, and restore a deadline that they have replaced."""
+        if not mistaken:
+            return
+        deadlines = self._deadlines.writes(name)
+        if not deadlines and (final := [cutoff for cutoff in mistaken if cutoff.is_final]):
+            stamp, replica, counter, _ = deadline = final[-1].deadline
+            at = max(0, due_at(deadline) + self._clock.correction(deadline))
+            deadlines = ((stamp, replica, counter, at // MILLISECOND),)
+        cutoffs = [*self._deadlines.cutoffs(name).values(), *self._names.expired[name].unpublished]
+        retracted = {cutoff.time: cutoff.retract() for cutoff in mistaken}
+        self.replace(name, merge_cutoffs(cutoffs) | retracted, deadlines)
+        if not self._store.in_batch:
+            self._names.refresh(name)
+
+    def replace(self, name: str, cutoffs: Cutoffs, deadlines: Entry) -> None:
+        """Replace the cutoffs and the deadlines of `name` atomically."""
+        writes: list[NewWrite] = [self._deadlines.cutoffs_write(name, cutoffs)] if cutoffs else []
+        removals = [] if cutoffs else [cutoffs_key(name)]
+        if deadlines != self._deadlines.writes(name):
+            if deadlines:
+                writes.append((deadline_key(name), deadlines[0][PAYLOAD], deadlines[0][STAMP]))
+            else:
+                removals.append(deadline_key(name))
+        if len(writes) == 1 and not removals:
+            self._store.write(*writes[0])
+        else:
+            self._store.write_many(writes, removals, as_batch=True)

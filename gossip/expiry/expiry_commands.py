@@ -1,0 +1,101 @@
+"""The calls with which an application sets or reads the deadline of a name, or drops the name.
+
+An expired name is hidden first and removed later. Its timer may not have run yet, so each call
+begins by hiding the name if its deadline has passed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coterie.crdt import CrdtError, Store
+from coterie.crdt.core.fragment import Write
+from coterie.crdt.store.store import INTERNAL
+
+from .deadline_clock import DeadlineClock
+from .deadlines import (
+    Deadlines,
+    data_prefix,
+)
+from .expired_names import ExpiredNames
+from .expiry_races import ExpiryRaces
+
+
+class ExpiryCommands:
+    """Checks and runs the calls of the application.
+
+    Args:
+        before_access: Hides a name if it has expired.
+        write: Stores and schedules the deadline of a name. None cancels the deadline.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        clock: DeadlineClock,
+        names: ExpiredNames,
+        races: ExpiryRaces,
+        *,
+        before_access: Callable[[str], None],
+        write: Callable[[str, int | None], None],
+    ) -> None:
+        self._store = store
+        self._hidden = store.hidden
+        self._deadlines = Deadlines(store)
+        self._clock = clock
+        self._names = names
+        self._races = races
+        self._before_access = before_access
+        self._write = write
+
+    def set(self, name: str, ttl: int | None) -> None:
+        """Schedule `name` to expire in `ttl` nanoseconds. None cancels the expiry.
+
+        Raises:
+            KeyError: Nothing is stored under `name`.
+            CrdtError: A batch is open.
+        """
+        if self._store.in_batch:
+            if not self._store.has_batch_exited:
+                raise CrdtError("cannot call expire in a batch; try: call it after the batch")
+            self._store.abort_open_batch()
+        if name in self._names.upcoming or self._hidden.names:
+            self._before_access(name)
+        if ttl is None and self._current(name) is not None:
+            self._write(name, None)
+        elif not self._store.has_name(name):
+            # The name may have expired between the application's write and this call.
+            if not self._races.is_race(name):
+                raise KeyError(name)
+        elif ttl is not None:
+            self._write(name, self._store.clock.current_time() + ttl)
+
+    def remaining(self, name: str) -> int | None:
+        """Return the nanoseconds until the deadline of `name`, or None if it has no deadline."""
+        deadline = self._current(name)
+        if deadline is None:
+            self._races.on_no_deadline(name)
+            return None
+        return max(0, self._clock.time_left(deadline))
+
+    def drop_now(self, name: str) -> None:
+        """Cancel the expiry of `name`, and delete its data. Raise `KeyError` if it has none."""
+        if name.startswith(INTERNAL):
+            raise KeyError(name)
+        store, prefix = self._store, data_prefix(name)
+        has_deadline = self._current(name) is not None
+        visible, hidden = [*store.keys(prefix)], self._hidden.keys(prefix)
+        store.remove(visible + hidden)
+        if has_deadline or hidden:
+            self._write(name, None)
+        if not visible:
+            raise KeyError(name)
+
+    def _current(self, name: str) -> Write | None:
+        """Hide `name` if it has expired, and return its deadline otherwise."""
+        names = self._names
+        if name in names.upcoming or name in names.expired or self._hidden.names:
+            self._before_access(name)
+        if name not in names.expired:
+            return self._deadlines.current(name)
+        return next(iter(names.upcoming.get(name, ())), None)

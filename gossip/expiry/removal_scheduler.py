@@ -1,0 +1,232 @@
+"""Decides which member takes the next step in the removal of an expired name, and when.
+
+The live member with the lowest name removes the hidden writes, and the other members step in if it
+does not. These delays only avoid duplicate work. If many names have expired, each member removes
+the names whose deadlines it has set, so that it cannot outrun their removal.
+
+The expired writes are listed in a replicated *cutoff*. Each step returns what the next one needs:
+
+    Wait.CONFIRMATION   The deadline must certainly have passed. Retry with a backoff.
+    Wait.STABILITY      All members must have certain updates, the name's *barrier*. Poll for that.
+    Wait.NEXT_SLICE     More keys are left. Continue as soon as other work has had a turn.
+    Wait.NOTHING        The removal is over.
+
+Work is done in short *slices*. The *pacer* grants several per wakeup while many updates arrive.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import NamedTuple
+
+from coterie.crdt import Store
+from coterie.crdt.core.fragment import dot_of
+from coterie.gossip.member import replica_name
+from coterie.gossip.members.quorum import Quorum
+from coterie.gossip.peer_context import PeerContext
+from coterie.gossip.timing import MILLISECOND, SECOND
+
+from .check_timer import TAKEOVER_DELAY_NS
+from .deadlines import (
+    Deadlines,
+    data_prefix,
+)
+from .entry_expiry import (
+    MAX_EXPIRED_KEYS_PER_SLICE,
+    OVERDUE_GRACE_NS,
+    OVERDUE_THRESHOLD_NS,
+)
+from .expired_names import ExpiredNames
+from .expiry_state import ExpiredName
+from .name_queue import KEYS_PER_NAME, NameQueue
+from .removal_steps import RemovalSteps, Wait
+
+TAKEOVER_DELAY_PER_ITEM_NS = 2 * MILLISECOND
+"""Added to the delay for each expired name, and for each key of the name."""
+
+MAX_NAMES_FOR_FIRST_MEMBER = 250
+"""The member with the lowest name leaves further names to the writers of their deadlines."""
+
+STABILITY_CHECK_INTERVAL_NS = 250 * MILLISECOND
+
+MIN_RETRY_INTERVAL_NS = SECOND
+MAX_RETRY_INTERVAL_NS = 60 * SECOND
+"""The interval between attempts to confirm a deadline grows with the age of the deadline."""
+
+
+class GracePeriod(NamedTuple):
+    """The time before which this member does not confirm the latest cutoff of a name."""
+
+    cutoff_time: int
+    ends_at: int
+
+
+class RemovalScheduler:
+    """Queues the expired names between the steps of their removal.
+
+    Args:
+        is_behind: Returns whether this member is catching up, and may thus lack an extension.
+        reschedule: Asks the owner to call `schedule` or `cancel` for a name again.
+    """
+
+    def __init__(
+        self,
+        shared: PeerContext,
+        store: Store,
+        names: ExpiredNames,
+        steps: RemovalSteps,
+        *,
+        is_behind: Callable[[int], bool],
+        reschedule: Callable[[str], None],
+    ) -> None:
+        self._shared = shared
+        self._membership = shared.membership
+        self._store = store
+        self._hidden = store.hidden
+        self._deadlines = Deadlines(store)
+        self._names = names
+        self._steps = steps
+        self._is_behind = is_behind
+        self._reschedule = reschedule
+        self.quorum: Quorum
+        """Set by the owner before any name is scheduled."""
+        self._to_remove = NameQueue()
+        """The expired names, by the time of their next step."""
+        self._unstable: OrderedDict[str, None] = OrderedDict()
+        """The expired names that wait for their barriers, oldest barrier first."""
+        self._grace_periods: dict[str, GracePeriod] = {}
+
+    def schedule(self, name: str, now: int) -> None:
+        """Queue the next step for the expired `name`, whose state may have changed."""
+        state, prefix = self._names.expired[name], data_prefix(name)
+        self._update_grace_period(name, state, now)
+        if state.barrier is None:
+            self._unstable.pop(name, None)
+        if self._hidden.has_replaced_parts(prefix) and state.latest and state.latest.is_irrevocable:
+            # A merge has overwritten expired totals of a counter. Only this member may know them,
+            # so it must reset them itself.
+            self._to_remove.set(name, now)
+        elif name not in self._unstable:
+            at = now + self._takeover_delay(name, self._hidden.estimate_keys(prefix))
+            self._to_remove.set(name, min(at, self._to_remove.times.get(name, at)))
+
+    def cancel(self, name: str) -> None:
+        if name in self._to_remove.times:
+            self._to_remove.set(name, None)
+        self._unstable.pop(name, None)
+        self._grace_periods.pop(name, None)
+
+    def delay(self, now: int) -> int:
+        """Return the time until `run_slice` should be called."""
+        if not self._unstable:
+            return self._to_remove.delay(now)
+        if self._first_stable() is not None:
+            return 0
+        return min(self._to_remove.delay(now), STABILITY_CHECK_INTERVAL_NS)
+
+    def run_slice(self, now: int) -> None:
+        """Take the steps that are due, up to the budget of one slice."""
+        self._release_stable_names(now)
+        budget, store, names = MAX_EXPIRED_KEYS_PER_SLICE, self._store, self._names
+        while budget > 0 and (name := self._to_remove.pop_due(now)) is not None:
+            budget -= KEYS_PER_NAME
+            if names.is_stale(name):
+                names.refresh(name)
+                self._reschedule(name)
+            if name not in names.expired or self._hidden.has_pending_keys(data_prefix(name)):
+                self._reschedule(name)
+                continue
+            grace = self._grace_periods[name]
+            may_confirm = (
+                grace.cutoff_time == names.expired[name].expired_at and now >= grace.ends_at
+            )
+            counter = store.context.last(store.replica)
+            wait = self._steps.advance(
+                name,
+                budget + KEYS_PER_NAME,
+                may_confirm=may_confirm and not self._is_behind(now),
+                is_stable=self._is_stable(name),
+            )
+            # Each key that the step has changed has used one value of the local counter.
+            budget -= store.context.last(store.replica) - counter
+            self._begin_wait(name, wait, grace, now)
+
+    def _begin_wait(self, name: str, wait: Wait, grace: GracePeriod, now: int) -> None:
+        self._unstable.pop(name, None)
+        if wait is Wait.STABILITY:
+            self._unstable[name] = None
+        elif wait is Wait.NEXT_SLICE:
+            self._to_remove.set(name, now if self._shared.pacer.slices > 1 else now + MILLISECOND)
+        elif wait is Wait.CONFIRMATION:
+            delay = min(max(MIN_RETRY_INTERVAL_NS, self._age(name) // 4), MAX_RETRY_INTERVAL_NS)
+            self._to_remove.set(name, grace.ends_at if now < grace.ends_at else now + delay)
+
+    def _update_grace_period(self, name: str, state: ExpiredName, now: int) -> None:
+        cutoff_time, ends_at = self._grace_periods.get(name, (None, now))
+        if cutoff_time != state.expired_at:
+            # The writer of an overdue deadline may have a slow clock, and needs time to correct it.
+            if self._age(name) > OVERDUE_THRESHOLD_NS and state.expired_at in state.cutoffs:
+                ends_at = now + OVERDUE_GRACE_NS
+            self._grace_periods[name] = GracePeriod(state.expired_at, ends_at)
+
+    def _age(self, name: str) -> int:
+        """Return the nanoseconds since `name` expired."""
+        return self._store.clock.current_time() - self._names.expired[name].expired_at * MILLISECOND
+
+    # Choosing the member.
+
+    def _is_responsible(self, name: str) -> bool:
+        """Return whether this member is the first to remove the expired `name`.
+
+        Normally the member with the lowest name is responsible. If many names have expired, the
+        writer of the deadline is responsible instead, provided that it is a running full member.
+        """
+        expired = self._names.expired
+        if len(expired) > MAX_NAMES_FOR_FIRST_MEMBER and (cutoff := expired[name].latest):
+            writer, _ = dot_of(cutoff.deadline)
+            if writer == self._store.replica:
+                return True
+            if self._membership.is_first():
+                return all(
+                    replica_name(other.extensions) != writer
+                    for other in self._membership.full_others()
+                )
+        return self._membership.is_first()
+
+    def _takeover_delay(self, name: str, keys: int = 0) -> int:
+        if self._is_responsible(name):
+            return 0
+        return TAKEOVER_DELAY_NS + TAKEOVER_DELAY_PER_ITEM_NS * (len(self._names.expired) + keys)
+
+    # Waiting for stability.
+
+    def _is_stable(self, name: str) -> bool:
+        state = self._names.expired.get(name)
+        if state is None or state.barrier is None:
+            return False
+        if not self._store.collector.declared_stable.covers(state.barrier):
+            return False
+        # Stability eventually ignores absent members. If they are the majority, it proves nothing.
+        view = self.quorum.view
+        return 2 * view.present > view.expected
+
+    def _first_stable(self) -> str | None:
+        name = next(iter(self._unstable), None)
+        return name if name is not None and self._is_stable(name) else None
+
+    def _release_stable_names(self, now: int) -> None:
+        for _ in range(MAX_EXPIRED_KEYS_PER_SLICE):
+            if (name := self._first_stable()) is None:
+                break
+            del self._unstable[name]
+            self._to_remove.set(name, now + self._takeover_delay(name))
+        store = self._store
+        if (
+            self._unstable
+            and not store.log
+            and not store.collector.declared_stable.covers(store.context)
+        ):
+            # Stability is computed only while the log has an update, so repeat a write.
+            name = next(iter(self._unstable))
+            store.write(*self._deadlines.cutoffs_write(name, self._deadlines.cutoffs(name)))

@@ -1,0 +1,144 @@
+"""Removes the hidden writes of an expired name, once no extension can bring them back.
+
+A replicated *cutoff* lists the writes that expire with a deadline. Removing them at the deadline
+would destroy data if a member that is cut off had extended it. The removal thus takes these steps:
+
+    Cutoff        Waits until                      Step
+    unconfirmed   its time has certainly passed    Confirm it, which forbids further extensions.
+    confirmed     the confirmation is stable       Make it final, because no extension has arrived.
+    irrevocable   (no wait)                        Remove its writes, in slices.
+    irrevocable   that removal is stable           Remove the cutoff itself.
+
+*Irrevocable* means confirmed and final; a write after the deadline makes a cutoff final early. An
+update is *stable* once every member has it. A name's *barrier* holds the updates that it waits for.
+Sets of writes are `Bounds`: the last counter of each replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import Enum, auto
+
+from coterie.crdt import Store
+from coterie.crdt.core.fragment import PAYLOAD
+from coterie.crdt.store.hidden_writes import Bounds, is_covered
+
+from .cutoff_writer import CutoffWriter
+from .cutoffs import Cutoff, expired_writes
+from .deadline_clock import DeadlineClock
+from .deadlines import cutoffs_key, data_prefix, deadline_key
+from .expired_names import ExpiredNames
+from .expiry_state import ExpiredName
+
+
+class Wait(Enum):
+    """What the removal of an expired name needs next."""
+
+    NOTHING = auto()
+    NEXT_SLICE = auto()
+    CONFIRMATION = auto()
+    STABILITY = auto()
+
+
+class RemovalSteps:
+    """Takes the steps of a removal. The caller does the waiting."""
+
+    def __init__(
+        self, store: Store, clock: DeadlineClock, names: ExpiredNames, writer: CutoffWriter
+    ) -> None:
+        self._store = store
+        self._hidden = store.hidden
+        self._clock = clock
+        self._names = names
+        self._writer = writer
+
+    def advance(self, name: str, max_keys: int, *, may_confirm: bool, is_stable: bool) -> Wait:
+        """Take the next step toward the removal of the expired writes and the cutoffs of `name`.
+
+        Args:
+            name: An expired name that is refreshed and completely hidden. No batch may be open.
+            max_keys: The maximum number of keys to remove.
+            may_confirm: Whether to confirm the cutoffs whose time has certainly passed.
+            is_stable: Whether the name's `barrier` is stable.
+        """
+        state = self._names.expired[name]
+        latest = state.latest
+        if is_stable and latest is not None and not latest.is_final:
+            # Every member has the confirmation, and no extension has arrived.
+            if self._remove_whole_name(name, max_keys):
+                return Wait.NOTHING
+            self._writer.add(name, latest._replace(is_final=True))
+        elif is_stable:
+            # Remove any writes that are left, or else the cutoffs themselves.
+            state.barrier = None
+            if not self._remove(name, expired_writes(state.cutoffs, state.expired_at), max_keys):
+                self._writer.replace(name, {}, state.remaining)
+                self._names.refresh(name)
+                return Wait.NOTHING
+            return Wait.NEXT_SLICE
+        elif may_confirm and (confirmed := [*self._newly_confirmed(state)]):
+            self._writer.add(name, *confirmed)
+        self._writer.publish(name)
+        return self._remove_or_wait(name, max_keys) if name in self._names.expired else Wait.NOTHING
+
+    def _remove_or_wait(self, name: str, max_keys: int) -> Wait:
+        """Remove the writes of an irrevocable cutoff, and return what the next step needs."""
+        state = self._names.expired[name]
+        if removed := self._remove(name, self._removable_writes(state), max_keys):
+            state.barrier = None
+            if removed == max_keys:
+                return Wait.NEXT_SLICE
+        # Only the current and the upcoming cutoffs need a confirmation before they are removed.
+        upcoming = {write[PAYLOAD] for write in self._names.upcoming.get(name, ())}
+        for time, cutoff in state.cutoffs.items():
+            is_relevant = time == state.expired_at or (time in upcoming and not cutoff.is_retracted)
+            if is_relevant and not cutoff.is_confirmed:
+                return Wait.CONFIRMATION
+        state.barrier = state.barrier or self._store.context.copy()
+        return Wait.STABILITY
+
+    def _remove_whole_name(self, name: str, max_keys: int) -> bool:
+        """Remove `name` with its stable cutoffs in one batch, if possible. Return whether it was.
+
+        Cutoffs usually outlast their writes, or a member could lose them first and show the writes
+        again. A batch prevents that too, and saves a round of updates.
+        """
+        state, prefix = self._names.expired[name], data_prefix(name)
+        hidden = self._hidden.names.get(prefix)
+        if (
+            state.remaining
+            or name in self._names.upcoming
+            or not hidden
+            or len(hidden.keys) > max_keys
+        ):
+            return False
+        # Any other write may be one that a member is about to add to the cutoff.
+        bounds = expired_writes(state.cutoffs, state.expired_at)
+        if not all(is_covered(write, bounds) for write in self._hidden.writes(prefix)):
+            return False
+        self._store.remove([*hidden.keys, deadline_key(name), cutoffs_key(name)])
+        self._names.refresh(name)
+        return True
+
+    def _newly_confirmed(self, state: ExpiredName) -> Iterable[Cutoff]:
+        for time, cutoff in state.cutoffs.items():
+            is_candidate = time <= state.expired_at and not cutoff.is_confirmed
+            if is_candidate and self._clock.has_certainly_passed(cutoff.deadline):
+                yield cutoff._replace(is_confirmed=True)
+
+    def _removable_writes(self, state: ExpiredName) -> Bounds:
+        """Return the bounds of the writes that can be removed without waiting for stability."""
+        first = next(iter(state.cutoffs.values()), None)
+        if first is None or not first.is_irrevocable:
+            return {}
+        # Stop at the first missing update of each replica. That update may tell that the
+        # replica's later writes were made after the deadline.
+        seen = self._store.context.seen
+        return {replica: min(last, seen(replica)) for replica, last in first.held.items()}
+
+    def _remove(self, name: str, bounds: Bounds, max_keys: int) -> int:
+        """Remove hidden writes within `bounds`, and return the number of keys that changed."""
+        removal = self._hidden.take_removal(data_prefix(name), bounds, max_keys)
+        if removal.kept:
+            self._store.remove_hidden(removal)
+        return len(removal.kept)
