@@ -7,6 +7,11 @@ expired. A member that receives the marker removes the *late writes*, which the 
 
 A drop cannot be undone, so it waits whenever an extension of the deadline may still be on its way.
 
+Each known deadline is in one of two places:
+
+    _overdue   It arrived long after its time, or a marker may be in transit. It waits a fixed time.
+    _queues    It waits until its time has certainly passed. The name is then dropped in slices.
+
 This module, `legacy_late_writes.py` and `ShortContexts.is_barrier` can go when protocol 5 is no
 longer supported.
 """
@@ -59,6 +64,14 @@ class KnownDeadline(NamedTuple):
     deadline: Write
     marker: int
     """The timestamp of the name's marker when the deadline arrived."""
+
+
+class RemoteDrop(NamedTuple):
+    """The drop of a name by another member."""
+
+    noticed_at: int
+    due_at: int
+    """The time of the name's deadline."""
 
 
 class MarkedDeadlines(Deadlines):
@@ -125,8 +138,7 @@ class LegacyExpiry:
         """When each queue resumes after a suspension, or after a wait for other members' clocks.
         The pause lets an extension arrive that this member has missed in the meantime.
         """
-        self._last_remote_drop = 0, 0
-        """When another member last dropped a name, and the deadline of that name."""
+        self._last_remote_drop = RemoteDrop(0, 0)
 
     def follow_members(self, is_expected: Callable[[str], bool], names: Iterable[str]) -> bool:
         """Update `is_active`, and return whether it has changed. `names` have deadlines."""
@@ -193,7 +205,7 @@ class LegacyExpiry:
 
     def _on_expired_elsewhere(self, name: str, now: int) -> None:
         deadline = self._known[name].deadline
-        self._last_remote_drop = now, due_at(deadline)
+        self._last_remote_drop = RemoteDrop(now, due_at(deadline))
         self._on_expired(name)
         with self._shared.housekeeping():
             self._late_writes.on_marker(name)
@@ -294,6 +306,18 @@ class LegacyExpiry:
         takeover_delay = 0 if is_first else TAKEOVER_DELAY_NS
         if not is_first and self._is_another_member_dropping(now):
             return RETRY_INTERVAL_NS
+        keys, markers = self._take_expired(takeover_delay, now)
+        if not keys:
+            delay = self._time_to_next_deadline() + takeover_delay
+            return min(delay, RETRY_INTERVAL_NS) if delay > 0 else RETRY_INTERVAL_NS
+        resets, removals = store.plan_removal(keys)
+        with store.unlimited():
+            store.write_many(markers + resets, removals, as_batch=True)
+        return 0
+
+    def _take_expired(self, takeover_delay: int, now: int) -> tuple[list[bytes], list[NewWrite]]:
+        """Dequeue a slice of expired names. Return the keys to remove and the markers to write."""
+        store = self._store
         keys: list[bytes] = []
         markers: list[NewWrite] = []
         while len(keys) < MAX_EXPIRED_KEYS_PER_SLICE:
@@ -312,13 +336,7 @@ class LegacyExpiry:
                 markers.append(self._deadlines.new_marker(name, deadline))
                 self._on_expired(name)
                 self._forget(name)
-        if not keys:
-            delay = self._time_to_next_deadline() + takeover_delay
-            return min(delay, RETRY_INTERVAL_NS) if delay > 0 else RETRY_INTERVAL_NS
-        resets, removals = store.plan_removal(keys)
-        with store.unlimited():
-            store.write_many(markers + resets, removals, as_batch=True)
-        return 0
+        return keys, markers
 
     def _may_lack_marker(self, deadline: Write, keys: list[bytes]) -> bool:
         """Return whether a write to `keys` may have overtaken the marker of another member.
@@ -339,9 +357,9 @@ class LegacyExpiry:
 
     def _is_another_member_dropping(self, now: int) -> bool:
         """Return whether another member is still working through earlier deadlines."""
-        dropped_at, reached = self._last_remote_drop
-        is_earlier = all(reached <= at for at, _, _ in self._heads())
-        return reached > 0 and is_earlier and now < dropped_at + RETRY_INTERVAL_NS
+        drop = self._last_remote_drop
+        is_earlier = all(drop.due_at <= at for at, _, _ in self._heads())
+        return drop.due_at > 0 and is_earlier and now < drop.noticed_at + RETRY_INTERVAL_NS
 
     def _next_expired(self, takeover_delay: int, now: int) -> str | None:
         """Return the name with the earliest deadline that has certainly passed."""

@@ -26,7 +26,7 @@ DATA = frozenset(
 """Collections that hold application data or are derived from it, and so have no fixed limit."""
 
 FIXED = frozenset(
-    "_stable _asked _pending_probes _residuals _routes _settled "
+    "_stable _asked pending_probes _residuals _routes _settled "
     "_paused_until _full_others _priorities "
     "_buckets _changed _counts _drops _failed _in_flight _latest _links _others "
     "_owned_hosts _queue_keys _remembered _ring _rtt_samples _table _waiting _work counts "
@@ -85,7 +85,7 @@ def test_every_collection_of_a_member_has_a_limit() -> None:
         ("inactive members", "membership._inactive"),
         ("cached large tags", "membership.tags._large_tags"),
         ("large tags to fetch", "membership.tags.missing"),
-        ("leave acks", "leave._acknowledged"),
+        ("leave acks", "leave._notices._acknowledged"),
         ("pull sessions", "replication._sessions._latest_sessions"),
         ("event stream starts", "broadcasts._stream_starts"),
         ("events from unknown origins", "broadcasts._unknown_origin_events"),
