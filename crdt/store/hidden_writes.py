@@ -99,9 +99,11 @@ class HiddenWrites:
         return len(name.keys) + len(name.pending) if name else 0
 
     def has_pending_keys(self, prefix: bytes) -> bool:
+        """Return whether some keys of a name have yet to be hidden or revealed."""
         return prefix in self.names and bool(self.names[prefix].pending)
 
     def has_replaced_parts(self, prefix: bytes) -> bool:
+        """Return whether a merge has overwritten expired counter totals of a name."""
         return prefix in self.names and bool(self.names[prefix].replaced_parts)
 
     def needs_advance(self, prefix: bytes) -> bool:

@@ -12,13 +12,8 @@ from coterie.crdt import Store
 from coterie.crdt.core.fragment import PAYLOAD, Write, dot_of
 from coterie.gossip.timing import MILLISECOND
 
-from .deadlines import (
-    due_at,
-)
-from .entry_expiry import (
-    OVERDUE_THRESHOLD_NS,
-    EntryExpiry,
-)
+from .deadlines import due_at
+from .entry_expiry import OVERDUE_THRESHOLD_NS, EntryExpiry
 
 
 class DeadlineClock(Protocol):

@@ -13,10 +13,7 @@ from coterie.crdt.core.fragment import Write
 from coterie.crdt.store.store import INTERNAL
 
 from .deadline_clock import DeadlineClock
-from .deadlines import (
-    Deadlines,
-    data_prefix,
-)
+from .deadlines import Deadlines, data_prefix
 from .expired_names import ExpiredNames
 from .expiry_races import ExpiryRaces
 

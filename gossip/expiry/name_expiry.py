@@ -42,11 +42,7 @@ from .deadlines import (
     data_prefix,
     due_at,
 )
-from .entry_expiry import (
-    MAX_EXPIRED_KEYS_PER_SLICE,
-    OVERDUE_THRESHOLD_NS,
-    EntryExpiry,
-)
+from .entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE, OVERDUE_THRESHOLD_NS, EntryExpiry
 from .expired_names import ExpiredNames
 from .expiry_commands import ExpiryCommands
 from .expiry_races import ExpiryRaces
@@ -253,8 +249,10 @@ class NameExpiry:
         if self._store.frozen or not (self._store.timed_names or self._names_to_correct):
             return
         time = self._store.clock.current_time()
-        delay = min(self._to_hide.delay(time), self._removals.delay(now))
-        self._timer.run_within(0 if self._names_to_correct else delay, now)
+        if self._names_to_correct:
+            self._timer.run_within(0, now)
+        else:
+            self._timer.run_within(min(self._to_hide.delay(time), self._removals.delay(now)), now)
 
     def _check(self, now: int) -> None:
         """Do the slices of work that the pacer allows."""

@@ -28,15 +28,8 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 from .check_timer import TAKEOVER_DELAY_NS
-from .deadlines import (
-    Deadlines,
-    data_prefix,
-)
-from .entry_expiry import (
-    MAX_EXPIRED_KEYS_PER_SLICE,
-    OVERDUE_GRACE_NS,
-    OVERDUE_THRESHOLD_NS,
-)
+from .deadlines import Deadlines, data_prefix
+from .entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE, OVERDUE_GRACE_NS, OVERDUE_THRESHOLD_NS
 from .expired_names import ExpiredNames
 from .expiry_state import ExpiredName
 from .name_queue import KEYS_PER_NAME, NameQueue
