@@ -28,7 +28,7 @@ WorkName = Literal[
 """A kind of work that a component can defer to the end of the current `Peer` call."""
 
 PendingWork = set[WorkName]
-"""The work that has been deferred. `Components.run_pending_work` runs it in a fixed order."""
+"""The work that has been deferred. `ComponentRunner` runs it in a fixed order."""
 
 MEMBER_TABLE_DEPENDENTS: frozenset[WorkName] = frozenset(
     {"presence", "elections", "services", "dissemination", "tags", "shards"}
@@ -37,7 +37,7 @@ MEMBER_TABLE_DEPENDENTS: frozenset[WorkName] = frozenset(
 
 
 class PeerHooks(Protocol):
-    """Notifications that concern several components. `Components` implements them."""
+    """Notifications that concern several components. `EventRouter` implements them."""
 
     def on_member_event(self, event: MemberEvent) -> None:
         """Deliver a membership event to the application and to the components."""
@@ -68,6 +68,9 @@ class PeerHooks(Protocol):
 
     def on_own_key_reported(self, other: Claim, now: int) -> None:
         """Handle a report that another process uses, or recently used, this member's key."""
+
+    def on_clone_detected(self, original: Claim, now: int) -> None:
+        """Handle the finding that this process runs from a copy of the data of `original`."""
 
     def on_reconnect_sent(self, datagram: bytes, missing: Claim) -> None:
         """Handle a join request sent to a failed member, which may trigger an ICMP error."""

@@ -24,9 +24,9 @@ def test_idle_components_do_not_run() -> None:
     worked: list[str] = []
 
     def instrument(peer: Peer) -> None:
-        peer.components._steps = {
+        peer._runner._steps = {
             name: lambda now, name=name, step=step: (worked.append(name), step(now))
-            for name, step in peer.components._steps.items()
+            for name, step in peer._runner._steps.items()
         }
 
     instrument(peer)

@@ -15,8 +15,8 @@ from coterie.gossip import (
     MemberRecovered,
     MemberUpdated,
 )
-from coterie.gossip.components import Components
 from coterie.gossip.encryption.secure_channel import SecureChannel
+from coterie.gossip.event_router import EventRouter
 from coterie.gossip.expiry.entry_expiry import EntryExpiry
 from coterie.gossip.latency.local_health import LocalHealth
 from coterie.gossip.member import Claim, State
@@ -167,45 +167,45 @@ def stale_claim_revives_failed_member(patch: Any) -> None:
 
 def reports_join_twice(patch: Any) -> None:
     """Report `MemberJoined` twice."""
-    original = Components.on_member_event
+    original = EventRouter.on_member_event
 
-    def patched(self: Components, event: MemberEvent) -> None:
+    def patched(self: EventRouter, event: MemberEvent) -> None:
         for _ in range(1 + isinstance(event, MemberJoined)):
             original(self, event)
 
-    patch.setattr(Components, "on_member_event", patched)
+    patch.setattr(EventRouter, "on_member_event", patched)
 
 
 def does_not_report_recovery(patch: Any) -> None:
     """Do not report `MemberRecovered`."""
-    original = Components.on_member_event
+    original = EventRouter.on_member_event
 
-    def patched(self: Components, event: MemberEvent) -> None:
+    def patched(self: EventRouter, event: MemberEvent) -> None:
         if not isinstance(event, MemberRecovered):
             original(self, event)
 
-    patch.setattr(Components, "on_member_event", patched)
+    patch.setattr(EventRouter, "on_member_event", patched)
 
 
 def reports_leave_as_failure(patch: Any) -> None:
     """Report `MemberFailed` instead of `MemberLeft`."""
-    original = Components.on_member_event
+    original = EventRouter.on_member_event
 
-    def patched(self: Components, event: MemberEvent) -> None:
+    def patched(self: EventRouter, event: MemberEvent) -> None:
         original(self, MemberFailed(event.member) if isinstance(event, MemberLeft) else event)
 
-    patch.setattr(Components, "on_member_event", patched)
+    patch.setattr(EventRouter, "on_member_event", patched)
 
 
 def does_not_report_new_tags(patch: Any) -> None:
     """Do not report `MemberUpdated`."""
-    original = Components.on_member_event
+    original = EventRouter.on_member_event
 
-    def patched(self: Components, event: MemberEvent) -> None:
+    def patched(self: EventRouter, event: MemberEvent) -> None:
         if not isinstance(event, MemberUpdated):
             original(self, event)
 
-    patch.setattr(Components, "on_member_event", patched)
+    patch.setattr(EventRouter, "on_member_event", patched)
 
 
 def reaps_members_too_early(patch: Any) -> None:
