@@ -21,7 +21,7 @@ Reading order:
    `fields`.
 3. Atomic operations: `operations`, `read_before_write` and `operation_history`.
 4. Moving data: `rebalancing`, and then the steps of its rounds: `round_planning`, `replica_lookup`,
-   `comparison` and `transfers`.
+   `comparison`, `round_reports`, `catch_up`, `replica_handoff`, `transfer_urgency` and `transfers`.
 5. Starting and stopping: `readiness`, `leave_progress` and `departures`.
 6. Maintenance: `expiry`, `erasure`, `snapshots` and `snapshot_format`.
 """

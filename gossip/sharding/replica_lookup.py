@@ -24,7 +24,7 @@ then compares its replicas only with the members that the lookup has not ruled o
 
 A round with a lookup thus ends with the same reports as a round of direct comparisons whose
 requests arrive when the poll does. Timeouts, suspicions and the choice of the aggregator affect
-only the number of messages, and members need not agree on the aggregator. `rebalancing.py`
+only the number of messages, and members need not agree on the aggregator. `catch_up.py`
 describes what a holder concludes from the reports.
 """
 

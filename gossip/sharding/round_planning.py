@@ -30,7 +30,7 @@ from .announcements import AbsentMember
 from .expiry import Garbage
 from .leave_progress import LeaveProgress
 from .placement import Placement
-from .replicas import ShardReplicas
+from .replicas import Match, ShardReplica, ShardReplicas
 from .shard_numbers import bit_positions, has_shard
 
 ROUND_INTERVAL_NS = 400 * MILLISECOND
@@ -98,6 +98,21 @@ class RoundPlanner:
         replicas.unsettled.update(asked)
         return asked
 
+    def on_matched(self, replica: ShardReplica, version: int, members_key: bytes) -> None:
+        """Stop comparing a replica until its `version` or the compared members change."""
+        replica.last_match = Match(version, members_key)
+
+    def on_handoff_compared(self, replica: ShardReplica) -> None:
+        """Make the next repair of a replica that is being handed off wait for the full delay."""
+        replica.compare_at = 0
+
+    def defer_catch_up(
+        self, replica: ShardReplica, until: int, absent: dict[str, AbsentMember]
+    ) -> None:
+        """Skip an incomplete replica until the time `until`, or until the membership changes."""
+        replica.deferred_until = until
+        replica.deferred_for = self._membership_key(absent)
+
     def _other_participants(self) -> list[str]:
         return [name for name in self._placement.running if name != self._membership.me.name]
 
@@ -106,7 +121,7 @@ class RoundPlanner:
     ) -> dict[int, list[str]]:
         placement, replicas, me = self._placement, self._replicas, self._membership.me.name
         held, others = placement.assigned_shards(me), self._other_participants()
-        membership_key = self.membership_key(placement.absent())
+        membership_key = self._membership_key(placement.absent())
         retry_blocked = self._take_blocked_retry(membership_key, is_leaving, now)
         repairs = self._take_due_repairs(now)
         asked = {}
@@ -208,7 +223,7 @@ class RoundPlanner:
         replica.compare_at = replica.compare_at or now + REPAIR_DELAY_NS
         return complete if now >= replica.compare_at else []
 
-    def membership_key(self, absent: dict[str, AbsentMember]) -> bytes:
+    def _membership_key(self, absent: dict[str, AbsentMember]) -> bytes:
         """Return a key that identifies the holders, and the live, leaving and awaited members."""
         leaving = [name for name, status in self._placement.statuses.items() if status.is_leaving]
         awaited = [name for name, member in absent.items() if member.is_awaited]

@@ -15,7 +15,7 @@ from coterie.gossip.sharding.expiry import ShardExpiry
 from coterie.gossip.sharding.operation_history import OperationHistory
 from coterie.gossip.sharding.placement import Placement
 from coterie.gossip.sharding.reads import ShardReader
-from coterie.gossip.sharding.rebalancing import Rebalancer
+from coterie.gossip.sharding.replica_handoff import ReplicaHandoff
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.round_planning import RoundPlanner
 
@@ -108,14 +108,14 @@ def ignores_erasure_orders(patch):
 
 def drops_replica_with_unsent_writes(patch):
     """Drop a replica once the holders are complete, even if they lack some of its writes."""
-    original = Rebalancer._drop_if_handed_off
+    original = ReplicaHandoff.drop_if_confirmed
 
-    def patched(self, number, replica, round_):
+    def patched(self, number, replica, round_, is_leaving):
         reports = round_.reports[number]
         forged = {name: r._replace(flags=r.flags | HAS_ALL) for name, r in reports.items()}
-        original(self, number, replica, replace(round_, reports={number: forged}))
+        original(self, number, replica, replace(round_, reports={number: forged}), is_leaving)
 
-    patch.setattr(Rebalancer, "_drop_if_handed_off", patched)
+    patch.setattr(ReplicaHandoff, "drop_if_confirmed", patched)
 
 
 def applies_retried_increments_twice(patch):
