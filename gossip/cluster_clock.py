@@ -10,10 +10,13 @@ The wall clock can be set at any time but the uptime cannot, so comparing the tw
 After a step, the member follows its own wall clock, requests new readings, and returns to cluster
 time with the first response. All clocks are stored as offsets from the local uptime.
 
-Cluster time only hides expired entries. Deleting an entry is irreversible, so it needs stronger
-evidence: `conservative_time` discounts recent steps, and `confirmed_time` is the time that the
-clocks of a majority of the expected members have reached. If most clocks are correct, that majority
-includes a correct clock.
+Deleting an entry is irreversible, so it needs stronger evidence than hiding it. There are three
+times, and each is no later than the one before. If the local clock jumps a day ahead:
+
+* Cluster time jumps with it until another member responds. It only hides expired entries.
+* `conservative_time` ignores the jump for ten minutes.
+* `confirmed_time` ignores it until the clocks of most expected members have reached that time. If
+  most clocks are correct, that majority includes a correct clock.
 
 The driver supplies both the wall clock and the uptime.
 
@@ -26,7 +29,7 @@ An offset is a time minus the local uptime. The class keeps three offsets:
 
 * `_own_offset` gives the local wall clock.
 * `_followed_offset` gives cluster time while this member follows another member's clock.
-* `_confirmed_offset` gives the latest time that a majority of the clocks have reached.
+* `_majority_offset` gives the latest time that a majority of the clocks have reached.
 """
 
 from __future__ import annotations
@@ -34,10 +37,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from .clock_estimates import (
+    MIN_CLOCK_STEP_NS,
+    Clock,
+    ClockSample,
+    LocalClock,
+    is_close,
+    without_outliers,
+)
 from .timing import MILLISECOND, SECOND
-
-MIN_CLOCK_STEP_NS = SECOND
-"""The smallest significant difference between two clocks, and the smallest detectable step."""
 
 TRUSTED_AFTER_NS = 600 * SECOND
 """How long a clock must be stable to be trusted. A clock that is wrong after boot or suspend is
@@ -50,25 +58,11 @@ SUSPEND_THRESHOLD_NS = 30 * SECOND
 READING_INTERVAL_NS = TRUSTED_AFTER_NS
 """Interval between clock requests to the same member."""
 
-SUFFICIENT_CLOCKS = 8
-"""Number of other clocks to sample as long as they all agree, unless a majority takes more. If any
-clock differs, all members are sampled, so a member with a wrong clock finds the true median.
-"""
-
 MAX_CLOCK_STEPS = 64
 """The maximum number of remembered steps."""
 
 MAX_READING_RTT_NS = SECOND
 """Maximum round-trip time of a usable reading. The error of a reading is up to half its RTT."""
-
-
-class Clock(NamedTuple):
-    """An estimate of a member's wall clock."""
-
-    offset: int
-    """The wall-clock time minus the local uptime."""
-    stable_since: int
-    """The local uptime at the clock's last step."""
 
 
 class Reading(NamedTuple):
@@ -96,7 +90,7 @@ class ClockStep(NamedTuple):
     slept: bool
     """Whether the uptime shows that the host was suspended."""
     may_have_slept: bool
-    """Like `slept`, but also true for a forward step of a confirmed clock, which looks like a
+    """Like `slept`, but also true for a forward step of a trusted clock, which looks like a
     suspend that the uptime has missed. That clock must also have been trusted.
     """
     number: int
@@ -125,36 +119,26 @@ class ClusterClock:
         self._wall = wall
         self._uptime = uptime or wall
         self._next_counter = next_counter
-        self._started_at = self._last_read_at = self._stable_since = self._uptime()
-        self._own_offset = wall() - self._last_read_at
-        """The offset of the local wall clock."""
+        self._started_at = self._last_read_at = self._uptime()
+        self._local = LocalClock(wall() - self._started_at, stable_since=self._started_at)
+        self._sample = ClockSample()
         self._followed_offset: int | None = None
         """The offset of the remote clock being followed, or None if the local clock is used."""
-        self._others: dict[str, Clock] = {}
-        self._next_request_at: dict[str, int] = {}
-        self._is_agreed = False
-        """Whether at least `SUFFICIENT_CLOCKS` other clocks are known, and all match this one."""
-        self._is_outvoted = False
-        """Whether a majority of the clocks agree with each other but not with the local clock."""
-        self._confirmed_offset: int | None = None
-        """The offset a majority of the clocks have reached."""
+        self._majority_offset: int | None = None
+        """The offset a majority of the clocks have reached, or None while it is unknown."""
         self.steps: tuple[ClockStep, ...] = ()
         """The latest steps. Old steps still matter, because a later step may undo them."""
         self.step_count = 0
-        self._is_suspend_suspected = False
-        """Whether the local clock was trusted and confirmed when it stepped forward. Either it is
-        wrong now, or the uptime missed some time because a virtual machine was suspended.
-        """
 
     def __call__(self) -> int:
         """Return cluster time, in nanoseconds since the Unix epoch."""
         uptime, wall = self._uptime(), self._wall()
         if (
-            abs(wall - uptime - self._own_offset) > MIN_CLOCK_STEP_NS
+            abs(wall - uptime - self._local.offset) > MIN_CLOCK_STEP_NS
             or uptime - self._last_read_at > SUSPEND_THRESHOLD_NS
         ):
             uptime, wall = self._detect_step()
-        self._last_read_at, self._own_offset = uptime, wall - uptime
+        self._last_read_at, self._local.offset = uptime, wall - uptime
         return wall if self._followed_offset is None else uptime + self._followed_offset
 
     def refresh(self) -> None:
@@ -169,35 +153,44 @@ class ClusterClock:
             before, wall, uptime = self._uptime(), self._wall(), self._uptime()
         offset = wall - uptime
         slept = uptime - self._last_read_at > SUSPEND_THRESHOLD_NS
-        if not slept and _is_close(offset, self._own_offset):
-            return uptime, wall
-        self._update_confirmed()
-        previous, confirmed = self._offset, self._confirmed_offset
-        was_confirmed = confirmed is not None and previous >= confirmed - MIN_CLOCK_STEP_NS
-        # A slow clock that steps up to the time it was following has only been corrected.
-        is_forward = offset > max(self._own_offset, previous) + MIN_CLOCK_STEP_NS
-        self._is_suspend_suspected = self.is_trusted and was_confirmed and is_forward
-        # Follow the local clock, and sample the other clocks again.
-        self._own_offset = offset
-        self._followed_offset = None
-        self._last_read_at = self._stable_since = uptime
-        self._others, self._next_request_at = {}, {}
-        self._is_agreed = self._is_outvoted = False
-        if slept:
-            self._confirmed_offset = None
-        self._record_step(previous, slept=slept, may_have_slept=slept or self._is_suspend_suspected)
+        if slept or not is_close(offset, self._local.offset):
+            self._on_local_step(offset, uptime, slept=slept)
         return uptime, wall
+
+    def _on_local_step(self, offset: int, uptime: int, *, slept: bool) -> None:
+        """Follow the local clock at its new `offset`, and sample the other clocks again."""
+        self._update_majority_offset()
+        previous, looks_like_suspend = self._offset, self._looks_like_suspend(offset)
+        self._local.on_step(offset, uptime, may_have_missed_suspend=looks_like_suspend)
+        self._sample = ClockSample()
+        self._followed_offset = None
+        self._last_read_at = uptime
+        if slept:
+            # The uptime itself may have jumped, which invalidates every offset.
+            self._majority_offset = None
+        self._record_step(previous, slept=slept, may_have_slept=slept or looks_like_suspend)
+
+    def _looks_like_suspend(self, new_offset: int) -> bool:
+        """Return whether the local clock has stepped forward from a time that needed no correction.
+
+        A virtual machine that resumes after an hour sees this if its uptime stood still.
+        """
+        current, majority = self._offset, self._majority_offset
+        was_up_to_date = majority is not None and current >= majority - MIN_CLOCK_STEP_NS
+        # A slow clock that steps up to the time it was following has only been corrected.
+        is_forward = new_offset > max(self._local.offset, current) + MIN_CLOCK_STEP_NS
+        return self.is_trusted and was_up_to_date and is_forward
 
     @property
     def _offset(self) -> int:
         """The offset of cluster time."""
-        return self._own_offset if self._followed_offset is None else self._followed_offset
+        return self._local.offset if self._followed_offset is None else self._followed_offset
 
     def _record_step(
         self, previous_offset: int, *, slept: bool = False, may_have_slept: bool = False
     ) -> None:
         """Record a step if the host was suspended or the offset has changed significantly."""
-        if slept or not _is_close(self._offset, previous_offset):
+        if slept or not is_close(self._offset, previous_offset):
             self.step_count += 1
             at, counter = self._last_read_at, self._next_counter()
             step = ClockStep(at, counter, previous_offset, slept, may_have_slept, self.step_count)
@@ -208,19 +201,22 @@ class ClusterClock:
     @property
     def is_trusted(self) -> bool:
         """Whether a trusted clock agrees with cluster time."""
-        return self._is_trusted_by((self._own_clock, *self._others.values()))
+        return self._is_trusted_by((self._own_clock, *self._sample.clocks.values()))
 
     def _is_trusted_by(self, clocks: Iterable[Clock]) -> bool:
-        agreeing = (clock for clock in clocks if _is_close(clock.offset, self._offset))
-        return any(map(self._has_been_stable, agreeing))
+        agreeing = (clock for clock in clocks if is_close(clock.offset, self._offset))
+        return any(map(self._is_trusted_clock, agreeing))
 
-    def _has_been_stable(self, clock: Clock) -> bool:
+    def _is_trusted_clock(self, clock: Clock) -> bool:
         return self._last_read_at - clock.stable_since >= TRUSTED_AFTER_NS
 
     @property
     def _own_clock(self) -> Clock:
-        stable_since = self._last_read_at if self._is_outvoted else self._stable_since
-        return Clock(self._own_offset, stable_since)
+        stable_since = self._local.stable_since
+        # While a majority contradicts the local clock, it counts as having just stepped.
+        return Clock(
+            self._local.offset, self._last_read_at if stable_since is None else stable_since
+        )
 
     @property
     def uptime(self) -> int:
@@ -233,7 +229,7 @@ class ClusterClock:
         Steps are not subtracted if another member's trusted clock agrees with the current time.
         """
         now, offset = self(), self._offset
-        if not self.steps or self._is_trusted_by(self._others.values()):
+        if not self.steps or self._is_trusted_by(self._sample.clocks.values()):
             return now
         recent = [step for step in self.steps if self._last_read_at - step.at < TRUSTED_AFTER_NS]
         lowest = min((step.previous_offset for step in recent), default=offset)
@@ -246,14 +242,14 @@ class ClusterClock:
         with the uptime, even during a partition.
         """
         conservative = self.conservative_time()
-        self._update_confirmed()
-        if self._confirmed_offset is None:
+        self._update_majority_offset()
+        if self._majority_offset is None:
             return 0
-        is_majority_caught_up = self._confirmed_offset >= self._offset - MIN_CLOCK_STEP_NS
+        is_majority_caught_up = self._majority_offset >= self._offset - MIN_CLOCK_STEP_NS
         return (
             conservative
             if is_majority_caught_up
-            else min(conservative, self._last_read_at + self._confirmed_offset)
+            else min(conservative, self._last_read_at + self._majority_offset)
         )
 
     @property
@@ -263,13 +259,13 @@ class ClusterClock:
         if expected is None:
             return False
         offsets = self._offsets()
-        agreeing = [offset for offset in offsets if _is_close(offset, self._offset)]
+        agreeing = [offset for offset in offsets if is_close(offset, self._offset)]
         return 2 * len(agreeing) > expected or len(offsets) >= expected
 
     def _offsets(self) -> list[int]:
-        return [self._own_offset, *(clock.offset for clock in self._others.values())]
+        return [self._local.offset, *(clock.offset for clock in self._sample.clocks.values())]
 
-    def _update_confirmed(self) -> None:
+    def _update_majority_offset(self) -> None:
         """Update the time a majority of the clocks have reached, if enough are known."""
         expected = self._count_expected()
         if expected is None:
@@ -277,7 +273,9 @@ class ClusterClock:
         latest_first = sorted(self._offsets(), reverse=True)
         majority = expected // 2 + 1
         if majority <= len(latest_first):
-            self._confirmed_offset = latest_first[majority - 1]
+            self._majority_offset = latest_first[majority - 1]
+
+    # Correcting expiry times after steps.
 
     def may_have_slept_since(self, counter: int) -> bool:
         """Return whether the host may have slept since the local dot with this `counter`."""
@@ -294,7 +292,8 @@ class ClusterClock:
             # The uptime itself may have jumped during the suspend.
             return 0
         # Until another clock contradicts it, a suspected suspend counts as time that has passed.
-        is_suspend = self._is_suspend_suspected and self._followed_offset is None and offset > 0
+        is_uncontradicted = self._followed_offset is None
+        is_suspend = self._local.may_have_missed_suspend and is_uncontradicted and offset > 0
         return 0 if is_suspend or abs(offset) <= MIN_CLOCK_STEP_NS else offset
 
     def correction(self, steps: Sequence[ClockStep]) -> int | None:
@@ -313,15 +312,16 @@ class ClusterClock:
 
     def request_reading(self, name: str) -> Reading | None:
         """Return a request to piggyback on a probe of `name`, or None if no reading is needed."""
-        is_redundant = self._is_agreed and name not in self._others and self._knows_majority()
-        if is_redundant or self._last_read_at < self._next_request_at.get(name, 0):
+        sample = self._sample
+        is_redundant = sample.is_sufficient and name not in sample.clocks and self._knows_majority()
+        if is_redundant or self._last_read_at < sample.next_request_at.get(name, 0):
             return None
         self.refresh()
         # The ID is the time of sending, plus 1 because 0 means that there is no request.
         return self._reading(request_id=self._last_read_at - self._started_at + 1)
 
     def _knows_majority(self) -> bool:
-        return 2 * (len(self._others) + 1) > (self._count_expected() or 0)
+        return 2 * (len(self._sample.clocks) + 1) > (self._count_expected() or 0)
 
     def respond(self, request_id: int) -> Reading:
         self.refresh()
@@ -334,21 +334,20 @@ class ClusterClock:
     def on_reading(self, name: str, reading: Reading) -> None:
         """Process a clock request or response from the running member `name`."""
         self.refresh()
-        now, known = self._last_read_at, self._others.get(name)
+        now, known = self._last_read_at, self._sample.clocks.get(name)
         # A request ID encodes the time at which the request was sent.
         rtt = now - self._started_at + 1 - reading.response_to
         stable_since = now - reading.stable_for
         if reading.request_id:
             if known is not None and stable_since > known.stable_since + MIN_CLOCK_STEP_NS:
                 # The member's clock has stepped since its last response, so sample it again.
-                self._next_request_at.pop(name, None)
+                self._sample.request_again(name)
         # Ignore slow responses, which were delayed or replayed.
         elif reading.response_to and 0 <= rtt <= MAX_READING_RTT_NS:
             offset = reading.wall - (now - rtt // 2)
-            self._others[name] = Clock(offset, stable_since)
-            self._next_request_at[name] = now + READING_INTERVAL_NS
+            self._sample.add(name, Clock(offset, stable_since), now + READING_INTERVAL_NS)
             self._select_clock()
-            self._update_confirmed()
+            self._update_majority_offset()
             if known is not None and stable_since < known.stable_since - MIN_CLOCK_STEP_NS:
                 # More time has passed for the member than here, so this host was paused with both
                 # of its clocks. Earlier writes have the right expiry time and need no correction.
@@ -359,57 +358,33 @@ class ClusterClock:
 
     def forget(self, name: str) -> None:
         """Discard the clock of the member `name`, which is no longer running."""
-        self._next_request_at.pop(name, None)
-        self._update_confirmed()
-        # A minority keeps its current time, because the remaining clocks may be the wrong ones.
-        if self._others.pop(name, None) is not None:
-            self._is_agreed &= len(self._others) >= SUFFICIENT_CLOCKS
+        self._update_majority_offset()
+        if name in self._sample.clocks:
+            self._sample.remove(name)
+            # A minority keeps its current time, because the remaining clocks may be the wrong ones.
             if self._knows_majority():
                 self._select_clock()
 
+    # Choosing the clock to follow.
+
     def _select_clock(self) -> None:
         """Follow the median of the trusted clocks, or of all clocks if none is trusted."""
-        others = sorted(clock.offset for clock in self._others.values())
-        differing = [offset for offset in others if not _is_close(offset, self._own_offset)]
-        self._is_agreed = len(others) >= SUFFICIENT_CLOCKS and not differing
+        others = sorted(clock.offset for clock in self._sample.clocks.values())
+        differing = [offset for offset in others if not is_close(offset, self._local.offset)]
+        self._sample.on_compared(all_match=not differing)
         # The clocks of a minority may all be wrong, even if no other clock is reachable.
         voters = max(len(others) + 1, self._count_expected() or 0)
-        self._update_outvoted(others, differing, voters)
+        self._local.on_vote(others, differing, voters, self._last_read_at)
         if self._followed_offset is not None or differing:
             previous_offset, median = self._offset, self._median_clock(voters)
-            is_own = _is_close(median.offset, self._own_offset)
+            is_own = is_close(median.offset, self._local.offset)
             self._followed_offset = None if is_own else median.offset
             self._record_step(previous_offset)
 
-    def _update_outvoted(self, others: list[int], differing: list[int], voters: int) -> None:
-        """Distrust the local clock once a majority contradicts it, until all clocks match it."""
-        # `others` is sorted, so this selects the differing clocks that agree with its median.
-        opposing = [offset for offset in differing if _is_close(offset, others[len(others) // 2])]
-        if 2 * len(opposing) > voters:
-            self._is_outvoted = True
-        elif self._is_outvoted and others and not differing:
-            self._is_outvoted = False
-            self._stable_since = self._last_read_at
-
     def _median_clock(self, voters: int) -> Clock:
-        clocks = _without_outliers([self._own_clock, *self._others.values()], voters)
-        trusted = [*filter(self._has_been_stable, clocks)]
+        clocks = without_outliers([self._own_clock, *self._sample.clocks.values()], voters)
+        trusted = [*filter(self._is_trusted_clock, clocks)]
         clocks = sorted(trusted or clocks)
         # Of two middle clocks, prefer the clock that has been stable for clearly longer.
         low, high = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
         return high if high.stable_since < low.stable_since - 100 * MILLISECOND else low
-
-
-def _is_close(offset: int, other: int) -> bool:
-    return abs(offset - other) <= MIN_CLOCK_STEP_NS
-
-
-def _without_outliers(clocks: list[Clock], voters: int) -> list[Clock]:
-    """Return the clocks that agree with the median if they are a majority of `voters`.
-
-    Otherwise return all clocks. The filter is needed because a reading is used for ten minutes, and
-    can show a clock as trusted that has been outvoted since.
-    """
-    median = sorted(clocks)[len(clocks) // 2].offset
-    agreeing = [clock for clock in clocks if _is_close(clock.offset, median)]
-    return agreeing if 2 * len(agreeing) > voters else clocks

@@ -30,7 +30,8 @@ from coterie.crdt.core.expiry import EXPIRY_UNIT_NS
 from coterie.crdt.core.fragment import Payload
 from coterie.crdt.core.values import is_expiring
 from coterie.crdt.store.cache_entries import CacheEntries
-from coterie.gossip.cluster_clock import MIN_CLOCK_STEP_NS, ClusterClock
+from coterie.gossip.clock_estimates import MIN_CLOCK_STEP_NS
+from coterie.gossip.cluster_clock import ClusterClock
 from coterie.gossip.timers import Timers
 from coterie.gossip.timing import MILLISECOND, SECOND
 from coterie.gossip.work_pacer import WorkPacer

@@ -189,7 +189,7 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
         clock = peer.components.clock
         others = members - {peer.name}
         is_affected = clock.step_count or sim._hosts[name].clocks.error
-        while is_affected and not clock.is_confirmed and not others <= clock._others.keys():
+        while is_affected and not clock.is_confirmed and not others <= clock._sample.clocks.keys():
             if sim.now >= deadline:
                 detail = f"{name} has not compared its clock"
                 sim.raise_violation(invariant_of(Rule.CONVERGENCE), name, detail)
