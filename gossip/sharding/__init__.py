@@ -17,8 +17,8 @@ Reading order:
 
 1. Where the data is: `shard_numbers`, `announcements`, `placement` and `replicas`. The details are
    in `host_spreading`, `redundancy`, `writer_table` and `names`.
-2. Reads and writes: `coordinator`, `reads`, `writes` and `executor`. Their RPCs use `requests` and
-   `fields`.
+2. Reads and writes: `coordinator`, `reads`, `writes`, `executor` and `write_replication`. Their
+   RPCs use `requests`, `write_messages` and `fields`.
 3. Atomic operations: `operations`, `read_before_write` and `operation_history`.
 4. Moving data: `rebalancing`, and then the steps of its rounds: `round_planning`, `replica_lookup`,
    `comparison`, `round_reports`, `catch_up`, `replica_handoff`, `transfer_urgency` and `transfers`.

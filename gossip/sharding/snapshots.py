@@ -20,10 +20,10 @@ from coterie.crdt.types.shard import Shard
 from coterie.gossip.peer_context import PeerContext
 
 from .comparison import COMPLETE, HAS_ALL, ComparisonResponse, parse_comparison
-from .executor import parse_confirmation
 from .replicas import ShardReplicas
 from .requests import Parser, RequestType, ShardRequests
 from .transfers import MAX_TRANSFER_NS, ShardParts, encode_parts, parse_fetched, rpc_timeout
+from .write_messages import parse_confirmation
 
 T = TypeVar("T")
 R = TypeVar("R")

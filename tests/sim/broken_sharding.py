@@ -6,11 +6,10 @@ for those.
 
 from dataclasses import replace
 
-from coterie.gossip.sharding import executor, expiry, reads
+from coterie.gossip.sharding import executor, expiry, reads, write_replication
 from coterie.gossip.sharding.announcements import Announcements
 from coterie.gossip.sharding.comparison import HAS_ALL
 from coterie.gossip.sharding.erasure import ShardEraser
-from coterie.gossip.sharding.executor import WriteExecutor
 from coterie.gossip.sharding.expiry import ShardExpiry
 from coterie.gossip.sharding.operation_history import OperationHistory
 from coterie.gossip.sharding.placement import Placement
@@ -18,6 +17,7 @@ from coterie.gossip.sharding.reads import ShardReader
 from coterie.gossip.sharding.replica_handoff import ReplicaHandoff
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.round_planning import RoundPlanner
+from coterie.gossip.sharding.write_replication import WriteReplicator
 
 
 def drops_replica_without_handoff(patch):
@@ -36,13 +36,13 @@ def drops_replica_without_handoff(patch):
 
 def acks_write_before_replication(patch):
     """Acknowledge a write as soon as the first replica is stored."""
-    original = WriteExecutor._start_job
+    original = WriteReplicator.start
 
     def patched(self, request, *args):
         original(self, request._replace(required_acks=1), *args)
 
-    patch.setattr(WriteExecutor, "_start_job", patched)
-    patch.setattr(executor, "MAX_LAG_WAIT_NS", 0)
+    patch.setattr(WriteReplicator, "start", patched)
+    patch.setattr(write_replication, "MAX_LAG_WAIT_NS", 0)
 
 
 def new_replica_is_complete_immediately(patch):

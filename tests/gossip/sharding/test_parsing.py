@@ -13,13 +13,13 @@ from coterie.crdt.core.keys import encode_key
 from coterie.crdt.core.values import pack
 from coterie.crdt.types.shard import Shard
 from coterie.gossip.sharding import shard_numbers
-from coterie.gossip.sharding.executor import NO_DOT, WriteRequest
 from coterie.gossip.sharding.operations import Operation
 from coterie.gossip.sharding.replicas import ShardReplicas
 from coterie.gossip.sharding.requests import RequestType
 from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY
 from coterie.gossip.sharding.transfers import Move
+from coterie.gossip.sharding.write_messages import NO_DOT, WriteRequest
 from coterie.gossip.sharding.writes import PendingWrite, Stored, Unreachable
 from coterie.gossip.wire.rpc_kinds import RpcKind
 from tests.gossip.sharding.cluster import ShardedCluster

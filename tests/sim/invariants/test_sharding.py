@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coterie.gossip import Timing
-from coterie.gossip.sharding.executor import MAX_LAG_WAIT_NS
+from coterie.gossip.sharding.write_replication import MAX_LAG_WAIT_NS
 from coterie.gossip.timing import SECOND
 from coterie.sim import Simulation
 from coterie.sim.plans.plan import Plan, Step
