@@ -55,8 +55,9 @@ class LocalClock:
     def on_vote(self, others: list[int], differing: list[int], voters: int, uptime: int) -> None:
         """Become outvoted if most of the `voters` agree on another time, or else try to recover.
 
-        `others` has the sorted offsets of the other clocks, of which `differing` contradict this.
+        `others` has the sorted offsets of the other clocks. Those in `differing` show another time.
         """
+        # If a majority agrees on another time, it includes the median of the other clocks.
         opposing = [offset for offset in differing if is_close(offset, others[len(others) // 2])]
         if 2 * len(opposing) > voters:
             self.stable_since = None

@@ -27,7 +27,7 @@ passed because the host was suspended, the expiry time must stay.
 
 An offset is a time minus the local uptime. The class keeps three offsets:
 
-* `_own_offset` gives the local wall clock.
+* `_local.offset` gives the local wall clock.
 * `_followed_offset` gives cluster time while this member follows another member's clock.
 * `_majority_offset` gives the latest time that a majority of the clocks have reached.
 """
@@ -90,8 +90,8 @@ class ClockStep(NamedTuple):
     slept: bool
     """Whether the uptime shows that the host was suspended."""
     may_have_slept: bool
-    """Like `slept`, but also true for a forward step of a trusted clock, which looks like a
-    suspend that the uptime has missed. That clock must also have been trusted.
+    """Like `slept`, but also true for a forward step from a trusted, up-to-date time, which
+    looks like a suspend that the uptime has missed.
     """
     number: int
     """Counts the steps of this process, starting at 1."""

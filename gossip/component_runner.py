@@ -15,10 +15,7 @@ from collections.abc import Callable, Sequence
 
 from .components import Components
 from .hooks import WorkName
-from .member import (
-    Address,
-    Recipient,
-)
+from .member import Address, Recipient
 
 
 class ComponentRunner:
@@ -60,7 +57,7 @@ class ComponentRunner:
     def start(
         self, seeds: Sequence[Address], now: int, *, alone: bool | None, has_fixed_port: bool
     ) -> None:
-        """Start every component. See `Peer.start` for the arguments."""
+        """Start every component, and join through `seeds` and the members saved on disk."""
         components = self.components
         components.prober.start(now)
         components.reconnect.start(now)

@@ -28,15 +28,11 @@ from .effects import (
     MemberUpdated,
 )
 from .hooks import PeerHooks
-from .member import (
-    Address,
-    Claim,
-    has_lost_data,
-)
+from .member import Address, Claim, has_lost_data
 
 
 class EventRouter(PeerHooks):
-    """Owns the components of a `Peer`. `on_left` is called when a graceful leave has completed."""
+    """Creates the components with itself as their hooks. `on_left` is called after a leave."""
 
     def __init__(self, options: PeerOptions, on_left: Callable[[], None]) -> None:
         self._on_left = on_left
@@ -64,6 +60,7 @@ class EventRouter(PeerHooks):
             self._forget_process(name)
 
     def on_member_left(self, claim: Claim) -> None:
+        """Record a leave, even one for which the application gets no event."""
         components = self.components
         if not claim.is_observer:
             components.persistence.save_departure(claim)
@@ -74,7 +71,6 @@ class EventRouter(PeerHooks):
             components.losses.on_announced(claim.name)
 
     def on_departed_member_restarted(self, name: str) -> None:
-        components = self.components
         self._forget_process(name)
 
     def on_member_reaped(self, name: str) -> None:
@@ -87,21 +83,23 @@ class EventRouter(PeerHooks):
         self.components.prober.on_suspicion(now)
 
     def on_name_contested(self, known: Claim, claim: Claim, now: int) -> None:
+        """Check whether `known` still runs, because `claim` uses its name with another key."""
         self.components.prober.challenge(known, claim, now)
 
     def on_reaped_member_outranked(self, claim: Claim, last: Claim) -> None:
+        """Tell a reaped member that its `claim` is older than the `last` one known here."""
         self.components.outbox.send_claim(claim, last)
 
     def on_own_name_reported(self, rival: Claim, now: int) -> bool:
-        components = self.components
-        return components.auto_namer is not None and components.auto_namer.on_conflict_reported(
-            rival, now
-        )
+        """Handle a `rival` with this member's name. Return whether this member renamed itself."""
+        namer = self.components.auto_namer
+        return namer is not None and namer.on_conflict_reported(rival, now)
 
     def on_own_key_reported(self, other: Claim, now: int) -> None:
         self.components.clone_detector.on_clone_reported(other, now)
 
     def on_reconnect_sent(self, datagram: bytes, missing: Claim) -> None:
+        """Watch for an ICMP error for a join request to a failed member, and try elsewhere too."""
         components = self.components
         components.icmp_errors.record_probe(
             datagram, components.prober.track_suspect_probe(missing)
@@ -109,6 +107,7 @@ class EventRouter(PeerHooks):
         components.address_discovery.send_to_other_address(missing)
 
     def on_ready(self) -> None:
+        """Start the work that had to wait until this member caught up with the others."""
         components = self.components
         components.observer.on_ready()
         components.persistence.commit_soon()
@@ -118,6 +117,7 @@ class EventRouter(PeerHooks):
         components.seed_watch.on_ready()
 
     def extensions_after_failure(self, now: int) -> bytes:
+        """Return the extensions of the claim with which this member refutes its own failure."""
         return self.components.key_rotation.rotated_extensions(now)
 
     def on_renamed(self, rival: Address, now: int) -> None:

@@ -6,7 +6,7 @@ replica gets a report from the other members, and takes the first of these steps
 1. If a member has further writes, fetch them. This waits if the shard has enough replicas, so that
    short-lived processes and brief absences move no data.
 2. If a member that has announced a replica does not respond, wait. Any other silent member counts
-   as partitioned (SHARD-1 in the guarantees), and keeps its writes until the holders confirm them.
+   as partitioned, and keeps its writes until the holders confirm them.
 3. If any replica is complete, or was before a restart (*once complete*), become complete.
 4. If a stopped member had the shard and is likely to return (it is *awaited*), wait for it.
 5. Otherwise *bootstrap*: become complete with the writes that there are.
@@ -15,6 +15,10 @@ A bootstrap can be wrong. Suppose that a new member starts alone, bootstraps eve
 meets a cluster with data. Its empty replicas would report every key as missing. A replica that
 became complete without any report is therefore *unverified*, and becomes incomplete again (it is
 *revoked*) if the shard turns out to exist elsewhere.
+
+A report's flags say whether the responder's replica is `COMPLETE`, is once complete
+(`WAS_COMPLETE`), or is a possibly outdated spare (`RETAINED`). The bitmaps `once_complete` and
+`retained` say the same of the local replicas. A member is *ready* once it has finished starting.
 """
 
 from __future__ import annotations
@@ -22,11 +26,7 @@ from __future__ import annotations
 from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import SECOND
 
-from .comparison import (
-    COMPLETE,
-    RETAINED,
-    WAS_COMPLETE,
-)
+from .comparison import COMPLETE, RETAINED, WAS_COMPLETE
 from .departures import Departures
 from .expiry import loss_marker
 from .placement import Placement, union

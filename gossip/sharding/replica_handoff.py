@@ -11,12 +11,7 @@ nothing if its sender is handing off the shard too (`HANDING_OFF`).
 
 from __future__ import annotations
 
-from .comparison import (
-    COMPLETE,
-    HANDING_OFF,
-    HAS_ALL,
-    HAS_MORE,
-)
+from .comparison import COMPLETE, HANDING_OFF, HAS_ALL, HAS_MORE
 from .leave_progress import LeaveProgress
 from .placement import Placement
 from .replicas import ShardReplica, ShardReplicas

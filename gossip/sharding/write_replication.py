@@ -32,12 +32,7 @@ from .operations import Operation
 from .placement import Placement
 from .replicas import ShardReplicas
 from .requests import MIN_HEDGE_DELAY_NS, Attempt, RequestType, Respond, ShardRequests
-from .write_messages import (
-    STORED,
-    WriteRequest,
-    parse_confirmation,
-    parse_write_id,
-)
+from .write_messages import STORED, WriteRequest, parse_confirmation, parse_write_id
 
 COMPLETE_REPLICA_HEDGES = 8
 """For how many hedge delays an otherwise confirmed write waits for a complete replica."""
