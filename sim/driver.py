@@ -7,6 +7,11 @@ process, and the time at which a slow process finishes its current event.
 
 This module is enough to run a cluster without a scenario. Scenarios act on nodes through
 `node_handle.py` and on the network through `simulation.py`.
+
+In the trace, `REFUSE` is a datagram that found no process, `VANISH` one that its host dropped
+silently, and `BOUNCE` an ICMP error. `UNFIT` and `HALT` are disk failures at and after the start of
+a process. The network is *intact* until corruption, a replay, a forged message or a keyring change
+gives members a reason to reject datagrams.
 """
 
 from __future__ import annotations
@@ -136,6 +141,7 @@ class Driver:
         if self.network.is_intact or self.expelled:
             return self._secret
         rings = [process.peer.keys.ring for process in self.checkers.exemptions.by_host.values()]
+        # Of concurrent keyrings, the one with the highest `order` wins.
         valid = [*max(rings, key=lambda ring: ring.order).secrets] if rings else []
         return self._secret if self._secret in valid or not valid else valid[0]
 
@@ -266,8 +272,9 @@ class Driver:
     ) -> None:
         """Pass a datagram to the process.
 
-        Without `source`, the datagram is the quote in an ICMP error. If `processes_backlog` is
-        false, the caller must process the backlog later.
+        Without `source`, the datagram is the quote in an ICMP error. The *backlog* is the received
+        data that the peer has not merged yet. If `processes_backlog` is false and the network is
+        intact, the caller must process the backlog later.
         """
         peer = host.peer
         assert peer is not None
@@ -428,7 +435,10 @@ class Driver:
             self._confirm_commits(host, peer)
 
     def _poll_disk(self, host: Host, peer: Peer, written_at: int) -> None:
-        """Confirm the synced commits, and repeat while the latest one is from `written_at`."""
+        """Confirm the synced commits, and poll again until the commit at `written_at` is synced.
+
+        Polling also stops after a newer commit, which schedules its own confirmation.
+        """
         if not host.paused:
             self._confirm_commits(host, peer)
         commits = host.unconfirmed_commits

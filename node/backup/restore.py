@@ -3,6 +3,9 @@
 The restore verifies and decodes the whole file, and previews its effects, so a refusal changes
 nothing. It then merges the replicated values, rewrites the entries that `undelete` or `overwrite`
 select, and does the same for the shards. `coterie.gossip.restore` makes the decisions.
+
+A backup also contains removals. If it comes from another cluster, these could delete entries that
+this cluster wrote. Such entries are *protected*: the restore is refused without `allow_removals`.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ async def restore_backup(
         await shards.scan()
     except CrdtError as error:
         raise damaged(str(error)) from None
+    # The dots of skipped values stay out of the causal context, where they leave gaps.
     if sum(1 for _ in values.gaps.beyond(peer.store.context)) > MAX_CONTEXT_GAPS:
         raise BackupError(
             "cannot restore this untrusted backup",
@@ -133,6 +137,7 @@ async def _merge_store(
 ) -> None:
     peer = calls.active_peer()
     merge, ranges = peer.begin_restore(), values.merged_ranges()
+    # The merge cannot begin during a range sync, which is a download from another member.
     while not merge.begin():
         await trio.sleep(RANGE_SYNC_POLL_SECONDS)
         on_progress()
@@ -143,7 +148,7 @@ async def _merge_store(
     finally:
         merge.end(calls.now())
     peer.observer_state.record_restore()
-    # Let the registry notice the merged names.
+    # Let the peer notice the names of the sharded maps that the merge has added.
     calls.run(peer.wake)
 
 
@@ -160,6 +165,9 @@ def _refusal(values: StoreRestore, tally: Tally, has_caught_up: bool) -> BackupE
             " newer backups as those of another cluster",
             remedy=f"select other names with --only (only=[...]), or {ALLOW_REMOVALS_HINT}",
         )
+    # The preview counts only local entries, so it misses removals if this member lacks data. That
+    # may be so if the backup has seen more of this cluster's writes, or if it has data imported
+    # from some cluster while this member is still starting.
     is_behind = values.provenance.is_member_behind or (
         values.imports.replicas and not has_caught_up
     )

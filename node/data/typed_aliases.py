@@ -125,6 +125,7 @@ class AliasResolver:
         by_alias = _is_stored_by_alias(record, data, default=by_alias or record.dumps_by_alias)
         # A record's own setting applies only to that record, unlike a writer's `by_alias=True`.
         inner_by_alias = by_alias and not record.dumps_by_alias
+        # For each field, collect the paths at which `data` has a value.
         present = {
             name: paths
             for name, field in record.fields.items()
@@ -145,7 +146,8 @@ class AliasResolver:
             )
             used.add(path[0])
         findings.field_count += len(values)
-        # A model serializer may have moved the fields, which it has dumped by name.
+        # If no field was found, a custom serializer may have nested the fields elsewhere. It has
+        # dumped them by name, so pydantic must not read them by alias.
         findings.has_conflict |= record.has_serializer and not values and not by_alias
         if record.ignores_extras:
             return data | values
@@ -205,6 +207,7 @@ def _find_aliased_fields(record: Record, present: dict[str, list[Path]]) -> set[
     That key is either no field's name, or the name of a field that is itself stored elsewhere.
     """
     aliased: set[str] = set()
+    # Each field that is found frees its name for another field's alias, so repeat until stable.
     while True:
         taken = record.names - aliased
         found = {name for name, paths in present.items() if paths[0][0] not in taken}

@@ -8,6 +8,10 @@ keeps the erased keys as tombstones while an absent member has yet to learn of t
 
 One such round is usually enough. More are needed if members start or stop in the meantime, if a
 data directory returns with unsent writes, or if tombstones were kept that are no longer needed.
+
+A *process* is one run of a member. A member that has failed or left is *absent*, but its data
+directory may *return* if a new process opens it. A *leaf* is one stored item, such as a map entry.
+Sharded entries are erased separately, and a member is *cleared* once it reports that it has none.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ Confirmations = dict[Process, Confirmation]
 
 async def erase_everywhere(node: NodeContext, target: ErasureTarget, timeout: float) -> Erasure:
     """Remove `target`, and wait up to `timeout` seconds for all members to confirm."""
-    # No member can confirm while a possible seed waits for its cluster.
+    # A node that has just started may not know its cluster yet, so wait briefly for the members.
     await wait_for_initial_data(node, SEED_WAIT_NS / NS)
     require_service(node.active_peer(), "erase data")
     return await _Rounds(node, target, trio.current_time() + timeout).run()
@@ -86,6 +90,7 @@ class _Rounds:
                     self._collected.add(process.name)
 
             missing = _missing_members(node, self._confirmations, sharded)
+            # Report the most serious obstacle: remaining values, unseen writes, or tombstones.
             waiting = missing or self._members_ahead() or self._members_blocking_collection()
             has_membership_changed = self._roster.processes() != processes
             # The confirmations may have revealed that another member has just begun to use shards.
@@ -105,10 +110,12 @@ class _Rounds:
                 self._confirmations.clear()
 
     async def _remove_sharded_entries(self) -> None:
+        """Erase the sharded entries, and downgrade the confirmations that this makes outdated."""
         running = self._roster.processes().values()
         for process, confirmation in self._confirmations.items():
             if self._sharded.has_kept_names:
-                # The names of the maps are still in every directory that was wiped.
+                # The last round could not unregister the maps, so their names are still on disk.
+                # Every directory must be wiped again.
                 self._confirmations[process] = Confirmation(has_tombstones=True)
             elif process in running:
                 # The process may find more entries, so its confirmation is not final.
@@ -127,7 +134,8 @@ class _Rounds:
         running = {name: self._confirmations[process] for name, process in processes.items()}
         awaited = {name for confirmation in running.values() for name in confirmation.awaited}
         holders = {name for name in running if running[name].has_tombstones}
-        # If a member had none earlier, the last round may just have been too short for it.
+        # Prefer to name the members that had tombstones in every round. The others may just have
+        # run out of time in the last round.
         return awaited or holders - self._collected or holders
 
 
@@ -208,12 +216,14 @@ def _missing_members(
             # The member may have stopped since it confirmed.
             wiped.add(process.directory_id)
     uncleared = {*sharded.waiting()}
+    # Start with the absent members that may have the data. Running members are added below.
     names = {*roster.with_data_in_memory(), *peer.stability.awaited(node.now()), *uncleared}
     names -= running.keys()
     # For an absent member with a directory, only the state of that directory matters.
     names -= {directory.name for directory in directories}
     names.update(directory.name for directory in directories if directory.id not in wiped)
     names.update(name for name, process in running.items() if process not in confirmations)
+    # These members store maps whose names are unknown, or stopped before they were cleared.
     names.update(sharded.unnamed, sharded.stopped_uncleared())
     # A running member cannot confirm its shards while its requests to a missing member are in
     # flight. That is the missing member's fault, so name the running one only if none is missing.

@@ -61,6 +61,7 @@ def _leaf_filter(target: ErasureTarget) -> Callable[[bytes], bool]:
     is_data = leaf_filter(target.name, target.key, prefix=target.is_prefix)
 
     def is_selected(key: bytes) -> bool:
+        # A value's expiry records and its registered name go only if the whole value is erased.
         if is_deadline_or_marker(key, target.name, is_prefix=target.is_prefix):
             return target.key is None
         if not key.startswith(SHARDING_STATE_PREFIX):
@@ -101,7 +102,8 @@ async def has_unknown_directory(shared_dir: SharedDataDir, known_ids: Iterable[s
 
     def read_ids() -> Counter[str]:
         disk_keys = [*map(DiskKey, shared_dir.secrets)]
-        # Several directories may have the empty ID, because a copy precedes the identity.
+        # Count the IDs, because several may be empty: a new directory receives a copy of the data
+        # before its member saves the identity from which the ID is derived.
         ids: Counter[str] = Counter()
         for path in paths:
             with suppress(*RECOVERY_ERRORS):

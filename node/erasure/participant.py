@@ -5,6 +5,9 @@ member has seen the removal, and on disk the bytes survive in database pages and
 write-ahead log. The erasing member therefore sends a query, which each member answers once it has
 wiped its files. While another member is absent or lagging, a member wipes only the values, and
 reports that it still has their tombstones.
+
+An update is *stable* once every member has seen it, and it then leaves the delta log. An *orphan*
+is a subdirectory of the host's shared data directory that no process is using.
 """
 
 from __future__ import annotations
@@ -76,6 +79,7 @@ class LocalErasure:
         store, (name, key, is_prefix) = self._peer.store, self._target
         # A member that makes no progress must not keep this member from responding.
         with trio.move_on_after(_half_of_remaining_time()):
+            # Wait for the removals, and then for the rest of the log, which may name the same keys.
             if await self._until_stable(removed) and await self._until_stable(_logged_dots(store)):
                 self._apply(remove_invisible_leaves, store, name, key, prefix=is_prefix)
                 # That removal has put the keys in the log again.
@@ -121,6 +125,7 @@ class LocalErasure:
         """Wait until `updates` have left the log. Return False if an absent member needs them."""
         store = self._peer.store
         # The store has no event to wait on.
+        # `unlogged_keys` has the uncollected tombstones outside the log, such as those from disk.
         while store.queues.unlogged_keys or not store.stable.covers(updates):
             if self._peer.stability.awaited(clock()):
                 return False
@@ -162,6 +167,7 @@ def _half_of_remaining_time() -> float:
 def _logged_dots(store: Store) -> CausalContext:
     """Return the dots whose keys the store keeps until they are stable."""
     logged = [(name, 1, max(log)) for name, log in store.log.items() if log]
+    # An entry that was evicted from the log early still leaves its key for the garbage collector.
     evicted = [
         (name, 1, max(keys.values())) for name, keys in store.update_log.evicted.garbage.items()
     ]

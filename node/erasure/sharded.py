@@ -9,6 +9,8 @@ even while the application keeps writing.
 A member that is not cleared is left an *order*: a replicated record that makes it erase the entries
 when it returns. Shards store only a hash of each map's name, so a prefix selects only the maps
 whose names are registered. Any other map is *unnamed*, and keeps such an erasure incomplete.
+
+A *selector* matches the stored keys to erase. A *process* is one run of a member.
 """
 
 from __future__ import annotations
@@ -137,7 +139,8 @@ class ShardedErasure:
         self._cleared.difference_update(running)
         await self._run_passes(timeout)
         peer = self._active_peer()
-        # If the passes have timed out, more time would not help against an unnamed map.
+        # Passes that time out do not set `unnamed`. Check the local maps anyway, so that the
+        # warning below tells the user that a longer timeout would not help.
         if peer.name not in self._cleared and await has_unnamed_maps(peer, self._target):
             self.unnamed = sorted({*self.unnamed, peer.name})
         self._calls.run(self._finish)
@@ -203,14 +206,17 @@ class ShardedErasure:
         target = self._target
         uncleared = self._uncleared()
         selectors = target.selectors(map_names(peer))
+        # Members that have failed or left may return with their shards, so they get orders too.
         absent = peer.rebalancer.placement.absent().keys() - self._cleared
         if selectors:
             peer.shard_eraser.write_orders(
                 sorted({*absent, *uncleared}), selectors, self._started_at
             )
+        # Record who is not cleared, so that `stopped_uncleared` notices if one of them stops.
         running = {peer.name, *peer.roster.running_full_members()}
         self._missed = (running | self._stopped_since_pass()) - self._cleared
         self._absent = {*absent, *peer.roster.awaited()} - self._cleared
+        # Erasing a single key leaves its map registered.
         if target.key is not None:
             return
         # A name stays while a running member may have entries of the map, because a prefix selects

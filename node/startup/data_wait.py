@@ -64,13 +64,14 @@ class DataWait:
         peer, subscribers = self._node.driver.peer, self._node.subscribers
         is_awaiting_lane = peer.is_awaiting_lane
         if is_awaiting_lane or (self.timeout and peer.lacks_initial_data):
-            # A process with siblings has normally joined them by now, and reports no such joins.
-            # It must not report them just because they were slow.
+            # The node normally joins its siblings, the application's other local processes, before
+            # this point, so subscribers never see those joins. Keep it so if a sibling is slow.
             has_siblings = bool(self._resources.sibling_addresses)
             with subscribers.holding_events(nursery, membership=not has_siblings):
                 await self._wait_for_data(peer, local_startup)
                 await self._wait_for_lane(peer)
-            # Programs may rely on a restart with counters always reporting the first joins.
+            # Reading the member table normally discards the held events. Keep them after a wait for
+            # a counter lane, because programs may rely on receiving them in that case.
             subscribers.first_events.survives_reads = is_awaiting_lane
         if self._options.ignores_data_dir:
             _warn_if_observer_is_alone(peer)
@@ -113,6 +114,7 @@ class DataWait:
         if peer.lacks_initial_data:
             reason = peer.readiness.reason
             raise InitialDataMissing(subject, reason, may_wait=self.may_calls_wait)
+        # An observer does not read `data_dir`, so it knows nothing until a full member responds.
         if self._options.ignores_data_dir and not peer.observer_state.has_synced():
             raise observers.unknown_entry_error(subject)
 

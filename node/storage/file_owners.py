@@ -83,6 +83,7 @@ def check_owners(directory: Path, contents: Iterable[Path]) -> None:
         except OSError:
             continue
         is_blocked = not _is_accessible(path) and os.path.exists(path)
+        # Root's new files go to the directory's owner, which would lock out the owner of `path`.
         would_block = user == ROOT and owner != directory_owner
         if (is_blocked or would_block) and not is_own(owner, visible):
             command = f"chown -R {user} {shlex.quote(str(directory))}"

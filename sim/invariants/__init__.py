@@ -221,7 +221,8 @@ class Checkers:
         Args:
             hosts: The hosts to check.
             now: The current time.
-            intact: Whether the network has never corrupted a datagram.
+            intact: Whether members have had no reason to reject a datagram. Corruption, replays,
+                forged messages and keyring changes are such reasons.
             fault_free: Whether the run has had no faults.
         """
         self.report.checked(Rule.NO_LIVELOCK)

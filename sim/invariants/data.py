@@ -19,6 +19,9 @@ Three mechanisms let a correct store differ from the model:
 * A map delete writes a tombstone, which is garbage-collected once all members have seen it.
 * A *range sync* copies leaves from another member, one key range at a time, and extends the causal
   context only at the end. Meanwhile, a key can have an *extra context* of further updates.
+
+A range sync that resolves differing digests is called a *repair*. The member that supplies the
+leaves is its *partner* or *server*. `a.beyond(b)` yields the dots of context `a` that `b` lacks.
 """
 
 from __future__ import annotations
@@ -240,6 +243,7 @@ class DataChecker:
             store.range_merger.progress is not None
             and store.range_merger.progress.known is not None
         ):
+            # `progress.known` is the partner's context in the current range sync.
             replica.range_sync_context.merge(store.range_merger.progress.known)
         # The server may have removed a write between two responses of the same sync.
         if (server_context := sync_server_context(peer)) is not None:
@@ -292,6 +296,7 @@ class DataChecker:
                 if not self._is_exempt(key, now):
                     self._report_dot(Rule.NO_RESURRECTION, host, now, dot, problem)
             elif dot in replica.context and dot not in dots_of(replica.live.get(key, ())):
+                # At the previous check, the replica had seen this write but did not store it.
                 may_return = self._may_return(host, update, context, is_winner=write is entry[0])
                 if not may_return and not self._is_exempt(key, now):
                     problem = "reappeared after it was removed here"
@@ -317,6 +322,8 @@ class DataChecker:
     ) -> None:
         """Check that every seen write that is not under `key` was replaced, or has expired."""
         store, sync_context = replica.store, replica.range_sync_context
+        # `known` has the updates that the store has applied to this key. `known_removals` adds the
+        # updates of range sync partners, whose removals may have taken effect here already.
         ahead = store.extra_context_of(key)
         known = union(context, ahead) if ahead else context
         known_removals = union(known, sync_context) if sync_context else known
@@ -371,8 +378,9 @@ class DataChecker:
     def _lost_to_a_tombstone(self, key: bytes, write: Write, seen: CausalContext) -> bool:
         """Return whether a concurrent delete in `seen` won against `write`.
 
-        Some members may have collected both. A later put by a member that had seen only the
-        tombstone replaces the tombstone on the other members, where `write` stays, still hidden.
+        Members may then disagree on whether they store `write`. Suppose that A collects both the
+        tombstone and `write`, while B keeps them. A later put that has seen only the tombstone
+        replaces it at B. B then stores `write` as a loser behind that put, and A does not.
         """
         has_lost = any(
             delete.write[:3] > write[:3]  # Writes are ordered by timestamp, then by dot.
@@ -405,6 +413,7 @@ class DataChecker:
                 is_different = True
                 if not self._differ_in_losers(store, key, entry, other_entry):
                     unexplained.append(key)
+        # A range sync may have removed these keys from one store ahead of its causal context.
         early = {self._updates[dot].key for dot in self._early_deletes if dot not in store.context}
         self._report.exempt(Exemption.EARLY_DELETE, when=not early.isdisjoint(unexplained))
         return is_different and all(
@@ -537,5 +546,7 @@ def _earliest_expiry(write: Write | None, store: Store, now: int) -> int | None:
     payload: Any = None if write is None else write[-1]
     if not is_expiring(payload):
         return None
+    # This is the writer's wall time minus the virtual time, unless its clock is behind. In that
+    # case the true offset is used, which gives the earlier expiry.
     wall_at_start = max(store.clock.current_time() - now, WALL_CLOCK_START_NS)
     return expiry_of(payload) * EXPIRY_UNIT_NS - wall_at_start

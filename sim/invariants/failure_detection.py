@@ -16,6 +16,10 @@ The checks depend on these fields of `Timing`:
 * `late`: the delay of a timer beyond which a process assumes that it was paused.
 
 Zero disables each of the last three.
+
+With `Timing.coordinated`, members share one probe order, so that each member is probed about once
+per interval. A *claim* is an entry of a member table, and its *epoch* grows with each restart of
+the member. A host with a nonzero `service_time_ns` has a slow CPU.
 """
 
 from __future__ import annotations
@@ -72,7 +76,7 @@ class StepHistory:
         """Return the sizes during a suspicion that began at `start` and has just ended."""
         first = self._index_at(start)
         *earlier, current = [size.members for size in self.sizes[first:]]
-        # The suspect has just left the count of the current table.
+        # The current size excludes the suspect, which has just failed, so add it back.
         counts = [*earlier, current + 1]
         # The table may have shrunk in the step that opened the suspicion, after its timer was set.
         before = self.sizes[first - 1].members if first and self.sizes[first].since == start else 0
@@ -161,6 +165,7 @@ class SuspicionsChecker:
             self.on_failure_declared(host.member, claim)
         elif was_forced_out and previous_state == "alive":
             ring = peer.keys.ring
+            # A keyring lists the admitted members. Version 0 means that there is no keyring yet.
             if ring.version and member_id(claim.key) not in ring.members:
                 # An expelled member may be removed while it is alive.
                 return
@@ -176,16 +181,17 @@ class SuspicionsChecker:
             # An ICMP port unreachable error justifies a suspicion immediately (MEMBER-2).
             return
         if not self.is_timer_step and (host.member, claim.name) in self._false_accusations:
-            # Another member has returned the accuser's own lie (MEMBER-17).
+            # This host forged the accusation earlier, and gossip has brought it back (MEMBER-17).
             return
         self._report.checked(Rule.NO_EARLY_SUSPICION, Rule.NO_BLAME_AFTER_PAUSE)
         known_for = history.latest_step - history.joined_at.get(claim.name, 0)
         # After a restart, the accuser may receive an accusation that its previous process made, so
-        # only the first boot is checked.
+        # only the first boot is checked. A relayed probe gives up after 80% of the probe timeout.
         if host.boots == 1 and known_for < 4 * timing.probe_timeout_min // 5:
             detail = f"{claim.name} is suspected {known_for / SECOND:.3f} s after it joined"
             self._report(Rule.NO_EARLY_SUSPICION, host.name, now, detail)
         paused_for = history.latest_step - history.previous_step
+        # A running process wakes for every probe, so a gap of two intervals indicates a pause.
         longest = 2 * timing.probe_interval * peer.components.membership.health.factor
         if self.is_timer_step and timing.late and paused_for > longest:
             detail = f"{claim.name} is suspected after a local pause of {paused_for / SECOND:.1f} s"
@@ -220,6 +226,7 @@ class SuspicionsChecker:
         summary = f"{claim.name} failed after {duration / SECOND:.3f} s"
         summary += f", accused by {', '.join(accusers)}"
         # With too few accusers, only the timeout of this process can justify the failure.
+        # `case.verdict` names the member that declared it.
         if case.verdict != host.member:
             detail = f"{summary}, declared by {case.verdict}"
             self._report(Rule.NO_EARLY_FAILURE, host.name, now, detail)
@@ -227,6 +234,8 @@ class SuspicionsChecker:
             detail = f"{summary}, too soon for {min_size} members"
             self._report(Rule.NO_EARLY_FAILURE, host.name, now, detail)
         elif timing.late and not host.service_time_ns:
+            # The timeout is longest with a single accuser. A timer that fires much later than that
+            # indicates a pause, during which the process could not receive a refutation.
             longest = suspicion_timeout(timing, max_size, 1, max_size)
             if duration > longest + max(timing.late, longest // 4) + ROUNDING_TOLERANCE_NS:
                 detail = f"{summary}, long after the timeout"
@@ -236,6 +245,7 @@ class SuspicionsChecker:
         self, timing: Timing, claim: Claim, case: Case, sizes: SizeRange
     ) -> bool:
         """Return whether the accusers in `case` justify a failure before the suspicion timeout."""
+        # A small cluster lowers both thresholds, but never below two accusers.
         others = sizes.smallest - 1
         if timing.refusals and _count_icmp_errors(case) >= max(2, min(timing.refusals, others)):
             return True
@@ -247,6 +257,7 @@ class SuspicionsChecker:
 
 def _count_icmp_errors(case: Case) -> int:
     """Return the number of accusers that have found the suspect's port closed."""
+    # Each accuser is paired with a flag that is true after an ICMP error.
     return sum(dict(case.accusers).values())
 
 
@@ -273,6 +284,8 @@ def suspicion_timeout(timing: Timing, members: int, accusers: int, unsuspected: 
     """
     scale = max(1.0, log10(members))
     min_timeout = max(timing.suspicion_min, timing.suspicion_mult * scale * timing.probe_interval)
+    # As in Lifeguard, the timeout falls to its minimum as `needed` further accusers confirm the
+    # suspicion. With witnesses, suspected members are not expected to confirm it.
     needed = min(timing.confirmations, members - 2)
     if timing.witnesses and needed > 1:
         needed = max(1, min(needed, unsuspected - 1))
@@ -331,7 +344,12 @@ class DeparturesChecker:
     def on_leave(
         self, host: Host, peer: Peer, clock: int, *, fault_free: bool, has_handover: bool
     ) -> None:
-        """Set the deadline for a process that has been asked to leave at its local time `clock`."""
+        """Set the deadline for a process that has been asked to leave.
+
+        A leave first hands off data, and then announces itself. `clock` is the local time of the
+        process plus any handoff wait that the caller requested, in which case `has_handover` is
+        true. The deadline is tight without faults, and `on_fault` extends it by `grace`.
+        """
         # The leaving member may have been due to probe the crashed member.
         self._crash = None
         wait = peer.components.timing.leave_timeout
@@ -339,7 +357,7 @@ class DeparturesChecker:
         limit = min(wait, wait // 2 + MAX_LEAVE_ANNOUNCEMENT_NS)
         limit_with_faults = wait + MAX_LEAVE_OVERRUN_NS
         others = [other.process for other in self._hosts if other.running and other is not host]
-        # Handing off data takes extra time. The caller has added an explicit wait to `clock`.
+        # Without a requested wait, a member that has data may use the default handoff time.
         if peer.store.context and not has_handover:
             limit_with_faults += MAX_HANDOFF_NS
         if not fault_free or not all(other.has_caught_up for other in others):
@@ -388,7 +406,8 @@ class DeparturesChecker:
             leave.last_step = clock
             excess = leave.deadline - clock - MAX_LEAVE_ANNOUNCEMENT_NS
             if leave.grace and excess > 0 and peer.components.membership.me.state is State.LEFT:
-                # Without faults, the announcement may not use the time that the handoff has saved.
+                # The handoff has ended early and no fault has occurred. Allow only the time for the
+                # announcement, and keep the rest in `grace` in case a fault follows.
                 leave.deadline -= excess
                 leave.grace += excess
             self._report.checked(Rule.TIMELY_LEAVE)

@@ -19,6 +19,10 @@ A *participant* is a member that stores shards. The *executor* of a write is the
 assigns its dot and its expiry. A replica is *complete* once it has caught up with the shard's
 previous holders. A set of shards is a bit mask. Predicates that accept a documented exception also
 count it in the report.
+
+Members keep a tombstone for an absent member for at most the time `horizon`, or until they store
+`horizon_events` tombstones. `Exemptions.slack` is the tolerance for clock drift. A host with a
+nonzero `service_time_ns` has a slow CPU.
 """
 
 from __future__ import annotations
@@ -87,7 +91,7 @@ class Write:
     connected_since: int | None
     """The time since which all members had been connected when the write started."""
     follows: frozenset[Write] = frozenset()
-    """The earlier writes that this write must replace whatever the clocks show."""
+    """The earlier writes that this write causally follows, and must replace despite clock skew."""
     known_hosts: frozenset[int] = frozenset()
     """The hosts whose members the writer knew as participants when the write was acknowledged."""
     acked_at: int | None = None
@@ -154,7 +158,7 @@ class ShardingChecker:
         self._write_count = 0
         self._failed_processes: set[ProcessId] = set()
         """The processes that have failed since all shards were last fully replicated. All processes
-        with the same data directory count as one.
+        of a host that has a disk count as one, under the boot number 0.
         """
         self._failed_at = 0
         self._connected_since: int | None = None
@@ -175,6 +179,7 @@ class ShardingChecker:
         """Record a process start. Its disk may have a complete replica that lacks newer writes."""
         self._connected_since = None
         for key, writes in self._writes.items():
+            # `once_complete` includes the replicas that were complete before the restart.
             if peer.rebalancer.replicas.once_complete & (1 << _shard_number(key)):
                 for write in writes:
                     write.is_propagated &= _has_write(peer, key, write)
@@ -194,7 +199,7 @@ class ShardingChecker:
         self._limit_copies(max(recipients, 1))
 
     def on_forced_leave(self) -> None:
-        """Record a forced leave, after which the writes that only this member has are absent."""
+        """Restart the propagation period, because the removed member may have unique writes."""
         self._connected_since = None
 
     def on_exit(self, host: Host, network: Network, now: int) -> None:
@@ -210,6 +215,7 @@ class ShardingChecker:
         """Return the number of members that can take over the replicas of `host`."""
         # A member that is leaving takes no replicas.
         others = [h for h in self._hosts if h is not host and h.peer and h.peer.phase == "running"]
+        # A process that exits in the running phase has crashed, and makes no handoff.
         if host.peer is None or host.peer.phase == "running":
             return len(others)
         reachable = sum(_can_hand_off(host, other, network, now) for other in others)
@@ -263,6 +269,7 @@ class ShardingChecker:
         peer = host.process
         write.acked_at = now
         write.known_hosts = frozenset(h.index for h in self._hosts if self._has_met(peer, h))
+        # `follows` is valid only if connectivity lasted from the start of the write until now.
         is_connected = self._connected_since == write.connected_since and not self._failures
         if not is_connected or not self._poll_connectivity(network):
             write.follows = frozenset()
@@ -295,7 +302,8 @@ class ShardingChecker:
         if found + self._failures < required:
             problem = f"was acknowledged with {found} of {required} replicas"
             self._report_not_durable(write, key, now, problem)
-        # A member that stores a concurrent write is no additional replica of this write.
+        # `found` includes members that have only a write that may have won against this one. They
+        # count toward `required`, but only members with this write count beyond it.
         exact_copies = self._count_replicas(key, write, or_later=False)
         copies = max(min(found, required), exact_copies)
         # Replicas beyond the replication factor are handed off.
@@ -325,6 +333,7 @@ class ShardingChecker:
         announcements = peer.rebalancer.placement.announcements
         if host.member not in announcements.participants():
             return False
+        # These are the processes that published the shard announcements under this name.
         authors = [self._exemptions.by_replica[r] for r in announcements.authors_of(host.member)]
         return not authors or any(
             author.host is host or author.directory is host.disk.identity for author in authors
@@ -360,7 +369,7 @@ class ShardingChecker:
         """Check the result of `read`."""
         key = read.key
         if found is None or (found.authority < AUTHORITATIVE and found.value is None):
-            # No authoritative replica was reachable, so there is no result to check.
+            # The read failed, or only an incomplete replica reported the key as absent.
             return
         number = None if found.value is None else unpack(found.value)
         if self._report.exempt(Exemption.READER_EXPELLED, when=host.name in self.expelled):
@@ -372,6 +381,7 @@ class ShardingChecker:
         # A write may have been lost while the read was pending.
         for write in [w for w in read.expected if not w.is_lost]:
             self._report.checked(Rule.FRESH_SHARD_READ)
+            # `is_due` means that the result must reflect this write.
             is_due = write.is_propagated
             if write.process == process_id(host):
                 # A reader must see its own write sooner: if the result claims to include it, or if
@@ -385,7 +395,7 @@ class ShardingChecker:
                 self._report(Rule.FRESH_SHARD_READ, host.name, now, detail)
 
     def _is_out_of_reach(self, peer: Peer, key: str, write: Write) -> bool:
-        """Return whether `peer` may report the state before `write`, which absent members have."""
+        """Return whether `peer` may miss `write` because it does not wait for its holders."""
         return (
             self._was_given_up(key, write)
             or self._is_separate(peer, key, write)
@@ -404,6 +414,7 @@ class ShardingChecker:
 
     def _is_separate(self, peer: Peer, key: str, write: Write) -> bool:
         """Return whether `peer` started a new cluster, and never met a member that has `write`."""
+        # An inventory is a participant's published list of the shards that it stores.
         inventories = peer.rebalancer.placement.announcements.inventories
         for host in self._hosts:
             may_have_write = host.peer is None or _has_write(host.peer, key, write)
@@ -414,7 +425,7 @@ class ShardingChecker:
         return self._report.exempt(Exemption.READ_IN_SEPARATE_CLUSTER)
 
     def _was_given_up(self, key: str, write: Write) -> bool:
-        """Return whether a replica misses `write` because the wait for its holders had to end."""
+        """Return whether a replica lacks `write` and was allowed to stop waiting for holders."""
         for peer in current_peers(self._hosts):
             replica = _replica(peer, key)
             if replica is None or write.dot in replica.seen:
@@ -439,10 +450,12 @@ class ShardingChecker:
         for process in self._exemptions.by_replica.values():
             if name not in process.names or epoch not in process.epochs:
                 continue
+            # `refused` means that a probe of the member got an ICMP port unreachable error.
             is_unreachable = process.exited_at is not None or (claim is not None and claim.refused)
             if is_unreachable and process.directory is None:
                 return Exemption.DISKLESS_HOLDER_EXITED
-            # A member that joined later learns of the absence from records that last a horizon.
+            # A member forgets a failed holder after `reap_after`. A member that joined later knows
+            # the holder only from replicated records, which expire after `horizon`.
             limit = min(timing.reap_after, timing.horizon)
             if claim is None and self._exemptions.longest_absence(process) >= limit:
                 return Exemption.HOLDER_ABSENT_TOO_LONG
@@ -453,7 +466,7 @@ class ShardingChecker:
     def _must_have_expired(self, write: Write, at: int) -> bool:
         if not write.ttl or write.acked_at is None:
             return False
-        # A second executor may have received the write later.
+        # A delayed copy of the write may reach a second executor up to `MAX_WRITE_AGE_NS` later.
         overdue = at - (write.acked_at + write.ttl + MAX_WRITE_AGE_NS + self._exemptions.slack)
         return overdue > 0 and not self._is_within_clock_error(write, overdue)
 
@@ -480,6 +493,7 @@ class ShardingChecker:
             return True
         if exemptions.half_of_the_clocks_were_wrong(write.started_at):
             return True
+        # The expiry must be corrected if its executor still runs and now has the right time.
         has_executor = any(
             write.dot in replica.own_dots
             for peer in current_peers(host for host in self._hosts if not host.clocks.error)
@@ -490,7 +504,10 @@ class ShardingChecker:
     # On-demand checks.
 
     def describe_divergence(self, core: Collection[str]) -> Iterator[str]:
-        """Describe the shards that are still misplaced, under-replicated or divergent in `core`."""
+        """Describe the shards that are still misplaced, under-replicated or divergent in `core`.
+
+        If the replicas agree, also remember `core` for `check_converged_replicas`.
+        """
         if not self._writes:
             return
         peers = current_peers(running_hosts(self._hosts, core))
@@ -623,7 +640,8 @@ class ShardingChecker:
         # Only timestamps order these writes relative to `last`.
         unordered = [w for w in earlier if w not in last.follows]
         missed = [w for w in earlier if w in last.unseen]
-        # If a later write replaced `last` and expired, nothing beats a write that both had missed.
+        # A write that had not seen an earlier write only hides it. The earlier write can therefore
+        # reappear when `last` expires, or when a successor that also missed it expires.
         successors = [w for w in writes if w.number > last.number and w.unseen.intersection(missed)]
         if any(self._may_have_expired(w, is_final) for w in (last, *successors)) and unordered:
             return Exemption.OUTLIVED_EXPIRED_ENTRY
@@ -699,7 +717,10 @@ class ShardingChecker:
         return last is not None and not self._count_replicas(key, last, on_disks=False)
 
     def _limit_copies(self, members: int) -> None:
-        """Expect one replica per member in a cluster that is below the replication factor."""
+        """Lower the expected replicas of every write to what `members` members can store.
+
+        Failed members are added, because `_check_losses` compares `copies` with their number.
+        """
         for write in chain.from_iterable(self._writes.values()):
             write.copies = min(write.copies, members + self._failures)
 
@@ -711,6 +732,7 @@ class ShardingChecker:
         link_faults = {network.faults, *(link.faults for link in network._links.values())}
         if network.cuts or not all(map(_is_healthy_link, link_faults)):
             return False
+        # The count "rebound" is the number of NAT address changes.
         disruptions = network.fault_counts["rebound"] + len(self.expelled)
         if disruptions != self._disruptions:
             self._disruptions = disruptions

@@ -14,6 +14,10 @@ then send little traffic, show the expected values, and hold the rights of its b
 A *node* name, such as "n1", identifies a host. Its *member* name differs after a rename. A
 *keyring* lists the valid secrets and the members; of two concurrent keyrings, the higher `order`
 wins.
+
+The *rights* of a bounded counter are the amount that a process may still subtract. They pass to an
+*heir* when the process exits. A *beacon* is an empty datagram that tells a restarted seed that its
+cluster still exists.
 """
 
 from __future__ import annotations
@@ -146,7 +150,7 @@ def _locked_out(sim: Simulation, core: Collection[str]) -> list[str]:
 
 
 def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
-    """Force the members to leave that shards wait for, although no host runs under their name.
+    """Force each awaited shard holder to leave if no host runs under its name any more.
 
     This concerns a member without a configured name that has restarted and taken another name.
     Return whether there was such a member.
@@ -156,6 +160,8 @@ def remove_lost_shard_holders(sim: Simulation, core: Collection[str]) -> bool:
     peers = _peers(sim, core)
     names = {peer.name for peer in peers.values()}
     replicas = {peer.store.replica for peer in peers.values()}
+    # `authors_of` returns the replica IDs of the processes that announced shards under a name. At
+    # least one of them must have exited.
     lost = [
         (node, name)
         for node, peer in peers.items()
@@ -188,6 +194,8 @@ def wait_for_clock_readings(sim: Simulation, core: Collection[str], seconds: flo
     for name, peer in _peers(sim, core).items():
         clock = peer.components.clock
         others = members - {peer.name}
+        # A member whose clock has jumped or is wrong needs either the agreement of most members, or
+        # a reading from each of the others (`clock._others`).
         is_affected = clock.step_count or sim._hosts[name].clocks.error
         while is_affected and not clock.is_confirmed and not others <= clock._sample.clocks.keys():
             if sim.now >= deadline:
@@ -342,6 +350,7 @@ def conflicting_nodes(sim: Simulation, core: Collection[str]) -> set[str]:
     excluded = set()
     for host in sim._driver.hosts:
         # `hostname` is set only on the hosts that have no configured name.
+        # `core` has node names, so `host.member` is in it if the host took another node's name.
         has_adopted_name = bool(host.hostname) and host.member != host.name
         if not has_adopted_name or host.name not in core or host.member not in core:
             continue

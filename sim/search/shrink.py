@@ -34,7 +34,9 @@ BUDGET_SECONDS = 60.0
 """Default limit on the real seconds that shrinking takes."""
 
 MAX_FATE_STEPS = 10
-"""Maximum number of `fate` steps in a plan. More would be harder to read than a probability."""
+"""Maximum number of `fate` steps in a plan. Each fixes the loss, delay or duplication of a single
+datagram. More would be harder to read than a probability.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +152,7 @@ class Shrinker:
         """Return whether `candidate` fails in the same way, and adopt it if so."""
         key = _cache_key(candidate)
         if key in self._results:
+            # Never return to an earlier failing plan, or the reductions could cycle.
             return self._results[key] and candidate == self.plan
         if self.seconds > self.budget:
             raise OutOfTimeError

@@ -11,6 +11,8 @@ within a class, does not affect the rest. The classes are defined in `fault_clas
 the streams, such as "speech", only seed them, and renaming one would change the plans.
 
 Reference: Groce et al.: Swarm Testing (2012).
+
+The stratum with all classes still includes the rare and the data-losing classes only by chance.
 """
 
 from __future__ import annotations

@@ -304,7 +304,7 @@ def test_comparison_uses_cached_hashes_for_every_kind_of_leaf(monkeypatch):
         store.digest()
     del entries["00001"]
     store.digest()
-    expected = {key: leaf_hashes._hash_of(key, entry) for key, entry in store.entries.items()}
+    expected = {key: leaf_hashes.hash_of(key, entry) for key, entry in store.entries.items()}
     monkeypatch.delattr(leaf_hashes, "_leaf_hash")
     assert dict(store.hashes.leaf_hashes(b"", None)) == expected
     keys = sorted(expected)
