@@ -33,6 +33,7 @@ def shuffled(size: int) -> tuple[ORSet, list[Delta]]:
     return a, deltas
 
 
+@pytest.mark.slow
 def test_state_grows_linearly_with_reordered_deltas() -> None:
     sizes = []
     for size in (1000, 2000):

@@ -112,6 +112,7 @@ def repeat_change(value: Any, change: Prepare) -> None:
         change(value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "second_after"), [*((case, 0) for case in CASES), *DOUBLE_FAULT_CASES]
 )
@@ -143,6 +144,7 @@ def missing_fragment(store: Store, seen: CausalContext) -> Any:
     return decode_fragment(message(store, store.missing_updates(seen).keys))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second_after", [0, 3])
 def test_interrupted_join_is_atomic(second_after: int) -> None:
     sender = new_store("giver")
@@ -198,6 +200,7 @@ def test_interrupted_full_state_merge_is_atomic(empty: bool, second_after: int) 
     assert all(state in (before, states[-1]) for state in states)
 
 
+@pytest.mark.slow
 def test_interrupted_load_is_atomic() -> None:
     store, disk = new_store("a"), Disk()
     store.open("s", ORSet).add(1)

@@ -81,6 +81,7 @@ def small_allowances(monkeypatch):
 pytestmark = pytest.mark.usefixtures("small_allowances")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "steps"),
     [

@@ -387,6 +387,7 @@ def assert_converges_after_expiry(history):
     )
 
 
+@pytest.mark.slow
 @at_least(36)
 @given(st.lists(steps_with_expiry, min_size=20, max_size=80))
 @example(

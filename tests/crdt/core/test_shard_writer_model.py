@@ -169,6 +169,7 @@ def is_history_exact(seed):
     return len({*dots}) == len(dots)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("histories", [50, pytest.param(3000, marks=pytest.mark.long)])
 def test_handoff_loses_and_resurrects_no_write(histories):
     assert [seed for seed in range(histories) if not is_history_exact(seed)] == []

@@ -125,11 +125,13 @@ def is_history_exact(seed):
     return all(each.value(name) == each.expected(name) for each in members for name in names)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("histories", [120, pytest.param(3000, marks=pytest.mark.long)])
 def test_archive_keeps_counters_exact(histories):
     assert [seed for seed in range(histories) if not is_history_exact(seed)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", UNSAFE_VARIANTS)
 def test_model_catches_unsafe_variant(variant):
     with UNSAFE_VARIANTS[variant].planted():

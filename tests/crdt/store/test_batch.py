@@ -206,6 +206,7 @@ def test_open_batch_rejects_writes_from_other_tasks() -> None:
     assert store.open("a", PNCounter).value == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second_after", [0, pytest.param(3, marks=pytest.mark.long)])
 def test_interrupted_batch_is_atomic(second_after: int) -> None:
     seen = []

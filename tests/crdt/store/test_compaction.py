@@ -49,6 +49,7 @@ def random_step(random: Random, *, truncates: bool) -> tuple:
     return random.choice(steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("truncates", [False, True])
 def test_stores_converge_on_the_writes_that_were_not_replaced(truncates: bool) -> None:
     for seed in range(150):

@@ -56,6 +56,7 @@ def assert_relay_forwards_extra_context() -> None:
     assert last.entries == second.entries
 
 
+@pytest.mark.slow
 @at_least(24)
 @given(HISTORIES)
 def test_stores_converge_to_the_live_dots(history: list[Step]) -> None:
@@ -71,6 +72,7 @@ REMOVAL_DURING_RANGE_SYNC: list[Step] = [
 ]
 
 
+@pytest.mark.slow
 @at_least(36)
 @given(st.lists(steps_with_truncation, min_size=30, max_size=90))
 @example(REMOVAL_DURING_RANGE_SYNC)
@@ -78,6 +80,7 @@ def test_stores_converge_despite_log_truncation(history: list[Step]) -> None:
     assert_converges(history)
 
 
+@pytest.mark.slow
 @at_least(36)
 @given(st.lists(steps_with_truncation, min_size=30, max_size=90))
 def test_stores_converge_after_a_store_is_lost_with_unsent_updates(history: list[Step]) -> None:
@@ -97,6 +100,7 @@ def test_relayed_leaf_includes_its_extra_context() -> None:
 # Pushes with short contexts.
 
 
+@pytest.mark.slow
 @at_least(100)
 @given(st.integers(0, 2**32))
 @example(520).via("a removal is pushed after it was collected")
@@ -105,6 +109,7 @@ def test_short_contexts_preserve_the_merge_invariant(seed: int) -> None:
     short_pushes.ShortPushModel(seed).run()
 
 
+@pytest.mark.slow
 def test_key_with_too_many_dependencies_gets_the_full_context(monkeypatch) -> None:
     monkeypatch.setattr("coterie.crdt.store.short_context.MAX_REPLACED_DOTS", 1)
     for seed in range(20):
@@ -116,6 +121,7 @@ def keep_only_the_latest_dependencies(self, key, entry):
         self.replaced[key] = foreign
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "shortcut"),
     [
@@ -131,6 +137,7 @@ def test_model_needs_each_rule_of_short_contexts(monkeypatch, owner, name, short
         any(short_pushes.ShortPushModel(seed).run() for seed in range(1000))
 
 
+@pytest.mark.slow
 @at_least(36)
 @given(st.lists(steps_with_truncation, min_size=30, max_size=90))
 def test_bulk_join_has_the_effect_of_the_general_join(history: list[Step]) -> None:

@@ -74,6 +74,7 @@ def test_join_does_not_modify_its_operands() -> None:
     assert (one.to_bytes(), two.to_bytes()) == before
 
 
+@pytest.mark.slow
 def test_repeated_joins_take_linear_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -130,6 +130,7 @@ def test_extreme_timestamp_does_not_lock_a_register() -> None:
 # Growth.
 
 
+@pytest.mark.slow
 def test_state_size_is_constant_over_many_updates() -> None:
     elements, counter, register = ORSet("a"), PNCounter("a"), LWWRegister("a")
     for at in range(10_000):

@@ -114,6 +114,7 @@ def test_counter_is_exact_if_the_scan_takes_several_slices(restarts):
     assert not any(records(sim))
 
 
+@pytest.mark.slow
 def test_second_erasure_does_not_lower_the_record():
     sim = form_cluster()
     sim.partition({"n3"})

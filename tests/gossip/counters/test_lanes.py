@@ -54,6 +54,7 @@ def test_full_cluster_restarts_add_no_parts(nodes):
     assert parts(sim["n0"]) == nodes
 
 
+@pytest.mark.slow
 def test_crash_adds_one_part_and_loses_no_increment():
     sim = form_cluster()
     for boot in range(1, 21):
@@ -63,6 +64,7 @@ def test_crash_adds_one_part_and_loses_no_increment():
     assert parts(sim["n0"]) == 3 + 20
 
 
+@pytest.mark.slow
 def test_member_forced_to_leave_returns_with_its_increments():
     sim = form_cluster()
     sim.partition({"n2"}, {"n0", "n1"})

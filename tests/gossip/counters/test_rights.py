@@ -50,6 +50,7 @@ def leave_before_readiness(**kwargs):
     return sim
 
 
+@pytest.mark.slow
 def test_member_that_leaves_before_it_is_ready_hands_off_the_rights_of_its_predecessor():
     assert sum(rights(leave_before_readiness()).values()) == 7
 

@@ -82,6 +82,7 @@ def test_simultaneous_expiries_are_processed_in_slices():
     assert entry_counts([peer]) == [0]
 
 
+@pytest.mark.slow
 def test_clock_skew_does_not_change_expiry_time():
     net = VirtualNetwork()
     peers = form_cluster(net, 0, 40, -(10**6), 10**6)
@@ -115,6 +116,7 @@ def test_briefly_wrong_clock_expires_nothing():
         assert dict(peers[1].map("m")) == {"k": 1}
 
 
+@pytest.mark.slow
 def test_briefly_wrong_clock_shared_by_all_members_loses_nothing():
     net = VirtualNetwork()
     peers = form_cluster(net, 0, 0)
@@ -156,6 +158,7 @@ def test_entry_written_under_wrong_clock_lives_for_its_ttl(ahead, others):
     assert [len(peer.map("m")) + len(peer.set("s")) for peer in peers] == [0] * len(peers)
 
 
+@pytest.mark.slow
 def test_entry_written_under_trusted_but_wrong_clock_lives_for_its_ttl():
     net = VirtualNetwork()
     peers = form_cluster(net, -3600, 0)
@@ -319,6 +322,7 @@ def test_host_sleep_does_not_expire_a_name_that_this_host_scheduled():
     assert [len(node.set("coupons")) for node in sim.nodes] == [0] * 3
 
 
+@pytest.mark.slow
 def test_isolated_member_keeps_its_own_entry_after_its_trusted_clock_steps_forward():
     net = VirtualNetwork()
     peers = form_cluster(net, 0, 0, 0)

@@ -200,12 +200,14 @@ def explore(depth, *, are_clocks_wrong):
     return len(seen)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_clocks_wrong", [False, True])
 @pytest.mark.parametrize("depth", [3, pytest.param(5, marks=pytest.mark.long)])
 def test_all_short_histories_of_two_members_keep_the_promises(depth, are_clocks_wrong):
     assert explore(depth, are_clocks_wrong=are_clocks_wrong) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [[*range(180, 230), 2709], pytest.param(range(3000), marks=pytest.mark.long)]
 )

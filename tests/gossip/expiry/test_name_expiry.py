@@ -182,6 +182,7 @@ def test_write_of_a_member_that_never_knew_the_deadline_keeps_its_own_deadline()
     assert values(net) == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_busy_name_loses_no_new_write_and_keeps_no_old_write(seed):
     net, peers = cluster(4, seed=seed, delay=0.02)
@@ -313,6 +314,7 @@ def test_write_under_a_fast_clock_destroys_nothing(name):
     assert values(net) == {0}
 
 
+@pytest.mark.slow
 def test_windows_do_not_accumulate_while_a_member_is_absent():
     net, (a, b, _) = cluster()
     net.cut(["n0", "n1"], ["n2"])

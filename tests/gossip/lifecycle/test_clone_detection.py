@@ -110,6 +110,7 @@ def test_partitioned_clone_loses_its_rights_when_the_partition_heals() -> None:
     assert (seats(original).value, seats(original).rights, seats(clone).rights) == (3, 3, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("original_returns_first", [False, True])
 def test_one_process_keeps_the_key_if_both_rename_themselves(original_returns_first) -> None:
     net = VirtualNetwork(seed=0)

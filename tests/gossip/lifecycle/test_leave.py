@@ -100,6 +100,7 @@ def test_consecutive_leaves_lose_no_data() -> None:
     assert peers[0].set("s").value == {"from n1", "from n2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "leaving"), [(14, 7), (12, 11)])
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 def test_concurrent_leaves_cause_no_failures(members: int, leaving: int, seed: int) -> None:

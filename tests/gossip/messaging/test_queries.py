@@ -112,6 +112,7 @@ def test_query_stops_waiting_for_a_member_that_fails() -> None:
     net.until(lambda: net.effects("n0", QueryDone) != [], 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("relays", [0, 3])
 def test_responses_arrive_exactly_once_despite_loss_and_duplication(relays: int) -> None:
     net, peers = cluster(8)

@@ -140,6 +140,7 @@ def test_coordinate_precedes_the_ack() -> None:
     )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_members_estimate_unmeasured_round_trip_times() -> None:
     """Use two sites, with a round-trip time of 20 ms between them and 1 ms within each."""
     net = VirtualNetwork()

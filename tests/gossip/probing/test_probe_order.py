@@ -108,6 +108,7 @@ def test_rounds_wrap_around() -> None:
     assert order.round == 1
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, ROUND_MODULUS - 1), max_size=12), st.integers(2, 8))
 def test_every_received_round_number_has_a_successor(received: list[int], count: int) -> None:
     """Check that a malicious number can change the round but cannot stop the rotation."""

@@ -69,6 +69,7 @@ def pulled_bytes(net):
     return sum(peer.statistics().bytes_received for peer in net.peers.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [put, increment, toggle, transfer])
 def test_mutual_catch_up_does_not_send_overwritten_updates(write):
     net, peers = isolated_peers(3)
@@ -146,6 +147,7 @@ def test_compacted_response_to_another_process_is_ignored():
     assert not peer.map("m")
 
 
+@pytest.mark.slow
 def test_log_response_sends_each_key_once_and_leaves_no_extra_context():
     net = VirtualNetwork()
     source, reader = net.peer("source"), net.peer("reader")

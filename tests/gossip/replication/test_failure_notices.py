@@ -37,6 +37,7 @@ def has_tombstone(node):
     return any(key.endswith(b"k") for key in node._peer().store.entries)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replaced", [["n1"], ["n1", "n0", "n1"]])
 def test_delete_wins_although_members_were_replaced_during_the_partition(replaced):
     sim = partition_with_unsent_put()

@@ -31,6 +31,7 @@ def holders(sites, copies, shards=64):
     return sites, before, [order[:copies] for order in orders]
 
 
+@pytest.mark.slow
 @given(SITES, st.integers(1, 4))
 def test_spreading_keeps_zones_apart_and_at_most_doubles_a_share(sites, copies):
     sites, before, after = holders(sites, copies)
@@ -58,6 +59,7 @@ def test_only_member_of_a_small_host_gets_twice_its_share():
     assert sum("m7" in each for each in after) == 2 * (2 * SHARDS // 8)
 
 
+@pytest.mark.slow
 def test_all_members_ignore_hosts_while_one_expects_release_0_3_0(monkeypatch):
     net = VirtualNetwork(timing=Timing.local())
     for number, host in enumerate("aabb"):

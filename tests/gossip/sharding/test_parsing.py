@@ -301,6 +301,7 @@ def test_every_field_of_a_request_is_checked_before_the_handler_runs(case):
     assert (malformed(pair.first), len(responses)) == (count, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", RESPONSES)
 def test_every_field_of_a_response_is_checked_before_the_callback_runs(case):
     valid = RESPONSES[case][2]

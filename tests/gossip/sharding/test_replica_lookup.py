@@ -67,23 +67,27 @@ def recipients(sent, request_type):
     return {name for kind, name, _ in sent if kind == request_type}
 
 
+@pytest.mark.slow
 def test_holder_compares_only_with_members_that_have_a_replica(cluster, sent):
     Scenario(cluster).check_catch_up()
     assert len(recipients(sent, RequestType.COMPARE_HASHES)) == 2
 
 
+@pytest.mark.slow
 def test_member_that_the_aggregator_cannot_reach_is_asked_directly(cluster):
     scenario = Scenario(cluster)
     scenario.partition(AGGREGATOR, scenario.fallback.name)
     scenario.check_catch_up()
 
 
+@pytest.mark.slow
 def test_all_members_are_asked_if_the_aggregator_is_silent(cluster, sent):
     cluster[AGGREGATOR].rebalancer._lookup._begin_poll = lambda _: None
     Scenario(cluster).check_catch_up()
     assert len(recipients(sent, RequestType.COMPARE_HASHES)) == SIZE - 1
 
 
+@pytest.mark.slow
 def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
     scenario = Scenario(cluster)
     # The poll stays open for the bystander, after the fallback has responded without a replica.
@@ -99,6 +103,7 @@ def test_poll_that_began_before_the_request_is_not_used(cluster, sent):
     scenario.check_catch_up()
 
 
+@pytest.mark.slow
 def test_lookup_lists_the_shards_that_a_member_awaits(cluster):
     scenario, entries = Scenario(cluster), {}
     scenario.fallback.rebalancer.placement.awaited = lambda: {"absent": 1}
@@ -111,6 +116,7 @@ def test_lookup_lists_the_shards_that_a_member_awaits(cluster):
     assert not entries[scenario.bystander.name].shards
 
 
+@pytest.mark.slow
 def test_leave_shares_polls_and_compares_only_the_shards_that_move(cluster, sent, monkeypatch):
     monkeypatch.setattr(replica_lookup, "MIN_LOOKUP_SAVINGS", 1)
     leaver = max(
@@ -127,6 +133,7 @@ def test_leave_shares_polls_and_compares_only_the_shards_that_move(cluster, sent
     assert counts[RequestType.LIST_REPLICAS] <= SIZE * counts[RequestType.LOOK_UP_REPLICAS] / 2
 
 
+@pytest.mark.slow
 def test_rounds_examine_only_the_shard_that_changed(cluster, monkeypatch):
     examined, has_matched = set(), RoundPlanner._has_matched
 

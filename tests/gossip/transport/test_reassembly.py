@@ -70,6 +70,7 @@ def test_frame_is_reassembled_and_its_buffer_is_freed(size):
     assert (receiver.partial_bytes, receiver.stream_active_at) == (0, None)
 
 
+@pytest.mark.slow
 @given(st.integers(30, 300), st.randoms(use_true_random=False))
 def test_loss_duplication_and_reordering_never_corrupt_a_frame(size, random):
     receiver = Receiver(1)

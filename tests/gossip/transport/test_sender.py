@@ -5,6 +5,7 @@ from heapq import heappop, heappush
 from itertools import count
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -122,6 +123,7 @@ def test_transfers_arrive_once_and_in_order(sizes, rtt, loss, jitter, seed):
     assert link.sender.bytes_in_flight == 0
 
 
+@pytest.mark.slow
 @given(
     sizes=st.lists(st.sampled_from([0, 400, 990, 3000, 20_000, 70_000]), min_size=1, max_size=8),
     mtu=st.sampled_from([1200, 9216, 65_000]),

@@ -41,6 +41,7 @@ def test_truncated_file_is_rejected(size):
         verify(BytesIO(VALID_FILE[:size]))
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None, derandomize=True, database=None)
 @given(st.data())
 def test_any_corruption_is_detected(data):

@@ -162,6 +162,7 @@ MACHINES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MACHINES)
 def test_value_behaves_like_the_builtin_collection(node, name):
     node.map("a neighbor")["k"] = node.map("z neighbor")["k"] = 1

@@ -238,6 +238,7 @@ def test_every_ttl_accepts_a_timedelta(node):
     node.services.deregister("mail")
 
 
+@pytest.mark.slow
 def test_pydantic_is_needed_only_for_typed_values():
     program = """
 import sys

@@ -54,6 +54,7 @@ async def test_erasure_is_incomplete_while_the_key_is_in_a_delta_log(monkeypatch
         assert (await cluster["n0"].erase("people", "ann@x", timeout=10)).waiting == ("n1",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["map", "sharded"])
 @pytest.mark.parametrize("fate", ["crashed", "left", "forced out", "replaced"])
 @simulated
@@ -83,6 +84,7 @@ async def test_erasure_waits_only_for_the_absent_disk_until_it_is_declared_gone(
             nodes[0].force_leave("n1", disk_gone=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["map", "sharded"])
 @simulated
 async def test_unreachable_member_that_has_not_failed_yet_is_the_only_one_named(kind):
