@@ -121,6 +121,17 @@ def test_leased_candidates_lead_in_succession(agents, topic):
     until(lambda: http_request(one, "GET", f"/v1/leaders/{topic}")[0] == 404)
 
 
+def test_candidate_that_reconnects_while_it_lingers_leads_again(agents, topic):
+    one, _ = agents
+    for _ in range(2):
+        with Client(one.http) as client:
+            held = client.hold("v1", "leaders", topic, candidate="a", linger="30s")
+            assert next(held)["kind"] == "leading"
+            held.close()
+    ok(one, "DELETE", f"/v1/leaders/{topic}/a")
+    until(lambda: http_request(one, "GET", f"/v1/leaders/{topic}")[0] == 404)
+
+
 def test_streaming_candidates_lead_in_succession_even_on_same_agent(agents, topic):
     one, two = agents
     terms = []
