@@ -5,6 +5,7 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Event, Thread
+from urllib.parse import urlsplit
 
 import grpc
 import pytest
@@ -13,7 +14,7 @@ import trio.testing
 
 from coterie.node.configuration.service_definitions import check
 from coterie.node.discovery import host_names
-from coterie.node.discovery.check_runners import MAX_RESPONSE_BYTES, run_check
+from coterie.node.discovery.check_runners import MAX_RESPONSE_BYTES, _request_headers, run_check
 from tests.agent.access.certificates import make_ca, make_cert
 from tests.ports import reserve_port
 
@@ -301,3 +302,13 @@ async def test_check_output_is_free_of_passwords(http, options):
     _, output = await run_check(check(given, "x"))
     assert output
     assert "hunter2" not in output
+
+
+@pytest.mark.parametrize(
+    ("target", "redirect", "is_sent"),
+    [("https", "https", True), ("http", "https", True), ("https", "http", False)],
+)
+def test_custom_headers_do_not_follow_a_redirect_to_cleartext(target, redirect, is_sent):
+    defined = check({"http": f"{target}://localhost/", "header": {"X-Token": ["secret"]}}, "id")
+    headers = _request_headers(defined, urlsplit(f"{redirect}://localhost/other"), b"")
+    assert (("x-token", "secret") in headers) == is_sent
