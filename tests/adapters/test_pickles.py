@@ -10,12 +10,14 @@ from base64 import b64encode
 from types import SimpleNamespace
 
 import grpc
+import msgpack
 import pytest
 import trio
 from coterie.node.grpc.values import to_message, v1
 
 from coterie import BlockingNode
 from coterie.adapters.cachelib import CoterieCache
+from coterie.adapters.serialization import ABSENT, PlainData
 from coterie.adapters.shared_values import SharedValues
 from tests.agent.discovery.listeners import discovery_agent
 from tests.agent.grpc.calling import Agent, fails
@@ -170,3 +172,7 @@ async def test_restore_keeps_sessions_from_same_cluster(node, tmp_path):
 
     async with served(**settings(node)) as address:
         await trio.to_thread.run_sync(restore, address)
+
+
+def test_plain_value_with_an_unknown_extension_type_is_a_miss():
+    assert PlainData().unpack("key", msgpack.packb(msgpack.ExtType(99, b"\x90"))) is ABSENT

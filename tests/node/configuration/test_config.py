@@ -447,3 +447,8 @@ def test_file_error_names_the_mistake(tmp_path, text, message):
     (path := tmp_path / "coterie.toml").write_text(text)
     with pytest.raises(ConfigError, match=message):
         Config.load(path, environ={})
+
+
+def test_two_wildcards_of_one_family_are_rejected():
+    with pytest.raises(ConfigError, match="two addresses of the same family"):
+        Config(bind="0.0.0.0:1,0.0.0.0:2", secret="between us")
