@@ -291,11 +291,18 @@ async def test_node_does_not_join_its_own_address(
     port = reserve_port()
     hosts = ["127.0.0.1", "127.0.0.5", "192.0.2.77", "fd00::77"]
     resolver.names["all.test"] = hosts
+
+    def isolated(settings):
+        """Return a node that sends nothing to the address outside this host."""
+        node = Node(settings)
+        node._runtime.blocked.update(Address("192.0.2.77", each) for each in (port, 1))
+        return node
+
     everywhere = config("everywhere", bind=f"0.0.0.0:{port}", join=[f"all.test:{port}"])
-    async with Node(everywhere) as node:
+    async with isolated(everywhere) as node:
         assert join_addresses(node) == addresses_of("192.0.2.77", port=port)
     one = config("one", bind=f"127.0.0.1:{port}", join=[f"all.test:{port}", "all.test:1"])
-    async with Node(one) as node:
+    async with isolated(one) as node:
         assert join_addresses(node) == [
             *addresses_of("127.0.0.5", "192.0.2.77", port=port), *addresses_of(*hosts[:3], port=1),
         ]  # fmt: skip
