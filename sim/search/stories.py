@@ -17,6 +17,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
+from coterie.gossip.lifecycle.handoff import MAX_HANDOFF_NS
+from coterie.gossip.timing import SECOND
 from coterie.sim.plans.distributions import draw_intensity, log_uniform, log_uniform_int
 from coterie.sim.plans.plan import Step
 
@@ -206,6 +208,8 @@ def failed_handoff(random: Random, names: Sequence[str]) -> list[Step]:
     story.seed_data(leaver, padding=NARROW_MTU)
     story.wait(0.001, 0.5)
     story.add("leave", node=leaver)
+    # The leaver has the only copy of its puts, so it keeps trying for the longest time.
+    story.wait(MAX_HANDOFF_NS / SECOND - 3.0, MAX_HANDOFF_NS / SECOND)
     for _ in range(2):
         story.wait(1.0, 4.0)
         story.burst(others)
