@@ -45,7 +45,7 @@ AGENT_LABELS = {
 
 AGREEMENT_LABELS = {
     "converged": Label("live members agree on data and membership"),
-    "digest": Label("hash of the data, except sharded entries"),
+    "digest": Label("hash of unsharded data without a TTL"),
 }
 
 SIZE_LABELS = {

@@ -36,6 +36,9 @@ def restore_state(instance: Any, state: Any) -> None:
 
 def _attributes(state: Any) -> dict[str, Any]:
     """Return the attributes in the default state of an object with slots."""
+    if isinstance(state, dict):
+        # A subclass has defined `__getstate__`.
+        return state
     dictionary, slots = state
     return {**(dictionary or {}), **slots}
 

@@ -95,3 +95,11 @@ def test_objects_of_this_release_can_be_copied():
         Timing.lan(),
     ):
         assert describe(copy.copy(sample)) == describe(sample)
+
+
+def test_subclass_may_return_its_state_as_a_dict():
+    class LabelledClock(HybridClock):
+        def __getstate__(self):
+            return {"label": "a"}
+
+    assert copy.copy(LabelledClock()).label == "a"

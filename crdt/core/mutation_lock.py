@@ -135,7 +135,7 @@ class MutationLock:
 
 
 def _is_nested_call(name: str, value: object) -> bool:
-    """Return whether a mutator called the mutator `name` of `value`, directly or through helpers.
+    """Return whether a mutator called the mutator `name` of `value`.
 
     Python puts the frame of a signal handler or finalizer on top of the interrupted frame, as if
     that frame had called it. A real caller differs in that its code names the function it calls.
@@ -145,11 +145,12 @@ def _is_nested_call(name: str, value: object) -> bool:
     # Skip the frames of the lock, up to the wrapper that `mutator` created.
     while frame and not frame.f_code.co_qualname.startswith("mutator."):
         frame = frame.f_back
-    classes = {cls.__name__ for cls in type(value).__mro__}
+    classes = {(cls.__module__, cls.__name__) for cls in type(value).__mro__}
     callee: CodeType | None = None
     while frame and (frame := frame.f_back):
         code = frame.f_code
-        is_own_method = not classes.isdisjoint(code.co_qualname.split("."))
+        module = frame.f_globals.get("__name__")
+        is_own_method = any((module, scope) in classes for scope in code.co_qualname.split("."))
         is_data_type = frame.f_globals.get("__package__") == "coterie.crdt.types"
         # A comprehension or a local function is a constant of the code that contains it.
         defines_callee = callee is not None and callee in code.co_consts
@@ -178,7 +179,8 @@ def mutator(
     """Decorate a mutating method so that it runs under the object's `_lock`.
 
     If `_lock` is None, the method is called directly, because the caller is node code that is
-    already in a critical section. A mutator may call other mutators of the same object.
+    already in a critical section. A mutator may call other mutators of the same object by
+    name, directly or through methods of that object. Any other nested call is deferred.
 
     Args:
         if_reentrant: The value to return when the call is deferred, or one of the sentinels

@@ -1,7 +1,7 @@
 """The format of the archive, which has the totals of counter parts whose tombstones are gone.
 
-The name of a part ends in a serial number (`lanes.py`). The parts that one process has created in
-one lane are grouped into *blocks* of consecutive numbers. Each block is one entry of an internal
+The name of a part ends in a serial number (`core/lanes.py`). The parts that one process has created
+in one lane are grouped into *blocks* of consecutive numbers. Each block is one entry of an internal
 map, with an array of increments and an array of decrements. The archive has no names of counters.
 """
 

@@ -29,8 +29,8 @@ store therefore retains a removal while its dot is in the log, and merges and se
 **Baselines.** A *baseline* is a version vector that the members share. A context stores and sends
 only the dots beyond its baseline, so it does not grow with every past replica.
 
-**Garbage collection.** An update is *stable* once every replica has seen it and this replica has
-seen all concurrent updates. Its log entry, and any tombstone that it left, can then be dropped.
+**Garbage collection.** An update is *stable* once every replica has committed it and this replica
+has all concurrent updates. Its log entry, and any tombstone that it left, can then be dropped.
 
 **Ownership.** `Store` applies changes, and reports each change to its parts, which the constructor
 lists. Code outside `crdt` may read the store and empty its queues, but assigns no attribute.

@@ -6,8 +6,8 @@ write-ahead log. The erasing member therefore sends a query, which each member a
 wiped its files. While another member is absent or lagging, a member wipes only the values, and
 reports that it still has their tombstones.
 
-An update is *stable* once every member has seen it, and it then leaves the delta log. An *orphan*
-is a subdirectory of the host's shared data directory that no process is using.
+An update is *stable* once every member has committed it, and it then leaves the delta log. An
+*orphan* is a subdirectory of the host's shared data directory that no process is using.
 """
 
 from __future__ import annotations

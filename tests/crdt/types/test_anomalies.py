@@ -2,7 +2,7 @@
 
 The randomized tests in `test_replicated.py` and `test_state_machine.py` would eventually find most
 of these, but here each has a name. Anomalies of size limits, clocks and growth are in
-`test_write_limits.py`.
+`test_extreme_values.py`.
 """
 
 from __future__ import annotations
