@@ -17,7 +17,7 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Rule
 from coterie.sim.invariants.coordination import HITS_PER_WINDOW, rate_limit_key
-from coterie.sim.invariants.sharding import shard_key_of
+from coterie.sim.invariants.sharding.writes import shard_key_of
 from coterie.sim.node_handle import Handle
 
 WINDOW_NS = 2 * SECOND

@@ -424,7 +424,7 @@ class Handle(NamedValues):
             return False
         self._record_fault(Kind.SAY, f"expels {name} with the secret {secret}")
         self._driver.expelled.add(name)
-        self._driver.checkers.sharding.expelled.add(name)
+        self._driver.checkers.sharding.connectivity.expelled.add(name)
         self._driver.checkers.on_forced_leave(self._driver.member_of(name))
         peer.keys.expel([self._driver.member_of(name)], key, self._clock)
         self._after_keyring_change(peer)
@@ -596,7 +596,7 @@ class Handle(NamedValues):
             has_handover=bool(handover_ns),
         )
         driver.checkers.exemptions.on_leave(self._host, driver.queue.now)
-        driver.checkers.sharding.on_leave(self._host)
+        driver.checkers.sharding.durability.on_leave(self._host)
         peer.leave(self._clock, handover=handover_ns)
         self._host.running = False
         self._perform_effects(peer)
@@ -632,7 +632,7 @@ class Handle(NamedValues):
         self._record_fault(Kind.JUMP, f"{offset} {monotonic:d}")
         self._host.clocks.jump(offset, monotonic=monotonic)
         if monotonic:
-            self._driver.checkers.exemptions.on_suspend(offset)
+            self._driver.checkers.exemptions.clocks.on_suspend(offset)
         self._driver.set_timer(self._host)
 
     def slow(self, seconds: float | timedelta, inbox: int = DEFAULT_INBOX_CAPACITY) -> None:

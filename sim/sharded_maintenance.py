@@ -18,7 +18,7 @@ from coterie.gossip.sharding.shard_numbers import shard_of
 from coterie.gossip.sharding.snapshot_format import empty_snapshot
 from coterie.gossip.sharding.snapshots import UNSEEN_SUMMARY, ReplicaState
 from coterie.sim.invariants.sharded_erasure import Erasure
-from coterie.sim.invariants.sharding import shard_key_of
+from coterie.sim.invariants.sharding.writes import shard_key_of
 from coterie.sim.node_handle import Handle
 from coterie.sim.sharded_client import NO_TTL, SHARD_REQUEST_TIMEOUT_NS
 
@@ -36,7 +36,9 @@ def put_erasable(node: Handle, key: str) -> bool:
 
     def put(now: int) -> None:
         peer.shard_names.add(ERASABLE_MAP)
-        node._driver.checkers.sharding.on_key_written(node._host, (shard_of(full_key), full_key))
+        node._driver.checkers.sharding.reads.on_key_written(
+            node._host, (shard_of(full_key), full_key)
+        )
         deadline = now + SHARD_REQUEST_TIMEOUT_NS
         peer.shard_coordinator.put(
             shard_of(full_key), full_key, node.name, NO_TTL, deadline, now, lambda *_: None

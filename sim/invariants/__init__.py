@@ -50,7 +50,7 @@ from coterie.sim.invariants.peer_state import ProcessId, is_syncing, process_id
 from coterie.sim.invariants.replays import ReplaysChecker
 from coterie.sim.invariants.sharded_counters import ShardedCounterChecker
 from coterie.sim.invariants.sharded_erasure import ErasureChecker
-from coterie.sim.invariants.sharding import ShardingChecker
+from coterie.sim.invariants.sharding.checker import ShardingChecker
 from coterie.sim.invariants.state import check_current_state
 from coterie.sim.value_paths import ValuePath
 
@@ -117,7 +117,7 @@ class Checkers:
         self.exemptions.on_exit(host, now)
         self.data.on_exit(host, now)
         self.members.on_exit(host, now)
-        self.sharding.on_exit(host, network, now)
+        self.sharding.durability.on_exit(host, network, now)
 
     def on_forced_leave(self, member: str) -> None:
         """Record the forced leave or expulsion of `member` by an operator."""
@@ -211,7 +211,7 @@ class Checkers:
         yield from self.coordination.describe_divergence(core)
         yield from self.services.describe_divergence(core)
         yield from self.keys.describe_divergence(core)
-        yield from self.sharding.describe_divergence(core)
+        yield from self.sharding.convergence.describe_divergence(core)
 
     def check_all(
         self, hosts: Sequence[Host], now: int, *, intact: bool, fault_free: bool = False

@@ -46,7 +46,7 @@ from coterie.sim.environment.host import Host
 from coterie.sim.invariants.batches import BatchesChecker
 from coterie.sim.invariants.catalog import Exemption, Report, Rule
 from coterie.sim.invariants.encryption import EncryptionChecker
-from coterie.sim.invariants.exemptions import DURABLE_AFTER_NS, Exemptions, Origin
+from coterie.sim.invariants.exemptions import DURABLE_AFTER_NS, Exemptions
 from coterie.sim.invariants.lanes import LanesChecker
 from coterie.sim.invariants.oracle import Oracle
 from coterie.sim.invariants.peer_state import (
@@ -54,6 +54,7 @@ from coterie.sim.invariants.peer_state import (
     is_syncing,
     sync_server_context,
 )
+from coterie.sim.invariants.processes import Origin
 from coterie.sim.value_paths import values_equal
 
 DIGEST_SAMPLING_THRESHOLD = 64
@@ -309,8 +310,8 @@ class DataChecker:
         write = update.write
         assert write is not None
         may_have_expired_early = update.expires_at is not None and (
-            self._exemptions.half_of_the_clocks_were_wrong(update.origin.at)
-            or self._exemptions.may_have_dropped_early(host)
+            self._exemptions.clocks.half_of_the_clocks_were_wrong(update.origin.at)
+            or self._exemptions.clocks.may_have_dropped_early(host)
         )
         # A repair may copy back a tombstone that another member has not collected yet, along with
         # the puts that the tombstone hides.
@@ -348,7 +349,9 @@ class DataChecker:
                 has_ttl = update.expires_at is not None
                 if not (
                     self._is_exempt(key, now)
-                    or (has_ttl and self._exemptions.most_clocks_were_wrong(update.origin.at))
+                    or (
+                        has_ttl and self._exemptions.clocks.most_clocks_were_wrong(update.origin.at)
+                    )
                     or self._lost_to_a_tombstone(key, update.write, context)
                 ):
                     problem = "is missing, although it was seen and never replaced"
@@ -447,7 +450,10 @@ class DataChecker:
 
     def _has_expired(self, update: Update, now: int) -> bool:
         """Return whether a write may have expired in true time, allowing for clock drift."""
-        return update.expires_at is not None and update.expires_at <= now + self._exemptions.slack
+        return (
+            update.expires_at is not None
+            and update.expires_at <= now + self._exemptions.clocks.slack
+        )
 
     def _take_new_dots(self, replica: Replica, key: bytes, context: CausalContext) -> list[Dot]:
         """Return the dots of `key` that have entered `context` since the key was last checked."""

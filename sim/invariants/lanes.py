@@ -26,7 +26,8 @@ from coterie.crdt.types.counter import MAX_COUNTER_TOTAL
 from coterie.gossip import Peer
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report, Rule
-from coterie.sim.invariants.exemptions import Exemptions, Origin
+from coterie.sim.invariants.exemptions import Exemptions
+from coterie.sim.invariants.processes import Origin
 
 
 class Totals(NamedTuple):

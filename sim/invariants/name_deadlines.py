@@ -21,7 +21,8 @@ from coterie.crdt.core.fragment import dot_of
 from coterie.gossip.expiry.cutoffs import Cutoffs
 from coterie.gossip.expiry.deadlines import Deadlines, cutoffs_key, data_prefix, due_at
 from coterie.sim.environment.clocks import WALL_CLOCK_START_NS
-from coterie.sim.invariants.exemptions import Exemptions, Origin, Process
+from coterie.sim.invariants.exemptions import Exemptions
+from coterie.sim.invariants.processes import Origin, Process
 
 
 @dataclass(slots=True)
@@ -90,7 +91,7 @@ class NameDeadlines:
 
     def may_remove(self, drop: Drop, change: Origin) -> bool:
         """Return whether `drop` may remove a change whose writer has not seen the drop."""
-        return change.at <= drop.due_at + self._exemptions.slack or self._has_wrong_time()
+        return change.at <= drop.due_at + self._exemptions.clocks.slack or self._has_wrong_time()
 
     def hidden_names(self, process: Process) -> set[str]:
         """Return the names of which a client of `process` does not see all writes."""
@@ -122,12 +123,12 @@ class NameDeadlines:
         is_replaced = not is_final and any(map(seen.covers, deadline.replacements))
         if is_replaced and not deadline.writer.had_wrong_time:
             return False
-        latest = now + exemptions.slack
-        if deadline.due_at <= latest or exemptions.most_clocks_were_wrong(deadline.set_at):
+        latest = now + exemptions.clocks.slack
+        if deadline.due_at <= latest or exemptions.clocks.most_clocks_were_wrong(deadline.set_at):
             return True
         # A writer whose clock was behind stored too early a time, which applies until corrected.
         has_passed = deadline.assigned_at <= latest
-        return has_passed and exemptions.may_lack_correction(process, deadline.writer)
+        return has_passed and exemptions.clocks.may_lack_correction(process, deadline.writer)
 
 
 def _irrevocable_cutoffs(stored: Cutoffs, previous: Cutoffs) -> Cutoffs:

@@ -20,7 +20,7 @@ from coterie.sim.environment.event_queue import SECOND
 from coterie.sim.environment.host import Host
 from coterie.sim.invariants.catalog import Report, Rule
 from coterie.sim.invariants.peer_state import current_peers
-from coterie.sim.invariants.sharding import shard_key_of
+from coterie.sim.invariants.sharding.writes import shard_key_of
 
 MAX_INCREMENTS = 31
 """The number of increments that fit in one 64-bit counter. Further increments use a new key."""

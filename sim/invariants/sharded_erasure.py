@@ -44,7 +44,7 @@ class ErasureChecker:
         pending = self._pending.get(peer.name, [])
         for erasure in [e for e in pending if peer.store.context.holds(*e.updates)]:
             pending.remove(erasure)
-            error = self._exemptions.slack + self._exemptions.clock_spread(erasure.at)
+            error = self._exemptions.clocks.slack + self._exemptions.clocks.clock_spread(erasure.at)
             if now - erasure.at + error >= peer.components.timing.horizon:
                 self._report.exempt(Exemption.BEYOND_HORIZON)
                 continue

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.sim.invariants import broadcasts, histories, sharded_counters, sharding
+from coterie.sim.invariants import broadcasts, histories, sharded_counters
 from coterie.sim.invariants.catalog import Exemption
 from coterie.sim.invariants.data import DataChecker
 from coterie.sim.invariants.encryption import EncryptionChecker
@@ -16,6 +16,8 @@ from coterie.sim.invariants.exemptions import Exemptions
 from coterie.sim.invariants.failure_detection import SuspicionsChecker
 from coterie.sim.invariants.membership import MembersChecker
 from coterie.sim.invariants.replays import ReplaysChecker
+from coterie.sim.invariants.sharding import connectivity, durability
+from coterie.sim.invariants.wrong_clocks import WrongClocks
 from coterie.sim.plans import liveness
 
 ROOT = Path(__file__).parents[3]
@@ -25,7 +27,7 @@ EXCEPTION_ID = re.compile(r"\b(?:DATA|MEMBER|COORD|SHARD)-\d+\b")
 UNCOUNTED_ALLOWANCES = [
     (Exemptions.is_acknowledged, {"DATA-1", "DATA-3"}),
     (DataChecker.allow_data_loss, {"DATA-1", "DATA-3"}),
-    (Exemptions.slack.fget, {"DATA-28"}),
+    (WrongClocks.slack.fget, {"DATA-28"}),
     (histories._is_live_until, {"DATA-31"}),
     (MembersChecker._check_stopped_waiting, {"DATA-9"}),
     (liveness.is_waiting_for_lost_data, {"DATA-10"}),
@@ -36,7 +38,8 @@ UNCOUNTED_ALLOWANCES = [
     (EncryptionChecker.on_modified, {"MEMBER-18"}),
     (ReplaysChecker.on_recorded, {"MEMBER-18"}),
     (broadcasts.BroadcastsChecker.undelivered, {"COORD-2"}),
-    (sharding, {"SHARD-1", "MEMBER-14"}),
+    (connectivity, {"SHARD-1"}),
+    (durability, {"MEMBER-14"}),
     (sharded_counters, {"SHARD-2"}),
 ]
 """The code that relaxes a check without counting an `Exemption`, with the IDs that it must cite."""
