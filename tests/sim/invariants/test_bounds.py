@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator
 from inspect import getsource
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -66,11 +68,17 @@ def test_every_collection_of_a_member_has_a_limit() -> None:
     peer = formed_cluster()._driver.hosts[0].peer
     found = set(collection_names(peer, set()))
     assert len(found) > 40
-    counted = getsource(bounds)
+    counted = "".join(map(getsource, (bounds, bounds.scale, *bounds.AREAS)))
     uncounted = {name for name in found - DATA - FIXED if f".{name})" not in counted}
-    assert not uncounted, (
-        f"{uncounted} may grow without limit; add a row to sim/invariants/bounds.py"
-    )
+    assert not uncounted, f"{uncounted} may grow without limit; add a row to sim/invariants/bounds/"
+
+
+def test_every_row_in_the_package_is_checked_once() -> None:
+    host = formed_cluster()._driver.hosts[0]
+    paths = Path(bounds.__file__).parent.glob("*.py")
+    source = "".join(path.read_text("utf-8") for path in paths)
+    labels = set(re.findall(r'yield \(?\s*"([^"]+)"', source))
+    assert sorted(label for label, _, _ in bounds.sizes(host, host.process, 3)) == sorted(labels)
 
 
 @pytest.mark.parametrize(

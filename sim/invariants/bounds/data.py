@@ -1,0 +1,122 @@
+"""Size limits for the store, its persistence, expiry and counters.
+
+Each row has a label, the current size and the limit. A limit is either a cap that the component
+enforces, or a count from which the collection derives. `scale` counts the member names ever used,
+and the keys, logged updates and replicas (writing processes) of the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from coterie.crdt.store.compaction import MAX_COMPACTED_SEGMENTS
+from coterie.crdt.store.short_context import MAX_COLLECTED_KEYS
+from coterie.crdt.store.store import MAX_BASELINES
+from coterie.gossip import Peer
+from coterie.gossip.rpc import MAX_CACHED_RESPONSES
+from coterie.sim.invariants.bounds.scale import Scale, Size
+
+
+def sizes(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Yield the size and limit of each collection."""
+    yield from _name_expiry(peer, scale)
+    yield from _entry_expiry(peer, scale)
+    yield from _persistence(peer, scale)
+    yield from _store(peer, scale)
+    yield from _counters(peer, scale)
+
+
+def _name_expiry(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure the expiry of whole named objects.
+
+    After its deadline, a name is hidden, and later removed. Each stage has a name at most once, and
+    every name stems from a key or an update.
+    """
+    store = peer.store
+    expiry = peer.components.replication.name_expiry
+    # A name whose records have just been removed is tracked until the next slice of work.
+    timed_names = scale.keys + scale.updates + len(expiry._changed) + len(store.hidden.names)
+    yield "names with hidden writes", len(store.hidden.names), len(store.timed_names)
+    yield "names with deadlines", len(store.timed_names), timed_names
+    yield "upcoming deadlines", len(expiry._names.upcoming), timed_names
+    yield "arrivals of deadlines", len(expiry._known_after), timed_names
+    yield "names to hide", len(expiry._to_hide.times), timed_names
+    yield "expired names", len(expiry._names.expired), timed_names
+    yield "names to remove", len(expiry._removals._to_remove.times), timed_names
+    yield "names that wait for stability", len(expiry._removals._unstable), timed_names
+    yield "grace periods of names", len(expiry._removals._grace_periods), timed_names
+    yield "names that have just expired", len(expiry._races.unscheduled), timed_names
+
+
+def _entry_expiry(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure the correction of expiry times.
+
+    A member keeps one clock reading per member. If its clock was wrong, it queues each affected key
+    once.
+    """
+    entry_expiry = peer.components.entry_expiry
+    clock = peer.components.clock
+    yield "remote clock readings", len(clock._sample.clocks), scale.members
+    yield "scheduled clock requests", len(clock._sample.next_request_at), scale.members
+    yield "expiry times to correct", len(entry_expiry._keys_to_correct), scale.keys + scale.updates
+
+
+def _persistence(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure the work that waits for the disk.
+
+    Waiting requests share the cap of the RPC response cache. An implied log entry is one that a
+    saved write stands in for. Log truncations may wait only while a commit is scheduled.
+    """
+    records = peer.store.records
+    persistence = peer.components.persistence
+    yield (
+        "log truncations without a scheduled commit",
+        0 if peer.commits._commit_at else len(records._to_delete),
+        0,
+    )
+    yield "replicas of previous processes", len(persistence._replicas), scale.replicas
+    yield (
+        "implied log entries",
+        len(records._log._implying_writes),
+        sum(map(len, records._log._entries.values())),
+    )
+    yield "acks waiting for the disk", len(persistence.waiters), MAX_CACHED_RESPONSES
+    yield "pending save callbacks", len(persistence._unconfirmed), MAX_CACHED_RESPONSES
+
+
+def _store(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure the store's indexes.
+
+    An index has one entry per key or per replica. Caches have a cap, as do baselines, the shared
+    causal contexts against which others are encoded.
+    """
+    store = peer.store
+    max_ahead = scale.updates + scale.keys + len(store.removals)
+    # A key that was removed since the last hashing still has a hash.
+    max_hashed = scale.keys + len(store.hashes.changed)
+    yield "keys ahead of the causal context", len(store.extra_contexts), max_ahead
+    yield "hashes outside the digest", len(store.hashes._range_only), max_hashed
+    yield "replicas with recent batches", len(store.batches._global_dependencies), scale.replicas
+    yield "replicas with evicted garbage", len(store.update_log.evicted.garbage), scale.replicas
+    yield "baselines", len(store.baselines), MAX_BASELINES + 1
+    yield "collected keys", len(store.short_contexts._collected), MAX_COLLECTED_KEYS
+    yield "compacted segments", len(store.update_log.compacted.segments), MAX_COMPACTED_SEGMENTS
+
+
+def _counters(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure counter ownership.
+
+    A lane is the exclusive right to write one part of every counter, and has a record in the store.
+    The rights to decrement bounded counters pass from a replica to one heir.
+    """
+    rights = peer.components.rights
+    lanes = peer.components.lanes
+    yield "owned counter lanes", len(lanes._owned), len(lanes._records) + 1
+    yield "counter lanes to check", len(lanes._unchecked), scale.keys
+    yield "lanes with erased parts", len(lanes.writer.erased), scale.keys
+    yield "counter lane records", len(lanes._records), scale.keys
+    yield "counter lane claims", len(lanes._claims), scale.keys
+    yield "replicas with inherited rights", len(rights._inherited), scale.replicas
+    yield "adopted replicas", len(rights._adopted), scale.replicas
+    yield "heirs of replicas", len(rights._heirs), scale.replicas
+    yield "counter lane requests", len(lanes._requests), MAX_CACHED_RESPONSES

@@ -1,0 +1,116 @@
+"""Size limits for the member table, failure detection and addresses.
+
+Each row has a label, the current size and the limit. A limit is either a cap that the component
+enforces, or a count from which the collection derives. `scale` counts the member names ever used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from coterie.gossip import Peer
+from coterie.gossip.latency.rtt import LATENCY_SAMPLES
+from coterie.gossip.member import MAX_MEMBERS
+from coterie.gossip.members.address_discovery import MAX_TESTS
+from coterie.gossip.members.fallback_paths import MAX_TRIALS
+from coterie.gossip.members.suspicion import MAX_CASES
+from coterie.gossip.members.tombstones import MAX_TOMBSTONES
+from coterie.gossip.probing.mtu_check import MAX_WATCHED_MEMBERS
+from coterie.gossip.probing.port_unreachable import MAX_RECORDED_PROBES
+from coterie.gossip.probing.prober import (
+    MAX_CHALLENGES,
+    MAX_EXTRA_PROBES,
+    MAX_LATE_PROBES,
+    MAX_RELAYED_PROBES,
+    MAX_SUSPECT_PROBES,
+)
+from coterie.sim.invariants.bounds.scale import Scale, Size
+
+
+def sizes(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Yield the size and limit of each collection."""
+    yield from _round_trips(peer, scale)
+    yield from _member_table(peer, scale)
+    yield from _probes(peer, scale)
+    yield from _addresses(peer, scale)
+
+
+def _round_trips(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure latency estimates.
+
+    Timeouts derive from one estimate of each kind per member, and a fixed window of late samples.
+    """
+    coordinates = peer.components.coordinates
+    rtt = peer.components.membership.rtt
+    yield "round-trip times", len(peer.components.membership.rtt), scale.members
+    yield "round-trip times of exchanges", len(rtt._exchanges), scale.members
+    yield "recent probe round-trip times", len(rtt._recent), scale.members
+    yield "latest RTT samples", len(rtt.confirmed_at), scale.members
+    yield "remote coordinates", len(coordinates._known), scale.members
+    yield "sent coordinate revisions", len(coordinates._sent_revisions), scale.members
+    yield "late round-trip times", len(rtt._late), LATENCY_SAMPLES
+
+
+def _member_table(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure the member table.
+
+    Its indexes have one entry per member. The rumors about a member are its latest state and one
+    suspicion per accuser. Tombstones and past suspicions outlive their members, and so have a cap.
+    """
+    membership = peer.components.membership
+    accusers = peer.components.timing.confirmations + 1
+    yield "members", len(membership._table), scale.members
+    yield "members restored from disk", len(membership.restored_claims), scale.members
+    yield "suspicions", len(membership.suspicions), scale.members
+    yield "member keys", len(membership._name_by_key), scale.members
+    yield "first-contact times", len(membership._known_since), scale.members
+    yield "members not reported to the application", len(membership._unannounced), scale.members
+    yield "inactive members", len(membership._inactive), scale.members
+    yield "cached large tags", len(membership.tags._large_tags), scale.members
+    yield "large tags to fetch", len(membership.tags.missing), scale.members
+    yield "second addresses of members", len(membership._second_addresses), scale.members
+    yield "rumors", len(membership.rumors), scale.members * (1 + accusers)
+    yield "suspicions in the history", len(membership.suspicions._history._cases), MAX_CASES
+    yield "member tombstones", len(membership._tombstones._last), MAX_TOMBSTONES
+
+
+def _probes(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure failure detection and MTU checks.
+
+    Each kind of probe in flight has a cap, and results are kept once per member.
+    """
+    mtu_check = peer.mtu_check
+    prober = peer.components.prober
+    yield "unreachable members", len(prober.failed_direct), scale.members
+    yield "MTU trials", len(mtu_check._trials.running), scale.members
+    yield "members behind a small MTU", len(mtu_check._too_small), scale.members
+    yield "name conflict challenges", len(prober._challenges), MAX_CHALLENGES
+    yield "pending probes", len(prober._pending), MAX_EXTRA_PROBES + 1
+    yield "probes without a direct ack", len(prober._late), MAX_LATE_PROBES
+    yield (
+        "probes recorded for ICMP errors",
+        len(peer.components.icmp_errors._sent),
+        MAX_RECORDED_PROBES,
+    )
+    yield "relayed probes", len(prober._relayed), MAX_RELAYED_PROBES
+    yield "probes of suspects", len(prober._suspect_probes), MAX_SUSPECT_PROBES
+    yield "members watched for a stall", len(mtu_check._gaps), MAX_WATCHED_MEMBERS
+
+
+def _addresses(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure address discovery.
+
+    Each member reports the address from which it sees this one. A member that stops responding is
+    tried at the source address of its datagrams. Concurrent tests of both kinds have a cap.
+    """
+    discovery = peer.components.address_discovery
+    fallback_paths = discovery._fallback_paths
+    yield "recent address reports", len(discovery._recent_reports), scale.members
+    yield "votes for the local address", len(discovery._votes), scale.members
+    yield "source addresses of members", len(fallback_paths.sources), scale.members
+    yield "members awaiting a path trial", len(fallback_paths.unresponsive), scale.members
+    yield "fallback paths", len(fallback_paths._fallbacks), scale.members
+    yield "paths to other addresses", len(discovery.paths), MAX_MEMBERS
+    yield "tests of the local address", len(discovery._tests), MAX_TESTS
+    yield "source addresses on trial", len(fallback_paths._candidates), MAX_TRIALS
+    yield "address trials", len(fallback_paths.trials), MAX_TRIALS

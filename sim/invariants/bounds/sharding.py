@@ -1,0 +1,90 @@
+"""Size limits for sharded maps.
+
+Each row has a label, the current size and the limit. A limit is either a cap that the component
+enforces, or a count from which the collection derives. `scale` counts the member names ever used,
+and the keys, logged updates and replicas (writing processes) of the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from coterie.gossip import Peer
+from coterie.gossip.cluster_clock import MAX_CLOCK_STEPS
+from coterie.gossip.sharding.executor import MAX_PARKED_BYTES, MIN_PARKED_BYTES
+from coterie.gossip.sharding.operation_history import MAX_REMEMBERED_OPERATIONS
+from coterie.gossip.sharding.replica_lookup import MAX_WAITING_REQUESTS
+from coterie.gossip.sharding.shard_numbers import SHARDS
+from coterie.gossip.sharding.write_replication import MAX_LAGGING_WRITES
+from coterie.sim.invariants.bounds.scale import Scale, Size
+
+
+def sizes(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Yield the size and limit of each collection."""
+    yield from _placement(peer, scale)
+    yield from _expiry(peer)
+    yield from _replicas(peer, scale)
+    yield from _writes(peer)
+
+
+def _placement(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure the assignment of shards to members.
+
+    It has one entry per shard or per member. Members announce their shards in the store, where the
+    announcements can outlive them.
+    """
+    departures = peer.rebalancer._departures
+    placement = peer.rebalancer.placement
+    announcements = placement.announcements
+    yield "members with orphaned shards", len(departures._orphaned), scale.members
+    yield "shard holders without a disk", len(departures._diskless), scale.members
+    yield "members with shards", len(placement.statuses), scale.members
+    yield "running members with shards", len(placement.running), scale.members
+    yield "sites of members with shards", len(placement.sites), scale.members
+    yield "shard assignments", len(placement._assignments), scale.members
+    yield "cached shard preference lists", len(placement._orders), SHARDS
+    yield "cached lists of complete replicas", len(placement._complete_members), SHARDS
+    yield "members that had shards", len(announcements.statuses), scale.keys + scale.updates
+    yield "shard inventories", len(announcements.inventories), scale.keys + scale.updates
+    yield "known members that had shards", len(announcements._known), scale.keys + scale.updates
+
+
+def _expiry(peer: Peer) -> Iterator[Size]:
+    """Measure the removal of expired entries and tombstones.
+
+    The work is tracked per shard, and per remembered step of the local clock.
+    """
+    expiry = peer.rebalancer.expiry
+    yield "shards with garbage", len(expiry.garbage), SHARDS
+    yield "shards with expired entries", len(expiry._expired_before), SHARDS
+    yield "shards with untrusted writes", len(expiry._untrusted_writes), SHARDS
+    yield "clock steps for shards", len(expiry._boundaries), MAX_CLOCK_STEPS + 1
+
+
+def _replicas(peer: Peer, scale: Scale) -> Iterator[Size]:
+    """Measure the local copies of shards.
+
+    A member has at most one copy of each shard, which can move to or from each other member.
+    """
+    rebalancer = peer.rebalancer
+    replicas = rebalancer.replicas
+    yield "shards to move", len(rebalancer._transfers.moves), 2 * SHARDS * scale.members
+    yield "shards", len(replicas.by_shard), SHARDS
+    yield "unsettled shards", len(replicas.unsettled), SHARDS
+    yield "shards that await repair", len(rebalancer._planner._awaiting_repair), SHARDS
+    yield "unmeasured shards", len(replicas._unmeasured), len(replicas.by_shard)
+    yield "waiting replica lookups", len(rebalancer._lookup._waiting), MAX_WAITING_REQUESTS
+
+
+def _writes(peer: Peer) -> Iterator[Size]:
+    """Measure the execution of writes.
+
+    The application sets the rate, so unfinished writes have caps, as does the history that detects
+    a retried atomic operation.
+    """
+    executor = peer.shard_coordinator._executor
+    yield "shards with local writes", len(peer.shard_coordinator.reader.own_writes), SHARDS
+    yield "IDs of atomic operations", len(executor.history._by_id), len(executor.history._records)
+    yield "writes with lagging replicas", len(executor._replicator._lagging), MAX_LAGGING_WRITES
+    yield "parked values", len(executor._parked), MAX_PARKED_BYTES // MIN_PARKED_BYTES
+    yield "atomic operations", len(executor.history._records), MAX_REMEMBERED_OPERATIONS
