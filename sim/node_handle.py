@@ -324,7 +324,8 @@ class Handle(NamedValues):
             nodes first, and then decides later.
         """
         peer, driver, host = self._unpaused_peer(), self._driver, self._host
-        check_record_count(n)
+        if type(n) is not int or n < 1:
+            raise SimError(f"n must be a positive integer, got {n!r}")
         window_ns = nanoseconds(per, "per")
         checker, limit, key = driver.checkers.limits, (name, window_ns), rate_limit_key(name)
         self._record_action(f"{n} uses of {name}")

@@ -371,3 +371,9 @@ def test_invalid_timing_and_forwarded_are_rejected() -> None:
     forwarded: Any = "no"
     with pytest.raises(SimError, match="forwarded must be true or false, got 'no'"):
         converged_cluster()["n0"].rebind(forwarded=forwarded)
+
+
+@pytest.mark.parametrize("n", [0, -1, 1.5, True])
+def test_invalid_hit_count_is_reported_under_its_own_name(n: Any) -> None:
+    with pytest.raises(SimError, match=f"^n must be a positive integer, got {n}"):
+        Simulation(nodes=1, seed=1)["n0"].hit("api", n=n)
