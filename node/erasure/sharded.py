@@ -10,7 +10,7 @@ A member that is not cleared is left an *order*: a replicated record that makes 
 when it returns. Shards store only a hash of each map's name, so a prefix selects only the maps
 whose names are registered. Any other map is *unnamed*, and keeps such an erasure incomplete.
 
-A *selector* matches the stored keys to erase. A *process* is one run of a member.
+A *selector* matches the stored keys to erase. A *process* is a member from its start to its stop.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import trio
 from coterie.crdt.core.clock import MAX_TIMESTAMP
 from coterie.gossip import Peer
 from coterie.gossip.roster import Process
+from coterie.node.erasure.clearance import Clearance
 from coterie.node.erasure.sharded_pass import (
     POLL_INTERVAL_SECONDS,
     SHARDED_ERASURE_TOPIC,
@@ -92,18 +93,9 @@ class ShardedErasure:
         self._messaging = messaging
         self._target = target
         self._started_at = calls.active_peer().store.clock.current_time()
-        self._cleared: set[str] = set()
-        """The members that have confirmed that none of the entries is left."""
+        self._clearance = Clearance(calls.active_peer().roster)
         self.unnamed: list[str] = []
         """The members that store unnamed maps."""
-        self._attempted: set[Process] = set()
-        """The processes for which another `run` would have the same result."""
-        self._stopped_before_pass = calls.active_peer().roster.stopped()
-        """The members that had stopped before the last pass that found nothing."""
-        self._missed: set[str] = set()
-        """The members that were running at some point of the last `run`, but are not cleared."""
-        self._absent: set[str] = set()
-        """The uncleared members that were absent after the last `run`, and may have entries."""
         self.has_kept_names = False
         """Whether the last `run` had to leave the name of a selected map registered."""
 
@@ -115,33 +107,24 @@ class ShardedErasure:
 
     def is_needed(self) -> bool:
         """Return whether `run` may clear another running member, or find more to erase."""
-        running = self._active_peer().roster.processes().values()
-        unasked = {process.name for process in running if process not in self._attempted}
-        return self._is_applicable() and bool(unasked - self._cleared or self.stopped_uncleared())
+        unasked = self._clearance.unasked(self._active_peer().roster)
+        return self._is_applicable() and bool(unasked or self.stopped_uncleared())
 
     def stopped_uncleared(self) -> set[str]:
         """Return the members that missed the last pass, and have stopped since that pass began.
 
         Such a member may have handed its entries off, so wiping its directory is not enough.
         """
-        returned_and_stopped = self._absent & self._stopped_since_pass()
-        return (self._missed | returned_and_stopped) - self._active_peer().roster.processes().keys()
-
-    def _stopped_since_pass(self) -> set[str]:
-        stopped = self._active_peer().roster.stopped() - self._stopped_before_pass
-        return {name for name, _epoch, _incarnation in stopped}
+        return self._clearance.stopped_uncleared(self._active_peer().roster)
 
     async def run(self, timeout: float) -> None:
         """Erase the entries on the running members, and leave orders for the other members."""
-        running = self._active_peer().roster.processes()
-        self._attempted.update(running.values())
-        # A member that has returned since the last run may have sent entries to any of them.
-        self._cleared.difference_update(running)
+        self._clearance.on_run_start(self._active_peer().roster)
         await self._run_passes(timeout)
         peer = self._active_peer()
         # Passes that time out do not set `unnamed`. Check the local maps anyway, so that the
         # warning below tells the user that a longer timeout would not help.
-        if peer.name not in self._cleared and await has_unnamed_maps(peer, self._target):
+        if peer.name not in self._clearance.cleared and await has_unnamed_maps(peer, self._target):
             self.unnamed = sorted({*self.unnamed, peer.name})
         self._calls.run(self._finish)
         if self.unnamed:
@@ -163,14 +146,13 @@ class ShardedErasure:
             request = [name, key, bool(is_prefix), MAX_TIMESTAMP if until is None else until]
             # An unresponsive member must leave time for the next pass, which ignores it.
             pass_timeout = max(remaining / 2, POLL_INTERVAL_SECONDS)
-            stopped = self._active_peer().roster.stopped()
+            stops_before = self._active_peer().roster.stopped()
             answers = await self._messaging.query(
                 SHARDED_ERASURE_TOPIC, request, pass_timeout, where=None, relays=0
             )
             reports = await self._collect_reports(answers, recipients)
             if answers.silent:
-                # These members may only be slow, so the next run asks them again.
-                self._attempted = {p for p in self._attempted if p.name not in answers.silent}
+                self._clearance.on_no_response(answers.silent)
                 recipients = [*reports]
             if not reports:
                 return
@@ -178,8 +160,7 @@ class ShardedErasure:
                 until = max(self._started_at, *(report.latest for report in reports.values()))
                 continue
             if self._has_found_nothing(reports.values()):
-                self._cleared.update(reports)
-                self._stopped_before_pass = stopped
+                self._clearance.on_clean_pass(reports, stops_before)
                 self.unnamed = sorted(member for member in reports if reports[member].has_unnamed)
                 if not self.unnamed or trio.current_time() >= names_due_at:
                     return
@@ -207,22 +188,27 @@ class ShardedErasure:
         uncleared = self._uncleared()
         selectors = target.selectors(map_names(peer))
         # Members that have failed or left may return with their shards, so they get orders too.
-        absent = peer.rebalancer.placement.absent().keys() - self._cleared
+        absent = peer.rebalancer.placement.absent().keys() - self._clearance.cleared
         if selectors:
             peer.shard_eraser.write_orders(
                 sorted({*absent, *uncleared}), selectors, self._started_at
             )
-        # Record who is not cleared, so that `stopped_uncleared` notices if one of them stops.
-        running = {peer.name, *peer.roster.running_full_members()}
-        self._missed = (running | self._stopped_since_pass()) - self._cleared
-        self._absent = {*absent, *peer.roster.awaited()} - self._cleared
+        self._clearance.on_run_end(
+            peer.roster,
+            running={peer.name, *peer.roster.running_full_members()},
+            absent={*absent, *peer.roster.awaited()},
+        )
         # Erasing a single key leaves its map registered.
-        if target.key is not None:
-            return
-        # A name stays while a running member may have entries of the map, because a prefix selects
-        # only the registered maps.
-        names = target.names(map_names(peer))
-        if not self._missed:
+        if target.key is None:
+            self._unregister_maps(peer)
+
+    def _unregister_maps(self, peer: Peer) -> None:
+        """Remove the names of the selected maps, unless the run has missed a running member.
+
+        That member may still have entries, and a prefix selects only the registered maps.
+        """
+        names = self._target.names(map_names(peer))
+        if not self._clearance.after_last_run.missed:
             for name in names:
                 peer.shard_names.remove(name)
         self.has_kept_names = not {*names}.isdisjoint(map_names(peer))
@@ -231,7 +217,8 @@ class ShardedErasure:
         """Return the members that have not left and may still have a selected entry."""
         peer = self._active_peer()
         peer.rebalancer.placement.refresh()
-        return [name for name in peer.roster.with_data_in_memory() if name not in self._cleared]
+        cleared = self._clearance.cleared
+        return [name for name in peer.roster.with_data_in_memory() if name not in cleared]
 
     def waiting(self) -> list[str]:
         """Return the members that prevent the erasure from being complete."""
@@ -242,5 +229,5 @@ class ShardedErasure:
         return [
             *uncleared,
             *self.unnamed,
-            *(name for name in awaited if name not in self._cleared),
+            *(name for name in awaited if name not in self._clearance.cleared),
         ]
