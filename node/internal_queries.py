@@ -6,8 +6,8 @@ from coterie.node.context import NodeContext
 from coterie.node.coordination.limiter_stats import LIMITER_STATS_TOPIC, LimiterStats
 from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
 from coterie.node.diagnosis.reachability import REACHABILITY_TOPIC, unreached_payload
-from coterie.node.driver import clock
 from coterie.node.messaging import Question
+from coterie.node.peer_clock import clock
 
 FORCE_LEAVE_TOPIC = "coterie.gone"
 """Topic of the query that makes all members stop expecting a member."""

@@ -18,13 +18,13 @@ from coterie import gossip
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.context import NodeContext
 from coterie.node.diagnosis.warning_messages import BLOCKED_UDP_HINT
-from coterie.node.driver import clock
 from coterie.node.errors import NodeClosed
 from coterie.node.local_group.well_known_port import WellKnownPort
 from coterie.node.logs.events import log_event
 from coterie.node.network.addresses import format_addresses
 from coterie.node.network.seeds import ResolvedSeeds, Seeds
 from coterie.node.network.udp import GOSSIP_PORT
+from coterie.node.peer_clock import clock
 from coterie.node.startup.options import StartOptions
 from coterie.node.startup.resources import Resources
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from coterie.node.context import POLL_SECONDS, NodeContext
-from coterie.node.driver import clock
+from coterie.node.peer_clock import clock
 
 
 async def range_sync_with(node: NodeContext, name: str) -> int:

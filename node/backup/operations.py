@@ -12,7 +12,7 @@ from coterie.gossip.restore.options import RestoreOptions
 from coterie.node.backup import backup
 from coterie.node.backup.restore import Restored, restore_backup
 from coterie.node.context import NodeContext
-from coterie.node.driver import clock
+from coterie.node.peer_clock import clock
 
 
 @trio.lowlevel.enable_ki_protection

@@ -17,8 +17,8 @@ from coterie.gossip.coordination import elections
 from coterie.gossip.coordination.elections import LEAVING_REASON, Candidacy
 from coterie.node.concurrency.node_lock import forked_error
 from coterie.node.coordination.handles import HandleRuntime, HasRuntime, runtime_of
-from coterie.node.driver import clock
 from coterie.node.errors import LeadershipLost, NodeClosed
+from coterie.node.peer_clock import clock
 
 
 class Term(elections.Term):

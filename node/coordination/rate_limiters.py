@@ -15,7 +15,7 @@ from coterie.gossip.wire.messages import KEY_BYTES
 from coterie.node.concurrency.node_lock import reads, uninterrupted
 from coterie.node.configuration.durations import NS, to_seconds
 from coterie.node.coordination.handles import Handle, HandleRuntime
-from coterie.node.driver import clock
+from coterie.node.peer_clock import clock
 
 MIN_WINDOW_SECONDS = 0.1
 """The shortest window. Counts take a few tens of milliseconds to reach the other members."""

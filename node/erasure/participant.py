@@ -24,13 +24,13 @@ from coterie.crdt import CausalContext, Store
 from coterie.crdt.maintenance.erasure import remove_hidden_values, remove_invisible_leaves
 from coterie.crdt.store.formats import clear_decoder_caches
 from coterie.gossip import Peer
-from coterie.node.driver import clock
 from coterie.node.erasure.keys import recovered_keys
 from coterie.node.erasure.orphans import has_unknown_directory, wipe_orphan
 from coterie.node.erasure.protocol import Confirmation
 from coterie.node.erasure.target import ErasureTarget
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.logs.events import log_event
+from coterie.node.peer_clock import clock
 from coterie.node.storage.disk import READER_BUSY_REASON, Disk
 from coterie.node.storage.wal_space import NO_SPACE_REASON
 

@@ -32,11 +32,11 @@ from coterie.gossip.lifecycle import saved_state
 from coterie.gossip.sharding.shard_numbers import all_shards
 from coterie.node.concurrency.node_lock import uninterrupted
 from coterie.node.concurrency.worker_threads import run_in_thread_or_inline
-from coterie.node.driver import clock
 from coterie.node.local_group.group import LocalGroup
 from coterie.node.local_group.orphan_scan import FIRST_SCAN_DELAY_SECONDS
 from coterie.node.local_group.shared_data_dir import RECOVERY_ERRORS, SharedDataDir
 from coterie.node.logs.events import log_event
+from coterie.node.peer_clock import clock
 from coterie.node.storage.encryption import DiskKey
 from coterie.node.storage.snapshot import read_snapshot
 from coterie.node.system import gc_paused

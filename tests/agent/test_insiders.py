@@ -26,7 +26,7 @@ from coterie.gossip.wire.envelope import (
 from coterie.gossip.wire.messages import Claims, encode_sender
 from coterie.node import Config, Node
 from coterie.node.configuration.key_derivation import new_secret
-from coterie.node.driver import clock
+from coterie.node.peer_clock import clock
 from coterie.sim.environment.wiretap import build_datagram
 from tests.agent import recording
 from tests.agent.recording import Member, Relay

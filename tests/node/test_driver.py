@@ -17,7 +17,8 @@ import trio
 from coterie.gossip import Address
 from coterie.node import Config, Node
 from coterie.node import driver as module
-from coterie.node.driver import Driver, clock
+from coterie.node.driver import Driver
+from coterie.node.peer_clock import clock
 
 BACKLOG = 250
 """The number of queued datagrams. They fit in the smallest receive buffer that Linux uses."""

@@ -23,8 +23,8 @@ from coterie.node import Node
 from coterie.node.configuration.key_derivation import new_secret
 from coterie.node.diagnosis.process_stats import PROCESS_STATS_TOPIC, collect_process_stats
 from coterie.node.diagnosis.warning_messages import format_warning
-from coterie.node.driver import clock
 from coterie.node.logs.events import log_event
+from coterie.node.peer_clock import clock
 from coterie.node.system import System, install_system_factory
 from tests.node.trio_nodes import config
 from tests.waiting import eventually

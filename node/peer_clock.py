@@ -1,0 +1,22 @@
+"""Converts between trio's clock, in seconds, and the peer's clock, in nanoseconds."""
+
+from __future__ import annotations
+
+import math
+
+import trio
+
+from coterie.node.configuration.durations import NS
+
+
+def clock() -> int:
+    """Return trio's current time in nanoseconds, the unit that the peer uses."""
+    # Round instead of truncating, so that a deadline is reached when its float value is. On a
+    # virtual clock, which stands still between events, a truncated time could stay one nanosecond
+    # short forever.
+    return round(trio.current_time() * NS)
+
+
+def to_trio_deadline(deadline_ns: int | None) -> float:
+    """Convert a deadline of the peer to seconds on trio's clock."""
+    return math.inf if deadline_ns is None else deadline_ns / NS
