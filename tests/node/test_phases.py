@@ -15,7 +15,7 @@ from coterie import AsyncioNode, BlockingNode, Node
 from coterie.node import NodeClosed
 from coterie.node.joins import Joins
 from coterie.node.runtime import Phase, Runtime
-from coterie.node.threaded import blocking
+from coterie.node.threaded import starter
 from tests.node.every_call import assert_documented, error_of, every_call, open_handles
 from tests.node.trio_nodes import config
 from tests.waiting import eventually, until
@@ -199,7 +199,7 @@ async def test_leave_right_after_join_does_not_fail_the_node():
 @pytest.fixture
 def parent(monkeypatch):
     """Return a node whose forked children start only on their first call."""
-    monkeypatch.setattr(blocking, "REJOIN_DELAY_SECONDS", 600)
+    monkeypatch.setattr(starter, "REJOIN_DELAY_SECONDS", 600)
     with BlockingNode(settings(), after_fork="rejoin") as node:
         yield node
 

@@ -1,0 +1,34 @@
+"""Runs the query handlers of a `BlockingNode` in threads, where they may block."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import trio
+
+from coterie.node.errors import NodeError
+from coterie.node.messaging import Answerer, Question
+
+MAX_HANDLER_THREADS = 16
+"""Maximum number of threads that handle a topic's queries concurrently. Further queries wait."""
+
+
+def in_worker_thread(function: Answerer) -> Answerer:
+    """Wrap a query handler so that it runs in a worker thread.
+
+    A `sys.exit()` in the handler fails the query but does not stop the node, just as it would not
+    stop the process from any other thread.
+    """
+
+    def answer(question: Question) -> Any:
+        try:
+            return function(question)
+        except SystemExit as error:
+            raise NodeError(
+                "the query handler called sys.exit(), which cannot exit the process from a thread"
+            ) from error
+
+    limiter = trio.CapacityLimiter(MAX_HANDLER_THREADS)
+    run = partial(trio.to_thread.run_sync, abandon_on_cancel=True, limiter=limiter)
+    return lambda question: run(answer, question)

@@ -1,0 +1,42 @@
+"""Records how a threaded node was started in this process.
+
+A start is *deferred* if the node counts as started, but gets its thread only on the first call. A
+forked child *rejoins* through such a start: it becomes a new member behind the parent's object.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class StartState:
+    """The requests to start and stop one node. Only the methods change the fields."""
+
+    is_deferred: bool = False
+    """Whether the start was deferred. This stays true after the first call."""
+    is_inherited: bool = False
+    """Whether an ancestor of this process has started the node."""
+    is_stop_requested: bool = False
+    """Whether `stop` was called after the last `start`. This cancels a deferred start."""
+    is_rejoining: bool = False
+    """Whether this is a child that rejoins, and has not called `start` yet."""
+
+    def on_start(self) -> None:
+        self.is_rejoining = self.is_stop_requested = False
+
+    def on_stop(self) -> None:
+        self.is_stop_requested = True
+
+    def defer_in_fork_server(self) -> None:
+        """Defer the start in a process that imports the application only to fork workers."""
+        self.is_deferred = True
+
+    def defer_in_pool_worker(self) -> None:
+        """Defer the start in a worker that repeats the import that started its parent's node."""
+        self.is_deferred = self.is_inherited = True
+
+    def on_fork(self, *, is_inherited: bool, rejoins: bool) -> None:
+        """Replace the parent's state in a forked child. A request to stop remains in force."""
+        self.is_inherited = is_inherited
+        self.is_deferred = self.is_rejoining = rejoins
