@@ -27,6 +27,7 @@ from coterie.gossip import Peer
 from coterie.node.concurrency.node_lock import NodeLock, uninterrupted
 from coterie.node.concurrency.real_clock import monotonic
 from coterie.node.configuration.durations import NS
+from coterie.node.network.udp import TwoSockets
 from coterie.node.peer_clock import clock, to_trio_deadline
 from coterie.node.system import Socket
 
@@ -70,7 +71,7 @@ class Turns:
         self._sock = sock
         self._drain_and_merge = drain_and_merge
         self._drain_and_wake = drain_and_wake
-        self.is_real_time = isinstance(sock, socket)
+        self.is_real_time = isinstance(sock, socket | TwoSockets)
         """False in a simulation, where work takes no time, so that neither rule applies."""
         if self.is_real_time:
             peer.pacer.max_slices = MAX_SLICES_PER_DRAIN
@@ -117,7 +118,7 @@ class Turns:
 
     def _extend_turn(self, seconds: float) -> None:
         """Drive the peer without yielding, until its transfers have caught up or `seconds` pass."""
-        assert isinstance(self._sock, socket)
+        assert isinstance(self._sock, socket | TwoSockets)
         peer, ends_at = self._peer, monotonic() + seconds
         with DefaultSelector() as selector:
             selector.register(self._sock, EVENT_READ)

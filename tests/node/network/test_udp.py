@@ -1,6 +1,7 @@
 """Tests for IPv4, IPv6 and dual-stack sockets, and for choosing the advertised address."""
 
 import json
+import select
 import socket
 import subprocess
 import sys
@@ -10,7 +11,7 @@ import pytest
 import trio
 
 from coterie.gossip import Address
-from coterie.node import Config, ConfigError, MemberFailed, Node
+from coterie.node import Config, ConfigError, MemberFailed, Node, turns
 from coterie.node.network import udp
 from coterie.node.network.udp import (
     bind,
@@ -84,6 +85,30 @@ def test_is_local_recognizes_addresses_of_this_host():
     assert is_local("0.0.0.0")
     assert not is_local("192.0.2.77")
     assert source_address_for("127.0.0.1") == "127.0.0.1"
+
+
+@ipv6
+@pytest.mark.skipif(not hasattr(select, "epoll"), reason="two addresses require epoll")
+@pytest.mark.parametrize("addresses", ["127.0.0.1:0", "127.0.0.1:0,[::1]:0"])
+async def test_busy_node_caps_slices_and_extends_its_turn(addresses, monkeypatch):
+    extended = trio.Event()
+    extend = turns.Turns._extend_turn
+
+    def extend_and_record(self, seconds):
+        extend(self, seconds)
+        extended.set()
+
+    monkeypatch.setattr(turns.Turns, "_extend_turn", extend_and_record)
+    monkeypatch.setattr(turns, "MIN_LONG_STEP_NS", 0)
+    async with Node(Config(name="busy", bind=addresses, secret="s", profile="local")) as node:
+        assert node._runtime.peer.pacer.max_slices == turns.MAX_SLICES_PER_DRAIN
+        entries = node.map("m")
+        with trio.fail_after(30):
+            while not extended.is_set():
+                for number in range(2000):
+                    entries[str(number)] = trio.current_time()
+                node._runtime.driver.wake()
+                await trio.lowlevel.checkpoint()
 
 
 @ipv6
