@@ -2,6 +2,10 @@
 
 A key starts with the *section* of its value: the value's name and type. A store is saved as
 key-value records. There is one record for each leaf and each log entry, and a few for contexts.
+
+A *leaf* is a key with its live writes, and a *fragment* is a set of leaves with a causal context. A
+*span* is a range of one replica's dots, and a dot is *dead* if it has no live write. A *baseline*
+is a shared version vector that contexts omit. An *extra context* has dots seen for one key alone.
 """
 
 from __future__ import annotations

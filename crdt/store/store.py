@@ -7,6 +7,7 @@ a map entry, or one writer's part of a counter. The key starts with the name and
 The base class, `Kernel`, owns the table and the context, and merges them. It applies every update
 as a `Change`, which is atomic even if an exception interrupts it. A key that arrived ahead of other
 updates also has an *extra context*: the dots that count as seen for this key alone.
+A write is `(stamp, replica, counter, payload)`, and a *span* of dots is `(replica, first, last)`.
 
 **Replication.** The store does no I/O. It produces and consumes messages, whose decoded form is a
 `Fragment`: some leaves with the sender's context. Updates reach a peer in three ways:

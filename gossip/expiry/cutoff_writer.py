@@ -9,6 +9,11 @@ When the deadline of a name passes, each member hides the writes that it holds a
                    deadline, and only the `remaining` deadlines stay.
     _retract       The deadline was extended or a clock was wrong, so the cutoff is emptied. A
                    cutoff whose time has certainly passed is *confirmed*, and is not retracted.
+
+A deadline is a write with two times. `STAMP` says when it was made, in nanoseconds, and `PAYLOAD`
+says when it is due, in milliseconds. `remaining` has the concurrent deadlines and cancellations
+that have not expired. `names.refresh` derives the state of a name from the clock and two store
+entries, of which the state keeps copies: `deadlines_leaf` and `cutoffs_leaf`.
 """
 
 from __future__ import annotations
@@ -45,16 +50,18 @@ class CutoffWriter:
         if latest is None or (latest.is_final and replica in latest.resumed):
             return
         # In a batch, `state` does not follow the store, because the batch may be rolled back.
+        # If the leaves differ, an earlier write of this batch has already stored the cutoff.
         _, cutoffs_leaf = self._deadlines.leaves(name)
         if state.cutoffs_leaf == cutoffs_leaf:
             resumed = {replica: expired_writes(state.cutoffs, latest.time).get(replica, 0)}
             self.add(name, latest._replace(resumed=resumed, is_final=True))
 
     def set_deadline(self, name: str, at: int | None) -> None:
-        """Replace the deadline of `name` with the time `at`. None cancels the deadline."""
+        """Replace the deadline of `name` with `at`, in nanoseconds. None cancels the deadline."""
         if name not in self._names.expired:
             written = self._deadlines.set(name, at)
             if at is not None:
+                # Register the deadline directly, which saves a refresh.
                 if name not in self._names.upcoming:
                     self._store.timed_names[data_prefix(name)] = name
                 self._names.upcoming[name] = written
@@ -62,13 +69,16 @@ class CutoffWriter:
         else:
             self.before_write(name)
             state = self._names.expired[name]
+            # A member with a faster clock may have made a cutoff final that is not due here yet.
+            # Retract it, because the new deadline replaces the deadline of that cutoff.
             final = [cutoff for cutoff in state.cutoffs.values() if cutoff.is_final]
             self._retract(name, [cutoff for cutoff in final if cutoff.time > state.expired_at])
             # A deadline must follow the latest cutoff, which protects the writes made since.
+            # If it falls short by no more than ordinary clock skew, move it just past the cutoff.
             earliest = (state.expired_at + 1) * MILLISECOND
             if at is not None and 0 < earliest - at <= MIN_CLOCK_STEP_NS:
                 at = earliest
-            # With an earlier timestamp, the write would look like an extension.
+            # Stamp the write after the expiry, or it would look like an extension made in time.
             self._deadlines.set(name, at, min(state.expired_at * MILLISECOND, MAX_TIMESTAMP))
         if not self._store.in_batch:
             self._names.refresh(name)

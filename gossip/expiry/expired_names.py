@@ -118,6 +118,7 @@ class ExpiredNames:
         """Decide which writes of `name` are hidden. `HiddenWrites.advance` applies the result."""
         deadlines, cutoffs = leaves = self._deadlines.leaves(name)
         prefix, was_expired = data_prefix(name), name in self.expired
+        # The first write of the leaf is the latest. It is either a deadline or a cancellation.
         upcoming = deadlines[:1] if deadlines and is_deadline(deadlines[0]) else ()
         dropped = self._dropped_by_old_member(name, deadlines) if was_expired else []
         if not (deadlines or cutoffs or dropped):
@@ -204,6 +205,7 @@ class ExpiredNames:
         if latest.resumed.keys() - {self._store.replica}:
             # Another process has written after the deadline, and its writes must be visible.
             return False
+        # `remaining` has the deadlines and cancellations that did not expire with the cutoff.
         is_deadline_replaced = latest.is_final or bool(state.remaining)
         # A local write also makes the cutoff final, but must not reveal what was hidden until now.
         has_resumed_while_hiding = state.hides_arrivals and self._store.replica in latest.resumed

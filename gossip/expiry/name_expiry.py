@@ -4,6 +4,10 @@ Every member hides a name at its deadline: from a timer, or earlier if the appli
 first. To *refresh* a name is to decide again which of its writes are hidden. The member lists these
 writes in a *cutoff*, and *publishes* it by writing it to the store, so that they can be removed.
 
+A refresh only decides. `_hidden.advance` then hides or reveals the keys. `_names.upcoming` has the
+deadlines that have not passed, and `_names.expired` has the names with cutoffs. Deadlines and
+cutoffs are stored in internal maps, whose `run_callbacks` reports each change to `_on_changed`.
+
 A name moves through three queues:
 
     _changed    An update or an access has affected the name. `run_pending` schedules it again.
@@ -122,6 +126,7 @@ class NameExpiry:
         keys = self._store.queues.changed_internal_keys
         for section in (DEADLINES_SECTION, CUTOFFS_SECTION):
             for key in [key for key in keys if key.startswith(section)]:
+                # Loading is not an update, so keep this key from reaching `_on_changed`.
                 del keys[key]
                 if isinstance(name := decode_key(key[len(section) :]), str):
                     self.is_used = True
@@ -129,6 +134,7 @@ class NameExpiry:
         self._follow_members()
         for name in self._changed:
             self._names.recover(name, persistence.save_time())
+        # The time of a commit tells the next run whether the saved writes preceded a deadline.
         persistence.needs_save_time = lambda: self._names.expired
 
     # Collecting the changed names.
@@ -198,8 +204,9 @@ class NameExpiry:
             for name, is_updated in changed.items():
                 if is_updated and (name not in names.expired or names.is_stale(name)):
                     names.refresh(name)
-                # After a restart, `recover` treats all saved writes as expired if no cutoff is
-                # stored. The local cutoff can thus wait until an update or another cutoff arrives.
+                # If the disk has a passed deadline and no cutoff, a restart expires all saved
+                # writes of the name. That is correct until an update arrives, so publishing can
+                # wait. If any cutoff is stored, a restart relies on it, so it must be complete.
                 if name in names.expired and (is_updated or names.has_stored_cutoffs(name)):
                     self._publish(name)
                 self._schedule(name, now)
@@ -211,6 +218,7 @@ class NameExpiry:
         store = self._store
         # An observer that only reads must not become a writer.
         is_reader = self._membership.me.is_observer and not store.context.last(store.replica)
+        # The maps are closed during a batch, and once the store is frozen after a leave.
         return self._maps.is_open and not is_reader
 
     def _publish(self, name: str) -> None:
@@ -279,7 +287,7 @@ class NameExpiry:
             self._names.refresh(name)
             budget -= KEYS_PER_NAME + self._hidden.advance(data_prefix(name), budget)
             if name not in self._names.expired:
-                # The name may just have been revealed, and then needs no more tracking.
+                # If `advance` has revealed the last key, another refresh can end the tracking.
                 self._names.refresh(name)
             elif self._names.has_stored_cutoffs(name):
                 self._publish(name)
@@ -295,7 +303,11 @@ class NameExpiry:
         return self._legacy.may_be_due()
 
     def remove_late_writes(self, now: int) -> None:
-        """Record the expired writes that only this member may know, before the store is frozen."""
+        """Record the expired writes that only this member may know, before the store is frozen.
+
+        This publishes cutoffs, also for deadlines that are about to pass. It removes writes only
+        under the rules of release 0.5.
+        """
         if not (self.is_used and self._may_publish()):
             return
         self._maps.run_callbacks()

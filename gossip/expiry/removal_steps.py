@@ -128,6 +128,7 @@ class RemovalSteps:
 
     def _removable_writes(self, state: ExpiredName) -> Bounds:
         """Return the bounds of the writes that can be removed without waiting for stability."""
+        # An irrevocable cutoff absorbs all earlier cutoffs, so only the first can be irrevocable.
         first = next(iter(state.cutoffs.values()), None)
         if first is None or not first.is_irrevocable:
             return {}
@@ -139,6 +140,7 @@ class RemovalSteps:
     def _remove(self, name: str, bounds: Bounds, max_keys: int) -> int:
         """Remove hidden writes within `bounds`, and return the number of keys that changed."""
         removal = self._hidden.take_removal(data_prefix(name), bounds, max_keys)
+        # `kept` maps every affected key to its surviving writes, even if it has none.
         if removal.kept:
             self._store.remove_hidden(removal)
         return len(removal.kept)

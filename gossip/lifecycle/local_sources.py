@@ -2,6 +2,9 @@
 
 The driver can see two things that the protocol cannot: which processes of the application exist,
 even if they are paused, and what the other subdirectories of a shared data directory hold.
+
+The driver merges the replicated data of those subdirectories itself (`LocalSources`). Shards move
+only between members, so a member must run on each subdirectory that has any (`StartupPlacement`).
 """
 
 from __future__ import annotations
@@ -65,7 +68,10 @@ class LocalSources:
 
 
 class StartupPlacement(Placement):
-    """A placement whose participants are incomplete until the local directories take part.
+    """Assigns shards to members, and waits for a member on each local directory with shards.
+
+    A *participant* is a member that takes part in sharding. A shard's replica is *complete* once it
+    has caught up with the other participants, and may then report a key as missing.
 
     Sharded calls and catch-up wait until the participants are known. Otherwise the replicas of an
     outdated subdirectory would count as complete, although another subdirectory has newer entries.
@@ -76,7 +82,7 @@ class StartupPlacement(Placement):
         self.expected_directories: set[str] = set()
         """The IDs of the local directories with shards. It is cleared once all have a member."""
         self.is_needed = False
-        """Whether the application has made a sharded call."""
+        """Whether the application has made a sharded call, so that the driver must hurry."""
 
     def expect_directories(self, ids: Iterable[str]) -> None:
         """Replace `expected_directories`."""
@@ -97,6 +103,7 @@ class StartupPlacement(Placement):
                 directory for directory, name in present.items() if not inventory_of(name).shards
             }
             # A running cluster that has every shard does not depend on stopped members.
+            # `reliable_shards` is a bitmap of the complete replicas of an unsuspected participant.
             has_every_shard = union(map(self.reliable_shards, self.statuses)) == all_shards()
             if has_every_shard or self.expected_directories.issubset(present):
                 self.expected_directories = set()

@@ -140,6 +140,7 @@ class Provenance:
 
     def _is_taken_over_again(self, replica: str) -> bool:
         """Return whether this restore is a takeover of the cluster that `replica` belonged to."""
+        # The replaced cluster may itself have taken the replica over from an earlier cluster.
         was_inherited = (
             self._is_from_replaced_cluster and replica in self._backup_imports.taken_over
         )
