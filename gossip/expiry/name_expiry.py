@@ -298,11 +298,11 @@ class NameExpiry:
     def may_be_due(self) -> bool:
         """Return whether a name may be due under the rules of release 0.5.
 
-        A leaving member must then catch up before it calls `remove_late_writes`.
+        A leaving member must then catch up before it calls `prepare_leave`.
         """
         return self._legacy.may_be_due()
 
-    def remove_late_writes(self, now: int) -> None:
+    def prepare_leave(self, now: int) -> None:
         """Record the expired writes that only this member may know, before the store is frozen.
 
         This publishes cutoffs, also for deadlines that are about to pass. It removes writes only
