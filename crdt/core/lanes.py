@@ -1,5 +1,7 @@
 """Names the counter parts that a cluster member writes.
 
+A counter is the sum of its *parts*, each of which holds the running totals of one writer.
+
 A *lane* is the exclusive right to write one part of every `PNCounter`. Every restart of a node
 creates a new replica, so parts named after replicas would accumulate without bound. A lane instead
 passes from one process to the next, and the new owner continues its totals.
@@ -8,6 +10,10 @@ passes from one process to the next, and the new owner continues its totals.
 A fully reset part is never continued, because its owner may have garbage-collected it. The next
 increment starts a part under a fresh key: `LANE/REPLICA.NUMBER`, or `LANE/NUMBER` if the replica
 created the lane.
+
+A reset part remains as a tombstone. If a member other than the lane's owner removes it, the totals
+are kept in case the owner returns: in `erased` after an erasure, and otherwise in the *archive*. A
+lane also carries an ID for writes to shards, so that restarts do not grow their causal contexts.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Log compaction: catching up without paying for the updates that were overwritten.
 
+The *log* maps each recent dot to its key. A dot is normally *truncated* from it once it is
+*stable*, which means that all replicas have it. A *batch* is an atomic group of writes, and a
+*range sync* compares the whole store, one key range at a time.
+
 An ordinary message names the key of every dot that it covers. A *compacted delta* instead has all
 keys that a peer is missing, as of one instant, and names only each replica's last dot for each key.
 The peer merges the delta atomically, and adopts the sender's whole causal context. Each dot thus
@@ -119,6 +123,7 @@ class CompactedLog:
         The store must have every dot of the context for which the sender has built the delta.
         """
         kernel, known = self._kernel, parts[-1].known
+        # The draft collects the changes to the replica's state, which are then applied at once.
         draft = kernel._draft()
         new_dots = CausalContext(known.beyond(kernel.context))
         keys: dict[Dot, bytes] = {}
@@ -126,6 +131,7 @@ class CompactedLog:
             kernel.clock.observe(stamps(part))
             self._range_merger.check_late_writes(part)
             for key, entry, key_context in part.leaves():
+                # Recording no dots marks the key as changed without adding to the log.
                 if draft._join_leaf(key, entry, key_context, known):
                     draft._record_dots(key, [])
                 for replica, _, counter in covered_dots(entry, key_context):
@@ -137,6 +143,7 @@ class CompactedLog:
                         draft._record_dots(key, [(replica, counter, counter)])
         draft.context.merge(known)
         for part in parts:
+            # `beyond` has the dots that the sender has seen for this key in addition to `known`.
             for key, (_, beyond) in part.key_contexts.items():
                 if beyond and draft._add_extra_context(key, beyond):
                     draft._record_dots(key, [])

@@ -2,6 +2,11 @@
 
 Each message lists the batches that it depends on, so that the receiver can reject a message that
 would expose part of a batch (see `batch.py`).
+
+A *batch* is an atomic group of writes, identified by its span of dots. A *leaf* is a key with its
+live writes, and a *range sync* copies the store one key range at a time. The log maps recent dots
+to their keys. A batch that is not in the log may have changed any key, so while a receiver may lack
+it, it is a *global dependency* of all messages.
 """
 
 from __future__ import annotations
@@ -58,13 +63,19 @@ class MessageBuilder:
     def encode(
         self, keys: KeysToSend, size: int, *, for_range_sync: bool, is_recent: bool
     ) -> Iterator[tuple[list[bytes], bytes]]:
-        """Yield messages of about `size` bytes, as `Store.encode_messages` describes."""
+        """Yield messages of about `size` bytes, each with its keys.
+
+        With `for_range_sync`, messages may split batches. `is_recent` says that the keys have just
+        been overwritten, so they cannot expose part of a batch that was truncated from the log.
+        """
         batches_by_key: dict[bytes, list[Span]] = {}
         if for_range_sync:
             groups = [[key] for key in keys]
             shared_batches = self._log.batches.latest()
         else:
             groups, batches_by_key = self._group_by_batch(keys)
+            # Compacted and evicted updates are not in the log, but some members may still lack
+            # them.
             is_recent = is_recent and not (
                 self._log.compacted.has_batches or self._log.evicted.dots
             )

@@ -1,4 +1,8 @@
-"""Plans the response to a pull, so that each key is sent once however often it was overwritten."""
+"""Plans the response to a pull, so that each key is sent once however often it was overwritten.
+
+In a *pull*, a peer sends its causal context to request the updates that it is missing. A *batch* is
+an atomic group of writes, identified by its span of dots. Its keys must be sent together.
+"""
 
 from __future__ import annotations
 

@@ -38,7 +38,8 @@ class GCounter(Counter):
             return self._change([])
         full_key = self._prefix + self.replica.encode()
         if self._name_prefix in self._kernel.timed_names:
-            # A hidden part must stay intact, because it may be revealed again.
+            # An expired counter's parts are hidden from `entries`, and reappear if another member
+            # has extended the deadline. Use a new key, so that a hidden part stays intact.
             while full_key not in self._kernel.entries and self._kernel.live_writes(full_key):
                 full_key += b"+"
         total = self._total(self._kernel.entries.get(full_key, ())) + n

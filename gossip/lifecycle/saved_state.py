@@ -1,4 +1,10 @@
-"""Interprets the records of another member's data directory, without running that member."""
+"""Interprets the records of another member's data directory, without running that member.
+
+The records hold the store, which all members replicate, and the member's replicas of shards. A
+marker record says that such a replica is *complete* (caught up) or *retained* (kept as a spare
+after a handoff). The store's causal context is encoded relative to a *baseline*, a set of dots that
+is saved separately.
+"""
 
 from __future__ import annotations
 
@@ -83,10 +89,15 @@ def has_counter_rights(records: Mapping[bytes, bytes]) -> bool:
 
 
 def key_ranges(source: Store, target: Store) -> Iterator[tuple[Range, Fragment]]:
-    """Yield all of `source` as a range sync would deliver it to `target`."""
+    """Yield all of `source` in consecutive key ranges, for a merge into `target`.
+
+    The caller must merge each range before it takes the next. The generator then records in
+    `target` which of the merged writes have expired under a deadline in `source`.
+    """
     if source.context.baseline is not NO_BASELINE:
         target.learn_baseline(source.context.baseline)
     deadlines = SavedDeadlines(target)
+    # A key without a value may still have a removal or a causal context of its own.
     keys = sorted({*source.entries, *source.removals, *source.extra_contexts})
     for start in range(0, len(keys) or 1, MERGE_SLICE_KEYS):
         end = start + MERGE_SLICE_KEYS

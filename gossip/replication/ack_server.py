@@ -1,4 +1,9 @@
-"""Acknowledges updates once this member has them. `ack_client.py` sends the requests."""
+"""Acknowledges updates once this member has them. `ack_client.py` sends the requests.
+
+A request lists the required updates. If they come from many writers, it has a hash of the causal
+context instead. If that hash differs here, the response acknowledges nothing, and the client
+repeats the request with a list.
+"""
 
 from __future__ import annotations
 

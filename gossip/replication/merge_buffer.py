@@ -1,4 +1,8 @@
-"""Merges received fragments, and buffers those that have overtaken an update they depend on."""
+"""Merges received fragments, and buffers those that have overtaken an update they depend on.
+
+A *fragment* is a delta: some keys with their writes and a causal context. A *short context* names
+only the updates that those keys depend on, and a *batch* is an atomic group of writes.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +70,7 @@ class MergeBuffer:
             return Outcome.TOO_EARLY
         if store.is_missing_batches(fragment):
             return Outcome.TOO_EARLY
+        # Only the full context shows whether the sender has garbage-collected a local write.
         if sender is not None and needs_full_context(store, fragment):
             return Outcome.NEEDS_FULL_CONTEXT
         store.join(fragment)
