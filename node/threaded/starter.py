@@ -85,13 +85,13 @@ class Starter:
 
     def start(self) -> None:
         """Start the node now, or defer the start to the first call."""
-        node = self._owner
+        owner = self._owner
         is_rejoining = self._state.is_rejoining and not self._state.is_stop_requested
         self._state.on_start()
         # Code written for any process also calls `start` in a child that rejoins. That call waits
         # for the rejoin, instead of failing because the node is already running.
-        if is_rejoining and (node._thread is None or node._is_thread_alive):
-            node._require_thread().started.result()
+        if is_rejoining and (owner._thread is None or owner._is_thread_alive):
+            owner._require_thread().started.result()
         elif not self._is_in_fork_server and fork_server.is_fork_server():
             self._defer_to_workers()
         elif self._is_imported_by_pool_worker():
@@ -136,30 +136,30 @@ class Starter:
 
     def _leave_before_fork(self) -> None:
         """Stop a node that the import has used in a fork server, which does no work itself."""
-        node = self._owner
-        if self._is_in_fork_server and node._thread is not None:
-            if node._is_thread_alive:
-                self.worker_setup.tags = dict(node.tags)
-            node._thread.stop()
-            node._thread.exited.result()
+        owner = self._owner
+        if self._is_in_fork_server and owner._thread is not None:
+            if owner._is_thread_alive:
+                self.worker_setup.tags = dict(owner.tags)
+            owner._thread.stop()
+            owner._thread.exited.result()
 
     def before_server_fork(self) -> None:
         """Save the tags for the workers of this master, and leave if it runs as another user."""
-        node = self._owner
-        if node._thread is None or not node._is_thread_alive or node.phase != "running":
+        owner = self._owner
+        if owner._thread is None or not owner._is_thread_alive or owner.phase != "running":
             return
-        self.worker_setup.tags = dict(node.tags)
-        if self._started_as_worker_user and node.config.application is not None:
+        self.worker_setup.tags = dict(owner.tags)
+        if self._started_as_worker_user and owner.config.application is not None:
             # The processes of an application find each other through files of a single user, so
             # root cannot stay. Without a disk, the node waits in the background until a worker has
             # the data that the import has written.
-            if node.config.data_dir is None:
-                node._runtime.config = replace(
-                    node._runtime.config, handover=FIRST_WORKER_TIMEOUT_SECONDS
+            if owner.config.data_dir is None:
+                owner._runtime.config = replace(
+                    owner._runtime.config, handover=FIRST_WORKER_TIMEOUT_SECONDS
                 )
-            node._thread.stop()
-            if node.config.data_dir is not None:
-                node._thread.exited.result()
+            owner._thread.stop()
+            if owner.config.data_dir is not None:
+                owner._thread.exited.result()
 
     # After a fork, in the child.
 
@@ -190,15 +190,15 @@ class Starter:
             self.worker_setup = WorkerSetup()
 
     def _rejoin_through_parent(self, siblings: Siblings, *, parent_has_stopped: bool) -> None:
-        node = self._owner
+        owner = self._owner
         # The phase is "new" if the parent was itself a child that had not rejoined yet. The address
         # of the earlier ancestor is then kept.
-        if node._node.phase != "new":
-            self._parent_address = node._node.address
+        if owner._node.phase != "new":
+            self._parent_address = owner._node.address
         self._prepare_to_rejoin(siblings)
         if parent_has_stopped:
             # The parent cannot send its data anymore, so the first call must not wait for it.
-            node._runtime.parent_context = None
+            owner._runtime.parent_context = None
         process_family.when_worker_is_set_up(self._schedule_rejoin)
 
     def _schedule_rejoin(self) -> None:
@@ -212,15 +212,15 @@ class Starter:
 
     def _prepare_to_rejoin(self, siblings: Siblings) -> None:
         """Make the first call start the node as a separate member."""
-        node = self._owner
-        node.config = siblings.config(node.config, self._parent_address)
+        owner = self._owner
+        owner.config = siblings.config(owner.config, self._parent_address)
         setup, self.worker_setup = self.worker_setup, WorkerSetup()
         if setup.tags is not None:
-            node.config = replace(node.config, tags=setup.tags)
+            owner.config = replace(owner.config, tags=setup.tags)
         # Switch runtimes now, because a call binds to the node before it takes the lock.
-        node._use_runtime(node._runtime.successor_in_child(node.config))
+        owner._use_runtime(owner._runtime.successor_in_child(owner.config))
         for topic, handler in setup.handlers.items():
-            node._runtime.messaging.answer(topic, handler and in_worker_thread(handler))
+            owner._runtime.messaging.answer(topic, handler and in_worker_thread(handler))
         self._start_on_first_call()
 
     # The deferred start.
@@ -235,18 +235,18 @@ class Starter:
 
         The start serves all threads, so it continues if this caller is interrupted.
         """
-        node = self._owner
+        owner = self._owner
         # The node's own thread cannot wait for the start.
-        if node._lock.held_by_caller:
+        if owner._lock.held_by_caller:
             return
         with start_lock:
-            if node._thread is not None:
-                node._thread.started.result()
+            if owner._thread is not None:
+                owner._thread.started.result()
             elif self._state.is_stop_requested:
                 raise left_error()
             else:
                 with process_family.as_service_user() as self._started_as_worker_user:
-                    node._start_thread().started.result()
+                    owner._start_thread().started.result()
 
     def _rejoin_soon(self) -> None:
         """Join the cluster even without a call, unless this process soon exits or calls `exec`."""
