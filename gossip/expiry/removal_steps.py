@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from coterie.crdt import Store
-from coterie.crdt.core.fragment import PAYLOAD
+from coterie.crdt.core.fragment import PAYLOAD, dots, union
 from coterie.crdt.store.hidden_writes import Bounds, is_covered
 
 from .cutoff_writer import CutoffWriter
@@ -94,7 +94,12 @@ class RemovalSteps:
             is_relevant = time == state.expired_at or (time in upcoming and not cutoff.is_retracted)
             if is_relevant and not cutoff.is_confirmed:
                 return Wait.CONFIRMATION
-        state.barrier = state.barrier or self._store.context.copy()
+        if state.barrier is None:
+            # In a range sync, the cutoff arrives before its writes and is not in the context yet.
+            # A new member's empty context would be stable at once, and the member would remove the
+            # cutoff without the writes, which would then be visible everywhere.
+            records = dots(state.cutoffs_leaf + state.deadlines_leaf)
+            state.barrier = union(self._store.context, records)
         return Wait.STABILITY
 
     def _remove_whole_name(self, name: str, max_keys: int) -> bool:

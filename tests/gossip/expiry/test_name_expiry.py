@@ -6,7 +6,13 @@ from random import Random
 import pytest
 
 from coterie.crdt import GCounter
-from coterie.gossip.expiry.deadlines import CUTOFFS_SECTION, DEADLINES_SECTION, data_prefix
+from coterie.crdt.store.range_merger import RangeMerger
+from coterie.gossip.expiry.deadlines import (
+    CUTOFFS_SECTION,
+    DEADLINES_SECTION,
+    cutoffs_key,
+    data_prefix,
+)
 from coterie.gossip.expiry.entry_expiry import MAX_EXPIRED_KEYS_PER_SLICE
 from coterie.gossip.lifecycle.saved_state import key_ranges, load_store
 from coterie.gossip.timing import SECOND
@@ -473,3 +479,34 @@ def test_expired_name_is_serialized_as_empty_before_any_timer_has_run():
     counter = peer.counter("quota")
     net.now += 2 * SECOND
     assert type(counter).from_bytes(counter.to_bytes(), "copy").value == 0
+
+
+def test_new_member_keeps_a_cutoff_whose_writes_it_has_not_downloaded_yet(monkeypatch):
+    """The new member has the lowest name, so it is the first to remove expired names."""
+    net, (a, _, _) = cluster()
+    a.set("name").add("expired")
+    expire(net, a, "name", 30)
+    net.run(20)
+    # An absent directory keeps the cutoff from becoming stable.
+    net.kill("n2")
+    net.run(15)
+    join_range = RangeMerger.join_range
+
+    def stall_before_name(merger, key_range, fragment):
+        low, high = key_range[0], data_prefix("name")
+        entries = {key: entry for key, entry in fragment.entries.items() if key < high}
+        if low < high:
+            join_range(merger, (low, high), fragment._replace(entries=entries))
+
+    monkeypatch.setattr(RangeMerger, "join_range", stall_before_name)
+    new = net.peer("a0", join=[address_of("n0")], recovered={})
+    net.run(2)
+    assert new.store.range_merger.progress is not None
+    assert not a.set("name").value
+    assert cutoffs_key("name") in new.store.entries
+    monkeypatch.undo()
+    restart(net, "n2")
+    net.run(60)
+    for peer in net.peers.values():
+        assert not peer.set("name").value
+        assert cutoffs_key("name") not in peer.store.entries
