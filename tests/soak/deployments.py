@@ -139,7 +139,9 @@ def run_history(seed: int, plan: Plan, **overrides: object) -> list[str]:
     command = " ".join(["--history", str(seed), "--operations", *performed])
     outcome = f"FAILED, logs in {directory}" if failures else "passed"
     kind = "Config.local, " * is_local
-    print(f"{command}: {outcome}\n  {kind}{setup}\n  {dict(counts)}", flush=True)
+    print(
+        f"{command}: {outcome}", f"{kind}{setup}", dict(counts), *failures, sep="\n  ", flush=True
+    )
     if not failures:
         shutil.rmtree(directory)
     return [f"history {seed}: {failure}" for failure in failures]

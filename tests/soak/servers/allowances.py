@@ -22,5 +22,10 @@ SHARD_TIMEOUT_SECONDS = 20
 AGREEMENT_TIMEOUT_SECONDS = 30
 """The time until all workers list the same members, and each key has exactly one owner."""
 
-SERVER_ERROR_PATTERN = re.compile(r"Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal 9")
-"""Matches Celery's report of a worker that the history has killed."""
+SERVER_ERROR_PATTERN = re.compile(
+    r"^.* Process 'ForkPoolWorker-\d+' pid:\d+ exited with 'signal 9.*"
+    r"|^.* WorkerLostError\('Worker exited prematurely: signal 9.*\n(?:(?!\d{4}-).*\n)+?"
+    r"billiard.exceptions.WorkerLostError.*",
+    re.MULTILINE,
+)
+"""Matches Celery's reports of a worker that the history has killed, and of that worker's task."""

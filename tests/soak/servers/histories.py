@@ -229,8 +229,7 @@ def run_server_history(seed, operations=()):
                 failures.append(f"step {step} ({name}): {error!r}")
                 (directory / "traceback").write_text(traceback.format_exc())
                 break
-        errors = ERROR_LINE_PATTERN.findall(site.log.read_text())
-        failures += [line for line in errors if not SERVER_ERROR_PATTERN.search(line)]
+        failures += ERROR_LINE_PATTERN.findall(SERVER_ERROR_PATTERN.sub("", site.log.read_text()))
     outcome = f"FAILED, logs in {directory}" if failures else "passed"
     print(f"  {outcome} after {time.monotonic() - began:.0f} s", flush=True)
     if not failures:
