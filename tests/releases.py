@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 import coterie
+from coterie.gossip.member import PROTOCOL
 from tests.deploy.container import ROOT
 
 NEXT = {
     "gossip/member.py": {
-        "\nPROTOCOL = 5": "\nPROTOCOL = 6",
+        f"\nPROTOCOL = {PROTOCOL}": f"\nPROTOCOL = {PROTOCOL + 1}",
         # Each claim has extra bytes, and each probe carries a message type that earlier releases do
         # not know.
         "return SESSION_KEY_PREFIX + public": "return SESSION_KEY_PREFIX + public + b'later'",
@@ -31,8 +32,8 @@ NEXT = {
     "gossip/wire/messages.py": {
         "class Nack(": "class Later(NamedTuple):\n    text: str\n\n\nclass Nack(",
         "    17: (Admission,": "    200: (Later, (name,)),\n    17: (Admission,",
-        "    16: (AdmissionRequest, (_hash,)),": "    16: (AdmissionRequest, (_hash, u64)),",
-        "response can omit it.\"\"\"\n": "response can omit it.\"\"\"\n"
+        "(AdmissionRequest, (_hash, integer(1)))": "(AdmissionRequest, (_hash, integer(1), u64))",
+        "should name members.\"\"\"\n": "should name members.\"\"\"\n"
         "    later: int = 7\n",
     },
 }  # fmt: skip
