@@ -24,7 +24,7 @@ from coterie.sim.app import SimulatedCluster, run
 MEMBERS = 4
 KEYS_PER_MEMBER = 500
 
-RATES = (100, 1_000, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000)
+RATES = (100, 1_000, 5_000, 7_500, 10_000, 15_000, 20_000, 30_000, 50_000, 100_000)
 """The writes per second of the whole cluster. They are tried in order until one is too high."""
 
 TRIAL_SECONDS = 5.0
@@ -60,6 +60,9 @@ def sustained_rate(progress: Progress, *, disks: bool) -> Iterator[Measurement]:
     setup = f"{MEMBERS} members {'with disks' if disks else 'in memory'}"
     sustained = 0
     with TemporaryDirectory() as path, Members(MEMBERS, Path(path) if disks else None) as cluster:
+        # The first call makes each member import this module, which would count as lag.
+        for member in cluster.running:
+            member.call(write_evenly, 1, 0.0)
         for rate in RATES:
             progress(f"{setup}, {rate:,} writes per second")
             trial = run_trial(cluster, rate)
