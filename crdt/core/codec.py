@@ -1,15 +1,27 @@
 """The binary encoding of fragments: canonical, compact, and safe to decode from untrusted input.
 
+A *fragment* is a delta or a full state of a CRDT: some keys, each with its live writes, and the
+causal context under which they were read. A write is `(timestamp, replica, counter, payload)`, and
+its *dot* is `(replica, counter)`. A *span* is a run of consecutive dots of one replica.
+
 A message is one version byte followed by a msgpack array:
 
     [kind, replicas, complete, known, live, keys, stamps, payloads, key_contexts, batches?]
 
+    kind       the number of the CRDT type
+    complete   whether this is a full state, in which an absent key has no live writes
+    known      the causal context that applies to every key of the fragment
+    batches    the dots of the atomic groups of writes that the receiver must have in full
+
 `live` holds the dots of the live writes, sorted by replica and counter. The next three columns hold
 the keys, timestamps and payloads of those writes in the same order, which compresses well because
 consecutive writes of a replica tend to be similar. `key_contexts` is `[[key, covered, beyond], …]`,
-sorted by key. `replicas` lists each replica name once, and all other fields refer to replicas by
-index. A causal context is encoded as `[index, low, length - 1, …]`. `batches` has the same form and
-is omitted when empty.
+sorted by key. `covered` has dots of overwritten or removed writes of the key, which the receiver
+may add to its own context. `beyond` has the dots seen for this key in addition to `known`.
+
+`replicas` lists each replica name once, and all other fields refer to replicas by index. A causal
+context is encoded as its spans, `[index, low, length - 1, …]`. `batches` has the same form and is
+omitted when empty.
 
 Each column packs many values into a few msgpack objects, which C code decodes in a single pass:
 
@@ -25,9 +37,9 @@ that the decoder allocates is bounded by the size of its input.
 
 The encoding is canonical: equal fragments encode to equal bytes.
 
-Cluster members can also encode `known` relative to a baseline that both sides have. Such a message
-starts with a different version byte and the baseline's ID, and `known` contains only the dots
-beyond the baseline.
+Cluster members can also encode `known` relative to a *baseline*, a set of dots that both sides
+have. Such a message starts with a different version byte and the baseline's ID, and `known`
+contains only the dots beyond the baseline.
 """
 
 from __future__ import annotations
@@ -68,9 +80,9 @@ BASELINE_FORMAT = 3
 """The version byte of a fragment that is encoded relative to a baseline."""
 
 MAX_EXTRA_CONTEXT_SPANS = 2**20
-"""Maximum number of spans that one message may add to the receiver's extra contexts. The receiver
-copies `known` for each key that is ahead of it, so without a limit a short message could consume a
-lot of memory.
+"""Maximum number of spans that one message may add to the receiver's *extra contexts*, which hold
+the dots seen for a single key. The receiver copies `known` for each key that has `beyond` dots, so
+without a limit a short message could consume a lot of memory.
 """
 
 pack_small: Callable[[Any], bytes] = msgpack.Packer().pack
@@ -169,6 +181,9 @@ def encode_write(kind: int, key: bytes, update: LocalUpdate) -> bytes:
 
 def _delta_template(kind: int, base: BaseContext) -> tuple[bytes, list[int], int]:
     """Precompute what the deltas of all updates that share `base` have in common.
+
+    `base` is a snapshot of the causal context. Each of these updates has seen that snapshot and the
+    earlier updates of its own replica, so their contexts differ only in the end of one span.
 
     Returns:
         The leading bytes of the message, the flattened spans of its context, and the offset of the

@@ -14,6 +14,12 @@ a new batch into the same message. A receiver that is missing an earlier batch g
 at the latest with the next pull, whose response includes every key of every batch that the receiver
 has only in part.
 
+The store's *log* maps each recent dot to its key, and a *pull* requests missing updates from that
+log. A dot is normally *truncated* from the log once it is *stable*, which means that all replicas
+have it. A replica can also catch up through a *range sync*, which compares all keys by hashes, or
+through a *compacted delta*, which omits overwritten updates. Neither reveals which keys a batch
+changed, so every message of that replica then depends on the batch, until the batch is stable.
+
 **All writes in a batch share one timestamp.** If two concurrent batches write the same registers or
 map entries, the same batch therefore wins for all of them.
 
@@ -106,7 +112,7 @@ class OpenBatch:
         self.originals: dict[bytes, tuple[Entry, Entry]] = {}
         """The live writes and the removals of every modified key, from before the batch."""
         self.accessed_names: set[str] = set()
-        """The names with deadlines that the block has used."""
+        """The names of the values that the block has used and that have an expiry deadline."""
         self.is_aborted = False
         """Whether the batch was rolled back because the node needed the store while it was open."""
         self._task = block.caller()

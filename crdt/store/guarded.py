@@ -2,7 +2,11 @@
 
 All mutations go through the node's lock. If several threads may call the node, `Guarded` returns
 generated subclasses of the CRDT types whose reads take the lock too. A mutation then cannot
-interleave with a read that examines several leaves.
+interleave with a read that examines several *leaves*. A leaf is one key of the store, such as a map
+entry or a set element.
+
+A value is a *view*: it holds no data, and reads the keys with its `_prefix` from its `_kernel`,
+which is the store.
 
 The lock (`node/concurrency/node_lock.py`) has two levels. `caller_lock` excludes other threads.
 `critical_section` marks an operation in progress: if a signal handler mutates a value meanwhile,
@@ -173,8 +177,9 @@ def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
                     lock.dequeue()
                 if is_single_lookup:
                     return method(self, *args, **kwargs)
-                # A name with a deadline may have just expired. Only the outermost operation may
-                # hide it, because an operation must see the same state until it ends.
+                # `timed_names` has the values with an expiry deadline. If this value's deadline has
+                # just passed, `before_access` hides its writes from readers. Only the outermost
+                # operation may do so, because an operation must see the same state until it ends.
                 timed_names = self._kernel.timed_names
                 is_timed = (
                     self._name_prefix in timed_names and not lock.critical_section._is_owned()

@@ -1,7 +1,9 @@
 """Frees the tombstones of counter parts whose lane has no owner, as after a crash.
 
-A counter has one *part* for each *lane*, which only one process at a time owns and increments. A
-reset leaves a tombstone with the part's totals, so that only later increments count.
+A counter is the sum of its *parts*, each of which holds the running totals of one writer. A *lane*
+is the exclusive right to write one part of every counter, and passes from process to process. A
+reset leaves a tombstone with the part's totals, so that only later increments count. A part is
+*visible* while it counts toward the value, and a tombstone is *stable* once all members have it.
 
 Only the owner of a lane knows that a reset part has no later version. Such a version can be in any
 copy of a data directory, or in a backup, and would count in full if the tombstone were simply gone.
@@ -15,6 +17,11 @@ No exact rule can therefore forget the totals that were reset, but they need onl
 
 `tests/crdt/maintenance/test_archive_model.py` checks these rules. They hold even if the owner is
 still running, so the choice of lanes, members and times affects only the cost.
+
+This module takes its work from two tables of the `LaneWriter`. The store's garbage collector adds
+each stable tombstone to `tombstones`, for rule 1. The store adds each changed key that may belong
+to an archived lane to `unchecked_parts`, for rule 3. `work.add("lanes")` requests another call of
+`run_pending`.
 """
 
 from __future__ import annotations
@@ -41,7 +48,9 @@ from coterie.gossip.peer_context import PeerContext
 from coterie.gossip.timing import MILLISECOND, SECOND
 
 ARCHIVE_DELAY_NS = 60 * SECOND
-"""How long stable tombstones accumulate before they are archived, unless the horizon is short."""
+"""How long stable tombstones accumulate before they are archived. The delay is at most a quarter of
+`Timing.horizon`, the time for which the cluster waits for an absent member.
+"""
 
 MAX_TOMBSTONES_PER_SLICE = 500
 MAX_BLOCKS_PER_SLICE = 8
@@ -75,6 +84,7 @@ class ArchivedParts:
         self._visible_parts: dict[str, dict[bytes, None]] = {}
         """The keys of the visible parts in `LaneWriter.archived_lanes`, by block."""
         self._has_new_lane = False
+        """Whether a lane has entered the archive since the last scan of the store's keys began."""
         self._unscanned_keys: list[bytes] = []
         """The keys that may be missing from `_visible_parts`, because their lane is new there."""
 
@@ -91,6 +101,7 @@ class ArchivedParts:
         me = self._membership.me
         if self._writer.tombstones and "archive" not in self._timers and not me.is_observer:
             # The members wait for different times, so the first member usually does all the work.
+            # An observer is a member that takes no work.
             others = self._membership.others()
             rank = sum(other.name < me.name and not other.is_observer for other in others)
             self._timers.set("archive", now + (1 + rank) * self._delay, self._start_archiving)

@@ -1,7 +1,9 @@
 """The replicated state of `Node.expire`: the deadlines of names, and their cutoffs.
 
+A *name* identifies a replicated value, and its *deadline* is the time at which the value expires.
 A deadline is an entry in a last-writer-wins map, and a cancellation deletes the entry. An expiry
 instead removes only the writes that it has observed, so that a concurrent deadline stays in force.
+The store keeps each map entry as a *leaf*, which holds the entry's concurrent writes.
 
 A *cutoff* records which writes to a name preceded its deadline. Release 0.5 instead leaves a
 *marker* when it drops a name: a tombstone with the timestamp of the deadline that expired.
@@ -52,7 +54,10 @@ def is_deadline(write: Write) -> bool:
 
 
 def is_deadline_or_marker(key: bytes, name: str, *, is_prefix: bool) -> bool:
-    """Return whether the store key `key` belongs to `name`, or to a name with that prefix."""
+    """Return whether the store key `key` holds the deadline, the cutoffs or the marker of `name`.
+
+    With `is_prefix`, every name that starts with `name` matches.
+    """
     keys = deadline_key(name), cutoffs_key(name), MARKERS_SECTION + encode_key(name)
     return key.startswith(keys) if is_prefix else key in keys
 

@@ -1,15 +1,24 @@
 """Decides which member takes the next step in the removal of an expired name, and when.
 
-The live member with the lowest name removes the hidden writes, and the other members step in if it
-does not. These delays only avoid duplicate work. If many names have expired, each member removes
-the names whose deadlines it has set, so that it cannot outrun their removal.
+A *name* identifies a replicated value, and `Node.expire` gives it a deadline. When the deadline
+passes, a replicated *cutoff* lists the earlier writes. These writes are at first only *hidden* from
+readers, because an *extension*, which moves the deadline, may still be on its way. A member
+*confirms* the cutoff once the deadline has certainly passed, which forbids further extensions. A
+confirmed cutoff is *irrevocable* once no extension can apply, and its writes are then removed.
 
-The expired writes are listed in a replicated *cutoff*. Each step returns what the next one needs:
+`RemovalSteps.advance` takes these steps, and returns what the next step needs:
 
     Wait.CONFIRMATION   The deadline must certainly have passed. Retry with a backoff.
     Wait.STABILITY      All members must have certain updates, the name's *barrier*. Poll for that.
     Wait.NEXT_SLICE     More keys are left. Continue as soon as other work has had a turn.
     Wait.NOTHING        The removal is over.
+
+An update is *stable* once all members have it.
+
+The live full member with the lowest name takes each step. (A *full member* is any member but an
+observer, which takes no work.) The other members step in after a delay, whose only purpose is to
+avoid duplicate work. If many names have expired, each member removes the names whose deadlines it
+has set, so that it cannot set deadlines faster than the names are removed.
 
 Work is done in short *slices*. The *pacer* grants several per wakeup while many updates arrive.
 """

@@ -3,6 +3,11 @@
 When such a member stops, the shards of which no running member has a complete (caught-up) replica
 are *orphaned*. If no such replica turns up, another member *rebuilds* the shard: it declares its
 own replica complete, even if that is empty. Only then is the loss reported.
+
+A *participant* is a member that takes part in sharding. Each announces an `Inventory` with bitmaps
+of its complete replicas and of the empty replicas among them. A shard is *sufficiently replicated*
+if its replicas are on as many members, hosts and zones as its *holders*, the members to which it is
+assigned.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Selects the keys of a running member's store that an erasure removes."""
+"""Selects the keys of a running member's store that an erasure removes.
+
+An *erasure* (`Node.erase`) removes every trace of its target: a named value, one key of a value, or
+all values whose names have a prefix. The store keeps a value as *leaves*, such as map entries, and
+each leaf has its own store key. The entries of a sharded map are not in this store.
+
+A value can have a *deadline* (`Node.expire`), whose *cutoffs* record which writes have expired.
+The store *hides* these writes from readers before it removes them, so an erasure must also search
+the hidden keys.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +29,7 @@ def store_keys(peer: Peer, target: ErasureTarget) -> list[bytes]:
         keys = keys_to_erase(peer.store, target.name, target.key, prefix=target.is_prefix)
     except ValueError:
         # A sharded map can have the same name as a value without keys.
+        # Such a value, for example a counter, rejects `target.key`, but the sharded map accepts it.
         if target.is_prefix or not is_sharded(peer, target.name):
             raise
         return []

@@ -5,9 +5,10 @@ oracle, which checks reads against the clients' calls, would report it as data l
 tells the oracle of each removal that a deadline justifies. Any other removal remains a violation.
 
 When a deadline passes, members *hide* the earlier writes, and list them in a replicated *cutoff*.
-Hiding can be undone, because a clock may be wrong or an extension may be in flight. A cutoff is
-*confirmed* once the deadline has certainly passed, and *final* once extensions no longer apply. A
-cutoff that is both is *irrevocable*, and the members then *drop* its writes.
+Hiding can be undone, because a clock may be wrong, or an *extension*, which moves the deadline, may
+be in flight. A cutoff is *confirmed* once the deadline has certainly passed, and *final* once
+extensions no longer apply. A cutoff that is both is *irrevocable*, and the members then *drop* its
+writes. `Cutoff.resumed` lists the replicas that have written to the name after the deadline.
 """
 
 from __future__ import annotations
