@@ -1,4 +1,8 @@
-"""Cache storage in an agent that the user runs as a service, for the option `AGENT`."""
+"""Cache storage in an agent, for the cache adapters' option `AGENT`.
+
+An *agent* is a daemon that runs a cluster member, and that the user operates as a service. This
+module sends each cache operation to the agent's HTTP API, so the application runs no node itself.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,14 @@ class _Client(Client):
 
 
 class HttpCache:
-    """Storage in an agent. Each thread of each process has its own connection."""
+    """Storage in an agent. Each thread of each process has its own connection.
+
+    Args:
+        agent: The address of the agent.
+        name: The name of the cache.
+        size: The maximum number of entries.
+        cull: The inverse of the fraction of its entries that a full cache evicts.
+    """
 
     def __init__(self, agent: str, name: str, size: int, cull: int) -> None:
         self._agent = agent

@@ -1,5 +1,9 @@
 """Decides when the driver *flushes*, which makes the peer process the application's changes.
 
+The *peer* is the member's protocol state machine, and the *driver* performs its I/O and runs its
+timers. The application changes the peer while it holds the node's lock, but nothing is sent until
+the next flush.
+
 A change sets the lock's `has_pending_changes`, and the lock then schedules a *wakeup*: a call of
 `on_wakeup` in the node's event loop. An isolated change is flushed right there, for low latency. A
 flush for every change would slow a busy writer down, so each short interval allows only a few. The

@@ -1,5 +1,9 @@
 """A worker's connections to its agent.
 
+A *worker* is a process of a web application or a task queue that runs no node itself. It sends its
+operations over a Unix socket to the *host agent*: one background process per application and host,
+which stores the data of all workers. A worker that finds no agent starts one.
+
 The client takes no mutex and starts no thread. Each call has a connection to itself, so threads,
 greenlets, asyncio tasks and signal handlers can all make calls. A connection closes when it is
 garbage-collected.
@@ -83,7 +87,7 @@ class AgentClient:
             time.sleep(RETRY_INTERVAL_SECONDS)
 
     def _announce(self) -> None:
-        """Tell a running agent how to start its successor, in case the site stays idle."""
+        """Tell a running agent how to start its successor, in case no worker makes a call."""
         if (channel := connect_to_agent(self._application)) is not None:
             with channel.sock:
                 channel.sock.sendall(encode([self._launch]), SEND_FLAGS)

@@ -1,5 +1,9 @@
 """A lazily maintained sorted index of the visible keys.
 
+A key is *visible* if readers find it. A key that has only a tombstone is not visible, and neither
+is a key whose TTL has expired once its writes are marked as expired, which is called *hiding* the
+key.
+
 Keeping a key sorted costs several times as much as a write, and only range queries and counts need
 the order. A write therefore just marks its key as changed. The next range query or count inserts
 the changed keys, and the very first such read sorts all keys. With many keys this takes seconds, so

@@ -1,7 +1,13 @@
 """The ID under which a process writes to shards.
 
-Every ID stays in the causal context of each shard that it has written to. A process therefore
-passes its ID on together with its counter lane (`lanes.py`). No dot is used twice, because:
+A *shard* is a group of entries of sharded maps, and has its own causal context. Each write to a
+shard has a unique *dot*: the writer's ID and a counter. An ID stays forever in the context of each
+shard that it has written to, so a new ID for each process would make the contexts grow with every
+restart. A process therefore passes its ID on to a successor, which continues the counters. The ID
+travels with the process's *lane*: the right to continue its totals in replicated counters
+(`lanes.py`).
+
+No dot is used twice, because:
 
 1. Only the process that has an ID passes it on, to one running process, and stops using the ID.
 2. The ID travels with its last counter in every shard. The local replica may lack that dot.

@@ -4,7 +4,19 @@ Suppose that A deletes a map entry while B still has an earlier, concurrent put 
 way to A. If A dropped its tombstone at once, the put would bring the entry back. A therefore keeps
 the tombstone until the delete is *stable*: every replica has the delete, and A has all updates that
 are concurrent with it. The same applies to the other garbage of a key, which is the record of a
-removal and the key's extra context (see `store.py`).
+removal and the key's *extra context*: the dots that count as seen for this key alone, because the
+key arrived ahead of other updates.
+
+The *log* maps each dot to its key, so that a peer can pull the updates that it lacks. Truncating a
+stable dot thus also finds the key that may have garbage. The keys that the log cannot find are
+tracked separately:
+
+* *Evicted* dots left the log before they were stable, because a slow replica made the log too long.
+* *Compacted* keys arrived in a catch-up that named only each replica's last dot for each key.
+* *Unlogged* keys came from the disk, or from a *range sync*, which compares all keys by hashes.
+
+A *batch* is an atomic group of writes. A *lane* is the exclusive right to write one part of every
+counter, and passes from one process to the next.
 
 The node finds out which dots are stable. All work is done in slices, so the node stays responsive.
 """

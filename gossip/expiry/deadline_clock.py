@@ -1,7 +1,14 @@
 """Compares the deadlines of names with a clock that may be wrong.
 
-A deadline is a `Write` whose payload is a time in milliseconds. The local clock suffices to hide a
-name, which can be undone. A removal needs certainty, which comes from the clocks of other members.
+A *name* identifies a replicated value, such as a whole map. `Node.expire` gives it a *deadline*: a
+`Write` whose payload is the time, in milliseconds, at which the value expires. A member first
+*hides* an expired value from readers, and removes it later. The local clock suffices to hide a
+value, because hiding can be undone. A removal needs certainty, which comes from the clocks of other
+members.
+
+A *step* is a jump of the local clock. If this process set a deadline while its clock was an hour
+behind, the deadline is an hour early. After the step that repairs the clock, the deadline's
+*correction* is that hour.
 """
 
 from __future__ import annotations
@@ -50,4 +57,5 @@ class ClusterDeadlineClock:
         return self._expiry.has_expired(at, dot_of(deadline))
 
     def is_certainly_ahead(self, deadline: Write) -> bool:
+        """Return whether `deadline` is ahead by a safe margin, on a clock that others confirm."""
         return self.time_left(deadline) > OVERDUE_THRESHOLD_NS and self._expiry.is_time_confirmed

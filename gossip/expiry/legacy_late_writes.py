@@ -1,5 +1,10 @@
 """Removes the writes that the drop of an expired name has missed, as release 0.5 does.
 
+A *name* identifies a replicated value, such as a whole map, and `Node.expire` gives it a deadline.
+To *drop* the name is to remove all keys of the value. Release 0.5 cannot hide an expired value as
+later releases do, so the members follow its procedure while the cluster has a member of that
+release.
+
 In that release, one member drops an expired name, and replicates a *marker* that says so. The drop
 cannot remove the *late writes*, which other members had stored but the dropping member had not
 received. Each member therefore removes its late writes when the marker arrives.
@@ -77,7 +82,8 @@ class LateWrites:
         """Start removing the late writes of `name`, whose marker has just arrived."""
         store, prefix = self._store, data_prefix(name)
         last_own = store.context.last(store.replica)
-        # The first slice cannot wait, or the next increment would continue a late counter part.
+        # The first slice cannot wait. A counter stores the running totals of each writer, so the
+        # next increment would otherwise carry the late totals into a write that stays.
         self._remove_slice(Sweep(prefix, after_prefix(prefix), self._checkpoint, last_own))
 
     def advance(self) -> None:

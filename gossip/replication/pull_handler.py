@@ -3,6 +3,14 @@
 A `Pull` carries the requester's causal context, and the `Delta` messages of the response carry the
 missing updates and the responder's context. This module rejects replayed requests, records both
 contexts and merges the updates. `PullClient` decides what to request, and `PullServer` responds.
+
+If the responder's log no longer has the missing updates, the requester starts a *range sync*, which
+compares the hashes of key ranges instead.
+
+Each request has a *session* number, which is higher than that of the sender's previous request. A
+number is served only once, because a small request causes a large response, and a replay could be
+used for amplification. A `Pull` with `NO_SESSION` asks only for the responder's context. A `Delta`
+with `NO_SESSION` is a *push*: updates that were sent without a request.
 """
 
 from __future__ import annotations
@@ -70,7 +78,8 @@ class PullHandler:
     def _on_context_request(self, request: Pull, sender: Claim, now: int) -> None:
         """Respond with only the local context, which is too small to need a replay check."""
         self._contexts.receive(sender.name, sender.epoch, request.context, now)
-        # The sender may be waiting for a commit: in a leave, an erasure or release 0.5's `sync`.
+        # The sender may be waiting for its updates to reach this member's disk, because it is
+        # leaving, is erasing data, or runs `Node.sync` of release 0.5.
         self._commits.commit_soon()
         self._contexts.report(sender)
 

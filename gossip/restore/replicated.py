@@ -12,6 +12,14 @@ A *name* identifies a value, and may have a *deadline* at which the whole value 
 *cutoffs* record which writes have expired. A *section* is the key prefix of one value, and
 *internal* maps hold the protocol's own state. A *selective* restore covers the names in
 `options.only`.
+
+A backup comes from this cluster, from a *copy* (a cluster that got this cluster's data from a
+backup or a copied disk), or from an unrelated cluster. `Provenance` infers the source from the
+backup's *manifest*, which tells who took it, and from its *imports*: the writers that its cluster
+knew only from other backups. A copy has seen this cluster's writes, so its deletes would remove
+them here. Such writes are *protected*: their removal needs `allow_removals`. The option
+`take_rights` declares that the backup's cluster no longer exists, and that this cluster replaces
+it.
 """
 
 from __future__ import annotations
@@ -329,7 +337,9 @@ class StoreRestore:
         known = self._join.context(store.replica)
         for span, fragment, leaves in self._joined_ranges():
             entries = {leaf.key: leaf.merged for leaf in leaves if leaf.merged}
-            # A selective restore renames the saved dots, so it cannot reuse their key contexts.
+            # A key context has the dots that count as seen for one key alone. A selective restore
+            # cannot reuse it, because such a restore renames the saved dots. With their original
+            # names, the saved writes to all other values would count as seen, and so as removed.
             key_contexts = {
                 key: fragment.key_contexts[key]
                 if self._options.only is None

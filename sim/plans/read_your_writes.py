@@ -2,6 +2,11 @@
 
 The check compares the values that an application reads before and after a step. It does not rely on
 the replica's updates, so it also catches cases where the updates themselves are wrong.
+
+For a bounded counter, the check reads the node's *rights*: the amount that the node may still
+subtract. If two processes inherit the rights of the same stopped process, only one keeps them. The
+other process has a *debt* if it has already spent them, and its rights then read as 0 until
+increments have repaid the debt.
 """
 
 from __future__ import annotations
